@@ -237,6 +237,13 @@ class CheckpointManager:
         has_passed_multiple = last_step is not None and step // interval > last_step // interval
         return step % interval == 0 or has_passed_multiple
 
+    def drop_held_steps(self) -> None:
+        """Keep the steps that are held so far from being written when the ranks end.
+
+        Every rank calls this, once a later step has been saved by other means.
+        """
+        get_stager(self._path).drop_held_steps()
+
     def restore(self, state: Any = None, step: int | None = None) -> Any:
         """Read a step that any number of ranks saved, by default the highest.
 

@@ -250,6 +250,13 @@ class Stager:
                 reason = limits.explain(error)
             self._stop_holding(saver, reason)
 
+    def drop_held_steps(self) -> None:
+        """Keep the agent from writing the copies. Their memory serves the next saves."""
+        with self._lock:
+            self.wait()
+            for memory in self._memories:
+                memory.remove_mark()
+
     @contextmanager
     def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
         """Copy a state into the reused staging memory, for a caller that stores the copy itself."""

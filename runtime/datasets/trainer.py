@@ -26,7 +26,7 @@ def warn_of_shifted_resume(cursor: Cursor, size: int) -> None:
     if not isinstance(cursor, OrderedCursor) or cursor.is_at_loaded_position:
         return
     trainer = _find_trainer(cursor)
-    if trainer is None or not trainer.state.epoch or trainer.args.ignore_data_skip:
+    if trainer is None:
         return
     firsts, _ = cursor.list_steps(0, size)
     if not firsts:
@@ -34,16 +34,25 @@ def warn_of_shifted_resume(cursor: Cursor, size: int) -> None:
 
     position, _ = cursor.get_position()
     resumed_at = cursor.epoch + position / size / len(firsts)
+    warn_if_epochs_differ(trainer, cursor.source.name, resumed_at, len(firsts))
+
+
+def warn_if_epochs_differ(
+    trainer: Any, dataset_name: str, resumed_at: float, batches_per_epoch: int
+) -> None:
+    """Warn if a Trainer goes on after `resumed_at` epochs, but had trained for more or fewer."""
+    if not trainer.state.epoch or trainer.args.ignore_data_skip:
+        return
     # Trainer counts batches, and the last may be short. So the fraction moves by up to an optimizer
     # step if the same samples of such a step are divided into other batches.
-    optimizer_step = trainer.args.gradient_accumulation_steps / len(firsts)
+    optimizer_step = trainer.args.gradient_accumulation_steps / batches_per_epoch
     if abs(resumed_at - trainer.state.epoch) >= optimizer_step:
         log.warning(
             "Trainer had trained for %.6g epochs, but goes on in %r after %.6g, so samples are "
             "skipped or repeated. Resume with the same dataset, and keep "
             "per_device_train_batch_size * ranks * gradient_accumulation_steps the same",
             trainer.state.epoch,
-            cursor.source.name,
+            dataset_name,
             resumed_at,
         )
 

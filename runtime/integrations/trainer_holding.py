@@ -27,19 +27,26 @@ from transformers.trainer_callback import ExportableState
 
 from runtime.base import private_names
 from runtime.checkpoint.manager import CheckpointManager
-from runtime.errors import MisuseError, join_names
+from runtime.errors import CheckpointError, MisuseError, join_names
 from runtime.integrations.trainer_resume import (
     count_steps_per_generation,
     describe_data,
     warn_of_other_data,
 )
-from runtime.integrations.trainer_tensors import list_tensors, take_fingerprints
+from runtime.integrations.trainer_tensors import (
+    find_changed,
+    list_tensors,
+    take_fingerprints,
+)
 from runtime.integrations.trainer_weights import find_resumed_checkpoint
 
 log = logging.getLogger(__name__)
 
 _FOLDER_NAME = "_held"
 """Trainer rotates all that is named `checkpoint-*`, and uploads all else but `_*` to the Hub."""
+
+_NOTES_FORMAT = 1
+"""The number of the layout of a held step. `docs/contributing/checkpoint-format.md` has it."""
 
 _RESUMING_METHODS = (
     "_inner_training_loop",
@@ -79,8 +86,15 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
 
     def prepare_resume(self, step: int) -> str:
         """Return the folder that makes `train` resume from this held step."""
-        refuse_what_cannot_be_held(self._trainer)
+        _refuse_what_cannot_be_held(self._trainer)
         self._notes = self._checkpoints.restore({"notes": None}, step)["notes"]
+        if self._notes["format"] > _NOTES_FORMAT:
+            raise CheckpointError(
+                f"the held step {step} in {self._folder} has format {self._notes['format']}: "
+                "upgrade peer-runtime, or remove that folder to resume from Trainer's own "
+                "checkpoint",
+                step,
+            )
         self._resume_folder = tempfile.TemporaryDirectory(prefix=f"held-step-{step}-")
         folder = Path(self._resume_folder.name)
         (folder / TRAINER_STATE_NAME).write_bytes(self._notes["trainer_state"])
@@ -114,35 +128,33 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         label = f"the held step {step} in {self._folder}"
         tensors = list_tensors(trainer.model)
-        frozen = {name: tensors.pop(name) for name in self._notes["frozen"] if name in tensors}
-        self._fingerprints = take_fingerprints(frozen)
-        self._refuse_other_model(label, list(tensors))
-
+        self._refuse_other_model(label, tensors)
+        self._fingerprints = take_fingerprints(
+            {name: tensors[name] for name in self._notes["frozen"]}
+        )
         self._checkpoints.restore(self._collect_objects(tensors), step)
         _restore_callbacks(trainer)
         if trainer.is_world_process_zero():
             log.warning("resuming from %s", label)
             warn_of_other_data(label, self._notes["data"], trainer)
 
-    def _refuse_other_model(self, label: str, held_names: list[str]) -> None:
+    def _refuse_other_model(self, label: str, tensors: dict[str, Any]) -> None:
         """Raise `MisuseError` unless the held tensors complete the model that has been built."""
-        saved_fingerprints = self._notes["frozen"]
-        differing = {*held_names, *self._fingerprints} ^ {*self._notes["held"], *saved_fingerprints}
+        differing = tensors.keys() ^ {*self._notes["held"], *self._notes["frozen"]}
         # With another number of ranks, this rank has other shards.
         if not differing and self._notes["world_size"] == self._trainer.args.world_size:
-            differing = {
-                name for name, _ in self._fingerprints.items() - saved_fingerprints.items()
-            }
+            differing = find_changed(tensors, self._notes["frozen"])
         if differing:
             raise MisuseError(
-                f"{label} has no frozen parameters, and was trained with a model that differs in "
-                f"{join_names(sorted(differing), 3)}: build the same model at each start, after "
-                "set_seed(), or remove that folder to resume from Trainer's own checkpoint"
+                f"{label} was trained with a model that differs in "
+                f"{join_names(sorted(differing), 3)}. To resume, build the same model at each "
+                "start, after set_seed(), since frozen parameters are not held. Give a new run "
+                "another output_dir"
             )
 
     # Holding
 
-    def start_holding(self, interval: int) -> None:
+    def hold_every(self, interval: int) -> None:
         """Hold each step of the present training that is a multiple of `interval`."""
         trainer = self._trainer
         steps_per_generation = count_steps_per_generation(trainer.args)
@@ -195,29 +207,34 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             for name, fingerprint in self._fingerprints.items()
             if name in tensors and not tensors[name].requires_grad
         }
-        frozen = {name: tensors.pop(name) for name in self._fingerprints}
-        self._warn_if_changed(frozen)
+        self._warn_if_frozen_have_changed(tensors)
 
-        notes = {
+        objects = self._collect_objects(tensors)
+        objects["notes"] = {
+            "format": _NOTES_FORMAT,
             "event": event,
             "generators": _read_generators(trainer.args),
             "trainer_state": _encode_trainer_state(trainer),
             "data": describe_data(trainer),
             "world_size": trainer.args.world_size,
-            "held": list(tensors),
+            "held": list(objects["model"]),
             "frozen": self._fingerprints,
         }
-        self._checkpoints.save(
-            self._collect_objects(tensors) | {"notes": notes}, step, durable=False
-        )
+        self._checkpoints.save(objects, step, durable=False)
 
-    def _warn_if_changed(self, frozen: dict[str, Any]) -> None:
+    def drop_steps_before(self, step: int) -> None:
+        """Drop the steps, in memory and on disk, that Trainer's checkpoint of `step` outdates."""
+        self._checkpoints.drop_held_steps()
+        if self._trainer.is_world_process_zero():
+            written_step = self.find_newest_step()
+            if written_step is not None and written_step < step:
+                self._checkpoints.delete_sync(written_step)
+
+    def _warn_if_frozen_have_changed(self, tensors: dict[str, Any]) -> None:
         # This is no error, since merging an adapter and unmerging it changes the last bits.
         if self._has_warned_of_change:
             return
-        changed = [
-            name for name, _ in take_fingerprints(frozen).items() - self._fingerprints.items()
-        ]
+        changed = find_changed(tensors, self._fingerprints)
         if changed:
             self._has_warned_of_change = True
             log.warning(
@@ -232,7 +249,8 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         optimizer = trainer.optimizer
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
-        objects = {"model": tensors, "optimizer": optimizer, "schedule": trainer.lr_scheduler}
+        held = {name: each for name, each in tensors.items() if name not in self._fingerprints}
+        objects = {"model": held, "optimizer": optimizer, "schedule": trainer.lr_scheduler}
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler
         return objects
@@ -253,7 +271,20 @@ def install_holder(trainer: Any) -> StepHolder:
     return holder
 
 
-def refuse_what_cannot_be_held(trainer: Any) -> None:
+def start_holding(trainer: Any, interval: int) -> None:
+    """Begin to hold steps. Refuse now, and not after a failure, if they would be of no use."""
+    _refuse_what_cannot_be_held(trainer)
+    holder = find_holder(trainer)
+    if holder is None:
+        raise MisuseError(
+            f"hold_steps={interval} holds steps that this script would never resume from: write "
+            "trainer.train(resume_from_checkpoint=find_last_checkpoint(trainer)), with the Trainer "
+            "itself and not its folder"
+        )
+    holder.hold_every(interval)
+
+
+def _refuse_what_cannot_be_held(trainer: Any) -> None:
     """Raise unless a held step has all that this Trainer needs in order to go on."""
     private_names.require("holding steps", "transformers", Trainer, *_RESUMING_METHODS)
     obstacle = _name_obstacle(trainer)

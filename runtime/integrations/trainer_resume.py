@@ -13,8 +13,9 @@ from typing import Any
 import torch
 from accelerate.utils import gather
 from transformers import EarlyStoppingCallback, TrainerState, TrainingArguments
+from transformers.trainer_utils import has_length
 
-from runtime.datasets.trainer import find_progress
+from runtime.datasets.trainer import find_progress, warn_if_epochs_differ
 from runtime.errors import MisuseError
 from runtime.integrations.trainer_weights import find_resumed_checkpoint
 
@@ -53,6 +54,52 @@ def warn_of_inexact_resume(trainer: Any) -> None:
         warn_of_other_data(str(checkpoint), _read_data_description(checkpoint), trainer)
         _warn_of_lost_completions(trainer.args, trainer.state)
         _warn_of_lost_patience(trainer)
+
+
+def warn_of_changed_arguments(trainer: Any) -> None:
+    """Warn where a resumed Trainer silently does something else than its arguments say."""
+    if not trainer.is_world_process_zero():
+        return
+    if trainer.state.global_step >= trainer.state.max_steps:
+        log.warning(
+            "the training has resumed at step %d of %d, so nothing is left to train: ask for more "
+            "steps or epochs, or give a new run another output_dir",
+            trainer.state.global_step,
+            trainer.state.max_steps,
+        )
+        return
+    _warn_of_ignored_learning_rate(trainer)
+    _warn_of_shifted_data(trainer)
+
+
+def _warn_of_ignored_learning_rate(trainer: Any) -> None:
+    """Warn if the checkpoint has replaced the learning rate that the script asks for."""
+    optimizer = trainer.optimizer
+    given_rate = trainer.args.learning_rate
+    # A checkpoint replaces an optimizer's groups, but not the defaults that it was built with.
+    if getattr(optimizer, "defaults", {}).get("lr") != given_rate:
+        return
+    saved_rates = [group["initial_lr"] for group in optimizer.param_groups if "initial_lr" in group]
+    if saved_rates and given_rate not in saved_rates:
+        log.warning(
+            "learning_rate=%g has no effect, since the resumed optimizer keeps its %g. For another "
+            "rate, load the weights and begin a new run in another output_dir",
+            given_rate,
+            saved_rates[0],
+        )
+
+
+def _warn_of_shifted_data(trainer: Any) -> None:
+    """Warn if the step leads to another place in the data than before, as with fewer ranks."""
+    loader = trainer.callback_handler.train_dataloader
+    # A loader of ours warns by itself, and a stream shows no place.
+    if find_progress(loader) is not None or not has_length(loader) or len(loader) == 0:
+        return
+    batches_per_step = trainer.args.gradient_accumulation_steps
+    steps_per_epoch = math.ceil(len(loader) / batches_per_step)
+    epochs, steps = divmod(trainer.state.global_step, steps_per_epoch)
+    resumed_at = epochs + steps * batches_per_step / len(loader)
+    warn_if_epochs_differ(trainer, "train_dataset", resumed_at, len(loader))
 
 
 def set_epoch_of_sampler(trainer: Any) -> None:

@@ -36,6 +36,11 @@ def take_fingerprints(tensors: Mapping[str, Any]) -> dict[str, int]:
     return {name: _take_fingerprint(tensor) for name, tensor in tensors.items()}
 
 
+def find_changed(tensors: Mapping[str, Any], fingerprints: Mapping[str, int]) -> set[str]:
+    """Return the names among `fingerprints` whose tensors now have another one."""
+    return {name for name, old in fingerprints.items() if _take_fingerprint(tensors[name]) != old}
+
+
 def _take_fingerprint(tensor: Any) -> int:
     local = tensor.detach()
     if is_sharded(local):

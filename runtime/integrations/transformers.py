@@ -34,11 +34,7 @@ from runtime.base.checks import check_int
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
 from runtime.integrations.stop_signal import StopSignalListener
-from runtime.integrations.trainer_holding import (
-    find_holder,
-    install_holder,
-    refuse_what_cannot_be_held,
-)
+from runtime.integrations.trainer_holding import find_holder, install_holder, start_holding
 from runtime.integrations.trainer_resume import (
     RANDOM_STATE_FILES,
     check_ranks_begin_at_same_step,
@@ -46,6 +42,7 @@ from runtime.integrations.trainer_resume import (
     save_data_description,
     set_epoch_of_sampler,
     warn_if_model_only,
+    warn_of_changed_arguments,
     warn_of_inexact_resume,
 )
 from runtime.integrations.trainer_weights import (
@@ -136,9 +133,10 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self._catch_up_if_added_later(args, state)
         trainer = find_caller(Trainer)
         if self._hold_steps is not None:
-            _start_holding(trainer, self._hold_steps)
+            start_holding(trainer, self._hold_steps)
         if state.global_step > 0:
             set_epoch_of_sampler(trainer)
+            warn_of_changed_arguments(trainer)
             holder = find_holder(trainer)
             if holder is None or not holder.has_restored:
                 warn_of_inexact_resume(trainer)
@@ -234,13 +232,18 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
         checkpoint = Path(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
+        trainer = find_caller(Trainer)
         is_reporting = state.is_world_process_zero and not state.is_hyper_param_search
         if is_reporting:
-            save_data_description(checkpoint, find_caller(Trainer))
+            save_data_description(checkpoint, trainer)
         # The ranks meet in any case: the checkpoint is whole only when all have written.
         is_asked_to_stop = _is_true_in_any_rank(self._stop_signal.has_arrived, args)
         if not args.save_only_model:
             self._resumable_step = state.global_step
+            holder = find_holder(trainer)
+            # An earlier callback may have moved the checkpoint away.
+            if holder is not None and checkpoint.is_dir():
+                holder.drop_steps_before(state.global_step)
         if is_reporting:
             report_checkpoint(state.global_step, os.path.abspath(checkpoint))
         if control.should_training_stop:  # A restored early stopping is listed after this callback.
@@ -386,19 +389,6 @@ def _find_last_whole_checkpoint(output_dir: Path) -> tuple[int, Path | None]:
             return step, folder
         log.warning("%s was not written to its end, so it is passed over", folder)
     return 0, None
-
-
-def _start_holding(trainer: Any, interval: int) -> None:
-    """Begin to hold steps. Refuse now, and not after a failure, if they would be of no use."""
-    refuse_what_cannot_be_held(trainer)
-    holder = find_holder(trainer)
-    if holder is None:
-        raise MisuseError(
-            f"hold_steps={interval} holds steps that this script would never resume from: write "
-            "trainer.train(resume_from_checkpoint=find_last_checkpoint(trainer)), with the Trainer "
-            "itself and not its folder"
-        )
-    holder.start_holding(interval)
 
 
 def _is_steered_by_metrics(trainer: Any) -> bool:

@@ -4,9 +4,7 @@ import pytest
 
 from tests.libraries.test_trainers import LAUNCH_TIMEOUT_S, SHARE_IMPORTS, run
 
-# Otherwise each rank would import these again at each restart.
-SHARE_TRL = f"{SHARE_IMPORTS},trl.trainer.sft_trainer,trl.trainer.grpo_trainer"
-RESTARTING_LAUNCHER = f"peer-runtime launch -n 2 --max-restarts 2 {SHARE_TRL}"
+RESTARTING_LAUNCHER = f"peer-runtime launch -n 2 --max-restarts 2 {SHARE_IMPORTS}"
 
 
 @pytest.mark.timeout(LAUNCH_TIMEOUT_S + 100)

@@ -436,6 +436,8 @@ class Commits(StateMachine):
             del state.held.gatherings[token]
             self._pending_effects.append(Changed(_make_save_topic(token)))
 
+            if not any(gathering.offers.values()):
+                continue  # The ranks have dropped their held steps.
             choice = gathering.choose()
             if choice is None:
                 lost = HeldStepsLost(gathering.role, "there is none that all ranks hold")

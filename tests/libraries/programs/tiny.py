@@ -97,10 +97,10 @@ def signal_data_workers():
 
 
 @contextmanager
-def expect_warning(text, rank):
+def expect_warning(text, rank, logger=LOGGER):
     """Assert that this rank, and no other, logs a warning with `text` in the block."""
-    with TestCase().assertLogs(LOGGER, logging.WARNING) as captured:
+    with TestCase().assertLogs(logger, logging.WARNING) as captured:
         logging.getLogger(LOGGER).warning("assertLogs needs a record in each rank")
-        yield
+        yield captured.output
     has_warned = any(text in line for line in captured.output)
     assert has_warned == (rank == RANK), captured.output

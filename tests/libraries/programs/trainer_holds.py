@@ -117,6 +117,12 @@ WITHIN_STEPS = [Failure("on_substep_end", 3, 3), Failure("on_pre_optimizer_step"
 IN_EVALUATIONS = [Failure("on_substep_end", 2, 2), Failure("on_prediction_step", 4, 3)]
 ON_CPUS = {
     "plain": Training(make_plain, 1, IN_EVALUATIONS),
+    # Trainer's own steps outdate the held ones, at first one in memory and then a written one.
+    "saving": Training(
+        functools.partial(make_trainer, save_strategy="steps", save_steps=3),
+        2,
+        [Failure("on_substep_end", 3, 3), Failure("on_substep_end", 4, 4)],
+    ),
     # Trainer's own step is the newer one at first.
     "best": Training(
         make_keeping_the_best, 5, [Failure("on_step_end", 4, 2), Failure("on_step_end", 6, 5)]
@@ -201,7 +207,10 @@ def advance_all(trainings):
 
 
 def check_on_cpus():
+    if runtime.current_worker().actor_info.restart_count == 1:
+        assert runtime.CheckpointManager("saving/_held").list_checkpoints_sync() == []
     advance_all(ON_CPUS)
+    assert not list(Path("saving/_held").glob("checkpoint-*"))
     held = runtime.CheckpointManager("sft/_held").restore()["model"]
     assert held
     assert all("lora_" in name for name in held)
@@ -237,6 +246,15 @@ def check_refusals():
         train(make_grpo_trainer("new", num_iterations=2), hold_steps=3)
     with expect_refusal("auto_find_batch_size=True"):
         train(make_trainer("new", auto_find_batch_size=True))
+
+    trainer = make_trainer("sft")
+    trainer.is_deepspeed_enabled = True
+    with expect_refusal("a training with DeepSpeed: leave out hold_steps"):
+        find_last_checkpoint(trainer)
+
+    runtime.CheckpointManager("newer/_held").save({"notes": {"format": 2}}, 1).committed.result()
+    with pytest.raises(runtime.CheckpointError, match="has format 2: upgrade peer-runtime"):
+        find_last_checkpoint(make_trainer("newer"))
 
     class ReadingMore(Trainer):
         def _load_optimizer_and_scheduler(self, checkpoint):

@@ -1,5 +1,6 @@
 """Stop Trainer at each kind of moment, by a signal to one rank, and resume it."""
 
+import logging
 import os
 import signal
 from pathlib import Path
@@ -89,9 +90,19 @@ def check_resume_of_finished_training():
     settings = {"max_steps": 2, "save_strategy": "steps", "lr_scheduler_type": "constant"}
     expected = train(make_trainer("finished", **settings))
     trainer = make_trainer("finished", **settings)
-    with TestCase().assertNoLogs(tiny.LOGGER):
+    with tiny.expect_warning("step 2 of 2, so nothing is left to train", rank=0) as warnings:
         assert train(trainer) == expected
+    assert not any("one more step" in line for line in warnings)
     assert os.listdir("finished") == ["checkpoint-2"]
+
+    # It goes on with more steps, and says which other changes Trainer mishandles.
+    with tiny.expect_warning("learning_rate=0.5 has no effect", rank=0):
+        train(make_trainer("finished", **settings | {"max_steps": 4, "learning_rate": 0.5}))
+    with TestCase().assertNoLogs("runtime", logging.WARNING):
+        train(make_trainer("finished", **settings | {"max_steps": 5}))
+    halved = {"max_steps": 6, "per_device_train_batch_size": 1}
+    with tiny.expect_warning("trained for 1.66667 epochs, but goes on", rank=0, logger="runtime"):
+        train(make_trainer("finished", **settings | halved))
 
 
 def check_stops():

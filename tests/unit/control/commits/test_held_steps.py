@@ -96,6 +96,15 @@ def test_without_a_common_step_nothing_is_written_and_the_user_is_told(second):
     assert not rig.must_restore_wait()
 
 
+def test_steps_that_all_ranks_have_dropped_are_no_loss():
+    rig = HeldRig()
+    token = rig.offer(0)
+    rig.offer(1)
+    assert rig.get_choice(token) is None
+    assert rig.events == []
+    assert not rig.must_restore_wait()
+
+
 def test_a_rank_may_leave_the_job_before_its_agent_offers():
     rig = HeldRig()
     rig.exit(1)

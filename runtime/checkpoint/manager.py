@@ -250,6 +250,13 @@ class CheckpointManager:
             last_step = max(self._catalog.list_state_steps(), default=0)
         return step // interval > last_step // interval
 
+    def drop_held_steps(self) -> None:
+        """Keep the steps that are held so far from being written when the ranks end.
+
+        Every rank calls this, once a later step has been saved by other means.
+        """
+        get_stager(self._path).drop_held_steps()
+
     def restore(self, state: Any = None, step: int | None = None) -> Any:
         """Read a step that any number of ranks saved, by default the highest.
 

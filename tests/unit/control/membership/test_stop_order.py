@@ -150,6 +150,15 @@ def test_a_finished_job_fails_if_its_last_held_step_is_not_written(events, code,
     assert end["checkpoints"][0].endswith(first_line)
 
 
+def test_the_end_names_a_step_from_memory_once():
+    rig = Rig(role("trainer", 1))
+    rig.tell(**SIGTERM)
+    rig.exits("trainer-0", **WELL)
+    for event in make_held_commit("/ckpt"):
+        rig.machine.handle_event(event, rig.now)
+    assert rig.ask("end")["checkpoints"] == ["trainer wrote step 7 from memory to /ckpt"]
+
+
 def test_the_status_has_the_last_committed_checkpoint_and_its_age():
     rig = Rig(role("trainer", 1))
     assert not rig.ask("status").get("checkpoints")

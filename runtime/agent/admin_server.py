@@ -50,7 +50,6 @@ from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import STUCK_S, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.ports import PortReservations
-from runtime.processes.starter import Starter
 from runtime.status import messages
 
 _AGENT_ANSWER_TIMEOUT_S = 2.0
@@ -65,7 +64,6 @@ class AdminServer(aio.Service):
         assignment: Assignment,
         control: ControlAccess,
         supervisor: Supervisor,
-        starter: Starter,
         get_voters: Callable[[], list[str]],
         monitor: HangMonitor,
     ) -> None:
@@ -74,7 +72,6 @@ class AdminServer(aio.Service):
         self._assignment = assignment
         self._control = control
         self._supervisor = supervisor
-        self._starter = starter
         self._get_voters = get_voters
         self._monitor = monitor
         self._job_inspector = monitor.inspector
@@ -197,7 +194,7 @@ class AdminServer(aio.Service):
             return encode(messages.HostFiles(problem=str(error)))
         except OSError as error:
             return encode(messages.HostFiles(problem=f"cannot read its files: {error.strerror}"))
-        await self._starter.end_outdated_zygotes()
+        await self._supervisor.starter.end_outdated_zygotes()
         return encode(messages.HostFiles(hashes))
 
     # -- attached programs ------------------------------------------------------------------------

@@ -38,7 +38,7 @@ class HeldCopy:
 
 
 @dataclass
-class StepHolder:
+class ProcessCopies:
     """What one process holds for one path."""
 
     newest: BeginSave
@@ -61,7 +61,7 @@ class HeldCopies:
     """The copies that the processes of this host hold, by peer name and path."""
 
     def __init__(self) -> None:
-        self._holders: dict[str, dict[str, StepHolder]] = {}
+        self._holders: dict[str, dict[str, ProcessCopies]] = {}
         self._ended_peers: deque[str] = deque(maxlen=_ENDED_PROCESSES_KEPT)
         self._roles_without_room: dict[str, str] = {}
         """The role of each running process that has had to stop holding steps."""
@@ -77,7 +77,7 @@ class HeldCopies:
         if peer in self._ended_peers or begin.role in self._roles_without_room.values():
             return False
         copy = HeldCopy(order, memory_fd)
-        holder = self._holders.setdefault(peer, {}).setdefault(begin.path, StepHolder(begin))
+        holder = self._holders.setdefault(peer, {}).setdefault(begin.path, ProcessCopies(begin))
         holder.newest = begin
         holder.drop_overwritten_copies()
         holder.copies.append(copy)
@@ -93,7 +93,7 @@ class HeldCopies:
         for holder in self._holders.pop(peer, {}).values():
             holder.close()
 
-    def take_from_ended(self, peer: str) -> list[StepHolder]:
+    def take_from_ended(self, peer: str) -> list[ProcessCopies]:
         """Hand over the whole copies of a process that has ended. The caller must close them."""
         self._ended_peers.append(peer)
         self._roles_without_room.pop(peer, None)

@@ -30,7 +30,7 @@ from runtime.agent.open_files import OpenFileWatch
 from runtime.agent.record import RecordKeeper
 from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, UndecidedEnd, list_local_failures
-from runtime.agent.supervisor import Supervisor
+from runtime.agent.supervisor import Supervisor, SupervisorOutlets
 from runtime.base import aio
 from runtime.base.logs import LogSpec, configure_logging
 from runtime.calls.directory import PeerAddress
@@ -221,9 +221,7 @@ class _Agent:
             assignment,
             session.control,
             starter=self._starter,
-            outputs=outputs,
-            history=history,
-            send_event=self._launcher.send_event,
+            outlets=SupervisorOutlets(outputs, history, self._launcher.send_event),
             offer_held_steps=saves.offer_held_steps,
         )
         host_inspector = HostInspector(endpoint, supervisor, history.note_sample)
@@ -237,13 +235,7 @@ class _Agent:
         # go through `session.ask`.
         admin_control = session.control._replace(ask=session.client.ask)
         admin_server = AdminServer(
-            endpoint,
-            assignment,
-            admin_control,
-            supervisor,
-            self._starter,
-            session.get_voters,
-            monitor,
+            endpoint, assignment, admin_control, supervisor, session.get_voters, monitor
         )
         async with (
             session,

@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from runtime.agent.held_copies import HeldCopies, StepHolder
+from runtime.agent.held_copies import HeldCopies, ProcessCopies
 from runtime.agent.idle_writers import IdleWriters, WriterProcess
 from runtime.agent.messages import AgentEvent, DrainingEvent, MessageEvent
 from runtime.agent.save_messages import (
@@ -206,13 +206,15 @@ class Saves(aio.Service):
             return
 
         if isinstance(request, GetLastBegunStep):
-            _send_line(to_trainer, await self._ask_control_plane(request, quiet=True))
+            last_step = await self._ask_control_plane(request, quiet=True)
+            _send_line(to_trainer, last_step)
             return
 
         if isinstance(request, StopHolding):
             self._held_copies.stop_holding(request.peer, request.role)
             report = ReportHolding(request.role, request.peer, is_holding=False)
-            _send_line(to_trainer, await self._ask_control_plane(report, quiet=True))
+            answer = await self._ask_control_plane(report, quiet=True)
+            _send_line(to_trainer, answer)
             return
 
         if memory_fd is None:
@@ -248,7 +250,7 @@ class Saves(aio.Service):
         with suppress(RuntimeFault):  # This host is out of the job then.
             await self._ask_control_plane(report, quiet=True)
 
-    async def _write_chosen_step(self, token: str, holder: StepHolder) -> None:
+    async def _write_chosen_step(self, token: str, holder: ProcessCopies) -> None:
         """Wait for the master's choice among the steps of an ended rank, and write that step."""
 
         def show_warning(report: SaveReport) -> None:
@@ -354,7 +356,7 @@ async def _receive_from_writer(from_writer: asyncio.StreamReader) -> WriterMessa
     return None
 
 
-def _close_holder(holder: StepHolder, _writing: asyncio.Task[None]) -> None:
+def _close_holder(holder: ProcessCopies, _writing: asyncio.Task[None]) -> None:
     holder.close()
 
 

@@ -129,8 +129,17 @@ class EndedCaptures:
         return None
 
 
+class SupervisorOutlets(NamedTuple):
+    """Where a supervisor sends what its workers print and do."""
+
+    outputs: Outputs
+    history: HostHistory
+    send_event: Callable[[AgentEvent], None]
+    """Gets the events for the launcher."""
+
+
 class Supervisor(aio.Service):
-    """Supervises the workers of this host. `send_event` gets the events for the launcher.
+    """Supervises the workers of this host.
 
     `offer_held_steps` is awaited with the peer name of each process before its exit is reported.
     """
@@ -141,18 +150,16 @@ class Supervisor(aio.Service):
         control: ControlAccess,
         *,
         starter: Starter,
-        outputs: Outputs,
-        history: HostHistory,
-        send_event: Callable[[AgentEvent], None],
+        outlets: SupervisorOutlets,
         offer_held_steps: Callable[[str], Awaitable[None]],
     ) -> None:
         super().__init__("supervisor")
         self._assignment = assignment
         self._ask_control_plane = control.ask
-        self._starter = starter
-        self._outputs = outputs
-        self._history = history
-        self._send_event = send_event
+        self.starter = starter
+        self._outputs = outlets.outputs
+        self._history = outlets.history
+        self._send_event = outlets.send_event
         self._offer_held_steps = offer_held_steps
         self._port_chooser = PortChooser(assignment.port_range)
         self._server_ports = ServerPorts(self._port_chooser)
@@ -160,7 +167,7 @@ class Supervisor(aio.Service):
             assignment,
             control,
             starter=starter,
-            outputs=outputs,
+            outputs=outlets.outputs,
             service=self,
             server_ports=self._server_ports,
         )
@@ -488,8 +495,8 @@ class Supervisor(aio.Service):
             worker_pids = [process.exit_watcher.pid for process in self._processes.values()]
             # A worker that exits while others are still being forked would look like an orphan.
             if not self._start_tasks:
-                spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
-            self._starter.end_idle_zygotes(worker_pids, keep_all=self._stands_by)
+                spawn.reap_orphans([*worker_pids, *self.starter.zygote_pids])
+            self.starter.end_idle_zygotes(worker_pids, keep_all=self._stands_by)
             for process in self._processes.values():
                 excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
                 if excess:

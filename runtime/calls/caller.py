@@ -254,10 +254,10 @@ class Caller:
             if call.staging is not None:
                 # This blocks only for the casts that `close` sends. All others are staged by now.
                 payload = gpu_staging.complete_payload(payload)
-            body, buffers = payload
             record = messages.encode_call(
-                call.id, call.method, seconds_left, options.kind, options.origin, body, buffers
+                call.id, call.method, seconds_left, options.kind, options.origin, payload
             )
+            buffers = payload.buffers
             # The test is in line, so that a call without futures costs no function call.
             if buffers and CarriedFutures in map(type, buffers):
                 # Calls that queue up at the callee bring no values, which would pile up there.

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from runtime.checkpoint import manifests
 from runtime.checkpoint.layout import PARTS_FOLDER_NAME, name_manifest
@@ -25,6 +25,13 @@ _FOREIGN_SUFFIXES = (".pt", ".pth", ".pth.tar", ".bin", ".safetensors")
 """The endings of checkpoint files that other libraries write."""
 
 
+class RestoredStep(NamedTuple):
+    """A step that this process has restored."""
+
+    step: int
+    was_held: bool
+
+
 class Catalog:
     """Lists, reads, verifies and deletes the checkpoints on one path.
 
@@ -36,6 +43,7 @@ class Catalog:
         self.series = series
         self.path = path
         self.use_store = series.use_store
+        self.last_restored: RestoredStep | None = None
 
     def list_steps(self) -> list[int]:
         """Return the steps that were saved as states or as bytes, in ascending order."""
@@ -133,7 +141,9 @@ class Catalog:
 
         with self.use_store(f"restore step {step}") as store:
             try:
-                return StateRestorer(store, self.read_manifest(step), rank, world).restore(target)
+                manifest = self.read_manifest(step)
+                self.last_restored = RestoredStep(step, manifest.get("held", False))
+                return StateRestorer(store, manifest, rank, world).restore(target)
             except CheckpointCorrupt as error:
                 if step not in manifests.list_steps(store):
                     raise CheckpointError(

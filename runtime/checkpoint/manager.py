@@ -31,7 +31,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls import context, peer_loop
 from runtime.calls.identity import get_torch_distributed
 from runtime.checkpoint import agreement, background_saves, compress, lone_shards
-from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.catalog import Catalog, RestoredStep
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
     find_folder_roles,
@@ -74,6 +74,9 @@ _CANNOT_HOLD_WARNING = (
     "only workers of peer-runtime launch can hold steps, so saves with durable=False are skipped, "
     "except for those that [checkpoint] interval_steps makes durable"
 )
+
+_resumed_steps: dict[str, RestoredStep] = {}
+"""By path, the step that this process has restored as the newest."""
 
 
 @dataclass(frozen=True)
@@ -290,6 +293,8 @@ class CheckpointManager:
         rank, world = self._get_rank_and_world()
         with waits.Wait(lambda: [OpenWait("other", "the restore of a checkpoint")]):
             state = self._catalog.restore(state, step, rank, world)
+        if step is None:
+            _warn_if_paths_resume_apart(self._catalog)
         self._warn_if_rank_is_unknown()
         self._add_to_statistics(loads=1)
         return state
@@ -623,3 +628,21 @@ def _check_bytes(data: object) -> None:
             "use save(state, step), or turn it into bytes first, "
             "as with `torch.save(state, buffer)` and `buffer.getvalue()`"
         )
+
+
+def _warn_if_paths_resume_apart(catalog: Catalog) -> None:
+    """Warn if a failure has come between a program's held saves to two paths.
+
+    That is no error, since two models may count their steps differently.
+    """
+    resumed = catalog.last_restored
+    assert resumed is not None
+    _resumed_steps[catalog.path] = resumed
+    for other_path, other in list(_resumed_steps.items()):
+        if other.step != resumed.step and (other.was_held or resumed.was_held):
+            warn_once(
+                log,
+                f"{catalog.path} resumes from step {resumed.step}, but {other_path} from step "
+                f"{other.step}. Each path keeps its own newest held step, so save what belongs "
+                "together as one state",
+            )

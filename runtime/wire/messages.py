@@ -170,7 +170,10 @@ _DECODERS_BY_HEADER_START = {
 def encode(message: DecodedRecord) -> Record:
     """Return the header and the buffers of `message`, whose fields are not checked here."""
     if isinstance(message, CallRecord):
-        return encode_call(*message)
+        payload = (message.body, message.buffers)
+        return encode_call(
+            message.id, message.method, message.deadline_s, message.how, message.origin, payload
+        )
     number = _NUMBERS_BY_KIND[type(message)]
     if isinstance(message, (ResultRecord, ErrorRecord, HandOverRecord)):
         return _encode_with_body([number, message.id], message.body, message.buffers)
@@ -183,14 +186,14 @@ def encode_call(
     deadline_s: float | None,
     how: int,
     origin: str,
-    body: Buffer,
-    buffers: Sequence[Buffer],
+    payload: tuple[Buffer, Sequence[Buffer]],
 ) -> Record:
     """Encode the fields of a `CallRecord`, without the cost of making one."""
     items: list[object] = [_CALL_NUMBER, id, method, deadline_s, how]
     # Every version reads the form without an origin, so processes can tell that theirs differ.
     if origin:
         items.append(origin)
+    body, buffers = payload
     return _encode_with_body(items, body, buffers)
 
 

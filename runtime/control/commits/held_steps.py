@@ -52,7 +52,7 @@ class Gathering(Payload):
         if not common_places:
             return None
         newest = max(common_places)
-        tokens = set()
+        tokens: set[str] = set()
         for offer in self.offers.values():
             tokens.update(held.token for held in offer if held.place == newest)
         return HeldChoice(*newest, tokens)

@@ -259,6 +259,20 @@ def test_a_held_step_does_not_replace_a_written_one(tmp_path):
     assert len(list(tmp_path.glob("*.parts"))) == 1
 
 
+@pytest.mark.parametrize(
+    ("critic_step", "is_held", "warns"), [(6, True, True), (7, True, False), (6, False, False)]
+)
+def test_paths_that_resume_from_different_held_steps_warn(
+    critic_step, is_held, warns, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr(manager, "_resumed_steps", {})
+    write(tmp_path / "actor", "actor", step=7, is_held=is_held)
+    write(tmp_path / "critic", "critic", step=critic_step, is_held=is_held)
+    CheckpointManager(tmp_path / "actor").restore()
+    CheckpointManager(tmp_path / "critic").restore()
+    assert ("resumes from step 6, but" in caplog.text) == warns
+
+
 def test_the_writer_of_a_held_step_reports_its_progress(tmp_path, monkeypatch):
     reports = []
     monkeypatch.setattr(writer, "_PROGRESS_BYTES", 1000)

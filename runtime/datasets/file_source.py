@@ -22,6 +22,8 @@ class FileSource(SampleSource):
     are fetched before they are needed.
     """
 
+    _read_ahead: ReadAhead | None = None  # The pickles of version 0.7 lack it.
+
     def __init__(self, name: str, index: Index, mix: int, ahead: int = 0) -> None:
         self.name = name
         self._index = index
@@ -31,7 +33,6 @@ class FileSource(SampleSource):
         self._is_prepared = False
         self._order: EpochOrder | None = None
         self._window: Window | None = None
-        self._read_ahead: ReadAhead | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_order": None, "_window": None, "_read_ahead": None}

@@ -46,7 +46,7 @@ _FOLDER_NAME = "_held"
 """Trainer rotates all that is named `checkpoint-*`, and uploads all else but `_*` to the Hub."""
 
 _NOTES_FORMAT = 1
-"""The number of the layout of a held step. `docs/contributing/checkpoint-format.md` has it."""
+"""The number of the layout of a held step."""
 
 _RESUMING_METHODS = (
     "_inner_training_loop",

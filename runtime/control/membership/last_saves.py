@@ -60,7 +60,7 @@ def record_held_steps(job: JobState, event: HeldStepChosen | HeldStepEnded | Hel
             save.held_notes[event.path] = HeldNote(text, is_failed_save=True)
             return
         case HeldStepEnded(error=""):
-            note = HeldNote(f"{event.role} wrote step {event.step} from memory to {save.path}")
+            note = HeldNote(_describe_writing(event.role, save))
         case HeldStepEnded():
             text = f"{loss}: step {event.step} could not be written: {event.error}"
             note = HeldNote(text, is_failed_save=True)
@@ -69,6 +69,10 @@ def record_held_steps(job: JobState, event: HeldStepChosen | HeldStepEnded | Hel
     save.held_notes[event.path] = note
     if job.stage == "running" or job.code == 0:
         job.notify_user(note.text)
+
+
+def _describe_writing(role: str, save: LastSave) -> str:
+    return f"{role} wrote step {save.step} from memory to {save.path}"
 
 
 def list_held_notes(job: JobState) -> list[HeldNote]:
@@ -87,6 +91,8 @@ def describe_last_saves(job: JobState) -> list[str]:
             checkpoint += f" in {save.path}"
         if save.error:
             lines.append(f"{role} could not save during the stop: {save.error}")
+        if HeldNote(_describe_writing(role, save)) in save.held_notes.values():
+            continue  # That note names this checkpoint.
         if save.is_of_stop:
             lines.append(f"{role} committed {checkpoint} during the stop")
         elif save.step is not None:

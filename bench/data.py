@@ -1,6 +1,6 @@
 """Measure one rank of 8 on a shuffled dataset, beside Hugging Face `datasets` with torchdata.
 
-Run `python -m bench.data [CASE...]`, after `pip install datasets torchdata`.
+Run `python -m bench.data [CASE...]`. The extra `test` installs both peers.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
 from runtime.base import private_names
+from runtime.base.local_shards import is_sharded
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import CheckpointError, MisuseError, join_names
 from runtime.integrations.trainer_resume import (
@@ -141,8 +142,8 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
     def _refuse_other_model(self, label: str, tensors: dict[str, Any]) -> None:
         """Raise `MisuseError` unless the held tensors complete the model that has been built."""
         differing = tensors.keys() ^ {*self._notes["held"], *self._notes["frozen"]}
-        # With another number of ranks, this rank has other shards.
-        if not differing and self._notes["world_size"] == self._trainer.args.world_size:
+        has_same_shards = self._notes["shard_count"] == self._count_shards(tensors)
+        if not differing and has_same_shards:
             differing = find_changed(tensors, self._notes["frozen"])
         if differing:
             raise MisuseError(
@@ -151,6 +152,17 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
                 "start, after set_seed(), since frozen parameters are not held. Give a new run "
                 "another output_dir"
             )
+        if self._notes["frozen"] and not has_same_shards and self._trainer.is_world_process_zero():
+            log.warning(
+                "%s was sharded differently, so the values of the frozen parameters are not "
+                "compared: make sure that the script builds the same ones",
+                label,
+            )
+
+    def _count_shards(self, tensors: dict[str, Any]) -> int:
+        """Return the number of ranks that divide the model between them."""
+        world_size: int = self._trainer.args.world_size
+        return world_size if any(map(is_sharded, tensors.values())) else 1
 
     # Holding
 
@@ -216,7 +228,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             "generators": _read_generators(trainer.args),
             "trainer_state": _encode_trainer_state(trainer),
             "data": describe_data(trainer),
-            "world_size": trainer.args.world_size,
+            "shard_count": self._count_shards(tensors),
             "held": list(objects["model"]),
             "frozen": self._fingerprints,
         }

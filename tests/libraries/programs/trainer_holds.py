@@ -217,6 +217,11 @@ def check_on_cpus():
     check_refusals()
 
 
+def check_on_fewer_ranks():
+    with pytest.raises(runtime.MisuseError, match=r"a model that differs in frozen\.weight"):
+        train(make_trainer("scaled", functools.partial(Normalized, seed=1)))
+
+
 def check_on_gpus():
     advance_all(ON_GPUS)
 

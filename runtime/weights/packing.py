@@ -103,10 +103,10 @@ def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     other_thread = _copy_executor.submit(_copy_halves, second_halves)
     try:
         _copy_halves(first_halves)
+        other_thread.result()
     finally:
-        # Also after an error: nothing may be written once this has returned.
+        # Also after an error, or Ctrl-C in that wait: nothing may be written once this has ended.
         wait_for_all([other_thread])
-    other_thread.result()
 
 
 def _is_worth_sharing(target: torch.Tensor, source: torch.Tensor) -> bool:

@@ -1,6 +1,9 @@
 """Buckets are copied only where they must be. `test_plan.py` checks the values that arrive."""
 
 import os
+import signal
+import threading
+import time
 
 import pytest
 import torch
@@ -36,11 +39,15 @@ def test_each_slot_keeps_one_buffer_also_past_inference_mode():
     assert buffers.pack(tensors, COLUMNS, 0).data_ptr() == first.data_ptr()
 
 
-@pytest.mark.parametrize("in_inference_mode", [False, True])
-def test_two_threads_copy_all_values_and_pass_errors_on(monkeypatch, in_inference_mode):
+@pytest.fixture
+def two_threads(monkeypatch):
     monkeypatch.setattr(packing, "_MIN_SHARED_COPY_BYTES", 16)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+
+
+@pytest.mark.parametrize("in_inference_mode", [False, True])
+def test_two_threads_copy_all_values_and_pass_errors_on(two_threads, in_inference_mode):
     shapes = [(), (3,), (1, 9), (7, 5)]
     sources = [torch.rand(shape, requires_grad=True) for shape in shapes]
     with torch.inference_mode(in_inference_mode), torch.no_grad():
@@ -51,3 +58,29 @@ def test_two_threads_copy_all_values_and_pass_errors_on(monkeypatch, in_inferenc
     for target, source in zip(targets, sources, strict=True):
         assert torch.equal(target, source.double())
         assert not target.requires_grad
+
+
+def test_ctrl_c_is_raised_only_when_the_second_thread_has_finished(two_threads, monkeypatch):
+    copy_halves = packing._copy_halves
+    first_half_copied = threading.Event()
+
+    def copy_and_interrupt(pairs):
+        if threading.current_thread() is threading.main_thread():
+            copy_halves(pairs)
+            first_half_copied.set()
+            return
+        first_half_copied.wait()
+        time.sleep(0.02)  # The main thread begins to wait.
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        time.sleep(0.02)
+        copy_halves(pairs)
+
+    monkeypatch.setattr(packing, "_copy_halves", copy_and_interrupt)
+    target = torch.zeros(8)
+    handler_before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            packing.copy_all([(target, torch.ones(8))])
+    finally:
+        signal.signal(signal.SIGUSR1, handler_before)
+    assert target.all()

@@ -292,7 +292,8 @@ class SafeFuture(concurrent.futures.Future[T]):
         def _condition(self) -> threading.Condition:  # type: ignore[override]
             """Return the lock of those two functions. It is made here, since few futures need it.
 
-            Whoever settles the future notifies them only if one has come here before.
+            Whoever settles the future notifies them only if one has come here before. If it is
+            settled already, this sets the `_state` that they read.
             """
             decisions = self._decisions
             if not decisions.setdefault(_IS_WATCHED_KEY, True):

@@ -20,7 +20,8 @@ _PROMPT_READERS = Feature("waking event loops promptly", PYTHON, "calls take a l
 class PromptSelector(selectors.EpollSelector):
     """A selector that runs the reader itself, if a single readable descriptor ends its sleep.
 
-    The order of callbacks stays asyncio's, since a loop sleeps only when none is ready or due.
+    The reader overtakes no callback, since a loop sleeps only when none is ready or due.
+    asyncio's debug mode does not time it.
     """
 
     _selector: Any

@@ -218,6 +218,7 @@ def check_on_cpus():
 
 
 def check_on_fewer_ranks():
+    os.chdir("../trainer_holds.check_on_cpus")
     with pytest.raises(runtime.MisuseError, match=r"a model that differs in frozen\.weight"):
         train(make_trainer("scaled", functools.partial(Normalized, seed=1)))
 

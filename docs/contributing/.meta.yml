@@ -1,0 +1,3 @@
+# These pages use the manual's words, and would come before its pages in the site's search.
+search:
+  exclude: true

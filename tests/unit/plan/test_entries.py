@@ -73,7 +73,15 @@ USES_MODEL = "from transformers import AutoModel"
         (f"import datasets, matplotlib, numpy, vllm\n{USES_MODEL}", MODELS),
     ],
 )
-def test_slow_modules_are_preloaded_where_the_source_shows_their_use(tmp_path, source, preload):
+def test_slow_modules_are_preloaded_where_the_source_shows_their_use(
+    tmp_path, tmp_path_factory, monkeypatch, source, preload
+):
+    # The scan only looks for these files, and the README's tests run without transformers.
+    packages = tmp_path_factory.mktemp("packages")
+    modules = ("__init__", "modeling_utils", "modeling_layers", "trainer")
+    write_files(packages, {f"transformers/{module}.py": "" for module in modules})
+    monkeypatch.syspath_prepend(packages)
+
     files = {"t.py": source, "model.py": USES_MODEL, "datasets/train.jsonl": ""}
     write_files(tmp_path, files)
     assert choose_preload(tmp_path) == preload

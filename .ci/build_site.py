@@ -1,7 +1,7 @@
 """Build the manual as a site in `build/site`. `tox run -e docs` runs this.
 
-Zensical watches its whole source folder, also what it is told to exclude, and can hang in a clone
-in which tests and installations write files. So it gets a copy of the files that git tracks.
+Zensical 0.1.6 reads its whole source folder, also what it is told to exclude, and hangs in a clone
+that holds the tests' environments. So it gets a copy of the files that git tracks.
 """
 
 import shutil

@@ -179,6 +179,11 @@ def _export_state(catalog: Catalog, step: int, arguments: Namespace) -> None:
         export.write_safetensors(arguments.out)
     else:
         export.write_torch_file(arguments.out)
+        if not os.path.splitext(arguments.out)[1]:
+            _print_output_line(
+                f"{arguments.out} is a file for torch.load; for a folder that from_pretrained "
+                "reads, end the name with a slash"
+            )
 
 
 def _export_bytes(catalog: Catalog, step: int, arguments: Namespace) -> None:

@@ -41,6 +41,13 @@ def assert_same(found, expected):
     assert bits(sorted(found.items())) == bits(sorted(expected.items()))
 
 
+def test_a_name_without_a_suffix_is_told_how_to_become_a_folder(capsys):
+    save_ranks({"weight": torch.ones(2)})
+    assert run_export("model") == 0
+    assert "end the name with a slash" in capsys.readouterr().out
+    assert_same(torch.load("model", weights_only=True), {"weight": torch.ones(2)})
+
+
 FORMS = pytest.mark.parametrize("out", ["model/", "model.safetensors", "model.pt"])
 
 

@@ -400,6 +400,7 @@ def test_only_a_dict_is_exported_by_key(tmp_path, capsys):
     assert "no --key" in capsys.readouterr().err
 
 
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")  # torch 2.16
 def test_fp32_moments_of_bf16_weights_reach_the_optimizer_s_hooks_unrounded(tmp_path):
     def make_optimizer():
         return torch.optim.AdamW([torch.zeros(1, dtype=torch.bfloat16, requires_grad=True)])

@@ -20,7 +20,7 @@ The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and sett
     streaming calls          stream_producer, stream_consumer
     futures that travel      sharing (`put`), references/
     finding other processes  directory, locator
-    threads and event loops  mailbox, peer_loop, user_loop, asyncio_patches, selector, timers
+    threads and event loops  mailbox, peer_loop, user_loop, asyncio_patches, prompt_loop, timers
     state of the process     context, role_owners, identity, group_store
     special cases            loopback (calls to oneself), gpu_staging, empty_stubs
 

@@ -37,7 +37,7 @@ from runtime.base.threads import ElasticThreadPool
 from runtime.calls import asyncio_patches
 from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.selector import create_selector
+from runtime.calls.prompt_loop import PromptLoop
 from runtime.errors import MisuseError
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ _EXECUTOR_THREADS = 32
 _UNREAD_ERROR_LOG_DELAY_S = 1.0
 """How long the error of a task may wait for somebody to ask for it before it is logged."""
 
-_BaseEventLoop = asyncio.SelectorEventLoop
+_BaseEventLoop = PromptLoop
 """The base class of a user loop. Its methods are called directly to bypass the overrides."""
 
 
@@ -72,7 +72,7 @@ class UserLoop(_BaseEventLoop):
     """
 
     def __init__(self) -> None:
-        super().__init__(create_selector())
+        super().__init__()
         self.is_inherited = False
         """True if this process was forked from the one that made the loop."""
 

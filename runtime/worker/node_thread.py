@@ -24,7 +24,7 @@ from runtime.base.aio import background
 from runtime.base.loop_thread import LoopExecutor, cancel_remaining_tasks
 from runtime.calls import context, peer_loop
 from runtime.calls.mailbox import FORKED_MESSAGE
-from runtime.calls.selector import create_selector
+from runtime.calls.prompt_loop import PromptLoop
 from runtime.errors import Closed, MisuseError, Timeout
 
 if TYPE_CHECKING:
@@ -180,7 +180,7 @@ class NodeThread:
         """Run the peer loop until the node has closed, and then clean up."""
         # `asyncio.run` would not do: a `sys.exit` in a user's handler comes out of the loop, and
         # must end only that handler.
-        loop = asyncio.SelectorEventLoop(create_selector())
+        loop = PromptLoop()
         asyncio.set_event_loop(loop)
         loop.set_default_executor(LoopExecutor())
         try:

@@ -27,7 +27,7 @@ from runtime.calls import user_loop
 from runtime.calls.actor import RoleActor
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.selector import create_selector
+from runtime.calls.prompt_loop import PromptLoop
 from runtime.transport.host import HostTransport
 from tests.unit.calls.support import Directory
 
@@ -104,7 +104,7 @@ class Server:
 @contextmanager
 def run_endpoint(folder: Path, role: str, directory: Directory) -> Iterator[Endpoint]:
     """Run an endpoint as a worker does, on a loop with a thread of its own."""
-    loop = asyncio.SelectorEventLoop(create_selector())
+    loop = PromptLoop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     transport = HostTransport(f"{role}-0.1", f"ipc://{folder}/{role}")

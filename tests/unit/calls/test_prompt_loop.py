@@ -1,4 +1,4 @@
-"""A loop with the prompt selector runs the same callbacks as any other, in the same order."""
+"""A prompt loop runs the same callbacks as any other, in the same order."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from contextlib import closing
 
 import pytest
 
-from runtime.calls.selector import PromptSelector, create_selector
+from runtime.calls.prompt_loop import PromptLoop
 
 Pair = tuple[socket.socket, socket.socket]
 
 
 @pytest.fixture
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
-    selector = create_selector()
-    assert type(selector) is PromptSelector
-    with closing(asyncio.SelectorEventLoop(selector)) as made:
+    with closing(PromptLoop()) as made:
+        made.set_debug(False)
+        assert made._is_prompt
         yield made
 
 
@@ -86,3 +86,47 @@ def test_a_reader_that_fails_is_reported_and_the_loop_goes_on(
     loop.run_forever()
     sender.join()
     assert errors == [(b"x",)]
+
+
+def test_a_reader_that_is_always_ready_lets_a_timer_run(
+    loop: asyncio.AbstractEventLoop, pair: Pair
+) -> None:
+    near, far = pair
+    reads = []
+    far.send(b"never read")
+    loop.add_reader(near, reads.append, None)
+    loop.call_later(0.01, loop.stop)
+    loop.call_later(float("inf"), reads.clear)
+    loop.run_forever()
+    assert reads
+
+
+def test_cancelled_timers_do_not_pile_up_behind_a_distant_one(
+    loop: asyncio.AbstractEventLoop, pair: Pair
+) -> None:
+    near, far = pair
+    timer_counts = []
+
+    def set_and_cancel_timer() -> None:
+        loop.call_later(2000, print).cancel()
+        timer_counts.append(len(loop._scheduled))
+        if len(timer_counts) == 1000:
+            loop.stop()
+
+    far.send(b"never read")
+    loop.call_later(1000, print)
+    loop.add_reader(near, set_and_cancel_timer)
+    loop.run_forever()
+    assert max(timer_counts) < 200
+
+
+def test_debug_mode_times_a_reader(
+    loop: asyncio.AbstractEventLoop, pair: Pair, caplog: pytest.LogCaptureFixture
+) -> None:
+    near, far = pair
+    far.send(b"x")
+    loop.set_debug(True)
+    loop.slow_callback_duration = 0
+    loop.add_reader(near, loop.stop)
+    loop.run_forever()
+    assert "Executing <Handle BaseEventLoop.stop()" in caplog.text

@@ -1,0 +1,86 @@
+"""Let an idle event loop react at once to the one descriptor that wakes it.
+
+A lone call wakes a loop three or four times. Each time asyncio would list the events, queue their
+callbacks, look for timers, and only then run them. A task that such a callback starts or wakes
+would take a further turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import time
+from collections import deque
+from select import EPOLLIN
+from typing import Any
+
+from runtime.base.private_names import PYTHON, Feature
+
+_PROMPT_TURNS = Feature("waking event loops promptly", PYTHON, "calls take a little longer")
+
+_MAX_SLEEP_S = 3600.0
+"""A longer sleep is left to asyncio, which knows what epoll accepts."""
+_MAX_TIMERS = 100
+"""A loop with more timers takes only asyncio's turns, since these drop the cancelled ones."""
+
+
+class PromptLoop(asyncio.SelectorEventLoop):
+    """A loop that runs the reader itself, if a single readable descriptor ends its sleep.
+
+    The reader overtakes no callback, since a loop sleeps only when none is ready or due. Every
+    other turn is asyncio's own, and so is each turn in debug mode.
+    """
+
+    _ready: deque[asyncio.Handle]
+    _scheduled: list[asyncio.TimerHandle]
+    _stopping: bool
+    _debug: bool
+
+    time = staticmethod(time.monotonic)  # asyncio's method only calls this.
+
+    def __init__(self) -> None:
+        self._epoll_selector: Any = selectors.EpollSelector()
+        super().__init__(self._epoll_selector)
+        finds = _PROMPT_TURNS.finds
+        self._is_prompt = (
+            finds(self, "_ready", "_scheduled", "_stopping", "_debug")
+            and finds(self._epoll_selector, "_selector", "_fd_to_key")
+            and finds(asyncio.Handle, "_run")
+        )
+
+    def _run_once(self) -> None:
+        """Take one turn. asyncio's `run_forever` calls this until the loop is stopped."""
+        reader = None
+        if self._is_prompt and not (self._ready or self._stopping or self._debug):
+            reader = self._sleep_until_event()
+        if reader is None or reader.cancelled():
+            # epoll reports each event again, until it has been handled.
+            super()._run_once()  # type: ignore[misc]
+            return
+
+        reader._run()
+        if self._ready:
+            for _ in range(len(self._ready)):
+                callback = self._ready.popleft()
+                if not callback.cancelled():
+                    callback._run()
+
+    def _sleep_until_event(self) -> asyncio.Handle | None:
+        """Return the reader whose descriptor alone has ended the sleep, or else None."""
+        timers = self._scheduled
+        sleep_s = _MAX_SLEEP_S
+        if timers:
+            sleep_s = timers[0].when() - self.time()
+            if sleep_s <= 0 or sleep_s > _MAX_SLEEP_S or len(timers) > _MAX_TIMERS:
+                return None
+
+        selector = self._epoll_selector
+        events = selector._selector.poll(sleep_s, 2)
+        if len(events) != 1:
+            return None
+        descriptor, mask = events[0]
+        key = selector._fd_to_key.get(descriptor)
+        if mask != EPOLLIN or key is None:
+            return None
+        reader: asyncio.Handle | None = key.data[0]
+        return reader

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import mmap
 import struct
-from collections.abc import Sequence, Set
+from collections.abc import Iterator, Sequence, Set
 
 from runtime.errors import WireError
 from runtime.transport.memory import allocate
@@ -76,8 +76,8 @@ def encode(
 class StreamDecoder:
     """Takes the messages of one stream apart.
 
-    Receive into `get_buffer()`, pass the number of bytes to `parse_next_message`, and call that
-    again until it returns None. Do this without a pause, since other decoders use `scratch` too.
+    Receive into `get_buffer()`, pass the number of bytes to `parse_messages`, and take all that it
+    yields. Do this without a pause, since other decoders use `scratch` too.
     """
 
     def __init__(self, scratch: memoryview, limits: FrameLimits) -> None:
@@ -86,12 +86,8 @@ class StreamDecoder:
         self.handle_indexes: list[int] = []
         """Which parts of the last message are handles."""
         self._limits = limits
-
-        # The bytes of the scratch buffer from `_start` to `_end` are received and not decoded.
         self._scratch = scratch
         self._scratch_front = scratch[:_MAX_BYTES_PER_RECEIVE]
-        self._start = 0
-        self._end = 0
         self._leftover = b""
         """The beginning of an incomplete message, kept while others use the scratch buffer."""
 
@@ -104,96 +100,88 @@ class StreamDecoder:
         """Return the memory into which the next bytes are to be received."""
         if self._large_part_sizes:
             return self._large_message[self._large_received_bytes :]
-        self._start = 0
-        self._end = len(self._leftover)
-        if not self._end:
+        if not self._leftover:
             return self._scratch_front
-        self._scratch[: self._end] = self._leftover
-        self._leftover = b""
-        return self._scratch[self._end : self._end + _MAX_BYTES_PER_RECEIVE]
+        end = len(self._leftover)
+        self._scratch[:end] = self._leftover
+        return self._scratch[end : end + _MAX_BYTES_PER_RECEIVE]
 
-    def parse_next_message(self, new_bytes: int = 0) -> list[Buffer] | None:
-        """Return the parts of the next message, or None if it is incomplete. Raises `WireError`.
-
-        `new_bytes` is the number of bytes that were received since the last call.
-        """
+    def parse_messages(self, new_bytes: int) -> Iterator[list[Buffer]]:
+        """Yield the parts of each message that `new_bytes` complete. Raises `WireError`."""
         if self._large_part_sizes:
-            return self._continue_large_message(new_bytes)
-        start = self._start
-        end = self._end + new_bytes
-        self._end = end
-        prefix_end = start + _PREFIX_BYTES
-        if prefix_end > end:
-            if start < end:
-                self._save_incomplete_message()
-            return None
-        head_size, other_count, self.descriptor_count = PREFIX.unpack_from(self._scratch, start)
+            yield from self._continue_large_message(new_bytes)
+            return
+        scratch = self._scratch
+        start = 0
+        end = len(self._leftover) + new_bytes
+        while (prefix_end := start + _PREFIX_BYTES) <= end:
+            head_size, other_count, self.descriptor_count = PREFIX.unpack_from(scratch, start)
+            self.handle_indexes = []
 
-        # Most messages have one part, and are here in full.
-        head_end = prefix_end + head_size
-        if other_count == 0 and head_end <= end:
-            self._start = head_end
-            if self.handle_indexes:
-                self.handle_indexes = []
-            return [self._scratch[prefix_end:head_end].tobytes()]
-        return self._decode_parts(prefix_end, head_size, other_count)
+            # Most messages have one part, and are here in full.
+            head_end = prefix_end + head_size
+            if other_count == 0 and head_end <= end:
+                yield [scratch[prefix_end:head_end].tobytes()]
+                start = head_end
+                continue
 
-    def _save_incomplete_message(self) -> None:
-        """Copy an incomplete message out of the scratch buffer, which others use meanwhile."""
-        self._leftover = self._scratch[self._start : self._end].tobytes()
-        self._start = 0
-        self._end = 0
+            sizes = self._read_part_sizes(scratch[prefix_end:end], head_size, other_count)
+            if sizes is None:
+                break
+            parts_start = prefix_end + _SIZE_FIELD_BYTES * other_count
+            parts_end = parts_start + sum(sizes)
+            received = scratch[parts_start : min(parts_end, end)]
+            if max(sizes) >= LARGE_PART_BYTES or parts_end - parts_start >= SCRATCH_BYTES // 2:
+                yield from self._begin_large_message(sizes, received)
+            elif parts_end <= end:
+                yield _split_parts(sizes, received)
+            else:
+                break  # A small message is completed in the scratch buffer.
+            start = parts_end
 
-    def _decode_parts(
-        self, table_start: int, head_size: int, other_count: int
-    ) -> list[Buffer] | None:
-        """Decode a message that has several parts or is incomplete, starting at its part sizes."""
+        # An incomplete message is copied out of the scratch buffer, which others use meanwhile.
+        self._leftover = scratch[start:end].tobytes() if start < end else b""
+
+    def _read_part_sizes(
+        self, after_prefix: memoryview, head_size: int, other_count: int
+    ) -> list[int] | None:
+        """Check and return the sizes of a message's parts, or None if not all sizes are here."""
         limits = self._limits
         if not 0 < head_size <= limits.batch_bytes:
             raise WireError("oversized header", f"{head_size} bytes, at most {limits.batch_bytes}")
         if other_count > limits.buffers:
             raise WireError("buffer count", f"{other_count}, at most {limits.buffers}")
-        parts_start = table_start + _SIZE_FIELD_BYTES * other_count
-        if parts_start > self._end:
-            self._save_incomplete_message()
+        if len(after_prefix) < _SIZE_FIELD_BYTES * other_count:
             return None
 
-        sizes = [head_size, *struct.unpack_from(f"<{other_count}Q", self._scratch, table_start)]
-        self.handle_indexes = []
+        sizes = [head_size, *struct.unpack_from(f"<{other_count}Q", after_prefix)]
         for index, size in enumerate(sizes):
             if size == HANDLE_FLAG + HANDLE.size:
                 self.handle_indexes.append(index)
                 sizes[index] = HANDLE.size
             elif size > limits.buffer_bytes:
                 raise WireError("oversized buffer", f"{size} bytes, at most {limits.buffer_bytes}")
-        total_size = sum(sizes)
-        self._start = min(parts_start + total_size, self._end)
-        received = self._scratch[parts_start : self._start]
+        return sizes
 
-        # A small message is completed in the scratch buffer.
-        if max(sizes) < LARGE_PART_BYTES and total_size < SCRATCH_BYTES // 2:
-            if len(received) < total_size:
-                self._start = table_start - _PREFIX_BYTES
-                self._save_incomplete_message()
-                return None
-            return _split_parts(sizes, received)
-
-        padding = -head_size % _BUFFER_ALIGNMENT  # The first buffer then begins where a tensor may.
-        self._large_message = allocate(padding + total_size)[padding:]
+    def _begin_large_message(
+        self, sizes: list[int], received: memoryview
+    ) -> Iterator[list[Buffer]]:
+        """Give a message memory of its own, and yield its parts if `received` is all of it."""
+        padding = -sizes[0] % _BUFFER_ALIGNMENT  # The first buffer then begins where a tensor may.
+        self._large_message = allocate(padding + sum(sizes))[padding:]
         self._large_part_sizes = sizes
         self._large_message[: len(received)] = received
         return self._continue_large_message(len(received))
 
-    def _continue_large_message(self, new_bytes: int) -> list[Buffer] | None:
-        """Count `new_bytes` of the large message, and return its parts if it is complete now."""
+    def _continue_large_message(self, new_bytes: int) -> Iterator[list[Buffer]]:
+        """Count `new_bytes` of the large message, and yield its parts if it is complete now."""
         self._large_received_bytes += new_bytes
-        if self._large_received_bytes < len(self._large_message):
-            return None
-        parts = _split_parts(self._large_part_sizes, self._large_message)
-        self._large_message = _EMPTY_VIEW
-        self._large_part_sizes = []
-        self._large_received_bytes = 0
-        return parts
+        if self._large_received_bytes == len(self._large_message):
+            parts = _split_parts(self._large_part_sizes, self._large_message)
+            self._large_message = _EMPTY_VIEW
+            self._large_part_sizes = []
+            self._large_received_bytes = 0
+            yield parts
 
 
 def _split_parts(sizes: list[int], memory: memoryview) -> list[Buffer]:

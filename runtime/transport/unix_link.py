@@ -1,8 +1,7 @@
 """Sends and receives the records of one link over a unix socket.
 
 The first record in a pass of the loop leaves at once. Later records leave as one message, and so do
-those that are sent while a link receives. Records for which the kernel has no room wait without
-being copied.
+the answers to a batch. Records for which the kernel has no room wait without being copied.
 
 Buffers in shared memory do not go through the socket. The descriptor of their segment comes with
 the message, and the receiver sends RELEASED when it no longer needs the segment. Both ends count
@@ -19,8 +18,9 @@ import asyncio
 import contextlib
 import logging
 import struct
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from runtime.errors import MisuseError, WireError
@@ -44,6 +44,18 @@ _MAX_SEND_NOW_BYTES = 4096
 """The largest header for `send_now`, which a unix socket takes whole or not at all."""
 
 
+@dataclass(slots=True)
+class TrafficCounts:
+    """What the links of one transport have carried. These are fields of `TransportStatistics`."""
+
+    records_in: int = 0
+    records_out: int = 0
+    messages_in: int = 0
+    messages_out: int = 0
+    bytes_in: int = 0
+    bytes_out: int = 0
+
+
 class UnixHub:
     """The state that the links of one transport share, and the batching of their writes.
 
@@ -65,7 +77,7 @@ class UnixHub:
         self.on_link_lost = receiver.on_link_lost
         self.on_link_message = on_link_message
         self.on_link_ended = on_link_ended
-        self.counts = defaultdict[str, int](int)  # It counts in half the time of a `Counter`.
+        self.counts = TrafficCounts()
         self.rejected: Counter[str] = Counter()
         self.linger_s = settings.linger_s
         self.scratch = make_scratch()
@@ -239,9 +251,9 @@ class UnixLink(LinkTimer):
             self.stop_sending(error)
             return
         counts = self._hub.counts
-        counts["messages_out"] += 1
-        counts["records_out"] += len(records)
-        counts["bytes_out"] += size
+        counts.messages_out += 1
+        counts.records_out += len(records)
+        counts.bytes_out += size
 
     def _frame_single_part(self, part: Buffer) -> bytes:
         """Return the bytes of a message whose only part is `part`, behind a waiting release."""
@@ -298,17 +310,15 @@ class UnixLink(LinkTimer):
         decoder = self._decoder
         connection = self.connection
         assert connection is not None
-        hub.corked = True  # The answers to all that comes now leave together.
         try:
             byte_count = connection.receive_into(decoder.get_buffer())
             if byte_count:
                 self._has_received = True
-                parts = decoder.parse_next_message(byte_count)
-                while parts is not None:
+                hub.counts.bytes_in += byte_count
+                for parts in decoder.parse_messages(byte_count):
                     self._handle_message(connection, parts)
                     if self.ended:
                         break
-                    parts = decoder.parse_next_message()
             else:
                 self.end(CONNECTION_LOST)
         except (BlockingIOError, InterruptedError):
@@ -343,16 +353,17 @@ class UnixLink(LinkTimer):
             else:
                 self._hub.on_link_message(self, batch)
             return
-        counts = self._hub.counts
-        counts["messages_in"] += 1
-        counts["records_in"] += len(batch.records)
-        counts["bytes_in"] += sum(map(len, parts))
-        on_record = self._hub.on_record
+        hub = self._hub
+        record_count = len(batch.records)
+        hub.counts.messages_in += 1
+        hub.counts.records_in += record_count
+        if record_count > 1:
+            hub.corked = True  # Their answers leave together, at the end of `receive`.
         for record in batch.records:
             if self.closing or self.ended:
                 break
             try:
-                on_record(self, record)
+                hub.on_record(self, record)
             except Exception as error:  # noqa: BLE001 - the link ends
                 self._fail_link(error)
 
@@ -372,6 +383,7 @@ class UnixLink(LinkTimer):
             if view_index >= len(views) or offset + size > len(views[view_index]):
                 raise WireError("malformed handle", f"{size} bytes at {offset} of {view_index}")
             parts[index] = views[view_index][offset : offset + size]
+            self._hub.counts.bytes_in += size
 
     def _queue_segment_release(self, number: int, reusable: bool) -> None:
         """Arrange to tell the peer that this process no longer uses its shared segment `number`.

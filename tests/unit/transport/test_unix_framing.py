@@ -48,12 +48,10 @@ def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[
         piece = data[at : at + min(len(room), cuts[turn % len(cuts)])]
         room[: len(piece)] = piece
         at, turn = at + len(piece), turn + 1
-        parts = decoder.parse_next_message(len(piece))
-        while parts is not None:
+        for parts in decoder.parse_messages(len(piece)):
             found.append(([bytes(part) for part in parts], decoder.descriptor_count))
-            parts = decoder.parse_next_message()
         space[: len(piece)] = b"\xee" * len(piece)  # others use it, too
-    assert (decoder._start, decoder._leftover, decoder._large_part_sizes) == (decoder._end, b"", [])
+    assert (decoder._leftover, decoder._large_part_sizes) == (b"", [])
     return found
 
 
@@ -91,12 +89,13 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
     assert chunks[1][0] == 7
     decoder = StreamDecoder(make_scratch(), LIMITS)
     data = b"".join(chunks)
-    parts = None
-    while parts is None:
+    found = []
+    while not found:
         room = decoder.get_buffer()
         piece, data = data[: len(room)], data[len(room) :]
         room[: len(piece)] = piece
-        parts = decoder.parse_next_message(len(piece))
+        found += decoder.parse_messages(len(piece))
+    [parts] = found
     assert data == b""
     view = memoryview(parts[1])
     assert not view.readonly
@@ -107,11 +106,11 @@ def test_handles_are_told_apart_from_buffers() -> None:
     data = b"".join(encode([b"h", b"buffer", bytes(20)], frozenset({2}), 0))
     decoder = StreamDecoder(make_scratch(), LIMITS)
     decoder.get_buffer()[: len(data)] = data
-    assert decoder.parse_next_message(len(data)) == [b"h", b"buffer", bytes(20)]
+    assert list(decoder.parse_messages(len(data))) == [[b"h", b"buffer", bytes(20)]]
     assert decoder.handle_indexes == [2]
     plain = b"".join(encode([b"h"], frozenset(), 0))
     decoder.get_buffer()[: len(plain)] = plain
-    assert decoder.parse_next_message(len(plain)) == [b"h"]
+    assert list(decoder.parse_messages(len(plain))) == [[b"h"]]
     assert decoder.handle_indexes == []
 
 
@@ -130,5 +129,5 @@ def test_what_is_more_than_allowed_is_refused_before_it_comes(data: bytes, phras
     decoder = StreamDecoder(make_scratch(), LIMITS)
     decoder.get_buffer()[: len(data)] = data
     with pytest.raises(WireError) as caught:
-        decoder.parse_next_message(len(data))
+        list(decoder.parse_messages(len(data)))
     assert caught.value.reason == phrase

@@ -543,12 +543,10 @@ async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
         data = await slow.read(len(room))
         assert data
         room[: len(data)] = data
-        parts = decoder.parse_next_message(len(data))
-        while parts is not None:
+        for parts in decoder.parse_messages(len(data)):
             for record in frames.decode_batch(parts).records:
                 headers.append(record.header)
                 assert all(buffer == piece for buffer in record.buffers)
-            parts = decoder.parse_next_message()
     assert headers == [name for number in range(64) for name in (b"%d" % number, b"small")]
     assert answered[0].count_queued_bytes() == 0
     assert b.statistics().records_out == 128

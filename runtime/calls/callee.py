@@ -77,6 +77,7 @@ class Callee:
         self._cycle_detector = CycleDetector(
             methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued_call
         )
+        self._on_wait = self._cycle_detector.on_wait
         self._calls: dict[Link, dict[int, IncomingCall]] = {}
         """The open calls that expect an answer, by link and id."""
         self._casts: dict[IncomingCall, None] = {}
@@ -99,7 +100,8 @@ class Callee:
             self._close_call(self._calls_answered_from_thread.popleft())
         if self._is_closed:
             return  # The end of the link will tell the caller.
-        call_id, name, seconds_left, kind, origin, body, buffers = record
+        call_id = record.id
+        kind = record.how
         self.calls_received += 1
         if self._fence.count and self._refuse_if_fenced(link, record):
             return
@@ -109,23 +111,21 @@ class Callee:
             self._calls[link] = calls_of_link
 
         try:
-            method = self._methods.find(name)
+            method = self._methods.find(record.method)
             if method.is_generator and kind != messages.STREAM:
                 raise MisuseError(
-                    f"{self._methods.owner}.{name}() is a generator: "
+                    f"{self._methods.owner}.{method.name}() is a generator: "
                     "its items are taken with `stream`, not `call`"
                 )
         except (NotExposedError, MisuseError) as error:
             self._refuse_call(link, call_id, kind, error)
             return
-        call = IncomingCall(
-            link, call_id, method, kind, (body, buffers), self._cycle_detector.on_wait
-        )
-        call.origin = origin
+        payload = (record.body, record.buffers)
+        call = IncomingCall(link, call_id, method, kind, payload, self._on_wait, record.origin)
 
         # A cast runs even if its caller is gone by then, so it is not filed under its link.
         if kind == messages.CAST:
-            call.reports_start = True
+            call.reports_start = call_id != messages.FOLLOW_UP_ID
             self._casts[call] = None
             self._executor.submit(call)
             return
@@ -137,11 +137,11 @@ class Callee:
         if kind == messages.STREAM:
             call.stream = StreamProducer()
             call.stream.request_items(partial(self._send_answer, call))
-        if seconds_left is not None:
-            call.deadline = self._loop.time() + seconds_left
+        if record.deadline_s is not None:
+            call.deadline = self._loop.time() + record.deadline_s
             call.has_timer = True
             self._timers.add(call)
-        if measure_size(body, buffers) >= LARGE_CALL_BYTES:
+        if measure_size(record.body, record.buffers) >= LARGE_CALL_BYTES:
             if not self._recent_large_calls:
                 self._loop.call_later(LARGE_CALL_DELAY_S, self._report_start_of_large_calls)
             self._recent_large_calls.append(call)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -28,6 +28,7 @@ from runtime.calls.decoding import AnswerDecoder, AnswerRecord, Outcome, decode_
 from runtime.calls.directory import CAUSE_LEFT, CAUSE_UNKNOWN, PeerAddress
 from runtime.calls.failing import FailingMembers
 from runtime.calls.handler_context import current_handler
+from runtime.calls.incoming import IncomingCall
 from runtime.calls.locator import EXIT_CAUSE_TIMEOUT_S, PING, Locator
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import is_internal
@@ -37,14 +38,16 @@ from runtime.calls.outgoing import (
     CallOptions,
     HandOverFunction,
     OutgoingCall,
+    measure_size,
 )
-from runtime.calls.routes import ConnectFunction, Route, RouteTable, SpawnFunction, Target
+from runtime.calls.routes import ConnectFunction, FollowUp, Route, RouteTable, SpawnFunction, Target
 from runtime.calls.timers import Timers
 from runtime.errors import Closed, Full, MisuseError, PeerLostError, RuntimeFault, Timeout
 from runtime.transport.base import CONNECTION_LOST, Link, TrafficClass
 from runtime.wire import codec, messages
-from runtime.wire.carried import CarriedFutures
+from runtime.wire.carried import CarriedFutures, find_carried
 from runtime.wire.codec import Encoded
+from runtime.wire.frames import Buffer
 
 logger = logging.getLogger(__name__)
 
@@ -160,24 +163,24 @@ class Caller:
             if handler is not None:
                 options = options._replace(parent=handler)
 
-        call = OutgoingCall(next(self._call_ids), route.name, method, payload, options)
-        call.callback = callback
-        call.route = route
+        call_id = next(self._call_ids)
+        call = OutgoingCall(call_id, route.name, method, payload, options, callback, route)
+        body, buffers = payload
+        call.size = measure_size(body, buffers)
         call.started_at = self._loop.time()
         if options.timeout is not None:
             call.deadline = call.started_at + options.timeout
             self._timers.add(call)
-        self._calls[call.id] = call
+        self._calls[call_id] = call
         self._open_call_count_by_target[route.name] += 1
         self.calls_made += 1
 
         if route.link is None and route.task is None:
             self._connect_route(route)
-        route.send(call)
-        if call.staging is not None:
-            call.staging.add_done_callback(partial(self._on_gpu_tensors_staged, route))
-        if call.arguments_ready is not None:
-            call.arguments_ready.add_done_callback(partial(self._on_arguments_ready, call))
+        if buffers:
+            self._send_when_buffers_are_ready(call, buffers)
+        else:
+            route.send(call)
         return call
 
     def call_async(
@@ -202,6 +205,28 @@ class Caller:
             )
         options = CallOptions(parent=parent, kind=messages.CAST)
         self.call(target, method, payload, _log_undelivered_cast, options)
+
+    def send_follow_up(
+        self, answered: OutgoingCall, payload: Encoded, on_link_lost: Callable[[], None]
+    ) -> None:
+        """Follow the call `answered` with a small cast to its method, for which no notice comes.
+
+        A link keeps its order, so the answer to any later call shows that the cast has arrived.
+        If the link ends before one is followed up in turn, `on_link_lost` is called.
+        """
+        route = answered.route
+        link = answered.link
+        if link is None or link is not route.link:
+            on_link_lost()
+            return
+        follow_ups = route.follow_ups
+        while follow_ups and follow_ups[0].next_call_id <= answered.id:
+            follow_ups.popleft()
+        follow_ups.append(FollowUp(next(self._call_ids), on_link_lost))
+        record = messages.encode_call(
+            messages.FOLLOW_UP_ID, answered.method, None, messages.CAST, "", payload
+        )
+        link.send(record)
 
     def hold_later_calls(self, target: Target, parent: Any) -> OutgoingCall:
         """Hold back later calls of `parent` to `target`, while a relay brings it a broadcast.
@@ -228,6 +253,18 @@ class Caller:
             route.task = self._spawn_task(failing, f"calls of {address.peer}")
         else:
             self.routes.connect(route)
+
+    def _send_when_buffers_are_ready(self, call: OutgoingCall, buffers: list[Buffer]) -> None:
+        """Send `call` once its GPU tensors are copied, and its arguments that are futures done."""
+        call.staging = gpu_staging.find_staging(buffers)
+        carried = find_carried(buffers)
+        if carried is not None:
+            call.arguments_ready = carried.ready
+        call.route.send(call)
+        if call.staging is not None:
+            call.staging.add_done_callback(partial(self._on_gpu_tensors_staged, call.route))
+        if call.arguments_ready is not None:
+            call.arguments_ready.add_done_callback(partial(self._on_arguments_ready, call))
 
     def _on_gpu_tensors_staged(self, route: Route, _staging: gpu_staging.Staging) -> None:
         """Send the calls whose GPU tensors have now been copied. This runs on any thread."""
@@ -405,7 +442,7 @@ class Caller:
         call.payload = None
         call.staging = None
         call.arguments_ready = None
-        if call.options.parent is not None:
+        if isinstance(call.options.parent, IncomingCall):
             call.options = call.options._replace(parent=None)
         if call.options.is_broadcast:
             call.route.end_broadcast(call)
@@ -448,6 +485,8 @@ class Caller:
         for route in routes:
             route.close()
             route.task = task
+            while route.follow_ups:
+                route.follow_ups.popleft().on_link_lost()
 
     def mark_dead(self, peer: str, cause: str) -> None:
         """Record that the process `peer` is certainly dead, and end the links to it."""
@@ -514,7 +553,7 @@ class Caller:
             older_call_counts[call.route] += 1
             if cause is not None and _may_retry(call):
                 if not was_queued:
-                    call.retries_left -= 1
+                    call.retry_count += 1
                 self._prepare_retry(call)
                 retried.append(call)
             else:

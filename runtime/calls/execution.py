@@ -5,6 +5,7 @@
 
 Both ways lead to `_invoke_handler`, which decodes the arguments and calls the user's function. The
 runtime's own async handlers stay on the peer loop, as do all of an endpoint without a user loop.
+One that seldom waits can spare the task: it is sync and `raw`, and returns a future if it has to.
 
 A call may be *closed* long before its handler has *ended*. A closed call gets no answer any more,
 but a sync handler cannot be stopped, and counts against its limit until it returns. `callee`
@@ -38,6 +39,7 @@ from runtime.calls.references.arguments import (
     fetch_values,
 )
 from runtime.calls.stream_producer import END_OF_STREAM, KEEPS_TURN
+from runtime.calls.timers import OverdueWatch
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.wire import codec
 from runtime.wire.carried import find_carried
@@ -56,8 +58,8 @@ _BLOCKED_LOOP_WARNING_S = 10.0
 _CLOSE_TIMEOUT_S = 1.0
 """How long `close` waits for the cancelled handlers on the user loop."""
 
-_HandlerTasks = dict[asyncio.Task[None], IncomingCall]
-"""The tasks that run handlers on one loop, with their calls."""
+_HandlerTasks = dict[asyncio.Future[Any], IncomingCall]
+"""The tasks that run handlers on one loop, or the futures that stand for them, with their calls."""
 
 
 class CallRefused(RuntimeFault):
@@ -95,7 +97,7 @@ class ExecutionListener(Protocol):
         ...
 
     def abandon(self, call: IncomingCall) -> None:
-        """Close a call whose deadline has passed before its handler could begin."""
+        """Close a call that gets no answer, as when its deadline has passed before it began."""
 
 
 class HandlerExecutor:
@@ -128,9 +130,10 @@ class HandlerExecutor:
         """The threads of the sync methods that have a `concurrency`, by the same names."""
         self._user_loop: user_loop.UserLoop | None = None
         """None until the first call for the user loop has come."""
-        self._post_time_by_call: dict[IncomingCall, float] = {}
-        """The calls that the user loop has not begun yet, and the times when they were posted."""
-        self._blocked_loop_timer: asyncio.TimerHandle | None = None
+        self._posted_call_watch = OverdueWatch(self._loop, self._warn_of_blocked_user_loop)
+        self._posted_calls = self._posted_call_watch.due_times
+        """The calls that the user loop has not begun yet."""
+        self._has_warned_of_blocked_loop = False
         self._peer_loop_tasks: _HandlerTasks = {}
         self._user_loop_tasks: _HandlerTasks = {}
         self._argument_fetcher = AsyncArgumentFetcher()
@@ -176,11 +179,11 @@ class HandlerExecutor:
 
     def has_started(self, call: IncomingCall) -> bool:
         """Return whether the handler of `call` is running."""
-        return call.state == RUNNING and call not in self._post_time_by_call
+        return call.state == RUNNING and call not in self._posted_calls
 
     def is_posted(self, call: IncomingCall) -> bool:
         """Return whether `call` waits for the user loop to begin it. Any thread may ask."""
-        return call in self._post_time_by_call
+        return call in self._posted_calls
 
     def list_running(self) -> list[IncomingCall]:
         """Return the calls that take up a concurrency slot, even if closed. Any thread may ask."""
@@ -192,7 +195,7 @@ class HandlerExecutor:
     def count_queued(self) -> int:
         """Count the calls that wait for a free concurrency slot or for the user loop."""
         queued_at_limits = len(self.sync_limit) + sum(map(len, self._limit_by_method.values()))
-        return queued_at_limits + len(self._post_time_by_call)
+        return queued_at_limits + len(self._posted_calls)
 
     def name_handler(self, call: IncomingCall) -> str:
         """Return the name by which messages refer to the handler, such as "actor-0.step"."""
@@ -209,8 +212,6 @@ class HandlerExecutor:
         if tasks:
             await asyncio.wait(tasks)
 
-        if self._blocked_loop_timer is not None:
-            self._blocked_loop_timer.cancel()
         if self._user_loop is not None:
             # The wait has a limit, since a handler may be blocking that loop.
             tasks_ended = asyncio.wrap_future(self._user_loop.cancel_handler_tasks())
@@ -349,7 +350,7 @@ class HandlerExecutor:
             self._post_to_user_loop(call)
         except (OSError, RuntimeError) as error:
             # The first call creates the user loop and its thread, which a limit may forbid.
-            self._post_time_by_call.pop(call, None)
+            self._posted_calls.pop(call, None)
             if call.limit is not None:
                 call.limit.finish(call)
             self._report_start_failure(call, error)
@@ -357,28 +358,15 @@ class HandlerExecutor:
     def _post_to_user_loop(self, call: IncomingCall) -> None:
         if self._user_loop is None:
             self._user_loop = user_loop.get()
-        if self._blocked_loop_timer is None:
-            self._blocked_loop_timer = self._loop.call_later(
-                _BLOCKED_LOOP_WARNING_S, self._warn_if_user_loop_blocked
-            )
-        self._post_time_by_call[call] = self._loop.time()
+        self._posted_call_watch.add(call, _BLOCKED_LOOP_WARNING_S)
         self._user_loop.post(self._start_on_user_loop, call)
 
-    def _warn_if_user_loop_blocked(self) -> None:
-        """Warn once if some code blocks the user loop so that calls cannot start, and name it."""
+    def _warn_of_blocked_user_loop(self, call: IncomingCall) -> None:
+        """Warn once that some code blocks the user loop so that calls cannot start, and name it."""
         assert self._user_loop is not None
-        oldest = next(iter(self._post_time_by_call.copy().items()), None)
-        if oldest is None:
-            self._blocked_loop_timer = None
+        if self._has_warned_of_blocked_loop or self._is_closed:
             return
-        call, posted_at = oldest
-        seconds_left = posted_at + _BLOCKED_LOOP_WARNING_S - self._loop.time()
-        if seconds_left > 0:
-            self._blocked_loop_timer = self._loop.call_later(
-                seconds_left, self._warn_if_user_loop_blocked
-            )
-            return
-        # The expired timer stays in place, so that no later call sets another one.
+        self._has_warned_of_blocked_loop = True
         logger.warning(
             "%s() has waited for %g s to begin, since other async code of this process does not "
             "await. Move what blocks into asyncio.to_thread() or a plain method. It is in:\n%s",
@@ -424,7 +412,7 @@ class HandlerExecutor:
         task.add_done_callback(self._on_task_done)
 
     def _mark_handler_started(self, call: IncomingCall) -> None:
-        self._post_time_by_call.pop(call, None)
+        self._posted_calls.pop(call, None)
         current_handler.set(call)
         if call.reports_start:
             self._run_on_peer_loop(self._listener.on_handler_started, call)
@@ -470,15 +458,42 @@ class HandlerExecutor:
         error: BaseException | None = None
         try:
             self._prepare_thread(call)
-            value = self._encode_result(call, self._invoke_handler(call))
+            result = self._invoke_handler(call)
+            if call.method.raw and isinstance(result, asyncio.Future):
+                self._answer_when_done(call, result)
+                return
+            value = self._encode_result(call, result)
         except BaseException as raised:
             if _is_from_signal(raised):
                 raise
             error = raised
-        call.thread = 0
+        finally:
+            call.thread = 0
         self._report_outcome(call, value, error)
         del error  # See `_run_async_handler`.
         self._clean_up_ended_call(call)
+
+    def _answer_when_done(self, call: IncomingCall, answer: asyncio.Future[codec.Encoded]) -> None:
+        """Let the future `answer` stand for the task of `call`, so that cancelling reaches it.
+
+        It belongs to the peer loop. A `RuntimeFault` in it reaches the caller as itself.
+        """
+
+        def report_answer(done: asyncio.Future[codec.Encoded]) -> None:
+            self._forget_task(done)
+            if done.cancelled():
+                self._listener.abandon(call)
+                return
+            error = done.exception()
+            if error is None:
+                self._listener.on_handler_ended(call, done.result(), None)
+            else:
+                refusal = CallRefused(error) if isinstance(error, RuntimeFault) else error
+                self._listener.on_handler_ended(call, None, refusal)
+
+        call.task = answer
+        self._peer_loop_tasks[answer] = call
+        answer.add_done_callback(report_answer)
 
     def _report_outcome(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Pass the outcome of a handler to the listener, by the quickest way from this loop."""
@@ -488,7 +503,7 @@ class HandlerExecutor:
         # A lone answer is quicker without the peer loop. Many are quicker in one message of it.
         is_alone = (
             len(self._user_loop_tasks) <= 1
-            and not self._post_time_by_call
+            and not self._posted_calls
             and not self._mailbox.count_pending()
         )
         if value is not None and is_alone and self._listener.reply_from_thread(call, value):
@@ -501,14 +516,14 @@ class HandlerExecutor:
             task.exception()
         self._forget_task(task)
 
-    def _forget_task(self, task: asyncio.Task[None]) -> None:
+    def _forget_task(self, task: asyncio.Future[Any]) -> None:
         tasks = self._peer_loop_tasks if task in self._peer_loop_tasks else self._user_loop_tasks
         self._clean_up_ended_call(tasks.pop(task))
 
     def _clean_up_ended_call(self, call: IncomingCall) -> None:
         """Forget a call whose handler has ended, and give its concurrency slot to the next call."""
         call.task = None
-        self._post_time_by_call.pop(call, None)  # It may have been closed before it began.
+        self._posted_calls.pop(call, None)  # It may have been closed before it began.
         if call.limit is not None:
             self._run_on_peer_loop(self._release_concurrency_slot, call, call.limit)
 

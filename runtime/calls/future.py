@@ -333,7 +333,6 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         handler = current_handler.get()
 
         def wake() -> None:
-            warning_timer.cancel()
             if handler is not None:
                 handler.end_wait(self._calls)
             if not wakeup.done():
@@ -341,6 +340,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
 
         def wake_from_any_thread(_: Any) -> None:
             wait.end()
+            self._mailbox.wait_warnings.due_times.pop(warn, None)
             if loop is self._mailbox.loop and self._mailbox.is_loop_thread():
                 wake()
                 return
@@ -350,7 +350,8 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
                 logger.debug("the loop that awaited %s is closed", self._describe())
 
         wait = waits.Wait(self._list_awaited, is_task=True)
-        warning_timer = loop.call_later(waits.WARN_AFTER_S, self._warn_of_long_wait, wait)
+        warn = partial(self._warn_of_long_wait, wait)
+        self._mailbox.wait_warnings.add(warn, waits.WARN_AFTER_S)
         if handler is not None:
             handler.begin_wait(self._calls)
         self.add_done_callback(wake_from_any_thread)

@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
+
 from runtime.base.wait_records import ServedCall
 from runtime.calls.directory import get_actor_name
 from runtime.calls.method_table import ExportedMethod
@@ -20,69 +22,43 @@ CLOSED = 2
 """The state of a call that needs no answer any more. Its handler may still be running."""
 
 
-class IncomingCall:
+class IncomingCall(msgspec.Struct, eq=False):
     """One call of another process, from its arrival until its handler has ended."""
 
-    __slots__ = (
-        "_on_wait",
-        "_waits",
-        "arrived_at",
-        "deadline",
-        "has_timer",
-        "id",
-        "kind",
-        "limit",
-        "link",
-        "method",
-        "origin",
-        "payload",
-        "reports_start",
-        "state",
-        "stream",
-        "task",
-        "thread",
-    )
+    link: Link
+    id: int
+    method: ExportedMethod
+    kind: int
+    """How the call is answered: `UNARY`, `CAST` or `STREAM` of `wire.messages`."""
+    payload: Any
+    """The body and the buffers of the arguments. None once the handler has been called."""
+    on_wait: Callable[[IncomingCall], None]
+    """Is called whenever the handler begins to wait."""
+    origin: str = ""
+    """The process on whose behalf the caller relays this call, or "" if there is none."""
+    arrived_at: float = msgspec.field(default_factory=time.monotonic)
+    state: int = QUEUED
+    reports_start: bool = False
+    """True if the caller is sent a notice when the handler begins."""
+    has_timer: bool = False
+    deadline: float | None = None
+    """The time at which the caller gives up, on the loop's clock. None means never."""
+    limit: ConcurrencyLimit | None = None
+    """The limit that the call queues for. None if its handler has no limit."""
+    stream: Any = None
+    """The `StreamProducer` of a streaming call."""
+    task: Any = None
+    """The asyncio task of an async handler, while it runs."""
+    thread: int = 0
+    """The `threading.get_ident()` of the thread that runs a sync handler, while it does."""
+    _waits: dict[int, list[Sequence[OutgoingCall]]] = msgspec.field(default_factory=dict)
+    """The lists of calls that the handler waits for, with one entry for each waiter.
 
-    def __init__(
-        self,
-        link: Link,
-        id: int,
-        method: ExportedMethod,
-        kind: int,
-        payload: Any,
-        on_wait: Callable[[IncomingCall], None],
-    ) -> None:
-        """Create a queued call. `on_wait` is called whenever its handler begins to wait."""
-        self.link = link
-        self.id = id
-        self.method = method
-        self.kind = kind
-        """How the call is answered: `UNARY`, `CAST` or `STREAM` of `wire.messages`."""
-        self.payload = payload
-        """The body and the buffers of the arguments. None once the handler has been called."""
-        self._on_wait = on_wait
-        self.origin = ""
-        """The process on whose behalf the caller relays this call, or "" if there is none."""
-        self.arrived_at = time.monotonic()
-        self.state = QUEUED
-        self.reports_start = False
-        """True if the caller is sent a notice when the handler begins."""
-        self.has_timer = False
-        self.deadline: float | None = None
-        """The time at which the caller gives up, on the loop's clock. None means never."""
-        self.limit: ConcurrencyLimit | None = None
-        """The limit that the call queues for. None if its handler has no limit."""
-        self.stream: Any = None
-        """The `StreamProducer` of a streaming call."""
-        self.task: Any = None
-        """The asyncio task of an async handler, while it runs."""
-        self.thread = 0
-        """The `threading.get_ident()` of the thread that runs a sync handler, while it does."""
-        self._waits: dict[int, list[Sequence[OutgoingCall]]] = {}
-        """The lists of calls that the handler waits for, with one entry for each waiter.
+    The key is the list's `id`, since a handler may await thousands at once.
+    """
 
-        The key is the list's `id`, since a handler may await thousands at once.
-        """
+    def __repr__(self) -> str:
+        return f"<call {self.id} of {self.method.name}() from {self.peer}>"
 
     @property
     def peer(self) -> str:
@@ -117,7 +93,7 @@ class IncomingCall:
         Any thread may call this.
         """
         self._waits.setdefault(id(calls), []).append(calls)
-        self._on_wait(self)
+        self.on_wait(self)
 
     def end_wait(self, calls: Sequence[OutgoingCall]) -> None:
         """Record that a wait of the handler, which `begin_wait` has recorded, is over."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 import os
 import threading
 import weakref
@@ -16,6 +17,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, cast
 
+from runtime.calls.timers import OverdueWatch
 from runtime.errors import Closed, MisuseError
 
 logger = logging.getLogger(__name__)
@@ -52,6 +54,8 @@ class Mailbox:
         Context().run(loop.add_reader, self._eventfd, self._on_wakeup)
         self.is_delivering = False
         """True while the loop runs work that was posted."""
+        self.wait_warnings = OverdueWatch[Callable[[], None]](loop, operator.call)
+        """The functions that warn of a long `await` for this loop's work."""
 
     def is_loop_thread(self) -> bool:
         """Return whether the calling thread is the loop's own."""

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from runtime.base.annotations import read_signature
 from runtime.calls.method import (
@@ -25,7 +27,7 @@ _MAX_LISTED_METHODS = 40
 """The error for an unknown method lists at most this many known ones."""
 
 
-class ExportedMethod(NamedTuple):
+class ExportedMethod(msgspec.Struct, frozen=True):
     """One exposed method: its handler, and how that is run. `method.rpc` explains the options."""
 
     name: str

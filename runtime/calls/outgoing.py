@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from runtime.calls.gpu_staging import Staging, find_staging
+import msgspec
+
+from runtime.calls.gpu_staging import Staging
 from runtime.transport.base import Link, Record
 from runtime.wire import messages
-from runtime.wire.carried import find_carried
 from runtime.wire.codec import Encoded
 from runtime.wire.frames import Buffer
 
@@ -73,58 +74,38 @@ class HandOverFunction(Protocol):
     ) -> None: ...
 
 
-class OutgoingCall:
+class OutgoingCall(msgspec.Struct, eq=False):
     """One call that this process has made, from its creation until its answer."""
 
-    __slots__ = (
-        "arguments_ready",
-        "callback",
-        "deadline",
-        "id",
-        "is_in_flight",
-        "link",
-        "method",
-        "options",
-        "payload",
-        "retries_left",
-        "route",
-        "size",
-        "staging",
-        "started_at",
-        "target",
-    )
+    id: int
+    target: str
+    method: str
+    payload: Encoded | None
+    """The arguments. They are kept until the answer comes, since a retry sends them again."""
+    options: CallOptions
+    callback: AnswerCallback | None = None
+    """Receives the answer. None once the call is settled or abandoned."""
+    route: Any = None
+    """The `routes.Route` to the callee."""
+    size: int = 0
+    """How many bytes of the send window the call takes up."""
+    started_at: float = 0.0
+    deadline: float | None = None
+    staging: Staging | None = None
+    """Done when the GPU tensors among the arguments are copied. None if there are none."""
+    arguments_ready: Any = None
+    """A `Future` that is done when the futures that are arguments are. None without any."""
+    retry_count: int = 0
+    """How many of the retries that the options allow are used up."""
+    is_in_flight: bool = False
+    """True while the call's size counts against the send window of its route."""
+    link: Link | None = None
+    """The link that the call was sent on. None until it is sent."""
 
-    route: Any
-    """The `routes.Route` to the callee. `Caller.call` sets it."""
-
-    def __init__(
-        self, id: int, target: str, method: str, payload: Encoded, options: CallOptions
-    ) -> None:
-        self.id = id
-        self.target = target
-        self.method = method
-        self.options = options
-        self.payload: Encoded | None = payload
-        """The arguments. They are kept until the answer comes, since a retry sends them again."""
-        self.size = measure_size(*payload)
-        self.staging: Staging | None = None
-        """Done when the GPU tensors among the arguments are copied. None if there are none."""
-        self.arguments_ready: Any = None
-        """A `Future` that is done when the futures that are arguments are. None without any."""
-        if payload.buffers:
-            self.staging = find_staging(payload.buffers)
-            carried = find_carried(payload.buffers)
-            if carried is not None:
-                self.arguments_ready = carried.ready
-        self.retries_left = options.retry if options.idempotent else 0
-        self.is_in_flight = False
-        """True while the call's size counts against the send window of its route."""
-        self.started_at = 0.0
-        self.deadline: float | None = None
-        self.callback: AnswerCallback | None = None
-        """Receives the answer. None once the call is settled or abandoned."""
-        self.link: Link | None = None
-        """The link that the call was sent on. None until it is sent."""
+    @property
+    def retries_left(self) -> int:
+        """Return how often the call may still be sent again."""
+        return self.options.retry - self.retry_count if self.options.idempotent else 0
 
     def __repr__(self) -> str:
         return f"{self.target}.{self.method}()"

@@ -15,8 +15,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
+
+import msgspec
 
 from runtime.calls.directory import PeerAddress
 from runtime.calls.locator import Locator
@@ -43,6 +46,14 @@ new weights, could wait for ever behind small calls whose handlers are waiting f
 """
 
 
+class FollowUp(msgspec.Struct):
+    """A cast of `Caller.send_follow_up` that is not known to have arrived."""
+
+    next_call_id: int
+    """The calls from this id on were made after the cast."""
+    on_link_lost: Callable[[], None]
+
+
 class Route:
     """The link to one callee, and the calls that wait to be sent on it.
 
@@ -66,6 +77,7 @@ class Route:
         """The size of the calls that wait on this route."""
         self.losses_sent = 0
         """How many of the fence's lost processes were named on `link`."""
+        self.follow_ups: deque[FollowUp] = deque()
         self._transmit = transmit
         self._window_bytes: float = SEND_WINDOW_BYTES
         self._window_callbacks: list[Callable[[], None]] = []

@@ -29,7 +29,7 @@ from runtime.calls.references.arguments import list_direct_futures, when_ready
 from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.errors import RuntimeFault
 from runtime.wire.carried import find_carried
-from runtime.wire.codec import Encoded, encode_arguments
+from runtime.wire.codec import Encoded, encode_arguments, encode_scalar_arguments
 
 MethodRef = str | Callable[..., Any] | StubBase
 """The ways to say which method to call: by its name, by the function itself, or by a stub."""
@@ -69,17 +69,9 @@ def prepare_call(
     Raise `MisuseError` for arguments that cannot be sent.
     """
     name = get_rpc_name(method)
-    # The test is in line, so that a call without futures costs no function call.
-    if EncodedFuture in map(type, (*args, *kwargs.values())):
-        payload = _encode_with_direct_futures(args, kwargs)
-    else:
-        payload = encode_arguments(
-            args,
-            kwargs,
-            wait_for_gpu=not is_in_event_loop(),
-            for_staging=True,
-            carries_futures=True,
-        )
+    payload = None if kwargs else encode_scalar_arguments(args)
+    if payload is None:
+        payload = _encode_any_arguments(args, kwargs)
     if options.blocks:
         endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
     if payload.buffers:
@@ -93,17 +85,16 @@ def prepare_call(
     return PreparedCall(name, payload, options)
 
 
-def _encode_with_direct_futures(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Encoded:
+def _encode_any_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Encoded:
     """Encode arguments so that the values of the futures among them may be enclosed."""
-    other_args, other_kwargs, futures = enclosed.set_aside(args, kwargs)
+    futures: dict[str, Any] = {}
+    if EncodedFuture in map(type, (*args, *kwargs.values())):
+        args, kwargs, futures = enclosed.set_aside(args, kwargs)
     payload = encode_arguments(
-        other_args,
-        other_kwargs,
-        wait_for_gpu=not is_in_event_loop(),
-        for_staging=True,
-        carries_futures=True,
+        args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True, carries_futures=True
     )
-    enclosed.carry(payload, futures)
+    if futures:
+        enclosed.carry(payload, futures)
     return payload
 
 

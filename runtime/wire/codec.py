@@ -6,10 +6,11 @@ tensors do, and `remote` how exceptions do.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Annotated, Any
 
-import msgpack
+import msgspec
 
 from runtime.errors import MisuseError, WireError
 from runtime.wire.frames import Buffer
@@ -26,12 +27,16 @@ __all__ = [
     "encode",
     "encode_arguments",
     "encode_error",
+    "encode_scalar_arguments",
     "join_payloads",
     "split_payloads",
 ]
 
-# Threads can share this packer, because it runs no Python code while it packs.
-_pack = msgpack.Packer().pack
+_new_tuple = tuple.__new__
+"""Makes a named tuple in half the time that its class takes."""
+
+_ItemTable = list[tuple[bytes, Annotated[int, msgspec.Meta(ge=0)]]]
+"""The body of each joined item, and the number of its buffers."""
 
 
 def encode_arguments(
@@ -43,16 +48,8 @@ def encode_arguments(
     carries_futures: bool = False,
 ) -> Encoded:
     """Encode the arguments of one call. Raises `MisuseError`, naming one that cannot be sent."""
-    arguments: list[Any]
-    if kwargs:
-        arguments = [list(args), dict(kwargs)]
-    else:
-        encoded = encode_scalar_arguments(args)
-        if encoded is not None:
-            return encoded
-        arguments = [list(args), None]
     return encode(
-        arguments,
+        [list(args), dict(kwargs) if kwargs else None],
         what=_name_argument,
         wait_for_gpu=wait_for_gpu,
         for_staging=for_staging,
@@ -87,33 +84,36 @@ def decode_arguments(
 
 
 def join_payloads(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
-    """Combine plain data in `head` and encoded `items` into one payload. Raises `MisuseError`."""
-    try:
-        item_table = [(item_body, len(item_buffers)) for item_body, item_buffers in items]
-        body = _pack((head, item_table))
-    except (TypeError, ValueError, OverflowError) as error:
-        raise MisuseError(f"cannot be sent: {error}") from error
+    """Combine `head`, a message or plain data, with encoded `items`. Raises `MisuseError`."""
+    item_table = []
     buffers: list[Buffer] = []
-    for _, item_buffers in items:
+    for item_body, item_buffers in items:
+        item_table.append((item_body, len(item_buffers)))
         buffers += item_buffers
-    return Encoded(body, buffers)
+    try:
+        return _new_tuple(Encoded, (msgspec.msgpack.encode((head, item_table)), buffers))
+    except (TypeError, ValueError, OverflowError, msgspec.EncodeError) as error:
+        raise MisuseError(f"cannot be sent: {error}") from error
 
 
-def split_payloads(joined: Encoded) -> tuple[Any, list[Encoded]]:
+def split_payloads(joined: Encoded, head_type: object = Any) -> tuple[Any, list[Encoded]]:
     """Return the head and the items that `join_payloads` has combined. Raises only `WireError`."""
     body, buffers = joined
-    items = []
-    next_buffer = 0
     try:
-        head, item_table = msgpack.unpackb(body)
-        for item_body, buffer_count in item_table:
-            if type(item_body) is not bytes or type(buffer_count) is not int or buffer_count < 0:
-                raise WireError("malformed items")
-            item_buffers = list(buffers[next_buffer : next_buffer + buffer_count])
-            items.append(Encoded(item_body, item_buffers))
-            next_buffer += buffer_count
-    except (ValueError, TypeError) as error:
+        head, item_table = _make_joined_decoder(head_type).decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise WireError("malformed items", str(error)[:200]) from None
-    if next_buffer != len(buffers):
-        raise WireError("malformed items", f"{next_buffer} buffers announced, {len(buffers)} came")
+    items = []
+    start = 0
+    for item_body, buffer_count in item_table:
+        end = start + buffer_count
+        items.append(_new_tuple(Encoded, (item_body, list(buffers[start:end]))))
+        start = end
+    if start != len(buffers):
+        raise WireError("malformed items", f"{start} buffers announced, {len(buffers)} came")
     return head, items
+
+
+@functools.cache
+def _make_joined_decoder(head_type: Any) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(tuple[head_type, _ItemTable])

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgpack
+import msgspec
 
 from runtime.errors import WireError
 
@@ -36,7 +37,7 @@ class Record(NamedTuple):
     buffers: Sequence[Buffer] = ()
 
 
-class RecordBatch(NamedTuple):
+class RecordBatch(msgspec.Struct):
     """The kind and the records of one message."""
 
     kind: int
@@ -162,7 +163,7 @@ def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> Recor
         record = _new_tuple(Record, (header, buffers))
         if len(header) > limits.header_bytes or len(buffers) > limits.record_buffers:
             check_record(record, limits)  # It raises the error.
-        return _new_tuple(RecordBatch, (DATA, [record]))
+        return RecordBatch(DATA, [record])
 
     if not head:
         raise WireError("truncated", "an empty first part")

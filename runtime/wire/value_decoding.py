@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgpack
+import msgspec
 
 from runtime.base.imports import get_imported
 from runtime.errors import WireError
@@ -58,16 +59,15 @@ def decode(
         raise WireError("malformed value", f"{type(error).__name__}: {error}"[:200]) from None
 
 
-class _ValueDecoder:
+class _ValueDecoder(msgspec.Struct):
     """Decodes the extension types of one value, as msgpack meets them."""
 
-    def __init__(self, buffers: Sequence[Buffer], pickle: bool, may_import: bool) -> None:
-        self._buffers = buffers
-        self._pickle = pickle
-        self._may_import = may_import
-        self._referable_values: list[Any] = []
-        """The extension values so far, by the number that a reference gives."""
-        self._depth = 0
+    _buffers: Sequence[Buffer]
+    _pickle: bool
+    _may_import: bool
+    _referable_values: list[Any] = msgspec.field(default_factory=list)
+    """The extension values so far, by the number that a reference gives."""
+    _depth: int = 0
 
     def decode_extension(self, code: int, data: bytes) -> Any:
         """Return the value of one extension type. This is msgpack's `ext_hook`."""

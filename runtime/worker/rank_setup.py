@@ -99,10 +99,11 @@ class HandlerGpu:
         role = spec.job.roles[spec.info.role]
         # The workers of other roles see their own GPU as device 0, where each thread begins.
         self._must_choose_gpu = role.kind == "elastic" or role.rank_based_gpu_selection
+        self._main_thread_id = threading.main_thread().ident
 
     def enter(self) -> None:
         """Prepare the calling thread for a handler."""
-        if threading.current_thread() is threading.main_thread():
+        if threading.get_ident() == self._main_thread_id:
             return  # It is on the device that the constructor has left it on.
         if self._must_choose_gpu and get_imported("torch") is not None:
             if gpu.get_selected() is None:

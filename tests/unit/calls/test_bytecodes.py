@@ -32,10 +32,10 @@ from runtime.transport.host import HostTransport
 from tests.unit.calls.support import Directory
 
 BYTECODES = {
-    (3, 11): {"blocking": 3959, "async": 5557},
-    (3, 12): {"blocking": 3642, "async": 5060},
-    (3, 13): {"blocking": 3682, "async": 5160},
-    (3, 14): {"blocking": 3901, "async": 5489},
+    (3, 11): {"blocking": 3494, "async": 4852},
+    (3, 12): {"blocking": 3219, "async": 4418},
+    (3, 13): {"blocking": 3283, "async": 4526},
+    (3, 14): {"blocking": 3490, "async": 4831},
 }
 """What one call runs in the package and in Python's library, in caller and callee together."""
 

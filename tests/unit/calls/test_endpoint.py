@@ -505,7 +505,7 @@ async def test_an_answer_to_nobody_and_a_cancel_of_nothing_do_no_harm() -> None:
         inbound.send(messages.encode(messages.ErrorRecord(4711, b"\xc1")))
         link.send(messages.encode(messages.CancelRecord(4711)))
         link.send(
-            messages.encode(messages.CallRecord(1, "hang", None, 0, "", b""))
+            messages.encode(messages.CallRecord(1, "hang", None, 0, b""))
         )  # an id that is in use
         await settle()
         assert a.statistics().late_answers == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Iterator
+from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
@@ -223,8 +224,9 @@ def test_options_of_export_beat_those_of_rpc() -> None:
     async def f() -> None: ...
 
     exports = MethodTable("a-0")
-    assert exports.add("f", f)[2:5] == (True, 2, False)
-    assert exports.add("g", f, concurrency=5, pickle=True)[2:5] == (True, 5, True)
+    settings = attrgetter("is_async", "concurrency", "pickle")
+    assert settings(exports.add("f", f)) == (True, 2, False)
+    assert settings(exports.add("g", f, concurrency=5, pickle=True)) == (True, 5, True)
 
 
 def test_what_cannot_be_exported_is_refused() -> None:

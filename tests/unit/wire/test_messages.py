@@ -32,7 +32,7 @@ buffers = st.lists(st.binary(max_size=5), max_size=3).map(tuple)
 deadlines = st.none() | st.floats(0, 1e9)
 some_messages = (
     st.builds(
-        CallRecord, ids, names, deadlines, st.integers(0, 2), st.just("") | names, bodies, buffers
+        CallRecord, ids, names, deadlines, st.integers(0, 2), bodies, st.just("") | names, buffers
     )
     | st.builds(ResultRecord, ids, bodies, buffers)
     | st.builds(ErrorRecord, ids, bodies, buffers)
@@ -45,13 +45,12 @@ some_messages = (
 @given(some_messages)
 def test_messages_come_out_as_they_went_in(sent: messages.DecodedRecord) -> None:
     got = messages.decode(messages.encode(sent))
-    assert type(got) is type(sent)
-    assert [tuple(field) if isinstance(field, list) else field for field in got] == list(sent)
+    assert got == sent
 
 
 def test_a_plain_call_keeps_the_form_that_every_version_reads() -> None:
     header = msgpack.packb([1, 5, "m", None, 0, b"body"])
-    call = CallRecord(5, "m", None, 0, "", b"body", ())
+    call = CallRecord(5, "m", None, 0, b"body")
     assert messages.encode(call).header == header
     assert messages.decode(Record(header)) == call
 
@@ -69,7 +68,7 @@ def test_a_method_name_that_no_peer_accepts_is_refused(name: str) -> None:
         messages.check_method_name(name)
 
 
-_GOOD: list[Any] = [1, 5, "m", None, 0, "", b""]
+_GOOD: list[Any] = [1, 5, "m", None, 0, b"", ""]
 
 
 @pytest.mark.parametrize(
@@ -79,17 +78,18 @@ _GOOD: list[Any] = [1, 5, "m", None, 0, "", b""]
         *([*_GOOD[:place], wrong, *_GOOD[place + 1 :]] for place, wrong in [
             (1, -1), (1, 2**63), (1, "5"), (1, True), (1, None), (2, ""), (2, "x" * 513), (2, b"m"),
             (3, -0.5), (3, math.nan), (3, math.inf), (3, "1"), (3, True), (3, 1e300),
-            (4, 3), (4, -1), (4, None), (4, True), (5, None), (5, b"a"),
-            (6, "text"), (6, None), (6, 1), (6, [b""]),
+            (4, 3), (4, -1), (4, None), (4, True), (6, None), (6, b"a"),
+            (5, "text"), (5, None), (5, 1), (5, [b""]),
         ]),
-        _GOOD[:-1], [*_GOOD, 1], [2, 1], [2, -1, b""], [2, 1, None], [3, "1", b""], [4], [4, -1],
+        _GOOD[:-2], [*_GOOD, 1], [*_GOOD, [b""]], [*_GOOD, [], 1], [2, 1, b"", [b""]],
+        [2, 1], [2, -1, b""], [2, 1, None], [3, "1", b""], [4], [4, -1],
         [4, 1, 1], [5, None], [5, 1, b""], [6], [6, ""], [6, 1],
     ],
 )  # fmt: skip
 def test_wrong_fields_are_refused(fields: object) -> None:
     with pytest.raises(WireError) as caught:
         messages.decode(Record(msgpack.packb(fields)))
-    assert caught.value.reason in {"malformed message", "unknown message"}
+    assert caught.value.reason == "malformed message"
 
 
 def test_messages_without_body_have_no_buffers() -> None:

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Generic
 
 from runtime.base import waits
-from runtime.base.messages import AnswerT, decode_answer, encode
+from runtime.base.messages import AnswerT, find_answer_type
 from runtime.base.wait_records import OpenWait
 from runtime.calls.directory import PeerAddress, get_actor_name
 from runtime.calls.endpoint import Endpoint
@@ -40,8 +40,7 @@ from runtime.queues.messages import (
     SettleLease,
 )
 from runtime.transport.base import Link
-from runtime.wire import codec
-from runtime.wire.codec import Encoded
+from runtime.wire.codec import Encoded, join_payloads, split_payloads
 
 logger = logging.getLogger(__name__)
 
@@ -240,7 +239,7 @@ class QueueClient:
             message.timeout = float(max(0.0, request.deadline - self._loop.time()))
         options = _PUT_OPTIONS if isinstance(message, PutItems) else _UNTHROTTLED_OPTIONS
         try:
-            payload = codec.join_payloads(encode(message), request.items)
+            payload = join_payloads(message, request.items)
             request.call = self.endpoint.caller.call(
                 self._owner, self._method, payload, request.handle_call_end, options
             )
@@ -267,7 +266,7 @@ class QueueClient:
 
         # The call is refused if this process's endpoint is closed.
         with contextlib.suppress(RuntimeFault):
-            payload = codec.join_payloads(encode(message), items)
+            payload = join_payloads(message, items)
             self.endpoint.caller.call(
                 owner, self._method, payload, handle_call_end, _UNTHROTTLED_OPTIONS
             )
@@ -285,8 +284,7 @@ class QueueClient:
         request.answered_call_id = call.id
         request.items = ()
         message = request.message
-        head, items = codec.split_payloads(value)
-        answer = decode_answer(message, head)
+        answer, items = split_payloads(value, find_answer_type(type(message)))
         reply = (answer, items)
         if self._is_users:
             waits.progress.items_moved += answer.taken if type(answer) is PutResult else len(items)
@@ -294,12 +292,15 @@ class QueueClient:
         # Leased items need no confirmation, because they come back by themselves.
         if not (isinstance(message, GetItems) and items and not message.lease):
             self._settle_request(request, reply)
-        elif call.link is not None and call.link.delivers_after_death:
-            self._notify_owner(call.route.address, ConfirmDelivery(call.id))
+            return
+        confirmation = ConfirmDelivery(call.id)
+        confirm_by_call = partial(self._notify_owner, call.route.address, confirmation)
+        if call.link is not None and call.link.delivers_after_death:
+            # Nothing waits for an answer here, so one is asked for only if the link breaks.
+            self.endpoint.caller.send_follow_up(call, join_payloads(confirmation), confirm_by_call)
             self._settle_when_flushed(call.link, request, reply, 0.0)
         else:
-            settle = partial(self._settle_request, request, reply)
-            self._notify_owner(call.route.address, ConfirmDelivery(call.id), on_done=settle)
+            confirm_by_call(on_done=partial(self._settle_request, request, reply))
 
     def _settle_when_flushed(
         self, link: Link, request: PendingRequest[Any], reply: Any, delay_s: float

@@ -6,10 +6,10 @@ still encoded (`codec.join_payloads`).
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, get_args
+from typing import NamedTuple
 
-from runtime.base.messages import AnswerT, Payload, Request, decode, get_tag
-from runtime.errors import Closed, MisuseError
+from runtime.base.messages import AnswerT, Payload, Request
+from runtime.errors import Closed
 
 # -- answers --------------------------------------------------------------------------------------
 
@@ -144,15 +144,3 @@ AnyQueueRequest = (
     | CloseQueue
     | GetQueueStatistics
 )
-
-_CLASS_BY_TAG = {get_tag(each): each for each in get_args(AnyQueueRequest)}
-
-
-def decode_queue_request(data: Any) -> AnyQueueRequest:
-    """Convert a list that has arrived to a request. Raise `MisuseError` or `WireError`."""
-    # Decoding to one class is several times faster than decoding to the union.
-    tag = str(data[0]) if isinstance(data, list) and data else None
-    if tag not in _CLASS_BY_TAG:
-        raise MisuseError(f"a queue has no operation {tag!r}")
-    request: AnyQueueRequest = decode(data, _CLASS_BY_TAG[tag])
-    return request

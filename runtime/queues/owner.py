@@ -3,14 +3,19 @@
 Items stay encoded: only their consumer decodes them. The owner keeps what it has given to a get
 until the consumer confirms the delivery or, for a lease, acknowledges each item. If the consumer
 gives up or dies before that, the items come back to the front of the queue, in order.
+
+A put or a get has a future of its encoded answer. Cancelling that withdraws the request.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable
+from functools import partial
 from typing import Any
+
+import msgspec
 
 from runtime.base.wait_records import QueueLevel
 from runtime.errors import Closed, LeaseLost, MisuseError
@@ -23,7 +28,7 @@ from runtime.queues.messages import (
     QueueStatistics,
     build_drained_error,
 )
-from runtime.wire.codec import Encoded
+from runtime.wire.codec import Encoded, join_payloads
 from runtime.wire.frames import LIMITS
 
 _RATE_WINDOW_S = 10.0
@@ -48,40 +53,32 @@ class ItemGroup:
         self.size = sum(map(_count_item_bytes, items))
 
 
-class _WaitingPut:
+class _WaitingPut(msgspec.Struct, eq=False):
     """A put request that waits for room, with the item groups that are not in the queue yet."""
 
-    __slots__ = ("done", "groups", "taken")
-
-    def __init__(self, groups: Iterable[ItemGroup]) -> None:
-        self.groups = deque(groups)
-        self.taken = 0
-        """How many items have gone in."""
-        self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    answer: asyncio.Future[Encoded]
+    groups: deque[ItemGroup]
+    item_count: int
+    taken: int = 0
+    """How many items have gone in."""
 
 
-class _WaitingGet:
+class _WaitingGet(msgspec.Struct, eq=False):
     """A get request that waits for items."""
 
-    __slots__ = ("call_id", "done", "peer", "request")
-
-    def __init__(self, request: GetItems, peer: str, call_id: int) -> None:
-        self.request = request
-        self.peer = peer
-        self.call_id = call_id
-        self.done: asyncio.Future[list[ItemGroup]] = asyncio.get_running_loop().create_future()
+    answer: asyncio.Future[Encoded]
+    request: GetItems
+    peer: str
+    call_id: int
 
 
-class _Delivery:
+class _Delivery(msgspec.Struct):
     """The items that were handed to one get request, and may still return to the queue."""
 
-    __slots__ = ("expiry", "groups", "leased")
-
-    def __init__(self, groups: list[ItemGroup], leased: dict[int, ItemGroup] | None) -> None:
-        self.groups = groups
-        self.leased = leased
-        """For a lease, the unsettled items by their place in the answer. None for a plain get."""
-        self.expiry: asyncio.TimerHandle | None = None
+    groups: list[ItemGroup]
+    leased: dict[int, ItemGroup] | None
+    """For a lease, the unsettled items by their place in the answer. None for a plain get."""
+    expiry: asyncio.TimerHandle | None = None
 
     def list_unsettled(self) -> list[ItemGroup]:
         """Return the item groups that return to the queue if the consumer gives up or dies now."""
@@ -157,37 +154,38 @@ class QueueOwner:
 
     # -- putting ----------------------------------------------------------------------------------
 
-    async def put(self, request: PutItems, items: list[Encoded]) -> PutResult:
+    def put(self, request: PutItems, items: list[Encoded]) -> asyncio.Future[Encoded]:
         """Add items to the queue as there is room, until all are in or the request times out.
 
-        Raise `Closed`, or `MisuseError` for what can never fit.
+        The answer is a `PutResult`, or `Closed` if the queue is closed meanwhile. Raise `Closed`
+        if it is closed already, and `MisuseError` for what can never fit.
         """
         if self.closed:
             raise Closed(f"queue {self._name!r} is closed")
         # A group gets its number when it goes in.
         if request.is_group:
-            put = _WaitingPut([ItemGroup(0, items, request.version)])
+            groups = [ItemGroup(0, items, request.version)]
         else:
-            put = _WaitingPut([ItemGroup(0, [item], request.version) for item in items])
+            groups = [ItemGroup(0, [item], request.version) for item in items]
+        put = _WaitingPut(asyncio.Future(), deque(groups), len(items))
         self._check_can_fit(put, request.is_group)
 
         self._put_rate.sample(self._put_total)
         self._waiting_puts[put] = None
         self._serve_waiting_requests()
-        try:
-            if not put.done.done():
-                await asyncio.wait([put.done], timeout=request.timeout)
-        finally:
-            if put in self._waiting_puts:
-                # It has timed out or was cancelled. A smaller put behind it may fit.
-                del self._waiting_puts[put]
-                self._serve_waiting_requests()
+        if not put.answer.done():
+            _end_wait_in_time(put.answer, request.timeout, partial(self._withdraw_put, put))
+        return put.answer
 
-        if not put.done.done():
-            why = f"{self._describe_full_queue()}; {put.taken} of {len(items)} went in"
-            return PutResult(put.taken, why)
-        put.done.result()  # This raises if the queue was closed meanwhile.
-        return PutResult(put.taken, None)
+    def _withdraw_put(self, put: _WaitingPut) -> None:
+        """End a put that has timed out or was cancelled, unless it has been answered."""
+        if put not in self._waiting_puts:
+            return
+        del self._waiting_puts[put]
+        self._serve_waiting_requests()  # A smaller put behind it may fit.
+        if not put.answer.done():
+            why = f"{self._describe_full_queue()}; {put.taken} of {put.item_count} went in"
+            put.answer.set_result(join_payloads(PutResult(put.taken, why)))
 
     def _check_can_fit(self, put: _WaitingPut, is_group: bool) -> None:
         """Raise `MisuseError` if a group or an item would not fit even into the empty queue."""
@@ -215,12 +213,10 @@ class QueueOwner:
 
     # -- getting ----------------------------------------------------------------------------------
 
-    async def get(
-        self, request: GetItems, peer: str, call_id: int
-    ) -> tuple[GetResult, list[Encoded]]:
-        """Wait for items for the call `call_id` of the process `peer`, and return them.
+    def get(self, request: GetItems, peer: str, call_id: int) -> asyncio.Future[Encoded]:
+        """Give items to the call `call_id` of the process `peer`, as soon as there are enough.
 
-        Raise `Closed` once the queue is closed and empty.
+        The answer is a `GetResult` with the items, or `Closed` once the queue is closed and empty.
         """
         if request.min_size > self._size:
             raise MisuseError(
@@ -230,30 +226,20 @@ class QueueOwner:
         if peer in self._dead_peers:
             raise Closed(f"{peer} is dead")
 
-        get = _WaitingGet(request, peer, call_id)
+        get = _WaitingGet(asyncio.Future(), request, peer, call_id)
         self._get_rate.sample(self._got_total)
         self._waiting_gets[get] = None
         self._serve_waiting_requests()
-        try:
-            if not get.done.done():
-                await asyncio.wait([get.done], timeout=request.timeout)
-            if peer in self._dead_peers:
-                raise asyncio.CancelledError
-        except asyncio.CancelledError:
-            # The get may have been served just before.
-            self._waiting_gets.pop(get, None)
-            self.give_back(peer, call_id)
-            raise
+        if not get.answer.done():
+            _end_wait_in_time(get.answer, request.timeout, partial(self._withdraw_get, get))
+        return get.answer
 
-        if get in self._waiting_gets:
-            del self._waiting_gets[get]
-            return GetResult([], self._describe_wait(request)), []
-        headers: list[GroupHeader] = []
-        items: list[Encoded] = []
-        for group in get.done.result():
-            headers.append(GroupHeader(group.number, len(group.items), group.version))
-            items += group.items
-        return GetResult(headers, None), items
+    def _withdraw_get(self, get: _WaitingGet) -> None:
+        """End a get that has timed out or was cancelled, unless it has been answered."""
+        self._waiting_gets.pop(get, None)
+        if not get.answer.done():
+            result = GetResult([], self._describe_wait(get.request))
+            get.answer.set_result(join_payloads(result))
 
     def _describe_wait(self, request: GetItems) -> str:
         """Describe what a get waits for, and what the queue has."""
@@ -320,15 +306,18 @@ class QueueOwner:
         for put in self._waiting_puts:
             text = f"queue {self._name!r} {why}"
             if put.taken:
-                total = put.taken + sum(len(group.items) for group in put.groups)
-                text += f"; {put.taken} of {total} items went in"
-            put.done.set_exception(Closed(text))
+                text += f"; {put.taken} of {put.item_count} items went in"
+            if not put.answer.done():
+                put.answer.set_exception(Closed(text))
         self._waiting_puts.clear()
         self._serve_waiting_requests()
 
     def handle_loss(self, peer: str, cause: str) -> None:
         """Requeue what a dead process was given and has not confirmed or acknowledged."""
         _add_to_bounded_set(self._dead_peers, peer)
+        for get in self._waiting_gets:
+            if get.peer == peer:
+                get.answer.cancel()
         call_ids = [call_id for holder, call_id in self._deliveries if holder == peer]
         for call_id in call_ids:
             self.give_back(peer, call_id)
@@ -383,14 +372,16 @@ class QueueOwner:
         hopeless = [get for get in self._waiting_gets if holders <= {get.peer}]
         for get in hopeless:
             del self._waiting_gets[get]
-            if not get.done.done():
+            if not get.answer.done():
                 error = build_drained_error(f"queue {self._name!r} is closed and empty")
-                get.done.set_exception(error)
+                get.answer.set_exception(error)
 
     def _admit_puts(self) -> bool:
         """Add items of waiting puts, in order, while there is room. Return whether any fitted."""
         total_before = self._put_total
         for put in list(self._waiting_puts):
+            if put.answer.cancelled():
+                continue  # It is withdrawn in the next turn of the loop.
             while put.groups and self._has_room_for(put.groups[0]):
                 group = put.groups.popleft()
                 group.number = self._put_total
@@ -400,8 +391,7 @@ class QueueOwner:
             if put.groups:
                 break
             del self._waiting_puts[put]
-            if not put.done.done():
-                put.done.set_result(None)
+            put.answer.set_result(join_payloads(PutResult(put.taken, None)))
         return self._put_total > total_before
 
     def _has_room_for(self, group: ItemGroup) -> bool:
@@ -422,11 +412,11 @@ class QueueOwner:
             if request.min_version is not None:
                 self._drop_items_older_than(request.min_version)
             has_enough = self._depth >= request.min_size or self.closed
-            if self._groups and has_enough and not get.done.done():
+            if self._groups and has_enough and not get.answer.cancelled():
                 del self._waiting_gets[get]
                 groups = self._take_groups(request.min_size, request.max_size)
                 self._record_delivery(get, groups)
-                get.done.set_result(groups)
+                get.answer.set_result(_encode_groups(groups))
                 is_any_served = True
         return is_any_served
 
@@ -495,6 +485,26 @@ class QueueOwner:
             self._requeued_total += len(group.items)
         self._groups = deque(sorted(self._groups, key=lambda group: group.number))
         self._serve_waiting_requests()
+
+
+def _end_wait_in_time(
+    answer: asyncio.Future[Encoded], timeout: float | None, withdraw: Callable[[], None]
+) -> None:
+    """Call `withdraw` after `timeout` seconds, and when `answer` is done or cancelled."""
+    answer.add_done_callback(lambda _: withdraw())
+    if timeout is not None:
+        timer = answer.get_loop().call_later(timeout, withdraw)
+        answer.add_done_callback(lambda _: timer.cancel())
+
+
+def _encode_groups(groups: list[ItemGroup]) -> Encoded:
+    """Return the answer to a get that has been given `groups`."""
+    headers = []
+    items: list[Encoded] = []
+    for group in groups:
+        headers.append(GroupHeader(group.number, len(group.items), group.version))
+        items += group.items
+    return join_payloads(GetResult(headers, None), items)
 
 
 def _add_to_bounded_set(recent: dict[Any, None], key: object) -> None:

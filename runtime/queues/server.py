@@ -1,17 +1,18 @@
-"""Serve a queue's owner over RPC: decode each request, call the owner, and encode the answer."""
+"""Serve a queue's owner over RPC: decode each request, and pass it to the owner."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
 
-from runtime.base.messages import encode
 from runtime.base.wait_records import QueueLevel
 from runtime.calls.directory import get_actor_name
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.execution import CallRefused
 from runtime.calls.handler_context import get_current_call
+from runtime.calls.method import PeerLoopRpcOptions
 from runtime.errors import RuntimeFault
 from runtime.queues.messages import (
+    AnyQueueRequest,
     CloseQueue,
     ConfirmDelivery,
     GetItems,
@@ -20,11 +21,11 @@ from runtime.queues.messages import (
     PutItems,
     ReturnItems,
     SettleLease,
-    decode_queue_request,
 )
 from runtime.queues.owner import QueueOwner
-from runtime.wire import codec
-from runtime.wire.codec import Encoded
+from runtime.wire.codec import Encoded, join_payloads, split_payloads
+
+_EMPTY_ANSWER = join_payloads(None)
 
 
 class QueueServer:
@@ -40,7 +41,8 @@ class QueueServer:
         # These two dicts serve as ordered sets of the processes that have ever put and got.
         self._producers: dict[str, None] = {}
         self._consumers: dict[str, None] = {}
-        endpoint.export(method, self._handle_request, raw=True)
+        options = PeerLoopRpcOptions(method, thread=False)
+        endpoint.export(method, self._handle_request, raw=True, options=options)
         endpoint.add_death_callback(owner.handle_loss)
 
     @property
@@ -57,38 +59,40 @@ class QueueServer:
         consumers = _list_actor_names(self._consumers)
         return [self.owner.measure_level(get_actor_name(self._own_peer), producers, consumers)]
 
-    async def _handle_request(self, payload: Encoded) -> Encoded:
-        """Carry out one request. Items stay encoded on their way in and out."""
-        head, items = codec.split_payloads(payload)
+    def _handle_request(self, payload: Encoded) -> Encoded | asyncio.Future[Encoded]:
+        """Return the answer to one request, or its future if the request has to wait."""
         owner = self.owner
         call = get_current_call()
-        answer: object = None
-        answer_items: Sequence[Encoded] = ()
+        peer = call.peer
         try:
-            request = decode_queue_request(head)
+            request, items = split_payloads(payload, AnyQueueRequest)
             match request:
                 case PutItems():
-                    self._producers[call.peer] = None
-                    answer = await owner.put(request, items)
+                    self._producers[peer] = None
+                    return _unwrap_if_done(owner.put(request, items))
                 case GetItems():
-                    self._consumers[call.peer] = None
-                    answer, answer_items = await owner.get(request, call.peer, call.id)
+                    self._consumers[peer] = None
+                    return _unwrap_if_done(owner.get(request, peer, call.id))
                 case ConfirmDelivery():
-                    owner.confirm_delivery(call.peer, request.call_id)
+                    owner.confirm_delivery(peer, request.call_id)
                 case GiveBack():
-                    owner.give_back(call.peer, request.call_id)
+                    owner.give_back(peer, request.call_id)
                 case ReturnItems():
                     owner.return_items(request.groups, items)
                 case SettleLease(call_id, place, is_acknowledged):
-                    owner.settle_lease(call.peer, call_id, place, is_acknowledged)
+                    owner.settle_lease(peer, call_id, place, is_acknowledged)
                 case CloseQueue():
                     owner.close()
                 case GetQueueStatistics():
-                    answer = owner.compute_statistics()
+                    return join_payloads(owner.compute_statistics())
         except RuntimeFault as error:
             # The caller gets this very error, not a `RemoteError` around it.
             raise CallRefused(error) from None
-        return codec.join_payloads(encode(answer), answer_items)
+        return _EMPTY_ANSWER
+
+
+def _unwrap_if_done(answer: asyncio.Future[Encoded]) -> Encoded | asyncio.Future[Encoded]:
+    return answer.result() if answer.done() else answer
 
 
 def _list_actor_names(peers: dict[str, None]) -> tuple[str, ...]:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from runtime.errors import Closed, LeaseLost, MisuseError
-from runtime.queues.messages import GetItems, PutItems
+from runtime.queues.messages import GetItems, PutItems, PutResult
 from runtime.queues.owner import QueueOwner
-from runtime.wire.codec import Encoded
+from runtime.wire.codec import Encoded, split_payloads
 
 pytestmark = pytest.mark.looptime
 
@@ -35,7 +35,9 @@ class Queue:
         whole: bool = False,
         size: int = 1,
     ) -> int:
-        result = await self.owner.put(PutItems(version, whole, timeout), items(*numbers, size=size))
+        request = PutItems(version, whole, timeout)
+        answer = await self.owner.put(request, items(*numbers, size=size))
+        result, _ = split_payloads(answer, PutResult)
         return result.taken
 
     async def get(
@@ -51,7 +53,8 @@ class Queue:
     ) -> list[int]:
         self.calls += 1
         id = self.calls
-        _, found = await self.owner.get(GetItems(least, most, version, lease, timeout), peer, id)
+        answer = await self.owner.get(GetItems(least, most, version, lease, timeout), peer, id)
+        _, found = split_payloads(answer)
         if took and not lease:
             self.owner.confirm_delivery(peer, id)
         return [item.body[0] for item in found]
@@ -204,3 +207,24 @@ async def test_rates_are_of_the_last_seconds() -> None:
     assert found.get_rate == pytest.approx(2, rel=0.2)
     await asyncio.sleep(20)
     assert queue.owner.compute_statistics().put_rate == 0
+
+
+async def test_a_cancelled_request_is_not_served_in_the_same_turn() -> None:
+    queue = Queue(size=1)
+    queue.owner.get(GetItems(1, 1, None, lease=False), "c", 99).cancel()
+    await queue.put(1)
+    queue.owner.put(PutItems(), items(2)).cancel()
+    assert await queue.get() == [1]
+    assert await queue.get() == []
+    statistics = queue.owner.compute_statistics()
+    assert (statistics.waiting_producers, statistics.waiting_consumers) == (0, 0)
+
+
+async def test_the_waiting_get_of_a_dead_consumer_is_not_given_what_comes_back() -> None:
+    queue = Queue()
+    await queue.put(1)
+    await queue.get(peer="a", took=False)
+    waiting = queue.owner.get(GetItems(1, 1, None, lease=False), "a", 99)
+    queue.owner.handle_loss("a", "SIGKILL")
+    assert waiting.cancelled()
+    assert await queue.get() == [1]

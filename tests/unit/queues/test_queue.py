@@ -275,3 +275,26 @@ async def test_waits_levels_and_moved_items_are_visible_to_a_watcher() -> None:
         await putting
         assert waits.count_progress()[1] == moved_before + 4 + 2
     assert waits.list_queue_levels() == []
+
+
+async def test_confirmations_that_are_lost_with_their_link_are_repeated() -> None:
+    async with cluster.running(cluster.actors(("a", 2))) as (job, (one, other)):
+        owner = _queue(one, is_master=True)
+        consumer = _queue(other)
+        await owner.put_async(*range(5))
+        assert await consumer.get_async() == [0]
+        assert await consumer.get_async() == [1]
+        [route] = [route for route in other.endpoint.caller.routes.list_all() if route.follow_ups]
+        assert len(route.follow_ups) == 1, "the second answer has shown that the first arrived"
+
+        # Both gets are served, and then nothing of the consumer arrives any more.
+        gets = asyncio.gather(consumer.get_async(), consumer.get_async())
+        job.network.stall(one.peer, asyncio.get_running_loop().time() + 0.1)
+        await asyncio.sleep(0.05)
+        job.network.stall(other.peer, asyncio.get_running_loop().time() + 0.2)
+        assert await gets == [[2], [3]]
+        route.link.cut("connection lost")
+        await asyncio.sleep(10)
+
+        one.endpoint.mark_dead(other.peer, "SIGKILL")
+        assert await owner.get_async(9) == [4]

@@ -25,7 +25,7 @@ def measure_ours() -> common.Metrics:
     return common.run_job("".join(roles))
 
 
-def measure_rows(turns: int = 5) -> list[Row]:
+def measure_rows(turns: int = 11) -> list[Row]:
     xoscar_python = peers.prepare_python("xoscar")
     ray_python = peers.prepare_python("ray")
     sides = [

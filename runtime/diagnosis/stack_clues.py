@@ -19,6 +19,7 @@ _BLOCKING_PATHS = (
     "/multiprocessing/",
     "/concurrent/futures/",
 )
+_EVENT_LOOP_PATHS = ("/asyncio/base_events.py", "/asyncio/runners.py", "/calls/prompt_loop.py")
 _CHILD_PROCESS_PATHS = (
     "/torch/utils/data/",
     "/multiprocessing/",
@@ -204,7 +205,7 @@ def is_listening(frames: Frames) -> bool:
 def is_in_idle_event_loop(frames: Frames) -> bool:
     """Return whether the thread runs an event loop in which all tasks are waiting."""
     # With uvloop, the innermost Python frame is that of asyncio's runner.
-    return _is_in_library(frames[:2], ["/asyncio/base_events.py", "/asyncio/runners.py"])
+    return _is_in_library(frames[:2], _EVENT_LOOP_PATHS)
 
 
 def is_blocking_event_loop(frames: Frames) -> bool:

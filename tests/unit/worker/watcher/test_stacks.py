@@ -16,6 +16,8 @@ import pytest
 from runtime.base import thread_errors, waits
 from runtime.base.thread_frames import get_current_frames
 from runtime.base.threads import ThreadRunner
+from runtime.calls.prompt_loop import PromptLoop
+from runtime.diagnosis import stack_clues
 from runtime.diagnosis.worker_state import ThreadStack
 from runtime.worker.watcher.source_lines import SourceLines
 from runtime.worker.watcher.stacks import StackReader
@@ -33,6 +35,25 @@ def read_stacks(*working_threads: int) -> tuple[ThreadStack, ...]:
 
 def list_names(*working_threads: int) -> list[str]:
     return [stack.name for stack in read_stacks(*working_threads)]
+
+
+def test_a_sleeping_loop_of_the_package_counts_as_idle() -> None:
+    loop = PromptLoop()
+    thread = threading.Thread(target=loop.run_forever, name="loop")
+    thread.start()
+
+    def read_frames() -> stack_clues.Frames:
+        [stack] = [stack for stack in read_stacks(thread.ident or 0) if stack.name == "loop"]
+        return stack.frames
+
+    try:
+        wait_for(read_frames, lambda frames: frames[0].function == "_sleep_until_event")
+        assert stack_clues.is_in_idle_event_loop(read_frames())
+        assert "loop" not in list_names()
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
 
 
 def test_a_thread_of_the_package_is_shown_only_while_it_works() -> None:

@@ -209,16 +209,18 @@ class Caller:
     def send_follow_up(
         self, answered: OutgoingCall, payload: Encoded, on_link_lost: Callable[[], None]
     ) -> None:
-        """Follow the call `answered` with a small cast to its method, for which no notice comes.
+        """Send a small cast to the method of the call `answered`, on the link of that call.
 
-        A link keeps its order, so the answer to any later call shows that the cast has arrived.
-        If the link ends before one is followed up in turn, `on_link_lost` is called.
+        The cast ignores the send window, and gets no `TakenRecord`. It counts as arrived once a
+        call that was made after it is answered and followed up, since a link keeps its order.
+        If the link ends before that, `on_link_lost` is called, though the cast may have arrived.
         """
         route = answered.route
         link = answered.link
         if link is None or link is not route.link:
             on_link_lost()
             return
+        # Forget the follow-ups that left before `answered`. Its answer shows that they arrived.
         follow_ups = route.follow_ups
         while follow_ups and follow_ups[0].next_call_id <= answered.id:
             follow_ups.popleft()
@@ -442,7 +444,7 @@ class Caller:
         call.payload = None
         call.staging = None
         call.arguments_ready = None
-        if isinstance(call.options.parent, IncomingCall):
+        if isinstance(call.options.parent, IncomingCall):  # A label holds no data, and may stay.
             call.options = call.options._replace(parent=None)
         if call.options.is_broadcast:
             call.route.end_broadcast(call)

@@ -5,7 +5,8 @@
 
 Both ways lead to `_invoke_handler`, which decodes the arguments and calls the user's function. The
 runtime's own async handlers stay on the peer loop, as do all of an endpoint without a user loop.
-One that seldom waits can spare the task: it is sync and `raw`, and returns a future if it has to.
+A sync `raw` handler on the peer loop needs no task. If it has to wait, it returns an asyncio future
+of its answer, as a queue's owner does.
 
 A call may be *closed* long before its handler has *ended*. A closed call gets no answer any more,
 but a sync handler cannot be stopped, and counts against its limit until it returns. `callee`
@@ -132,7 +133,7 @@ class HandlerExecutor:
         """None until the first call for the user loop has come."""
         self._posted_call_watch = OverdueWatch(self._loop, self._warn_of_blocked_user_loop)
         self._posted_calls = self._posted_call_watch.due_times
-        """The calls that the user loop has not begun yet."""
+        """The calls that the user loop has not begun yet. Removing one also ends its watch."""
         self._has_warned_of_blocked_loop = False
         self._peer_loop_tasks: _HandlerTasks = {}
         self._user_loop_tasks: _HandlerTasks = {}
@@ -476,7 +477,8 @@ class HandlerExecutor:
     def _answer_when_done(self, call: IncomingCall, answer: asyncio.Future[codec.Encoded]) -> None:
         """Let the future `answer` stand for the task of `call`, so that cancelling reaches it.
 
-        It belongs to the peer loop. A `RuntimeFault` in it reaches the caller as itself.
+        The future belongs to the peer loop. A `RuntimeFault` that is set on it reaches the caller
+        as it is, without a `RemoteError` around it.
         """
 
         def report_answer(done: asyncio.Future[codec.Encoded]) -> None:

@@ -55,7 +55,7 @@ class Mailbox:
         self.is_delivering = False
         """True while the loop runs work that was posted."""
         self.wait_warnings = OverdueWatch[Callable[[], None]](loop, operator.call)
-        """The functions that warn of a long `await` for this loop's work."""
+        """For each open `await` of a `Future`, the function that warns if it takes long."""
 
     def is_loop_thread(self) -> bool:
         """Return whether the calling thread is the loop's own."""

@@ -36,7 +36,10 @@ class ExportedMethod(msgspec.Struct, frozen=True):
     concurrency: int | None
     pickle: bool
     raw: bool = False
-    """True if the handler gets its arguments as one `Encoded`, and may return an `Encoded`."""
+    """True if the handler gets its arguments as one `Encoded`, and may return an `Encoded`.
+
+    A sync one on the peer loop may also return an asyncio future of an `Encoded`.
+    """
     is_generator: bool = False
     thread: bool = True
     """False for a sync function that runs on an event loop."""

@@ -36,7 +36,7 @@ class PromptLoop(asyncio.SelectorEventLoop):
     _stopping: bool
     _debug: bool
 
-    time = staticmethod(time.monotonic)  # asyncio's method only calls this.
+    time = staticmethod(time.monotonic)  # This spares a frame: asyncio's method only calls it.
 
     def __init__(self) -> None:
         self._epoll_selector: Any = selectors.EpollSelector()
@@ -59,6 +59,7 @@ class PromptLoop(asyncio.SelectorEventLoop):
             return
 
         reader._run()
+        # Run what the reader has scheduled. What that schedules in turn waits for the next turn.
         if self._ready:
             for _ in range(len(self._ready)):
                 callback = self._ready.popleft()
@@ -75,12 +76,12 @@ class PromptLoop(asyncio.SelectorEventLoop):
                 return None
 
         selector = self._epoll_selector
-        events = selector._selector.poll(sleep_s, 2)
+        events = selector._selector.poll(sleep_s, 2)  # Two are enough to tell one from several.
         if len(events) != 1:
             return None
         descriptor, mask = events[0]
         key = selector._fd_to_key.get(descriptor)
         if mask != EPOLLIN or key is None:
             return None
-        reader: asyncio.Handle | None = key.data[0]
+        reader: asyncio.Handle | None = key.data[0]  # asyncio keeps (reader, writer) there.
         return reader

@@ -78,6 +78,7 @@ class Route:
         self.losses_sent = 0
         """How many of the fence's lost processes were named on `link`."""
         self.follow_ups: deque[FollowUp] = deque()
+        """The follow-ups on `link` that are not known to have arrived, oldest first."""
         self._transmit = transmit
         self._window_bytes: float = SEND_WINDOW_BYTES
         self._window_callbacks: list[Callable[[], None]] = []

@@ -94,7 +94,8 @@ class Timers(Generic[T]):
 class OverdueWatch(Generic[ItemT]):
     """Calls `on_overdue(item)` on the loop, once for each item that stays in `due_times` too long.
 
-    Unlike `Timers`, it serves all threads. In return, items have to be due in their order.
+    Unlike `Timers`, it serves all threads. In return, items must become due in the order in which
+    they are added. An item is not removed when it is reported: whoever added it does that.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class OverdueWatch(Generic[ItemT]):
         self._loop = loop
         self._on_overdue = on_overdue
         self._reported_until = -math.inf
+        """The items that were due by this time have been reported."""
         self._is_watching = False
         """True while the loop is sure to look at the items again."""
         self._timer: asyncio.TimerHandle | None = None

@@ -3,7 +3,7 @@
 A plain get is at most once. So its caller receives the items only when the owner is sure to learn
 that they have arrived (`ConfirmDelivery`). Over a unix socket that is as soon as the kernel has the
 confirmation, and otherwise when it is answered. If the caller gives up at that very moment, the
-items are sent back.
+items are sent back. The owner may get a confirmation twice, since a broken link repeats it.
 
 When the owner dies, the requests that it had not answered go to the next owner. When only the
 connection breaks, a put fails, because nobody knows whether its items went in. To tell the two

@@ -4,7 +4,7 @@ Items stay encoded: only their consumer decodes them. The owner keeps what it ha
 until the consumer confirms the delivery or, for a lease, acknowledges each item. If the consumer
 gives up or dies before that, the items come back to the front of the queue, in order.
 
-A put or a get has a future of its encoded answer. Cancelling that withdraws the request.
+`put` and `get` return a future of the encoded answer. Cancelling it withdraws a request that waits.
 """
 
 from __future__ import annotations
@@ -490,7 +490,7 @@ class QueueOwner:
 def _end_wait_in_time(
     answer: asyncio.Future[Encoded], timeout: float | None, withdraw: Callable[[], None]
 ) -> None:
-    """Call `withdraw` after `timeout` seconds, and when `answer` is done or cancelled."""
+    """Call `withdraw` after `timeout` seconds, and when `answer` is done. It may run twice."""
     answer.add_done_callback(lambda _: withdraw())
     if timeout is not None:
         timer = answer.get_loop().call_later(timeout, withdraw)

@@ -83,7 +83,7 @@ class UnixHub:
         self.scratch = make_scratch()
         self.loop = asyncio.get_running_loop()
         self.corked = False
-        """Whether records wait, for the end of this pass or until a link has received."""
+        """Whether records wait, for the end of this pass or until a batch has been handled."""
         self.dirty_links: list[UnixLink] = []
         """The links whose records wait because of `corked`."""
         self._corked_for_pass = False

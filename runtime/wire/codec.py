@@ -97,7 +97,10 @@ def join_payloads(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
 
 
 def split_payloads(joined: Encoded, head_type: object = Any) -> tuple[Any, list[Encoded]]:
-    """Return the head and the items that `join_payloads` has combined. Raises only `WireError`."""
+    """Return the head and the items that `join_payloads` has combined. Raises only `WireError`.
+
+    The head is checked against `head_type`, and converted to it.
+    """
     body, buffers = joined
     try:
         head, item_table = _make_joined_decoder(head_type).decode(body)

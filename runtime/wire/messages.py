@@ -30,7 +30,7 @@ CAST = 1  # Not at all.
 STREAM = 2  # With the first items of a stream.
 
 FOLLOW_UP_ID = 0
-"""The id of a cast for which the caller wants no `TakenRecord`."""
+"""The id of a follow-up: a cast that gets no `TakenRecord` when it begins. Calls count from 1."""
 
 _CALL_TAG = 1
 _RESULT_TAG = 2

@@ -11,17 +11,18 @@ import asyncio
 import selectors
 import time
 from collections import deque
+from itertools import cycle
 from select import EPOLLIN
 from typing import Any
 
 from runtime.base.private_names import PYTHON, Feature
 
-_PROMPT_TURNS = Feature("waking event loops promptly", PYTHON, "calls take a little longer")
+_PROMPT_WAKING = Feature("waking event loops promptly", PYTHON, "calls take a little longer")
 
 _MAX_SLEEP_S = 3600.0
 """A longer sleep is left to asyncio, which knows what epoll accepts."""
-_MAX_TIMERS = 100
-"""A loop with more timers takes only asyncio's turns, since these drop the cancelled ones."""
+_PROMPT_TURNS_IN_A_ROW = 100
+"""After so many, asyncio gets a turn, since only its turns drop cancelled timers."""
 
 
 class PromptLoop(asyncio.SelectorEventLoop):
@@ -41,17 +42,18 @@ class PromptLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._epoll_selector: Any = selectors.EpollSelector()
         super().__init__(self._epoll_selector)
-        finds = _PROMPT_TURNS.finds
-        self._is_prompt = (
+        finds = _PROMPT_WAKING.finds
+        knows_asyncio = (
             finds(self, "_ready", "_scheduled", "_stopping", "_debug")
             and finds(self._epoll_selector, "_selector", "_fd_to_key")
             and finds(asyncio.Handle, "_run")
         )
+        self._may_be_prompt = cycle([knows_asyncio] * _PROMPT_TURNS_IN_A_ROW + [False])
 
     def _run_once(self) -> None:
         """Take one turn. asyncio's `run_forever` calls this until the loop is stopped."""
         reader = None
-        if self._is_prompt and not (self._ready or self._stopping or self._debug):
+        if next(self._may_be_prompt) and not (self._ready or self._stopping or self._debug):
             reader = self._sleep_until_event()
         if reader is None or reader.cancelled():
             # epoll reports each event again, until it has been handled.
@@ -72,7 +74,7 @@ class PromptLoop(asyncio.SelectorEventLoop):
         sleep_s = _MAX_SLEEP_S
         if timers:
             sleep_s = timers[0].when() - self.time()
-            if sleep_s <= 0 or sleep_s > _MAX_SLEEP_S or len(timers) > _MAX_TIMERS:
+            if sleep_s <= 0 or sleep_s > _MAX_SLEEP_S:
                 return None
 
         selector = self._epoll_selector

@@ -69,6 +69,7 @@ def prepare_call(
     Raise `MisuseError` for arguments that cannot be sent.
     """
     name = get_rpc_name(method)
+    # Most calls have only scalars, and so need no look for futures or GPUs.
     payload = None if kwargs else encode_scalar_arguments(args)
     if payload is None:
         payload = _encode_any_arguments(args, kwargs)

@@ -107,16 +107,19 @@ class OverdueWatch(Generic[ItemT]):
         self._on_overdue = on_overdue
         self._reported_until = -math.inf
         """The items that were due by this time have been reported."""
+        self._min_pause_s = 0.0
+        """The least time between two looks, each of which goes through all reported items."""
         self._is_watching = False
         """True while the loop is sure to look at the items again."""
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, item: ItemT, delay_s: float) -> None:
-        """Add an item that is overdue after `delay_s`. Any thread may call this."""
+        """Add an item to report after `delay_s`, or a tenth more. Any thread may call this."""
         due_time = self._loop.time() + delay_s
         self.due_times[item] = due_time
         if not self._is_watching:
             self._is_watching = True
+            self._min_pause_s = delay_s / 10
             with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._set_timer, due_time, context=Context())
 
@@ -136,7 +139,7 @@ class OverdueWatch(Generic[ItemT]):
         for item, due_time in self.due_times.copy().items():
             if due_time > self._reported_until:
                 self._is_watching = True
-                self._set_timer(due_time)
+                self._set_timer(max(due_time, self._reported_until + self._min_pause_s))
                 return
             if due_time > reported_until:
                 self._loop.call_soon(self._on_overdue, item)

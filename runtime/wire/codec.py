@@ -48,6 +48,9 @@ def encode_arguments(
     carries_futures: bool = False,
 ) -> Encoded:
     """Encode the arguments of one call. Raises `MisuseError`, naming one that cannot be sent."""
+    encoded = None if kwargs else encode_scalar_arguments(args)
+    if encoded is not None:
+        return encoded
     return encode(
         [list(args), dict(kwargs) if kwargs else None],
         what=_name_argument,

@@ -11,6 +11,7 @@ These records travel for every call, with buffers beside them, so they do not us
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import msgpack
@@ -150,9 +151,8 @@ def encode(message: DecodedRecord) -> Record:
             message.id, message.method, message.deadline_s, message.how, message.origin, payload
         )
     if isinstance(message, ResultRecord | ErrorRecord | HandOverRecord):
-        return encode_result(
-            message.id, message.body, message.buffers, message.__struct_config__.tag
-        )
+        tag = message.__struct_config__.tag
+        return _encode_with_body(tag, message.id, message.body, message.buffers)
     return Record(msgspec.msgpack.encode(message))
 
 
@@ -177,13 +177,14 @@ def encode_call(
     return _new_tuple(Record, (_pack(fields), buffers))
 
 
-def encode_result(
-    id: int, body: Buffer, buffers: Sequence[Buffer], tag: object = _RESULT_TAG
-) -> Record:
-    """Encode the fields of a `ResultRecord`, or of another record with the same fields."""
+def _encode_with_body(tag: object, id: int, body: Buffer, buffers: Sequence[Buffer]) -> Record:
+    """Encode the fields of a result, an error or a hand-over, without the cost of making one."""
     if len(body) > INLINE_BODY:
         return Record(_pack((tag, id, None)), (body, *buffers))
     return _new_tuple(Record, (_pack((tag, id, body)), buffers))
+
+
+encode_result = partial(_encode_with_body, _RESULT_TAG)
 
 
 def decode(record: Record) -> DecodedRecord:

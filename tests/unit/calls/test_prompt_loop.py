@@ -19,7 +19,7 @@ Pair = tuple[socket.socket, socket.socket]
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
     with closing(PromptLoop()) as made:
         made.set_debug(False)
-        assert made._is_prompt
+        assert next(made._may_be_prompt)
         yield made
 
 
@@ -117,7 +117,7 @@ def test_cancelled_timers_do_not_pile_up_behind_a_distant_one(
     loop.call_later(1000, print)
     loop.add_reader(near, set_and_cancel_timer)
     loop.run_forever()
-    assert max(timer_counts) < 200
+    assert max(timer_counts) < 300
 
 
 def test_debug_mode_times_a_reader(

@@ -76,3 +76,14 @@ async def test_items_that_come_and_go_share_one_timer() -> None:
         timers.add(watch._timer)
     await asyncio.sleep(100)
     assert (len(timers), watch._timer, reports) == (1, None, [])
+
+
+async def test_many_overdue_items_are_reported_in_few_looks() -> None:
+    loop = asyncio.get_running_loop()
+    report_times = []
+    watch = OverdueWatch(loop, lambda _: report_times.append(loop.time()))
+    for number in range(200):
+        watch.add(number, 10)
+        await asyncio.sleep(0.01)
+    await asyncio.sleep(100)
+    assert (len(report_times), len(set(report_times))) == (200, 3)

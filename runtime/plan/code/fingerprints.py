@@ -255,7 +255,21 @@ def describe_global(function: FunctionType, name: str) -> str:
 @functools.lru_cache(maxsize=4096)
 def _hash_code(code: CodeType) -> bytes:
     # Version 2 is the last whose bytes do not depend on reference counts.
-    return hashlib.sha256(marshal.dumps(code, 2)).digest()
+    return hashlib.sha256(marshal.dumps(_replace_slices(code), 2)).digest()
+
+
+def _replace_slices(constant: Any) -> Any:
+    """Return code or one of its constants with lists for slices, which version 2 cannot write.
+
+    From Python 3.14 on, the slice in `tokens[1:]` is a constant.
+    """
+    if isinstance(constant, CodeType):
+        return constant.replace(co_consts=_replace_slices(constant.co_consts))
+    if isinstance(constant, tuple):
+        return tuple(map(_replace_slices, constant))
+    if isinstance(constant, slice):
+        return [constant.start, constant.stop, constant.step]
+    return constant
 
 
 def _warn_if_unseeded(value: Any, place: str) -> None:

@@ -350,12 +350,16 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
                 logger.debug("the loop that awaited %s is closed", self._describe())
 
         wait = waits.Wait(self._list_awaited, is_task=True)
-        warn = partial(self._warn_of_long_wait, wait)
+        warn = partial(self._warn_of_long_await, wait, loop)
         self._mailbox.wait_warnings.add(warn, waits.WARN_AFTER_S)
         if handler is not None:
             handler.begin_wait(self._calls)
         self.add_done_callback(wake_from_any_thread)
         return wakeup
+
+    def _warn_of_long_await(self, wait: waits.Wait, loop: asyncio.AbstractEventLoop) -> None:
+        if not loop.is_closed():  # A closed loop's tasks wait for nothing.
+            self._warn_of_long_wait(wait)
 
     def _warn_of_long_wait(self, wait: waits.Wait) -> None:
         if WARNS_OF_LONG_WAITS:

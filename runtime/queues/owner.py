@@ -285,7 +285,7 @@ class QueueOwner:
         if delivery is None or delivery.leased is None or place not in delivery.leased:
             raise LeaseLost(
                 f"queue {self._name!r}: the lease had expired or was given back; its item goes "
-                "(or went) to another consumer"
+                "(or went) to another consumer, unless it was lost with an earlier owner"
             )
         group = delivery.leased.pop(place)
         _add_to_bounded_set(self._recent_lease_settlements, settlement)

@@ -19,6 +19,9 @@ from runtime.base.private_names import PYTHON, Feature
 
 _PROMPT_WAKING = Feature("waking event loops promptly", PYTHON, "calls take a little longer")
 
+_BASE_LOOP: Any = asyncio.SelectorEventLoop
+_ASYNCIO_TURN = getattr(asyncio.BaseEventLoop, "_run_once", None)
+
 _MAX_SLEEP_S = 3600.0
 """A longer sleep is left to asyncio, which knows what epoll accepts."""
 _PROMPT_TURNS_IN_A_ROW = 100
@@ -70,6 +73,8 @@ class PromptLoop(asyncio.SelectorEventLoop):
 
     def _sleep_until_event(self) -> asyncio.Handle | None:
         """Return the reader whose descriptor alone has ended the sleep, or else None."""
+        if _BASE_LOOP._run_once is not _ASYNCIO_TURN:
+            return None  # nest_asyncio has replaced it, and relies on its own turns.
         timers = self._scheduled
         sleep_s = _MAX_SLEEP_S
         if timers:

@@ -130,3 +130,20 @@ def test_debug_mode_times_a_reader(
     loop.add_reader(near, loop.stop)
     loop.run_forever()
     assert "Executing <Handle BaseEventLoop.stop()" in caplog.text
+
+
+def test_a_library_that_replaces_the_turn_gets_every_turn(
+    loop: asyncio.AbstractEventLoop, pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    near, far = pair
+    seen = []
+
+    def take_turn(self: asyncio.AbstractEventLoop) -> None:
+        seen.append("turn")
+        asyncio.BaseEventLoop._run_once(self)
+
+    monkeypatch.setattr(asyncio.SelectorEventLoop, "_run_once", take_turn)  # as nest_asyncio does
+    far.send(b"x")
+    loop.add_reader(near, loop.stop)
+    loop.run_forever()
+    assert seen == ["turn"]

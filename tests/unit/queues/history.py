@@ -167,6 +167,9 @@ class History:
                     return
                 except TimeoutError:
                     continue
+                except PeerLostError:  # A request gives up when its third link breaks.
+                    assert self.plan.loss
+                    continue
                 await self._deal_with(name, got)
 
     async def _deal_with(self, name: str, got: list[Any]) -> None:
@@ -191,7 +194,8 @@ class History:
                 self.record.unsure.add(leased.value)
 
     async def drain(self) -> None:
-        """Take what is left, until nothing comes back any more."""
+        """Take what is left, until nothing comes back any more. No link breaks from now on."""
+        self.job.network.settings = NetworkSettings(delay_s=self.plan.delay)
         async with self.process("drain-0") as worker:
             queue = self.queue(worker)
             await queue.close_async()

@@ -17,6 +17,7 @@ import torch
 import runtime
 from runtime.base.futures import wait_for_all
 from runtime.control.weights.messages import SideGroupSpec
+from runtime.weights.group_store import GroupStore
 from runtime.weights.side_group import SideGroup, _is_nccl_allowed, describe_participant
 from tests.support.gpus import are_gpus_real
 
@@ -81,8 +82,12 @@ def check_a_round_follows_the_gpu():
 
 def check_a_refusal_of_nccl_is_reported():
     group, other = join("duplicate", SHARED_GPU, gpu=f"a text of rank {RANK}")
-    with pytest.raises(runtime.PeerLostError, match=r"(?s)NCCL group .*Duplicate GPU"):
-        swap(group, other)[0].result()
+    # The stand-in compares the GPUs through the store, where real NCCL has connections of its own.
+    # So the rank that fails first must leave its keys to the other.
+    with mock.patch.object(GroupStore, "delete_own_keys"):
+        with pytest.raises(runtime.PeerLostError, match=r"(?s)NCCL group .*Duplicate GPU"):
+            swap(group, other)[0].result()
+        runtime.barrier("both are refused")
 
 
 def check_a_connect_that_hangs_is_left_behind():

@@ -77,7 +77,6 @@ class Callee:
         self._cycle_detector = CycleDetector(
             methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued_call
         )
-        self._on_wait = self._cycle_detector.on_wait
         self._calls: dict[Link, dict[int, IncomingCall]] = {}
         """The open calls that expect an answer, by link and id."""
         self._casts: dict[IncomingCall, None] = {}
@@ -121,7 +120,8 @@ class Callee:
             self._refuse_call(link, call_id, kind, error)
             return
         payload = (record.body, record.buffers)
-        call = IncomingCall(link, call_id, method, kind, payload, self._on_wait, record.origin)
+        on_wait = self._cycle_detector.on_wait
+        call = IncomingCall(link, call_id, method, kind, payload, on_wait, record.origin)
 
         # A cast runs even if its caller is gone by then, so it is not filed under its link.
         if kind == messages.CAST:

@@ -31,8 +31,8 @@ _PROMPT_TURNS_IN_A_ROW = 100
 class PromptLoop(asyncio.SelectorEventLoop):
     """A loop that runs the reader itself, if a single readable descriptor ends its sleep.
 
-    The reader overtakes no callback, since a loop sleeps only when none is ready or due. Every
-    other turn is asyncio's own, and so is each turn in debug mode.
+    The reader overtakes no callback, since a loop sleeps only when none is ready or due. In all
+    other cases, and always in debug mode, the turn is asyncio's own.
     """
 
     _ready: deque[asyncio.Handle]

@@ -18,9 +18,8 @@ import asyncio
 import contextlib
 import logging
 import struct
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 
 from runtime.errors import MisuseError, WireError
@@ -44,18 +43,6 @@ _MAX_SEND_NOW_BYTES = 4096
 """The largest header for `send_now`, which a unix socket takes whole or not at all."""
 
 
-@dataclass(slots=True)
-class TrafficCounts:
-    """What the links of one transport have carried. These are fields of `TransportStatistics`."""
-
-    records_in: int = 0
-    records_out: int = 0
-    messages_in: int = 0
-    messages_out: int = 0
-    bytes_in: int = 0
-    bytes_out: int = 0
-
-
 class UnixHub:
     """The state that the links of one transport share, and the batching of their writes.
 
@@ -77,7 +64,7 @@ class UnixHub:
         self.on_link_lost = receiver.on_link_lost
         self.on_link_message = on_link_message
         self.on_link_ended = on_link_ended
-        self.counts = TrafficCounts()
+        self.counts = defaultdict[str, int](int)  # It counts in half the time of a `Counter`.
         self.rejected: Counter[str] = Counter()
         self.linger_s = settings.linger_s
         self.scratch = make_scratch()
@@ -251,9 +238,9 @@ class UnixLink(LinkTimer):
             self.stop_sending(error)
             return
         counts = self._hub.counts
-        counts.messages_out += 1
-        counts.records_out += len(records)
-        counts.bytes_out += size
+        counts["messages_out"] += 1
+        counts["records_out"] += len(records)
+        counts["bytes_out"] += size
 
     def _frame_single_part(self, part: Buffer) -> bytes:
         """Return the bytes of a message whose only part is `part`, behind a waiting release."""
@@ -314,7 +301,7 @@ class UnixLink(LinkTimer):
             byte_count = connection.receive_into(decoder.get_buffer())
             if byte_count:
                 self._has_received = True
-                hub.counts.bytes_in += byte_count
+                hub.counts["bytes_in"] += byte_count
                 for parts in decoder.parse_messages(byte_count):
                     self._handle_message(connection, parts)
                     if self.ended:
@@ -355,8 +342,8 @@ class UnixLink(LinkTimer):
             return
         hub = self._hub
         record_count = len(batch.records)
-        hub.counts.messages_in += 1
-        hub.counts.records_in += record_count
+        hub.counts["messages_in"] += 1
+        hub.counts["records_in"] += record_count
         if record_count > 1:
             hub.corked = True  # Their answers leave together, at the end of `receive`.
         for record in batch.records:
@@ -383,7 +370,7 @@ class UnixLink(LinkTimer):
             if view_index >= len(views) or offset + size > len(views[view_index]):
                 raise WireError("malformed handle", f"{size} bytes at {offset} of {view_index}")
             parts[index] = views[view_index][offset : offset + size]
-            self._hub.counts.bytes_in += size
+            self._hub.counts["bytes_in"] += size
 
     def _queue_segment_release(self, number: int, reusable: bool) -> None:
         """Arrange to tell the peer that this process no longer uses its shared segment `number`.

@@ -18,7 +18,6 @@ import logging
 import os
 import socket
 from collections.abc import Sequence
-from dataclasses import asdict
 
 from runtime.base import limits
 from runtime.errors import Closed, ConfigError, MisuseError, WireError
@@ -143,7 +142,7 @@ class UnixTransport:
         if self._hub is None:
             return TransportStatistics(0, {})
         link_count = sum(link.outbound or link.up for link in self._links)
-        return TransportStatistics(link_count, dict(self._hub.rejected), **asdict(self._hub.counts))
+        return TransportStatistics(link_count, dict(self._hub.rejected), **self._hub.counts)
 
     # -- making links -------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 
 from runtime.errors import MisuseError, WireError
-from runtime.wire.frames import Buffer
+from runtime.wire.frames import Buffer, new_tuple
 from runtime.wire.remote import decode_error, encode_error
 from runtime.wire.value_decoding import decode
 from runtime.wire.value_format import Encoded
@@ -31,9 +31,6 @@ __all__ = [
     "join_payloads",
     "split_payloads",
 ]
-
-_new_tuple = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
 
 _ItemTable = list[tuple[bytes, Annotated[int, msgspec.Meta(ge=0)]]]
 """The body of each joined item, and the number of its buffers."""
@@ -94,7 +91,7 @@ def join_payloads(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
         item_table.append((item_body, len(item_buffers)))
         buffers += item_buffers
     try:
-        return _new_tuple(Encoded, (msgspec.msgpack.encode((head, item_table)), buffers))
+        return new_tuple(Encoded, (msgspec.msgpack.encode((head, item_table)), buffers))
     except (TypeError, ValueError, OverflowError, msgspec.EncodeError) as error:
         raise MisuseError(f"cannot be sent: {error}") from error
 
@@ -113,7 +110,7 @@ def split_payloads(joined: Encoded, head_type: object = Any) -> tuple[Any, list[
     start = 0
     for item_body, buffer_count in item_table:
         end = start + buffer_count
-        items.append(_new_tuple(Encoded, (item_body, list(buffers[start:end]))))
+        items.append(new_tuple(Encoded, (item_body, list(buffers[start:end]))))
         start = end
     if start != len(buffers):
         raise WireError("malformed items", f"{start} buffers announced, {len(buffers)} came")

@@ -91,7 +91,7 @@ _SINGLE_RECORD_PREAMBLE = _PREAMBLES_BY_KIND[_SINGLE_RECORD_KIND]
 _ONLY_BYTES_TYPE = frozenset({bytes})
 _MAX_TEXT_BYTES = 4096
 
-_new_tuple = tuple.__new__
+new_tuple = tuple.__new__
 """Makes a named tuple in half the time that its class takes."""
 # Threads can share this packer, because it runs no Python code while it packs.
 _packer = msgpack.Packer()
@@ -160,7 +160,7 @@ def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> Recor
     if head.startswith(_SINGLE_RECORD_PREAMBLE):
         header = head[_PREAMBLE_BYTES:]
         buffers = parts[1:]
-        record = _new_tuple(Record, (header, buffers))
+        record = new_tuple(Record, (header, buffers))
         if len(header) > limits.header_bytes or len(buffers) > limits.record_buffers:
             check_record(record, limits)  # It raises the error.
         return RecordBatch(DATA, [record])
@@ -178,7 +178,7 @@ def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> Recor
     if len(parts) == 1 and _ONLY_BYTES_TYPE.issuperset(map(type, items)):
         if len(items) > limits.records:
             raise WireError("record count", f"{len(items)}, at most {limits.records}")
-        return RecordBatch(kind, [_new_tuple(Record, (header, ())) for header in items])
+        return RecordBatch(kind, [new_tuple(Record, (header, ())) for header in items])
     return RecordBatch(kind, _pair_headers_with_buffers(items, parts, limits))
 
 

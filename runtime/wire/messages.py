@@ -18,7 +18,7 @@ import msgpack
 import msgspec
 
 from runtime.errors import MisuseError, WireError
-from runtime.wire.frames import Buffer, Record
+from runtime.wire.frames import Buffer, Record, new_tuple
 
 INLINE_BODY = 32 * 1024
 """The size in bytes of the largest body that travels inside the header."""
@@ -137,8 +137,6 @@ DecodedRecord = (
 _RECORDS_WITH_BODY = (CallRecord, ResultRecord, ErrorRecord, HandOverRecord)
 
 _decode_header = msgspec.msgpack.Decoder(DecodedRecord).decode
-_new_tuple = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
 # Threads can share this packer, because it runs no Python code while it packs.
 _pack = msgpack.Packer().pack
 
@@ -174,14 +172,14 @@ def encode_call(
     # Every version reads the form without an origin, so processes can tell that theirs differ.
     if origin:
         fields.append(origin)
-    return _new_tuple(Record, (_pack(fields), buffers))
+    return new_tuple(Record, (_pack(fields), buffers))
 
 
 def _encode_with_body(tag: object, id: int, body: Buffer, buffers: Sequence[Buffer]) -> Record:
     """Encode the fields of a result, an error or a hand-over, without the cost of making one."""
     if len(body) > INLINE_BODY:
         return Record(_pack((tag, id, None)), (body, *buffers))
-    return _new_tuple(Record, (_pack((tag, id, body)), buffers))
+    return new_tuple(Record, (_pack((tag, id, body)), buffers))
 
 
 encode_result = partial(_encode_with_body, _RESULT_TAG)

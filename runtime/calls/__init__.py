@@ -16,7 +16,8 @@ The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and sett
     what programs call       actor, group, proxy, stub, method (`@rpc`), future, sequence
     calls of many members    gather, balance, batch, broadcast, relay
     the calling side         outgoing, routes, backpressure, decoding, unfinished, awaited
-    the serving side         incoming, method_table, handler_context, cycles, fence, lost_weights
+    the serving side         incoming, method_table, handler_context, cycles, fence,
+                             first_results, lost_weights
     streaming calls          stream_producer, stream_consumer
     futures that travel      sharing (`put`), references/
     finding other processes  directory, locator

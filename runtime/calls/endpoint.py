@@ -27,11 +27,11 @@ from runtime.calls.decoding import AnswerDecoder
 from runtime.calls.directory import Directory, PeerAddress
 from runtime.calls.execution import ExecutionSettings
 from runtime.calls.fence import Fence
+from runtime.calls.first_results import FirstResults
 from runtime.calls.gpu_staging import PayloadStager
 from runtime.calls.handler_context import current_handler
 from runtime.calls.locator import PING, Locator
 from runtime.calls.loopback import Loopback
-from runtime.calls.lost_weights import LostWeights
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import find_rpc_methods, get_rpc_options
 from runtime.calls.method_table import MethodTable
@@ -118,8 +118,7 @@ class Endpoint(Service):
         self.unexport = self._methods.remove
         self.list_exports = self._methods.list_names
         self.export(PING, _answer_ping)
-        self.lost_weights = LostWeights(actor_name)
-        """The broadcasts that this process lacks because it was restarted."""
+        self.first_results = FirstResults(actor_name)
         self.record_broadcast: Callable[[Sequence[str], str], None] | None = None
         """Tells the job, from the peer loop, to which actors and method a broadcast goes."""
 
@@ -200,7 +199,7 @@ class Endpoint(Service):
             self._sync_runner,
             self._prepare_handler_thread,
             self.has_user_loop,
-            self.lost_weights,
+            self.first_results,
             self.stage,
         )
         self._callee = Callee(

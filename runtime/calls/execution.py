@@ -28,9 +28,9 @@ from typing import Any, NamedTuple, Protocol
 from runtime.base import futures, gpu, limits
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import gpu_staging, user_loop
+from runtime.calls.first_results import FirstResults
 from runtime.calls.handler_context import current_handler
 from runtime.calls.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
-from runtime.calls.lost_weights import LostWeights
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import ExportedMethod, find_argument_error
 from runtime.calls.references.arguments import (
@@ -80,7 +80,7 @@ class ExecutionSettings(NamedTuple):
     runner: SyncRunner
     prepare: Callable[[], None] | None
     has_user_loop: bool
-    lost_weights: LostWeights
+    first_results: FirstResults
     stage: Callable[[codec.Encoded], codec.Encoded]
 
 
@@ -120,7 +120,7 @@ class HandlerExecutor:
         self._runner = settings.runner
         self._prepare_handler_thread = settings.prepare
         self._has_user_loop = settings.has_user_loop
-        self._lost_weights = settings.lost_weights
+        self._first_results = settings.first_results
         self._stage = settings.stage
         self._listener = listener
         self.sync_limit = ConcurrencyLimit(1)
@@ -294,8 +294,8 @@ class HandlerExecutor:
         Raise `CallRefused` if it cannot be sent.
         """
         # Every result passes here, before the next handler of its thread begins.
-        if self._lost_weights.load_methods:
-            self._lost_weights.note_result(call.method)
+        if self._first_results.is_watching:
+            self._first_results.note_result(call.method)
         if call.method.raw and type(value) is codec.Encoded:
             return value
         try:

@@ -1,17 +1,18 @@
-"""Warn when a restarted worker answers a call without the weights that were broadcast to it.
+"""Know whether a restarted worker lacks the weights that were broadcast to it.
 
 A restart loses what a broadcast has delivered. The caller may not be the process that has
 broadcast, and that process may have been restarted too, so the master remembers the broadcasts
 (`control/broadcasts.py`). A restarted worker asks it before it takes its first call.
+
+`call_any` passes over such a worker. If it answers a call all the same, it warns.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import threading
 from collections.abc import Iterable
-
-from runtime.calls.method_table import ExportedMethod
+from concurrent.futures import Future
 
 logger = logging.getLogger(__name__)
 
@@ -21,35 +22,38 @@ class LostWeights:
 
     def __init__(self, actor_name: str) -> None:
         self._actor_name = actor_name
-        self._lock = threading.Lock()
         self.load_methods: set[str] = set()
-        """The methods that have to run to restore the weights. It is empty after the warning."""
+        """The methods that have to run to restore the weights."""
+        self._restored = Future[None]()
+        self._has_warned = False
 
     def expect(self, load_methods: Iterable[str]) -> None:
-        """Warn of the first other method that returns before each of `load_methods` has run."""
+        """Count the weights as lost until each of `load_methods` has run."""
         self.load_methods = set(load_methods)
 
-    def note_result(self, method: ExportedMethod) -> None:
-        """Record that a handler has returned a result, and warn if weights are missing.
+    async def wait_until_restored(self) -> None:
+        if self.load_methods:
+            # Without the shield, one caller that gives up would cancel the wait of all.
+            await asyncio.shield(asyncio.wrap_future(self._restored))
 
-        Any thread may call this. A handler that raises, or that waits until the weights have come,
-        gives no answer with wrong weights, so only results count.
+    def note_result(self, method: str) -> None:
+        """Record that a user's handler has returned a result, and warn once if weights are missing.
+
+        A handler that raises, or that waits until the weights have come, gives no answer with wrong
+        weights, so only results count.
         """
-        if not method.is_users:
-            return
-        with self._lock:
-            if method.name in self.load_methods:
-                self.load_methods.remove(method.name)
-                return
-            missing = sorted(self.load_methods)
-            self.load_methods.clear()
-        if missing:
+        if method in self.load_methods:
+            self.load_methods.remove(method)
+            if not self.load_methods:
+                self._restored.set_result(None)
+        elif self.load_methods and not self._has_warned:
+            self._has_warned = True
             logger.warning(
                 "%s was restarted and has answered %s() without the weights that were broadcast "
                 "to it: %s has not run since the restart. Broadcast again before calling it, or "
                 "use a WeightReceiver, which fetches the newest weights after a restart. If the "
                 "program takes care of this, write broadcast(..., warn_after_restart=False)",
                 self._actor_name,
-                method.name,
-                " or ".join(f"{name}()" for name in missing),
+                method,
+                " or ".join(f"{name}()" for name in sorted(self.load_methods)),
             )

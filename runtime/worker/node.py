@@ -175,7 +175,7 @@ class Node(Service):
         # No call arrives before this process has joined, so none escapes the warning.
         if self._own_actor.restart_count:
             load_methods = await self.control.ask(ListLoadMethods(self._own_actor.name))
-            self.endpoint.lost_weights.expect(load_methods)
+            self.endpoint.first_results.expect_broadcasts(load_methods)
         await self.control.join(self._transport.address)
 
     def join_later(self, seconds: float) -> None:

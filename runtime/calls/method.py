@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, overload
 
 from runtime.base.annotations import read_signature
+from runtime.base.checks import check_seconds
 from runtime.calls import empty_stubs
 from runtime.errors import MisuseError
 
@@ -37,6 +38,7 @@ class RpcOptions(NamedTuple):
     concurrency: int | None = None
     pickle: bool = True
     thread: bool = True
+    kill_after: float | None = None
 
 
 class RuntimeRpcOptions(RpcOptions):
@@ -78,6 +80,7 @@ def rpc(
     concurrency: int | None = None,
     pickle: bool = True,
     thread: bool = True,
+    kill_after: float | None = None,
 ) -> Callable[[F], F]: ...
 
 
@@ -93,6 +96,7 @@ def rpc(
     concurrency: int | None = None,
     pickle: bool = True,
     thread: bool = True,
+    kill_after: float | None = None,
 ) -> Any:
     """Mark a function or method as callable by other processes of the job.
 
@@ -110,6 +114,13 @@ def rpc(
     loop. Generators of both kinds are called with `stream`. `pickle=False` refuses arguments that
     only pickle can carry. The calls of one caller start in the order in which they were made, among
     `def` handlers and among `async def` ones.
+
+    `kill_after` is for a `def` handler that may hang, and is no generator. If a call runs longer
+    than so many seconds, its worker is killed about half a second later, with its child processes,
+    even if the call holds the GIL. The worker's open calls raise a `PeerLostError` that names the
+    method and its line, and the worker is restarted as after any kill. Time in the queue does not
+    count. A direct call of the function has no limit, nor has a call that is in pdb when its time
+    is up. A program that has started or attached to the job refuses to serve such a handler.
 
     Raises `MisuseError` for options that make no sense, and for a signature that is not the stub's.
     """
@@ -131,6 +142,12 @@ def rpc(
             raise MisuseError(
                 f"@rpc(concurrency={concurrency!r}): allowed are whole numbers from 1"
             )
+    limit_s = check_seconds("kill_after", kill_after, above_0=True)
+    if limit_s is not None and not thread:
+        raise MisuseError(
+            "@rpc(thread=False, kill_after=...): a handler that may hang would block the loop; "
+            "leave out thread=False"
+        )
 
     def decorate(function: F) -> F:
         if stub is not None:
@@ -139,7 +156,10 @@ def rpc(
         if not thread:
             _check_can_run_on_loop(function, concurrency)
         rpc_name = _get_function_name(function) if name is None else get_rpc_name(name)
-        return _mark_as_rpc(function, RpcOptions(rpc_name, export, concurrency, pickle, thread))
+        if limit_s is not None:
+            check_can_be_limited(rpc_name, function)
+        options = RpcOptions(rpc_name, export, concurrency, pickle, thread, limit_s)
+        return _mark_as_rpc(function, options)
 
     return decorate
 
@@ -204,11 +224,11 @@ def get_rpc_options(function: Any) -> RpcOptions | None:
     return options if isinstance(options, RpcOptions) else None
 
 
-def copy_rpc_options(source: Any, target: F) -> F:
-    """Give `target` the options that `@rpc` has recorded on `source`, and return it."""
+def copy_rpc_options(source: Any, target: F, **changes: Any) -> F:
+    """Give `target` the options that `@rpc` has recorded on `source`, with `changes`. Return it."""
     options = get_rpc_options(source)
     if options is not None:
-        setattr(target, _OPTIONS_ATTRIBUTE, options)
+        setattr(target, _OPTIONS_ATTRIBUTE, options._replace(**changes))
     return target
 
 
@@ -330,6 +350,21 @@ def _check_can_run_on_loop(function: Any, concurrency: int | None) -> None:
         )
 
 
+def check_can_be_limited(name: str, function: Any) -> None:
+    """Raise `MisuseError` if `function`, the handler of `name`, cannot have a `kill_after`."""
+    inner = _unwrap_method(function)
+    if find_generator_function(inner) is not None:
+        raise MisuseError(
+            f"@rpc(kill_after=...) on the generator {name}(): it is for a plain `def` that "
+            "returns its result"
+        )
+    if returns_coroutine(inner):
+        raise MisuseError(
+            f"@rpc(kill_after=...) on `async def {name}`: make it a plain `def`, or limit what it "
+            "awaits with asyncio.timeout()"
+        )
+
+
 def _check_signature_against_stub(stub: StubBase, function: Any) -> None:
     """Raise `MisuseError` unless `function` accepts every call that the signature of `stub` allows.
 
@@ -396,3 +431,9 @@ def find_generator_function(method: Callable[..., Any]) -> Callable[..., Any] | 
 def is_generator_function(function: Callable[..., Any]) -> bool:
     """Return whether `function` is a sync or async generator."""
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def returns_coroutine(function: Callable[..., Any]) -> bool:
+    """Return whether `function` is an `async def`, or an object whose `__call__` is one."""
+    call_method = getattr(function, "__call__", None)  # noqa: B004 - this is no test for callable
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call_method)

@@ -20,7 +20,9 @@ from runtime.calls.method import (
     get_rpc_options,
     is_internal,
     is_redefinition,
+    returns_coroutine,
 )
+from runtime.calls.time_limit import limit_time
 from runtime.errors import ArgumentError, MisuseError, NotExposedError, suggest_name
 
 _MAX_LISTED_METHODS = 40
@@ -47,6 +49,8 @@ class ExportedMethod(msgspec.Struct, frozen=True):
     """True for a handler of the runtime's own, which does not go to the user loop."""
     is_users: bool = True
     """False for any handler of the runtime's own. Serving its calls is not the job's progress."""
+    original: Callable[..., Any] | None = None
+    """The function that was exported. With a `kill_after`, `function` is a wrapper around it."""
 
 
 class MethodTable:
@@ -78,7 +82,7 @@ class MethodTable:
             raise MisuseError(f"{name!r} cannot be exported: {function!r} is not callable")
         existing = self._methods.get(name)
         if existing is not None and not is_redefinition(function, existing.function):
-            if existing.function == function:
+            if existing.original == function:
                 return existing
             raise MisuseError(
                 f"{self.owner} exposes {name!r} already, as "
@@ -87,11 +91,14 @@ class MethodTable:
             )
 
         options = options or get_rpc_options(function) or RpcOptions(name)
+        handler = function
+        if options.kill_after is not None:
+            handler = limit_time(name, function, options.kill_after)
         is_async_generator = inspect.isasyncgenfunction(function)
         method = ExportedMethod(
             name=name,
-            function=function,
-            is_async=is_async_generator or _returns_coroutine(function),
+            function=handler,
+            is_async=is_async_generator or returns_coroutine(function),
             concurrency=options.concurrency if concurrency is None else concurrency,
             pickle=options.pickle if pickle is None else pickle,
             raw=raw,
@@ -99,6 +106,7 @@ class MethodTable:
             thread=options.thread,
             on_peer_loop=isinstance(options, PeerLoopRpcOptions) or is_internal(name),
             is_users=not isinstance(options, RuntimeRpcOptions) and not is_internal(name),
+            original=function,
         )
         self._methods[name] = method
         return method
@@ -146,9 +154,3 @@ def find_argument_error(
             f"{owner}.{method.name}(): {error}; its signature is {method.name}{signature}"
         )
     return None
-
-
-def _returns_coroutine(function: Callable[..., Any]) -> bool:
-    """Return whether `function` is an `async def`, or an object whose `__call__` is one."""
-    call_method = getattr(function, "__call__", None)  # noqa: B004 - this is no test for callable
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call_method)

@@ -22,6 +22,7 @@ Watching processes:
     py_spy.py       reads the stacks of another process
     nvidia_smi.py   reads the use of the GPUs
     tools.py        runs those two programs
+    limited_calls.py  shows an agent which calls of a worker run under a time limit
     cgroups.py      reads memory limits, and counts the kills for exceeding them
 
 Pipes and output:

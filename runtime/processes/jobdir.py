@@ -101,6 +101,11 @@ def locate_stop_note(address: str) -> str:
     return address.removeprefix("ipc://") + ".stop"
 
 
+def locate_limited_calls(address: str) -> str:
+    """Return the folder in which the worker at `address` notes its calls that have a time limit."""
+    return address.removeprefix("ipc://") + ".calls"
+
+
 def remove_worker_files(address: str) -> None:
     """Remove the files of the process that has listened at `address`, and has exited."""
     path = address.removeprefix("ipc://")
@@ -108,6 +113,7 @@ def remove_worker_files(address: str) -> None:
         with suppress(OSError):
             os.unlink(path + suffix)
     shutil.rmtree(f"{path}.py", ignore_errors=True)  # The watchers of a program's Pythons.
+    shutil.rmtree(locate_limited_calls(address), ignore_errors=True)
 
 
 def make_job_dir(path: str) -> None:

@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 
 from runtime.calls import user_loop
 from runtime.calls.handler_context import current_handler
-from runtime.calls.method import copy_rpc_options, find_generator_function
+from runtime.calls.method import copy_rpc_options, find_generator_function, get_rpc_options
+from runtime.calls.time_limit import limit_time
 from runtime.errors import Closed
 from runtime.worker.watcher import frames
 
@@ -114,7 +115,14 @@ class HostedObject:
             handler = self._call_async_method
         else:
             handler = self._call_sync_method
-        return copy_rpc_options(method, functools.partial(handler, name))
+        handler = functools.partial(handler, name)
+
+        # The time limit is added here and not at the export, since a group's worker may hold a
+        # call back before it begins this handler.
+        options = get_rpc_options(method)
+        if options is not None and options.kill_after is not None:
+            handler = limit_time(name, handler, options.kill_after)
+        return copy_rpc_options(method, handler, kill_after=None)
 
     def make_loop_handler(self, name: str) -> Callable[..., Any]:
         """Make an async handler, which runs the method `name` on the user loop even if it is sync.

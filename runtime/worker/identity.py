@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from runtime.base import start_variables
 from runtime.base.checks import check_int
-from runtime.calls import context
+from runtime.calls import context, time_limit
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo, JobInfo
 from runtime.processes.jobdir import locate_stop_note
@@ -211,3 +211,8 @@ def set_identity(spec: WorkerSpec | None) -> None:
     global _current_worker
     _current_worker = Worker(spec) if spec else None
     context.set_identity(spec)
+    # A program that has started or attached to the job belongs to no role, and no agent kills it.
+    if spec is not None and spec.info.role in spec.job.roles:
+        time_limit.set_worker_address(spec.address)
+    else:
+        time_limit.set_worker_address(None)

@@ -44,6 +44,7 @@ from runtime.agent.servers import ProbeTiming, ServerOutlets, ServerPorts, Serve
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import PreparedWorker, WorkerFactory
 from runtime.agent.supervised import SupervisedProcess
+from runtime.agent.time_limits import enforce_time_limits
 from runtime.base import aio, limits
 from runtime.base.messages import decode
 from runtime.control.failures import Death, sort_causes_first
@@ -196,6 +197,7 @@ class Supervisor(aio.Service):
     async def _on_start(self) -> None:
         self.serve(self._report_queued_exits(), "reports")
         self.serve(self._reap_and_enforce_memory_limits(), "orphans")
+        self.serve(enforce_time_limits(self), "time limits")
 
     # -- the desired state ------------------------------------------------------------------------
 

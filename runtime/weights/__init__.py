@@ -17,7 +17,8 @@ A receiver maps the copies of its own host. All other pieces reach it through a 
     which piece comes when  offers, cuts, plan, lanes, kept_plans
     a source                published_copy, pins, lane_sending, kept_groups, weak_tensors, messages
     a receiver's state      receiver_state, replica, connections, held_pins
-    a receiver's work       receiving, destinations, update_waits, update_thread
+    a receiver's work       receiving, destinations, update_waits
+    overlapping calls       shared_updates, readers
     reading tensors         stacks, packing, checksums
     warnings about values   value_checks, loader_use
     side groups             side_group, group_store, group_backend, gloo_backend, nccl_backend

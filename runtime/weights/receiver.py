@@ -10,11 +10,9 @@ from functools import partial
 from typing import NoReturn, Self
 
 from runtime.base import futures
-from runtime.base.checks import check_int, check_seconds
 from runtime.base.geometry import Box
 from runtime.calls import context
 from runtime.calls.peer_loop import refuse_blocking
-from runtime.config import read_config
 from runtime.control.public import ask_sync
 from runtime.control.weights.messages import CloseReceiver, GetNewestVersion
 from runtime.errors import Closed, MisuseError
@@ -22,9 +20,9 @@ from runtime.weights.destinations import WeightLoader
 from runtime.weights.receiver_state import ReceiverOptions, ReceiverState
 from runtime.weights.replica import check_replica, choose_default_replica
 from runtime.weights.shards import LocalTensors, Weights
+from runtime.weights.shared_updates import SharedUpdates
 from runtime.weights.source import check_weights_name
 from runtime.weights.update import ReplicaUpdate
-from runtime.weights.update_thread import run_to_its_end
 from runtime.weights.update_waits import UpdateWaiter, tell_master
 
 _CLOSING_NOTICE_TIMEOUT_S = 5.0
@@ -67,7 +65,6 @@ class WeightReceiver:
         _check_destination(tensors, load)
         self.name = name
         self._context = context.get_current()
-        self._stall_timeout_s = read_config().weights.stall_timeout_s
         options = ReceiverOptions(name, tensors, load, verify, share)
         self._state = ReceiverState(self._context, options)
 
@@ -78,6 +75,8 @@ class WeightReceiver:
         else:
             self._replica = check_replica(worker, replica)
 
+        has_other_ranks = len(self._replica) > 1
+        self._updates = SharedUpdates(name, takes_turns=has_other_ranks, is_interruptible=True)
         self._is_closed = False
         self._update_lock = threading.Lock()
         self._running_update: UpdateWaiter | None = None
@@ -119,33 +118,34 @@ class WeightReceiver:
         if the replica has no version, or none from `min_version` on. If a source fails, it tries
         again. Nothing may use the model meanwhile, and nothing writes to it after this has ended.
 
-        `timeout` limits the wait for a version and for the other ranks, and raises `Timeout`. It
-        does not cut off this rank's transfer while that moves. Raises `MisuseError` on all ranks,
+        Calls may overlap. Those that come during an update share the next one, or take turns if the
+        replica has several ranks. New weights are written only when each `@rpc` handler that has
+        called this has returned, or has called it again.
+
+        `timeout` limits the wait for a version, for those handlers and for the other ranks, and
+        raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,
         before a byte moves, if the tensors do not fit those of the senders. Raises `Closed` if the
         senders have ended without such a version, and `PeerLostError` if they are gone for good.
         After any error, `version` tells whether the old weights are still whole.
         """
         refuse_blocking(self._context.loop, "update()", "`await update_async()`")
-        min_version, waiter = self._prepare_update(min_version, timeout)
-        return self._update_alone(min_version, waiter)
+        self._refuse_inside_update("update")
+        return self._updates.update(self._run_update, min_version, timeout)
 
     async def update_async(
         self, min_version: int | None = None, timeout: float | None = None
     ) -> int:
         """Do what `update` does on another thread, which also runs `load`.
 
-        If the task is cancelled, this ends only when nothing writes to the model any more.
+        If the task is cancelled, the update goes on for the other calls. Without any, it is
+        interrupted, and this ends only when nothing writes to the model any more.
         """
-        min_version, waiter = self._prepare_update(min_version, timeout)
-        return await run_to_its_end(
-            partial(self._update_alone, min_version, waiter),
-            interrupt=partial(waiter.interrupt, Closed("the update was cancelled")),
-        )
+        self._refuse_inside_update("update_async")
+        return await self._updates.update_async(self._run_update, min_version, timeout)
 
     def close(self) -> None:
         """Stop receiving, and free all connections. An update that is running raises `Closed`."""
-        if self._updating_thread == threading.get_ident():
-            raise MisuseError("close() cannot be called inside update(): raise an error there")
+        self._refuse_inside_update("close")
         self._is_closed = True
         running_update = self._running_update
         if running_update is not None:
@@ -190,30 +190,18 @@ class WeightReceiver:
 
     # -- updating ---------------------------------------------------------------------------------
 
-    def _prepare_update(
-        self, min_version: int | None, timeout: float | None
-    ) -> tuple[int | None, UpdateWaiter]:
-        """Check the arguments of an update, and start its clock."""
-        if min_version is not None:
-            # `step - 2` is negative at first, and asks for no more than any version.
-            min_version = check_int("min_version", min_version, -(2**63))
-        timeout = check_seconds("timeout", timeout)
-        return min_version, UpdateWaiter(self._context, timeout, self._stall_timeout_s)
+    def _refuse_inside_update(self, method: str) -> None:
+        if self._updating_thread == threading.get_ident():
+            raise MisuseError(f"{method}() cannot be called inside update(): raise an error there")
 
-    def _update_alone(self, min_version: int | None, waiter: UpdateWaiter) -> int:
-        """Run an update on this thread, unless another one is running."""
-        self._check_open()
-        if self._update_lock.locked():
-            raise MisuseError(
-                f"the weights {self.name!r} are being updated already: let one thread or task "
-                "call update(), and have the others wait for it"
-            )
+    def _run_update(self, min_version: int | None, waiter: UpdateWaiter) -> int:
         with self._update_lock:
             try:
                 self._updating_thread = threading.get_ident()
                 self._running_update = waiter
                 self._check_open()
-                return ReplicaUpdate(self._state, self._replica, min_version, waiter).run()
+                readers = self._updates.readers
+                return ReplicaUpdate(self._state, self._replica, min_version, waiter, readers).run()
             finally:
                 self._running_update = None
                 self._updating_thread = None

@@ -19,6 +19,7 @@ from runtime.control.weights.messages import (
 )
 from runtime.errors import RuntimeFault, Timeout
 from runtime.weights.attempt import UpdateAttempt
+from runtime.weights.readers import ModelReaders
 from runtime.weights.receiver_state import HeldVersion, ReceiverState
 from runtime.weights.update_waits import UpdateWaiter, name_peers, tell_master
 
@@ -41,22 +42,22 @@ class ReplicaUpdate:
         replica: tuple[str, ...],
         min_version: int | None,
         waiter: UpdateWaiter,
+        readers: ModelReaders,
     ) -> None:
         self._state = state
         self._name = state.options.name
         self._replica = replica
         self._min_version = min_version
         self._waiter = waiter
+        self._readers = readers
         self._failure_count = 0
         self._failures_by_publication = Counter[int]()
         """The failed attempts to fetch from the senders. A twin is tried only once anyway."""
-        self._failed_publication = 0
-        """A publication that seems out of reach. A replica that does not need it goes without."""
         self._last_failure = ""
         self._has_warned = False
 
     def run(self) -> int:
-        """Return the replica's version, once it is the newest that can be had and is new enough."""
+        """Return the replica's version, once it is the newest and is new enough."""
         backoff = Backoff(Random(), first=_FIRST_RETRY_DELAY_S, limit=_MAX_RETRY_DELAY_S)
         while True:
             held = self._state.find_whole_version()
@@ -66,6 +67,12 @@ class ReplicaUpdate:
                 self._state.received_bytes = 0
                 self._state.checks.check_values_are_kept(self._state.options.weights, held.version)
                 return held.version
+
+            if self._readers.are_reading():
+                # Requests may take long, and no source should be held up for them.
+                self._give_up_attempt("waits for its requests")
+                self._readers.wait(self._waiter)
+                continue
 
             started_at = time.monotonic()
             report = UpdateAttempt(self._state, order, self._waiter).run()
@@ -85,7 +92,6 @@ class ReplicaUpdate:
             held_version=None if held is None else held.version,
             min_version=self._min_version,
             stall_timeout_s=self._waiter.stall_timeout_s,
-            failed_publication=self._failed_publication,
             on_behalf_of=self._state.options.on_behalf_of,
             known_senders=self._state.senders.digest,
         )
@@ -98,13 +104,14 @@ class ReplicaUpdate:
             raise self._build_timeout(f"{self._last_failure}. The next attempt {error}") from None
         except BaseException as error:
             if self._waiter.is_interrupted or not isinstance(error, RuntimeFault):
-                self._give_up_unseen_attempt()
+                # The master may have ordered an attempt just now.
+                self._give_up_attempt("was interrupted")
             raise
 
-    def _give_up_unseen_attempt(self) -> None:
-        """End the attempt that the master may have ordered just when this rank was interrupted."""
+    def _give_up_attempt(self, cause: str) -> None:
+        """End the replica's attempt, if it has one, before this rank has taken part in it."""
         worker = name_peers([self._state.identity.participant.peer])
-        report = AttemptReport("retry", f"the update was interrupted in {worker}")
+        report = AttemptReport("retry", f"the update {cause} in {worker}")
         tell_master(self._state.context, ConfirmUpdate(self._name, UNKNOWN_ATTEMPT, report))
 
     def _record_failure(self, order: UpdateOrder, report: AttemptReport, seconds: float) -> None:
@@ -124,12 +131,10 @@ class ReplicaUpdate:
         if not order.is_from_twin:
             self._failures_by_publication[order.publication] += 1
         has_stalled = seconds >= min(waits.WARN_AFTER_S, self._waiter.stall_timeout_s)
-        if has_stalled or self._failures_by_publication[order.publication] > _HARMLESS_FAILURES:
-            if not order.is_from_twin:
-                self._failed_publication = order.publication
-            if not self._has_warned:
-                self._has_warned = True
-                logger.warning("%s", self._last_failure)
+        has_failed_often = self._failures_by_publication[order.publication] > _HARMLESS_FAILURES
+        if (has_stalled or has_failed_often) and not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s", self._last_failure)
 
     def _build_timeout(self, reason: str) -> Timeout:
         waited_s = self._waiter.waited_s

@@ -21,13 +21,24 @@ from runtime.calls import peer_loop
 from runtime.calls.context import Context
 from runtime.calls.directory import get_actor_name
 from runtime.control.state_machine import ControlRequest
-from runtime.control.weights.messages import AttemptOutcome, AttemptReport, describe_update_wait
+from runtime.control.weights.messages import (
+    AttemptOutcome,
+    AttemptReport,
+    BeginUpdate,
+    describe_update_wait,
+)
 from runtime.errors import Closed, RuntimeFault
 
 T = TypeVar("T")
 
 _OVERTIME_STALL_S = 5.0
 """How long a source may stay silent in an update whose timeout has passed."""
+_GIVE_WAY_AFTER_S = 0.02
+"""An answer that needs no other worker has usually come by then, and is not thrown away."""
+
+
+class GaveWay(Exception):
+    """Ends an update that is only waiting, so that the next can serve a further call."""
 
 
 class AttemptFailed(Exception):
@@ -41,13 +52,14 @@ class AttemptFailed(Exception):
 
 
 class UpdateWaiter:
-    """The waits of one call of `update`. Any thread may `interrupt` them."""
+    """The waits of one update. Any thread may `interrupt` them."""
 
-    def __init__(self, context: Context, timeout: float | None, stall_timeout_s: float) -> None:
+    def __init__(self, context: Context, timeout_s: float, stall_timeout_s: float) -> None:
         self.stall_timeout_s = stall_timeout_s
         self._context = context
         self._started_at = time.monotonic()
-        self._timeout_s = math.inf if timeout is None else timeout
+        self._timeout_s = max(0.0, timeout_s)
+        self._should_give_way = False
         self._interruption: BaseException | None = None
         self._wakeups: SimpleQueue[object] = SimpleQueue()
 
@@ -76,6 +88,11 @@ class UpdateWaiter:
             self._interruption = error
         self.wake()
 
+    def give_way(self) -> None:
+        """Make the update raise `GaveWay` if it has to wait before a transfer."""
+        self._should_give_way = True
+        self.wake()
+
     def wake(self) -> None:
         """Make a wait that is under way run its check."""
         self._wakeups.put(None)
@@ -84,6 +101,11 @@ class UpdateWaiter:
         """Raise the error with which the update was interrupted, if it was."""
         if self._interruption is not None:
             raise self._interruption
+
+    def check_give_way(self) -> None:
+        """Raise `GaveWay` if the update has been asked to."""
+        if self._should_give_way:
+            raise GaveWay
 
     def sleep(self, seconds: float) -> None:
         """Let `seconds` pass, or less if the timeout comes first."""
@@ -111,10 +133,17 @@ class UpdateWaiter:
 
     def ask_master(self, request: ControlRequest[T], limit_s: float) -> T:
         """Return the master's answer. Raise `Timeout` after `limit_s`, which may be infinite."""
+
+        def check_and_give_way() -> None:
+            self.check()
+            if isinstance(request, BeginUpdate) and not answer.done():
+                self.check_give_way()
+
         answer = _submit_to_master(self._context, request, limit_s)
         try:
             with waits.Wait(request.list_awaited):
-                self.wait([answer], math.inf, self.check)
+                if not self.wait([answer], _GIVE_WAY_AFTER_S, self.check):
+                    self.wait([answer], math.inf, check_and_give_way)
         except BaseException:
             answer.cancel()
             raise

@@ -66,6 +66,11 @@ def test_replicas_of_all_kinds_receive_from_fsdp2(tmp_path):
     assert "all checks have passed" in output
 
 
+def test_overlapping_requests_each_begin_with_an_update(tmp_path):
+    output = run_python("-m", "tests.support.overlapping_updates_program", cwd=tmp_path)
+    assert "all checks have passed" in output
+
+
 def test_ranks_of_torchrun_are_one_replica(write, tmp_path):
     script = write("both.py", UNDER_TORCHRUN)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]

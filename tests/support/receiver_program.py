@@ -294,8 +294,8 @@ class Checks:
             reopen(engine, load=load)
             task = asyncio.create_task(engine.receiver.update_async())
             await asyncio.to_thread(has_begun.wait, WAIT_S)
-            with pytest.raises(runtime.MisuseError, match="being updated already"):
-                await engine.receiver.update_async()
+            with pytest.raises(runtime.MisuseError, match="would block a thread"):
+                engine.receiver.update()
             for _ in range(2):
                 task.cancel()
                 await asyncio.sleep(0.05)

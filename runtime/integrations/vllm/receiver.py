@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import math
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, get_args
 
 import msgspec
 
 from runtime.base import waits
-from runtime.base.checks import check_int, check_seconds
 from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
@@ -35,7 +35,9 @@ from runtime.integrations.vllm.messages import (
     RecordPause,
     UpdateRank,
 )
+from runtime.weights.shared_updates import SharedUpdates
 from runtime.weights.source import check_weights_name
+from runtime.weights.update_waits import UpdateWaiter
 
 logger = logging.getLogger(__name__)
 
@@ -73,12 +75,13 @@ class VllmWeightReceiver:
         _check_engine(engine)
         if pause_mode not in get_args(PauseMode):
             raise MisuseError(f'pause_mode={pause_mode!r}: give "wait", "keep" or "abort"')
-        context.get_current()  # This raises outside of a job.
         self.name = name
         self._engine = engine
         self._pause_mode = pause_mode
         self._version: int | None = None
-        self._update_lock = threading.Lock()
+        # With `external_launcher`, an `LLM` is one of several ranks that update together.
+        may_have_ranks = not isinstance(engine, str) and not _is_async_llm(engine)
+        self._updates = SharedUpdates(name, takes_turns=may_have_ranks, is_interruptible=False)
 
     @property
     def version(self) -> int | None:
@@ -103,14 +106,18 @@ class VllmWeightReceiver:
         """
         if _is_async_llm(self._engine):
             raise MisuseError("an AsyncLLM needs its event loop: use `await update_async()`")
-        return self._update(self._choose_control(None), min_version, timeout)
+        run = partial(self._update, self._choose_control(None))
+        return self._updates.update(run, min_version, timeout)
 
     async def update_async(
         self, min_version: int | None = None, timeout: float | None = None
     ) -> int:
-        """Do what `update` does on another thread. If the task is cancelled, the update goes on."""
-        control = self._choose_control(asyncio.get_running_loop())
-        return await asyncio.to_thread(self._update, control, min_version, timeout)
+        """Do what `update` does on another thread. If the task is cancelled, the update goes on.
+
+        Calls may overlap. Those that come during an update share the next one.
+        """
+        run = partial(self._update, self._choose_control(asyncio.get_running_loop()))
+        return await self._updates.update_async(run, min_version, timeout)
 
     def __repr__(self) -> str:
         return f"<VllmWeightReceiver {self.name!r}, version {self._version}>"
@@ -122,21 +129,17 @@ class VllmWeightReceiver:
             return AsyncLlmControl(self._engine, loop)
         return LlmControl(self._engine)
 
-    def _update(
-        self, control: EngineControl, min_version: int | None, timeout: float | None
-    ) -> int:
-        if min_version is not None:
-            min_version = check_int("min_version", min_version, -(2**63))
-        timeout = check_seconds("timeout", timeout)
+    def _update(self, control: EngineControl, min_version: int | None, waiter: UpdateWaiter) -> int:
+        # The time for the pause does not count, since running requests may finish first.
+        timeout = None if waiter.seconds_left == math.inf else waiter.seconds_left
 
-        with self._update_lock:
-            # This is asked each time, since a server may have been restarted meanwhile.
-            ranks = _ask_ranks(control, AttachRank(context.get_identity().job_id, os.getpid()))
-            _raise_first_error(ranks)
-            replica = tuple(rank.worker for rank in ranks)
+        # This is asked each time, since a server may have been restarted meanwhile.
+        ranks = _ask_ranks(control, AttachRank(context.get_identity().job_id, os.getpid()))
+        _raise_first_error(ranks)
+        replica = tuple(rank.worker for rank in ranks)
 
-            with self._pause(control, ranks[0].is_paused_by_receiver):
-                reports = self._load(control, UpdateRank(self.name, replica, min_version, timeout))
+        with self._pause(control, ranks[0].is_paused_by_receiver):
+            reports = self._load(control, UpdateRank(self.name, replica, min_version, timeout))
         _raise_first_error(reports)
         self._warn_of_ignored_tensors(reports)
         version = reports[0].version

@@ -1,0 +1,213 @@
+"""Overlapping requests each begin with an update, in a job whose trainer is this program."""
+
+import asyncio
+import threading
+
+import pytest
+import torch
+
+import runtime
+from runtime.weights import readers
+from runtime.weights.update import ReplicaUpdate
+
+WAIT_S = 120
+
+
+class Engine:
+    def __init__(self):
+        self.weight = torch.zeros(1000)
+        info = runtime.current_worker().actor_info
+        self.policy = runtime.WeightReceiver(
+            "policy", {"weight": self.weight}, replica=range(info.world_size)
+        )
+        self.lock = asyncio.Lock()
+        self.gate = threading.Event()
+        self.at_gate = 0
+
+    def read(self):
+        return sorted(set(self.weight.tolist()))
+
+    @runtime.rpc
+    async def generate(self, **options):
+        version = await self.policy.update_async(**options)
+        return version, self.read()
+
+    @runtime.rpc
+    async def generate_at_gate(self):
+        version = await self.policy.update_async()
+        await asyncio.to_thread(self.pass_gate)
+        return version, self.read()
+
+    @runtime.rpc(concurrency=4)
+    def generate_on_thread(self, at_gate=False):
+        version = self.policy.update()
+        if at_gate:
+            self.pass_gate()
+        return version, self.read()
+
+    def pass_gate(self):
+        self.at_gate += 1
+        assert self.gate.wait(WAIT_S)
+        self.at_gate -= 1
+
+    @runtime.rpc
+    async def do(self, function):
+        return await function(self)
+
+
+class Job:
+    def __init__(self):
+        self.weight = torch.zeros(1000)
+        self.sender = runtime.WeightSender("policy", {"weight": self.weight})
+        self.engine = runtime.RoleGroup("engine").options(timeout=WAIT_S)[0]
+        self.gang = runtime.RoleGroup("gang").options(timeout=WAIT_S)
+        self.version = 0
+
+    def publish(self):
+        self.version += 1
+        self.weight.fill_(self.version)
+        self.sender.publish(self.version)
+        return self.version
+
+    def do(self, function):
+        return self.engine.call("do", function).result()
+
+
+async def wait_until(condition):
+    async with asyncio.timeout(WAIT_S):
+        while not condition():  # noqa: ASYNC110 - other threads change it
+            await asyncio.sleep(0.01)
+
+
+def check_no_request_gets_a_version_from_before_it_began(job, method):
+    calls = []
+    for _ in range(20):
+        version = job.publish()
+        calls += [(version, job.engine.call(method)) for _ in range(30)]
+        calls[-30][1].result()
+    for oldest, call in calls:
+        version, values = call.result()
+        assert version >= oldest
+        assert values == [version]
+
+
+def check_waiting_calls_share_one_update_and_outlive_a_cancelled_one(job):
+    async def overlap(engine):
+        updates = []
+        run = ReplicaUpdate.run
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ReplicaUpdate, "run", lambda self: updates.append(1) or run(self))
+            tasks = [asyncio.create_task(engine.policy.update_async()) for _ in range(2000)]
+            await asyncio.sleep(0)
+            tasks[0].cancel()
+            tasks[5].cancel()
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        return [each for each in outcomes if isinstance(each, int)], len(updates)
+
+    version = job.publish()
+    assert job.do(overlap) == ([version] * 1998, 2)
+
+
+def check_each_call_has_its_own_min_version_and_timeout(job):
+    version = job.publish()
+    patient = job.engine.call("generate", min_version=version + 1)
+    for _ in range(2):
+        hasty = job.engine.call("generate", min_version=version + 1, timeout=0.2)
+        assert job.engine.call("generate").result() == (version, [version])
+        with pytest.raises(runtime.Timeout, match=f"version {version + 1} is needed"):
+            hasty.result()
+
+    # Other requests keep each update from timing out.
+    hasty = job.engine.call("generate", min_version=version + 1, timeout=0.2)
+    while not hasty.done():
+        for call in [job.engine.call("generate") for _ in range(5)]:
+            assert call.result() == (version, [version])
+    assert isinstance(hasty.exception(), runtime.Timeout)
+    assert not patient.done()
+    assert job.publish() == patient.result()[0]
+
+
+def check_new_weights_wait_for_running_requests(job, call):
+    async def time_out_behind_it(engine):
+        await engine.policy.update_async(timeout=0.1)
+
+    async def reach_gate(engine):
+        await wait_until(lambda: engine.at_gate)
+
+    async def open_gate(engine):
+        engine.gate.set()
+        await wait_until(lambda: not engine.at_gate)
+        engine.gate.clear()
+
+    old = job.publish()
+    running = job.engine.call(*call)
+    job.do(reach_gate)
+    assert job.engine.call("generate").result() == (old, [old])
+    new = job.publish()
+    later = job.engine.call("generate")
+    with pytest.raises(runtime.Timeout, match="the requests that use the weights 'policy'"):
+        job.do(time_out_behind_it)
+    job.do(open_gate)
+    assert (running.result(), later.result()) == ((old, [old]), (new, [new]))
+
+
+def check_a_program_with_a_lock_of_its_own_does_not_deadlock(job):
+    async def reopen(engine):
+        readers._PATIENCE_S = 0.05
+        engine.policy.close()
+        engine.policy = runtime.WeightReceiver("policy", {"weight": engine.weight})
+
+    async def take_two_turns(engine):
+        async with engine.lock:
+            await engine.policy.update_async()
+        engine.has_had_turn = True
+        await wait_until(engine.lock.locked)
+        async with engine.lock:
+            return await engine.policy.update_async()
+
+    async def finish_turn(engine):
+        await wait_until(lambda: hasattr(engine, "has_had_turn"))
+
+    async def take_turn(engine):
+        async with engine.lock:
+            return await engine.policy.update_async()
+
+    job.publish()
+    job.do(reopen)
+    first = job.engine.call("do", take_two_turns)
+    job.do(finish_turn)
+    assert job.publish() == job.do(take_turn) == first.result()
+
+
+def check_the_ranks_of_a_replica_update_equally_often(job):
+    for _ in range(3):
+        version = job.publish()
+        # The calls of the first rank overlap, and those of the second do not.
+        overlapping = [job.gang[0].call("generate") for _ in range(10)]
+        for call in overlapping:
+            assert job.gang[1].call("generate").result() == call.result() == (version, [version])
+
+    first = job.gang[0].call("generate")
+    with pytest.raises(runtime.Timeout, match="an earlier call"):
+        job.gang[0].call("generate", timeout=0.1).result()
+    assert job.gang[1].call("generate").result() == first.result()
+
+
+def main():
+    builder = runtime.JobBuilder().role("engine").run(Engine).not_driver()
+    builder = builder.role("gang").run(Engine).total(2).not_driver()
+    with runtime.start(builder.build()):
+        job = Job()
+        check_no_request_gets_a_version_from_before_it_began(job, "generate")
+        check_no_request_gets_a_version_from_before_it_began(job, "generate_on_thread")
+        check_waiting_calls_share_one_update_and_outlive_a_cancelled_one(job)
+        check_each_call_has_its_own_min_version_and_timeout(job)
+        check_new_weights_wait_for_running_requests(job, ["generate_at_gate"])
+        check_new_weights_wait_for_running_requests(job, ["generate_on_thread", True])
+        check_a_program_with_a_lock_of_its_own_does_not_deadlock(job)
+        check_the_ranks_of_a_replica_update_equally_often(job)
+    print("all checks have passed")
+
+
+if __name__ == "__main__":
+    main()

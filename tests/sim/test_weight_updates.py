@@ -87,6 +87,9 @@ class World:
         self.latest_confirmed: dict[tuple[str, ...], Publish] = {}
         self.publishes: list[Publish] = []
         """What the present senders publish. The fastest of them appends to it."""
+        self.announcements = Counter[Publish]()
+        self.newest_complete = Publish(0, 0, 0)
+        """The last publish that all its senders have announced while all of them lived."""
         self.start_number = 0
         self.senders: tuple[str, ...] = ()
         self.seen = Counter[str]()
@@ -152,14 +155,19 @@ class World:
                 request.held = me.held
                 request.held_version = me.content.version
             order = None
+            oldest_allowed = self.newest_complete
             try:
                 order = yield request
                 if order is None:
                     assert me.held
                     assert me.content.version >= (min_version or 0)
+                    assert me.content >= oldest_allowed, "a replica keeps outdated weights"
+                    self.seen["kept"] += 1
                 else:
                     assert order.version >= (min_version or 0)
-                    yield from self.fetch(me, known_senders.complete_order(order))
+                    order = known_senders.complete_order(order)
+                    assert self.publish_by_copy[order.sources[0].copy] >= oldest_allowed
+                    yield from self.fetch(me, order)
             except Cancelled:
                 attempt = 0 if order is None else order.attempt
                 yield messages.ConfirmUpdate(NAME, attempt, AttemptReport("retry", "given up"))
@@ -283,6 +291,11 @@ class World:
             process.request = process.program.send(process.answer)
             process.answer = None
             return
+        if isinstance(process.request, messages.AnnounceVersion):
+            self.announcements[process.content] += 1
+            are_all_alive = all(worker in self.processes for worker in self.senders)
+            if are_all_alive and self.announcements[process.content] == len(self.senders):
+                self.newest_complete = process.content
         process.call = CallId(process.participant.peer, next(self.numbers))
         self.perform(self.machine.handle(process.request, process.call, self.now))
 
@@ -379,4 +392,5 @@ def lower_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_replicas_get_whole_publications_and_reach_the_newest_once_faults_stop() -> None:
     seen = sum((simulate(seed) for seed in range(60)), Counter[str]())
     kinds = ["from senders", "from twin", "reused group", "delivery", "failed delivery", "stall"]
+    kinds += ["kept"]
     assert all(seen[kind] >= 10 for kind in kinds), seen

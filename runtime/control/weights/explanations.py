@@ -89,7 +89,7 @@ class Explainer:
         """Explain why the ranks that have arrived would get no version even if the others came."""
         arrivals = replica.arrivals.values()
         min_versions = [each.min_version for each in arrivals if each.min_version is not None]
-        need = Need(hosts=(), min_version=max(min_versions, default=None), failed_publication=0)
+        need = Need(hosts=(), min_version=max(min_versions, default=None))
 
         versions = [each.held_version for each in arrivals if each.held_version is not None]
         newest = self._weights.publications.newest
@@ -108,6 +108,8 @@ class Explainer:
             situation = "no version is complete yet"
         elif not need.accepts(newest.version):
             situation = f"version {need.min_version} is needed, and the newest is {newest.version}"
+        elif self._weights.publications.is_newest_being_undone:
+            situation = f"version {newest.version} is being replaced"
         elif self._supply.is_busy_for(replica) or self._supply.list_fetching_twins(replica):
             busy = self._fetching_workers
             text = f"the sources of version {newest.version} are busy with {busy.text}"

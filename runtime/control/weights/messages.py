@@ -166,10 +166,6 @@ class BeginUpdate(_UpdateStep[UpdateOrder | None], tag="begin"):
     """The publication that this rank wholly has, or 0 for none."""
     held_version: int | None = None
     min_version: int | None = None
-    failed_publication: int = 0
-    """A publication that this update has failed to fetch. A replica that can keep what it has is
-    not sent to the senders for it again.
-    """
     stall_timeout_s: float = 30.0
     """How long all ranks may be silent in an attempt before others stop waiting for the replica.
 

@@ -32,13 +32,17 @@ class _OrderGiver:
         self._now = now
 
     def serve(self, replica: ReplicaRecord, need: Need) -> list[Effect]:
-        """Answer the ranks of a replica, or return no effects if they have to wait."""
-        newest = self._weights.publications.newest
+        """Answer the ranks of a replica, or return no effects if they have to wait.
+
+        A replica that lacks the newest publication never keeps what it has, even if the newest is
+        out of reach. Its weights may be far too old, or a resume may have undone them.
+        """
+        publications = self._weights.publications
+        newest = publications.newest
         if newest is not None and not need.accepts(newest.version):
             replica.declined_publication = newest.number
-        elif newest is not None:
-            have_senders_failed = need.failed_publication == newest.number and replica.failure_count
-            if need.may_keep and (replica.publication == newest.number or have_senders_failed):
+        elif newest is not None and not publications.is_newest_being_undone:
+            if need.may_keep and replica.publication == newest.number:
                 return self._let_keep(replica)
             choice = self._supply.choose(replica, need)
             if choice is not None:
@@ -48,13 +52,9 @@ class _OrderGiver:
                 )
                 self._supply.add_attempt(replica, self._weights.attempts[replica.name])
                 return effects
-            if self._supply.is_busy_for(replica):
-                return []
-            if not need.may_keep and self._supply.list_fetching_twins(replica):
+            if self._supply.is_busy_for(replica) or self._supply.list_fetching_twins(replica):
                 return []
 
-        if need.may_keep:
-            return self._let_keep(replica)
         if self._final_error is not None:
             return replicas.fail_arrivals(self._weights, replica, self._final_error)
         return []

@@ -138,6 +138,12 @@ class Publications(Payload):
         """Return whether all senders still hold the newest publication."""
         return self.newest is not None and bool(self.newest.sources)
 
+    @property
+    def is_newest_being_undone(self) -> bool:
+        """Return whether some senders have gone back to the newest version, or before it."""
+        newest = self.newest
+        return newest is not None and any(each.version <= newest.version for each in self.open_sets)
+
     def find_ended_sender(self, set_number: int) -> str | None:
         """Return a sender that has ended without joining the set of this number, or None."""
         for worker in self.ended:

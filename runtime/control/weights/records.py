@@ -19,7 +19,6 @@ class ArrivedRank(Payload):
     held: int
     held_version: int | None
     min_version: int | None
-    failed_publication: int
     known_senders: str
 
 
@@ -29,7 +28,6 @@ class Need(Payload):
     hosts: tuple[str, ...]
     """The host of each rank."""
     min_version: int | None
-    failed_publication: int
     may_keep: bool = False
     """True if all ranks hold one publication, and its version is high enough."""
 

@@ -72,7 +72,6 @@ def handle_arrival(
         held=held,
         held_version=request.held_version,
         min_version=request.min_version,
-        failed_publication=request.failed_publication,
         known_senders=request.known_senders,
     )
     if len(replica.arrivals) == len(replica.workers):
@@ -110,7 +109,6 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     need = Need(
         hosts=tuple(arrival.receiver.host for arrival in arrivals),
         min_version=max(min_versions, default=None),
-        failed_publication=max(arrival.failed_publication for arrival in arrivals),
     )
     first = arrivals[0]
     if first.held and all(arrival.held == first.held for arrival in arrivals):

@@ -43,26 +43,64 @@ def test_the_highest_min_version_counts(rig: Rig) -> None:
     assert waiting.answer.version == 7
 
 
-@pytest.mark.parametrize("trouble", ["mid-publish", "freed", "down", "gone", "went back"])
-def test_a_replica_whose_version_suffices_never_waits_for_trainers(rig: Rig, trouble: str) -> None:
-    rig.update("rollout-0")
-    rig.publish(3 if trouble == "went back" else 6)
+def put_newest_out_of_reach(rig: Rig, trouble: str) -> None:
     if trouble == "mid-publish":
-        rig.announce("trainer-0", 7)
+        rig.announce("trainer-0", 9)
     elif trouble == "freed":
         rig.ask("trainer-0", messages.WithdrawCopy(NAME))
-    elif trouble in ("down", "gone"):
+    else:
         rig.kill("trainer-0", for_good=trouble == "gone")
+
+
+@pytest.mark.parametrize("trouble", ["mid-publish", "freed", "down", "gone"])
+def test_a_replica_that_has_the_newest_never_waits_for_trainers(rig: Rig, trouble: str) -> None:
+    rig.update("rollout-0")
+    put_newest_out_of_reach(rig, trouble)
     assert rig.begin("rollout-0", held=1, held_version=5, min_version=5).answer is None
 
 
-def test_a_replica_that_cannot_reach_the_senders_keeps_its_version_for_now(rig: Rig) -> None:
+@pytest.mark.parametrize("min_version", [None, 5])
+@pytest.mark.parametrize("missed", [3, 5, 6])
+@pytest.mark.parametrize("trouble", ["mid-publish", "freed", "down"])
+def test_a_replica_that_has_missed_the_newest_waits_for_the_next(
+    rig: Rig, trouble: str, missed: int, min_version: int | None
+) -> None:
+    rig.update("rollout-0")
+    rig.publish(missed)
+    put_newest_out_of_reach(rig, trouble)
+    waiting = rig.begin("rollout-0", held=1, held_version=5, min_version=min_version)
+    assert waiting.answer == WAITING
+    rig.restart("trainer-0", "trainer-1")
+    rig.publish(9)
+    assert waiting.answer.version == 9
+
+
+def test_a_replica_that_has_missed_the_last_version_for_good_fails(rig: Rig) -> None:
     rig.update("rollout-0")
     rig.publish(6)
-    held = {"held": 1, "held_version": 5}
-    rig.fail("rollout-0", rig.begin("rollout-0", **held).answer.attempt)
-    assert rig.begin("rollout-0", failed_publication=2, **held).answer is None
-    assert rig.begin("rollout-0", **held).answer.version == 6
+    put_newest_out_of_reach(rig, "gone")
+    assert isinstance(rig.begin("rollout-0", held=1, held_version=5).answer, PeerLostError)
+
+
+@pytest.mark.parametrize("resumed_at", [3, 5])
+def test_nobody_gets_the_newest_once_a_sender_has_gone_back(rig: Rig, resumed_at: int) -> None:
+    rig.update("rollout-0")
+    rig.restart("trainer-0", "trainer-1")
+    rig.announce("trainer-0", resumed_at)
+    holder = rig.begin("rollout-0", held=1, held_version=5)
+    twin = rig.begin("rollout-1")
+    assert "version 5 is being replaced; waiting for trainer-1" in rig.explain(holder).why
+    rig.announce("trainer-1", resumed_at)
+    assert (holder.answer.publication, twin.answer.publication) == (2, 2)
+
+
+def test_a_replica_that_cannot_reach_the_senders_tries_again(rig: Rig) -> None:
+    rig.update("rollout-0")
+    rig.publish(6)
+    for _ in range(5):
+        order = rig.begin("rollout-0", held=1, held_version=5).answer
+        assert order.version == 6
+        rig.fail("rollout-0", order.attempt)
 
 
 def test_a_rank_that_gives_up_or_restarts_is_waited_for(rig: Rig) -> None:

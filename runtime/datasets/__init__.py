@@ -6,6 +6,7 @@ a *position* is a place in that order. A *cursor* deals positions to a rank, as 
 
     what programs call    loading (`loader`), dataset (`ShardedDataset`), blend, registry,
                           iterator (`ShardIterator`); public exports the first two
+    results of calls      rollouts/
     the sources           map_source, file_source, blend; opening chooses among them
     their orders          permutation, order, blend_order
     where a rank is       cursors, leases (dynamic mode), groups (which ranks share a source),

@@ -199,7 +199,8 @@ def _check_weights(weights: Any, count: int) -> list[float]:
 def _open_blended_source(dataset: Any, seed: int | None) -> SampleSource:
     """Return the source of one dataset of a blend. With a `seed` it must come out shuffled."""
     if isinstance(dataset, ShardedDataset):
-        source = _unwrap_dataset(dataset)
+        advice = "Filters and batches go to ShardedDataset(blend(...)), in ordered mode"
+        source = unwrap_dataset(dataset, "within a blend", advice)
     else:
         source = open_source(dataset, seed=seed)
     facts = source.describe()
@@ -211,8 +212,8 @@ def _open_blended_source(dataset: Any, seed: int | None) -> SampleSource:
     return source
 
 
-def _unwrap_dataset(dataset: ShardedDataset) -> SampleSource:
-    """Return the samples of a `ShardedDataset`. The blend does not use its position."""
+def unwrap_dataset(dataset: ShardedDataset, where: str, advice: str) -> SampleSource:
+    """Return the samples of a `ShardedDataset`, without its position. The texts are for errors."""
     source = dataset._progress.source
     extras = [f".{kind}()" for kind, _ in dataset._stages if kind != "map"]
     if dataset._size is not None:
@@ -221,7 +222,6 @@ def _unwrap_dataset(dataset: ShardedDataset) -> SampleSource:
         extras.append("dynamic mode")
     if extras:
         raise MisuseError(
-            f"{source.name!r} has {extras[0]}, but within a blend a dataset may have only .map(). "
-            "Filters and batches go to ShardedDataset(blend(...)), in ordered mode"
+            f"{source.name!r} has {extras[0]}, but {where} a dataset may have only .map(). {advice}"
         )
     return _MappedSource(source, [function for _, function in dataset._stages])

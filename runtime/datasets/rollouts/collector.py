@@ -1,0 +1,251 @@
+"""Make the calls that a `PromptWindow` asks for, and tell the user how they go."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import time
+from collections import OrderedDict
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from runtime.base.wait_records import OpenWait
+from runtime.calls import context
+from runtime.calls.future import Future
+from runtime.calls.group import RoleGroup
+from runtime.calls.references.borrowed import BorrowedFuture
+from runtime.datasets.rollouts.ledger import COUNT_NAMES
+from runtime.datasets.rollouts.retries import Prompt
+from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch
+from runtime.datasets.source import SampleSource
+from runtime.errors import Closed, MisuseError, NotExposedError, RemoteError
+from runtime.worker.identity import current_worker
+
+log = logging.getLogger(__name__)
+
+_POLL_INTERVAL_S = 0.1
+"""How often a wait for answers looks whether a pause between tries has ended."""
+_REPORT_INTERVAL_S = 1.0
+
+# An outage is measured in failed probes, which are at least a second apart.
+_PROBES_BEFORE_WARNING = 5
+_PROBES_BEFORE_ERROR = 1800
+_PROBES_BEFORE_ERROR_IF_NEVER_WORKED = 30
+
+_FILTERED_BEFORE_WARNING = 1000
+_FILTERED_BEFORE_WARNING_IF_NEVER_WORKED = 100
+
+
+class RolloutCollector:
+    """Collects the batches of one loop. Only the loop's thread changes it."""
+
+    def __init__(
+        self, window: PromptWindow, source: SampleSource, workers: RoleGroup, method: str
+    ) -> None:
+        self._window = window
+        self._source = source
+        self._method = method
+        self._name = f"{workers.name}.{method}()"
+        # The window bounds the memory already. If long prompts could block this thread on a full
+        # send window, a batch that is complete would wait for them.
+        self._workers = copy.copy(workers)
+        self._workers._options = workers._options._replace(blocks=False)
+
+        self._calls = OrderedDict[Prompt, Future[Any]]()
+        """The calls in flight, oldest first."""
+        self._answered = SimpleQueue[Prompt]()
+        self._last_error: BaseException | None = None
+        self._warned_of: set[object] = set()
+        self._next_report_at = 0.0
+
+    def collect(self) -> RolloutBatch:
+        """Wait for the next batch, and keep the window full meanwhile."""
+        while True:
+            while not self._answered.empty():
+                self._settle(self._answered.get())
+            self._call(self._window.take_calls(time.monotonic()))
+            is_complete = self._window.fill_batch() and not self._repeat_lost_results()
+            self._warn_if_all_is_filtered()
+            if is_complete:
+                break
+            if time.monotonic() >= self._next_report_at:
+                self._report()
+            self._wait_for_answer()
+        batch = self._window.take_batch()
+        self._report()
+        return batch
+
+    def close(self) -> None:
+        """Give up the calls in flight."""
+        for future in self._calls.values():
+            if not future.cancel():
+                future.exception()  # Otherwise its error would be logged as unread.
+        self._calls.clear()
+        self._report()
+
+    def list_awaited(self) -> list[OpenWait]:
+        """Describe the wait for the oldest call. Any thread may ask."""
+        with suppress(
+            StopIteration, RuntimeError, KeyError
+        ):  # There is none, or it has just ended.
+            return list(next(iter(self._calls.values()))._list_awaited())
+        return [OpenWait("other", f"{self._name} to stop failing")]
+
+    # -- calls and their answers ------------------------------------------------------------------
+
+    def _call(self, prompts: list[Prompt]) -> None:
+        values = self._read([prompt.position for prompt in prompts])
+        for prompt, value in zip(prompts, values, strict=True):
+            future = self._workers.call_any(self._method, value)
+            self._calls[prompt] = future
+            future.add_done_callback(partial(_announce_answer, self._answered, prompt))
+
+    def _read(self, positions: list[int]) -> list[Any]:
+        length = len(self._source)
+        values = []
+        for epoch, run in groupby(positions, key=lambda position: position // length):
+            values += self._source.read(epoch, [position % length for position in run])
+        return values
+
+    def _wait_for_answer(self) -> None:
+        try:
+            prompt = self._answered.get(timeout=_POLL_INTERVAL_S)
+        except Empty:
+            return
+        self._settle(prompt)
+
+    def _settle(self, prompt: Prompt) -> None:
+        future = self._calls.pop(prompt)
+        error = future.exception()
+        is_probe = prompt is self._window.retries.probe
+        if error is None:
+            self._window.record_result(prompt, future.result(), time.monotonic())
+        else:
+            # A wrong name or signature is no better the next time, unless the handler raised it.
+            is_final = isinstance(error, NotExposedError | MisuseError | Closed)
+            if is_final and not isinstance(error, RemoteError):
+                raise error
+            self._last_error = error
+            self._window.record_failure(prompt, time.monotonic())
+            self._warn_of_failure(prompt, error)
+        if is_probe:
+            self._check_outage(is_failing=error is not None)
+
+    def _repeat_lost_results(self) -> bool:
+        """Repeat the batch's prompts whose `put` values have died. Return whether there are any."""
+        lost = [
+            position
+            for position, prompt in self._window.batch.items()
+            if _holds_lost_value(prompt.result)
+        ]
+        for position in reversed(lost):
+            self._window.record_loss(position, time.monotonic())
+        return bool(lost)
+
+    # -- what the user learns ---------------------------------------------------------------------
+
+    def _warn_of_failure(self, prompt: Prompt, error: BaseException) -> None:
+        if prompt.outcome == "skipped":
+            log.warning(
+                "%s is skipped: %s has failed %d times for it while other prompts succeeded, "
+                "last with %s",
+                self._describe(prompt),
+                self._name,
+                prompt.failures,
+                _summarize(error),
+            )
+        elif type(error) not in self._warned_of:
+            self._warned_of.add(type(error))
+            log.warning(
+                "%s has failed for %s, which is repeated. Further errors of this type are only "
+                "counted. %s",
+                self._name,
+                self._describe(prompt),
+                error,
+            )
+
+    def _check_outage(self, is_failing: bool) -> None:
+        """Warn when the probes keep failing, and raise the last error when there is no hope."""
+        error = self._last_error
+        assert error is not None
+        failed_probes = self._window.retries.failed_probes
+        if is_failing and failed_probes == _PROBES_BEFORE_WARNING:
+            log.warning(
+                "%s fails for every prompt. The loop waits, and skips none. The last error was %s",
+                self._name,
+                _summarize(error),
+            )
+        # Lost workers, refused connections and timeouts are all an `OSError`.
+        looks_like_bug = not self._window.has_had_result and not isinstance(error, OSError)
+        limit = _PROBES_BEFORE_ERROR_IF_NEVER_WORKED if looks_like_bug else _PROBES_BEFORE_ERROR
+        if failed_probes >= limit:
+            error.add_note(
+                f"rollouts: {self._name} has given no result in {failed_probes} tries with other "
+                "prompts either. None was skipped for that, so a resume goes on from here"
+            )
+            raise error
+
+    def _warn_if_all_is_filtered(self) -> None:
+        count = self._window.filtered_in_a_row
+        limit = _FILTERED_BEFORE_WARNING_IF_NEVER_WORKED
+        if self._window.has_had_result:
+            limit = _FILTERED_BEFORE_WARNING
+        if count >= limit and "filtered" not in self._warned_of:
+            self._warned_of.add("filtered")
+            log.warning(
+                "%s has returned None for %d prompts in a row, which leaves them out of the "
+                "batches. Does it lack a `return`?",
+                self._name,
+                count,
+            )
+
+    def _describe(self, prompt: Prompt) -> str:
+        epoch, place = divmod(prompt.position, len(self._source))
+        [value] = self._read([prompt.position])
+        return f"the prompt {value!r:.200} (position {place} of epoch {epoch})"
+
+    def _report(self) -> None:
+        """Show the loop among this worker's metrics, which `status` and the dashboard read."""
+        now = time.monotonic()
+        self._next_report_at = now + _REPORT_INTERVAL_S
+        if context.get_identity() is None:
+            return
+        oldest = next(iter(self._calls), None)
+        ages = self._window.ages or [0]
+        numbers = {
+            "in_flight": len(self._calls),
+            "oldest_s": round(now - oldest.called_at, 1) if oldest else 0,
+            "age_mean": round(sum(ages) / len(ages), 2),
+            "age_max": max(ages),
+            **{name: self._window.counts[name] for name in COUNT_NAMES},
+        }
+        metrics = {f"{self._method}/{name}": number for name, number in numbers.items()}
+        worker = current_worker()
+        users_report = worker.progress
+        worker.report(None, **metrics)
+        # `progress` is what the program itself has reported last.
+        worker._progress = users_report or worker.progress
+
+
+def _announce_answer(answered: SimpleQueue[Prompt], prompt: Prompt, _: Future[Any]) -> None:
+    answered.put(prompt)
+
+
+def _holds_lost_value(result: Any) -> bool:
+    """Return whether a result, or one of its items, is a future whose owner has died."""
+    items = [result]
+    if isinstance(result, dict):
+        items = list(result.values())
+    elif isinstance(result, list | tuple):
+        items = list(result)
+    if BorrowedFuture not in map(type, items):
+        return False
+    caller = context.get_current().endpoint.caller
+    return any(type(item) is BorrowedFuture and caller.is_dead(item.owner.peer) for item in items)
+
+
+def _summarize(error: BaseException) -> str:
+    return str(error).partition("\n")[0]

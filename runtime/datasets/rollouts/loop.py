@@ -1,0 +1,257 @@
+"""Provide `rollouts`: check its arguments, loop over its batches, and save and load its state."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any, NoReturn
+
+from runtime.base import waits
+from runtime.base.checks import check_int
+from runtime.base.phrases import format_count
+from runtime.calls.group import RoleGroup
+from runtime.calls.method import get_rpc_name
+from runtime.calls.submit import MethodRef
+from runtime.datasets.blend import unwrap_dataset
+from runtime.datasets.dataset import ShardedDataset
+from runtime.datasets.opening import choose_seed, open_source
+from runtime.datasets.rollouts.collector import RolloutCollector
+from runtime.datasets.rollouts.ledger import COUNT_NAMES, Ledger
+from runtime.datasets.rollouts.ranks import LoopingRanks
+from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch, WindowLimits
+from runtime.datasets.source import SampleSource
+from runtime.errors import MisuseError
+
+log = logging.getLogger(__name__)
+
+_STATE_FORMAT = 1
+_STATE_MODE = "rollouts"
+
+
+def rollouts(
+    prompts: Any,
+    workers: RoleGroup,
+    method: MethodRef,
+    *,
+    global_batch_size: int,
+    max_staleness: int = 0,
+    prefetch: int | None = None,
+    epochs: int = 1,
+    shuffle: bool = False,
+    seed: int | None = None,
+) -> Rollouts:
+    """Return an iterable of batches: lists of the results of `workers.call_any(method, prompt)`.
+
+    Put it into the state that you checkpoint. Each prompt is then trained once in each epoch,
+    through failures of any process and resumes on any number of ranks.
+
+    `prompts` is a map-style dataset, the id of registered files, a `blend`, or a `ShardedDataset`
+    with only `map`. `shuffle` and `seed` order a map-style dataset as in `loader`. One loop covers
+    all `epochs`. `workers` is a `RoleGroup`, or the `workers` of a `WorkerGroup`, and its timeout
+    applies to each call. A handler that returns None filters its prompt, and the next one fills the
+    place. So the number of batches is not known, and there is no `len()`.
+
+    **Staleness.** Calls begin only while the loop asks for a batch. So publish the weights before
+    you ask for the next, and let the workers update before they generate. Then no result is more
+    than `max_staleness` batches old, and 0 is on-policy. `prefetch` batches are begun ahead, by
+    default `max_staleness`, and the results come in the prompts' order. With a smaller `prefetch`,
+    quick results overtake slow ones. A slow one is waited for when it is due, and never dropped.
+
+    **Ranks.** All ranks of the role loop together and get the same lists, so slice them by your
+    data-parallel rank. If `workers` is a part of that role, as `RoleGroup("default")[2:]` under
+    torchrun, the other ranks loop. Each batch but the last has `global_batch_size` results. A rest
+    of fewer prompts than ranks goes with the batch before it. If filters still leave a rank's slice
+    empty, taking that slice logs a warning.
+
+    **Failures.** A prompt whose call fails is repeated, so a handler may run more than once for it.
+    It is skipped, with a warning that names it, only if it fails at least seven times while other
+    prompts succeed in between. To find that out, another prompt may be called once more, and that
+    result is thrown away. While all calls fail, the loop waits and skips nothing. It raises their
+    error after half an hour or more, or after half a minute if the handler has never worked and the
+    error is no `OSError`. A wrong method or signature raises at once. All ranks get these errors.
+
+    **Large results** pass through the first rank. If the handler returns `runtime.put(value)`, by
+    itself or as an item of a tuple, list or dict, each rank fetches only the futures that it reads.
+    A prompt is repeated if its worker dies before the batch is handed out. After that, reading the
+    future raises `ValueLostError`, and a resume repeats the prompt.
+
+    `state_dict()` is the position after the last batch that the loop has got, and holds no results.
+    `break` cancels the calls in flight, and the next `for` goes on at that position. `peer-runtime
+    status` and the dashboard show the loop as metrics of the first rank, such as `play/in_flight`.
+    """
+    if not isinstance(workers, RoleGroup):
+        raise MisuseError(
+            f"workers is a {type(workers).__name__}: give runtime.RoleGroup('role'), "
+            "or group.workers of a WorkerGroup"
+        )
+    if isinstance(prompts, ShardedDataset):
+        if shuffle or seed is not None:
+            raise MisuseError("shuffle= and seed= go to ShardedDataset(), or to register()")
+        source = unwrap_dataset(prompts, "in rollouts()", "To filter, let the handler return None")
+    else:
+        source = open_source(prompts, seed=choose_seed(prompts, shuffle, seed))
+
+    max_staleness = check_int("max_staleness", max_staleness, 0)
+    prefetch = max_staleness if prefetch is None else check_int("prefetch", prefetch, 0)
+    if prefetch > max_staleness:
+        raise MisuseError(
+            f"prefetch={prefetch} would make results older than max_staleness={max_staleness}: "
+            "give at most that"
+        )
+    end = len(source) * check_int("epochs", epochs, 1)
+    batch_size = check_int("global_batch_size", global_batch_size, 1)
+    limits = WindowLimits(end, batch_size, max_staleness, prefetch)
+    return Rollouts(source, workers, get_rpc_name(method), limits)
+
+
+class Rollouts:
+    """The iterable that `rollouts` returns."""
+
+    def __init__(
+        self, source: SampleSource, workers: RoleGroup, method: str, limits: WindowLimits
+    ) -> None:
+        self._source = source
+        self._workers = workers
+        self._method = method
+        self._name = f"{workers.name}.{method}()"
+        self._ranks = LoopingRanks(workers, f"rollouts of {self._name}")
+        # A batch that is smaller than the number of ranks is evidently not sliced among them.
+        if limits.batch_size >= len(self._ranks):
+            limits = limits._replace(min_last_batch=len(self._ranks))
+        self._limits = limits
+        self._arguments = {
+            "method": self._name,
+            **source.describe(),
+            "epochs": limits.end // len(source),
+            "global_batch_size": limits.batch_size,
+            "max_staleness": limits.max_staleness,
+            "prefetch": limits.prefetch,
+        }
+
+        self._ledger = Ledger()
+        self._collector: RolloutCollector | None = None
+        self._current_loop: object = None
+        """A token of the loop that the collector serves. An abandoned one may end much later."""
+        self._has_ended = False
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        if self._has_ended:
+            raise MisuseError(
+                f"the loop over these rollouts of {self._name} has ended: give epochs= for several "
+                "passes, or call rollouts() again, as for each evaluation"
+            )
+        this_loop = object()
+        self._cancel_calls()
+        try:
+            while True:
+                self._current_loop = this_loop
+                results = self._get_next_batch()
+                if not results:
+                    break
+                yield results if len(results) >= len(self._ranks) else _ShortBatch(results)
+            self._has_ended = True
+        finally:
+            if self._current_loop is this_loop:
+                self._cancel_calls()
+        skipped = self._ledger.counts["skipped"]
+        if skipped and self._ranks.is_first:
+            text = "the rollouts of %s have ended, with %s in all"
+            log.warning(text, self._name, format_count(skipped, "skipped prompt"))
+
+    def __aiter__(self) -> NoReturn:
+        raise MisuseError(
+            "rollouts() has no `async for`: loop over it with `for`, in a plain `def`"
+        )
+
+    def __len__(self) -> NoReturn:
+        # `list()` and tqdm ask for a length, and go on without one after a `TypeError`.
+        raise TypeError(
+            "rollouts() has no len(), since the handler may filter prompts. Without that, there "
+            "are about len(prompts) * epochs / global_batch_size batches"
+        )
+
+    def __bool__(self) -> bool:
+        return True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position after the last batch that the loop has got."""
+        ledger = self._ledger
+        # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so add none.
+        return {
+            "format": _STATE_FORMAT,
+            "mode": _STATE_MODE,
+            **self._source.describe(),
+            "position": ledger.position,
+            "owed": list(ledger.owed),
+            **{name: ledger.counts[name] for name in COUNT_NAMES},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from a saved position, also in a loop that is under way."""
+        advice = "To begin anew, leave the rollouts out of what is restored"
+        if not isinstance(state, Mapping) or state.get("mode") != _STATE_MODE:
+            raise MisuseError(f"{state!r:.60} is not the state_dict() of rollouts(). {advice}")
+        if state.get("format") != _STATE_FORMAT:
+            raise MisuseError(
+                f"this state of rollouts() has format {state.get('format')!r}, but this version "
+                f"reads only format {_STATE_FORMAT}: resume with the version that has saved it"
+            )
+        differences = self._source.find_differences(state)
+        if differences:
+            raise MisuseError(
+                f"this position in {self._source.name!r} was saved with {', '.join(differences)}. "
+                f"{advice}"
+            )
+        self._cancel_calls()
+        counts = {name: state[name] for name in COUNT_NAMES}
+        self._ledger = Ledger(state["position"], state["owed"], counts)
+        self._has_ended = False
+
+    def _get_next_batch(self) -> list[Any]:
+        ledger = self._ledger
+        request = self._arguments | {"position": ledger.position, "owed": len(ledger.owed)}
+        batch = self._ranks.share(request, self._collect)
+        ledger.record(batch.finished, batch.counts)
+        return batch.results
+
+    def _collect(self) -> RolloutBatch:
+        if self._collector is None:
+            window = PromptWindow(self._limits, self._ledger)
+            self._collector = RolloutCollector(window, self._source, self._workers, self._method)
+        with waits.Wait(self._collector.list_awaited):
+            batch = self._collector.collect()
+        if batch.counts.get("filtered") == self._limits.end:
+            raise MisuseError(
+                f"{self._name} has returned None for every prompt, so there is no batch. "
+                "Does it lack a `return`?"
+            )
+        return batch
+
+    def _cancel_calls(self) -> None:
+        collector = self._collector
+        self._collector = None
+        if collector is not None:
+            collector.close()
+
+
+class _ShortBatch(list[Any]):
+    """A batch with fewer results than ranks. It warns if `batch[rank::ranks]` is empty."""
+
+    def __getitem__(self, index: Any) -> Any:
+        items = super().__getitem__(index)
+        if isinstance(index, slice) and index.step and not items:
+            _warn_of_empty_slice(len(self))
+        return items
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+@cache
+def _warn_of_empty_slice(batch_size: int) -> None:
+    log.warning(
+        "this rank's slice of a batch of %s is empty. If it leaves out its step, DDP and FSDP "
+        "hang: let it train on batch[:1] with a weight of 0, or let all ranks leave the batch out",
+        format_count(batch_size, "rollout"),
+    )

@@ -1,0 +1,169 @@
+"""Let the first of the ranks that loop together collect each batch, and pass it to the others.
+
+Each other rank tells the first what it asks for. Calls begin only when all have asked, since by
+then all have published their weights. The first rank then broadcasts the batch, or its error.
+
+A barrier of the job cannot do this: it takes a whole role, and under torchrun the workers are in
+the trainers' role.
+"""
+
+from __future__ import annotations
+
+import copy
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from runtime.base import waits
+from runtime.base.wait_records import OpenWait
+from runtime.calls import context
+from runtime.calls.group import RoleGroup
+from runtime.calls.identity import identify_launched_rank
+from runtime.calls.locator import PING
+from runtime.datasets.rollouts.window import RolloutBatch
+from runtime.errors import MisuseError, NotExposedError, join_names
+from runtime.wire import codec
+
+_DELIVER = "runtime.rollouts"
+_EXPORT_POLL_INTERVAL_S = 0.05
+_RULE = "All ranks make rollouts() with the same arguments, restore it, and loop over it together"
+
+_inbox = SimpleQueue[codec.Encoded]()
+"""The messages to this rank. All loops share it, so that ranks in different ones are noticed."""
+_inbox_lock = threading.Lock()
+
+
+def _deliver(message: codec.Encoded) -> None:
+    """Keep a message for the loop's thread to decode. This runs on the peer loop."""
+    _inbox.put(message)
+
+
+class LoopingRanks:
+    """The ranks of this process's role, without those that are set apart as `workers`."""
+
+    def __init__(self, workers: RoleGroup, loop_name: str) -> None:
+        self._loop_name = loop_name
+        self._has_met = False
+        self._own_name = ""
+        self._names = [""]
+        if identify_launched_rank().world == 1:
+            return
+
+        info = context.get_identity().info
+        self._role = RoleGroup(info.role)
+        self._own_name = info.name
+        all_names = [actor.name for actor in self._role]
+        worker_names = {actor.name for actor in workers}
+        self._names = [name for name in all_names if name not in worker_names] or all_names
+        if info.name not in self._names:
+            raise MisuseError(
+                f"{info.name} is one of the workers of {loop_name}, so it only answers calls. "
+                f"The ranks that loop are {join_names(self._names, 4)}"
+            )
+        context.get_current().endpoint.export(_DELIVER, _deliver, raw=True)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    @property
+    def is_first(self) -> bool:
+        """Return whether this rank is the one that makes the calls."""
+        return self._own_name == self._names[0]
+
+    def share(self, request: dict[str, Any], collect: Callable[[], RolloutBatch]) -> RolloutBatch:
+        """Return what `collect` returns in the first rank, if all ranks have the same `request`."""
+        if len(self._names) == 1:
+            return collect()
+        if not _inbox_lock.acquire(blocking=False):
+            raise MisuseError(f"two threads of {self._own_name} wait for rollouts: use one for all")
+        try:
+            return self._lead(request, collect) if self.is_first else self._follow(request)
+        finally:
+            _inbox_lock.release()
+
+    def _lead(self, request: dict[str, Any], collect: Callable[[], RolloutBatch]) -> RolloutBatch:
+        others = self._select(self._names[1:])
+        missing = set(self._names[1:])
+        requests = {}
+        subject = f"all ranks to ask for a batch of {self._loop_name}"
+        with waits.Wait(lambda: [OpenWait("other", subject, tuple(sorted(missing)))]) as wait:
+            while missing:
+                message = self._receive(missing)
+                if message is not None:
+                    requests[message["rank"]] = message["request"]
+                    missing.discard(message["rank"])
+                elif not self._has_met:  # Later on, a rank may just be busy.
+                    self._warn_of_absence(wait, missing)
+        self._has_met = True
+
+        try:
+            for name, other_request in requests.items():
+                self._check_same_request(request, name, other_request)
+            batch = collect()
+            sent = others.broadcast(batch._asdict(), _DELIVER, warn_after_restart=False)
+        except Exception as error:
+            body, buffers = codec.encode_error(error)
+            message = {"error": bytes(body), "buffers": [bytes(buffer) for buffer in buffers]}
+            others.broadcast(message, _DELIVER, warn_after_restart=False).exception()
+            raise
+        sent.result()
+        return batch
+
+    def _follow(self, request: dict[str, Any]) -> RolloutBatch:
+        first = self._select(self._names[:1])[0]
+        awaited = OpenWait("other", f"a batch of {self._loop_name}", (first.name,))
+        with waits.Wait(lambda: [awaited]) as wait:
+            warn_at = time.monotonic() + waits.WARN_AFTER_S
+            while True:
+                try:
+                    first.call(_DELIVER, {"rank": self._own_name, "request": request}).result()
+                    break
+                except NotExposedError:  # The first rank has not called `rollouts` yet.
+                    time.sleep(_EXPORT_POLL_INTERVAL_S)
+                if time.monotonic() >= warn_at:
+                    self._warn_of_absence(wait, [first.name])
+            message = None
+            while message is None:
+                message = self._receive([first.name])
+
+        if "error" in message:
+            info = first.info
+            raise codec.decode_error(
+                message["error"], message["buffers"], role=info.role, rank=info.rank
+            )
+        return RolloutBatch(**message)
+
+    def _receive(self, senders: Collection[str]) -> dict[str, Any] | None:
+        """Return the next message, or None if none comes for long. Raise if a sender is gone."""
+        try:
+            payload = _inbox.get(timeout=waits.WARN_AFTER_S)
+        except Empty:
+            self._select(senders).call(PING).result()
+            return None
+        [message], _ = codec.decode_arguments(*payload)
+        return dict(message)
+
+    def _select(self, names: Collection[str]) -> RoleGroup:
+        wanted = set(names)
+        group = copy.copy(self._role)
+        group._actors = [actor for actor in self._role if actor.name in wanted]
+        return group
+
+    def _warn_of_absence(self, wait: waits.Wait, missing: Collection[str]) -> None:
+        names = join_names(sorted(missing), 4)
+        wait.warn(f"{names} to begin the loop over {self._loop_name}. {_RULE}")
+
+    def _check_same_request(
+        self, own: Mapping[str, Any], other_rank: str, other: Mapping[str, Any]
+    ) -> None:
+        differences = [
+            f"{key} {value!r} ({other_rank} has {other.get(key)!r})"
+            for key, value in own.items()
+            if other.get(key) != value
+        ]
+        if differences:
+            raise MisuseError(
+                f"{self._own_name} asks for rollouts with {', '.join(differences)}. {_RULE}"
+            )

@@ -1,0 +1,179 @@
+"""Decide which prompts are called, and which results form the next batch.
+
+At most `prefetch + 1` batches of prompts are begun and not handed out. So in the prompts' order no
+result gets older than `prefetch`. Quick results may overtake a slow prompt, but only as many as
+fill `max_staleness - prefetch` batches. Then the batch waits for it.
+
+Whatever overtakes a prompt also overtakes all older ones. So one count, that of the oldest prompt,
+bounds every age, and no step looks at the whole window.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, deque
+from itertools import islice
+from typing import Any, NamedTuple
+
+from runtime.datasets.rollouts.ledger import Ledger
+from runtime.datasets.rollouts.retries import Prompt, Retries
+
+
+class WindowLimits(NamedTuple):
+    """The sizes that shape the batches."""
+
+    end: int
+    """The number of prompts in all epochs."""
+    batch_size: int
+    max_staleness: int
+    prefetch: int
+    min_last_batch: int = 1
+    """A smaller rest of the prompts goes with the batch before it."""
+
+
+class RolloutBatch(NamedTuple):
+    """The results for the loop, and what `Ledger.record` needs. Only the end has no results."""
+
+    results: list[Any]
+    finished: list[int]
+    counts: dict[str, int]
+
+
+class PromptWindow:
+    """The prompts that are begun and not finished, starting from those that `ledger` lacks."""
+
+    def __init__(self, limits: WindowLimits, ledger: Ledger) -> None:
+        self._limits = limits
+        self._unbegun, self._unbegun_count = ledger.list_unfinished(limits.end)
+        self._line = deque[Prompt]()
+        """The prompts in the order of their beginning, from the oldest that is not taken."""
+        self._overtakers = 0
+        """How many results in the line are taken."""
+        self._ready = OrderedDict[Prompt, None]()
+        """The prompts that have an outcome and are not taken, in the order of their answers."""
+        self._live_count = 0
+        """How many prompts are begun, and neither handed out, filtered nor skipped."""
+
+        self._batch_number = 0
+        self.batch: dict[int, Prompt] = {}
+        """The prompts whose results the next batch has so far, by position."""
+        self._dropped_positions: list[int] = []
+        self._batch_counts = Counter[str]()
+
+        self.retries = Retries(ledger.position, limits.end)
+        self.counts = ledger.counts.copy()
+        """Unlike the ledger's, these include the prompts that no batch has passed yet."""
+        self.filtered_in_a_row = 0
+        """This counts in the prompts' order, since filtered ones are often the quickest."""
+        self.has_had_result = False
+        self.ages: list[int] = []
+        """The ages of the last batch's results."""
+
+    def take_calls(self, now: float) -> list[Prompt]:
+        """Return the prompts that are to be called now. Ask only while the loop waits."""
+        limits = self._limits
+        capacity = max(limits.batch_size * (limits.prefetch + 1), self._get_batch_size())
+        room = max(capacity - self._live_count, 0)
+        new_prompts = [Prompt(position) for position in islice(self._unbegun, room)]
+        self._line += new_prompts
+        self._unbegun_count -= len(new_prompts)
+        self._live_count += len(new_prompts)
+
+        prompts = self.retries.take_due(now) + new_prompts
+        for prompt in prompts:
+            prompt.called_at = now
+            prompt.called_in_batch = self._batch_number
+        return prompts
+
+    def record_result(self, prompt: Prompt, result: Any, now: float) -> None:
+        """Note what a call has returned. None filters the prompt."""
+        has_result = result is not None
+        self.has_had_result |= has_result
+        if prompt is self.retries.probe:
+            self.retries.record_probe(has_result, now)
+            return
+        self.retries.record_answer(prompt, has_result)
+        prompt.result = result
+        prompt.outcome = "kept" if has_result else "filtered"
+        self._make_ready(prompt)
+
+    def record_failure(self, prompt: Prompt, now: float) -> None:
+        """Note that a call has failed. The prompt's outcome tells whether that skips it."""
+        if prompt is self.retries.probe:
+            self.retries.record_probe(False, now)
+        elif self.retries.record_failure(prompt, now):
+            self.counts["repeated"] += 1
+            self._batch_counts["repeated"] += 1
+        else:
+            prompt.outcome = "skipped"
+            self._make_ready(prompt)
+
+    def record_loss(self, position: int, now: float) -> None:
+        """Take a result out of the next batch since it cannot be read, and repeat its prompt."""
+        del self.batch[position]
+        prompt = Prompt(position)
+        self._line.appendleft(prompt)
+        self.record_failure(prompt, now)
+
+    def fill_batch(self) -> bool:
+        """Move into the next batch what may go there. Return whether it is complete."""
+        limits = self._limits
+        max_overtakers = (limits.max_staleness - limits.prefetch) * limits.batch_size
+        size = self._get_batch_size()
+        while self._line:
+            prompt = self._line[0]
+            if prompt.is_taken:
+                self._leave_line()
+                continue
+            if prompt.outcome == "open" and self._ready and self._overtakers < max_overtakers:
+                prompt = next(iter(self._ready))
+            if prompt.outcome == "open" or (prompt.outcome == "kept" and len(self.batch) == size):
+                break
+            self._take(prompt)
+        return len(self.batch) == size
+
+    def take_batch(self) -> RolloutBatch:
+        """Return the batch that is complete, in the prompts' order, and go on to the next."""
+        positions = sorted(self.batch)
+        prompts = [self.batch[position] for position in positions]
+        results = [prompt.result for prompt in prompts]
+        for prompt in prompts:
+            prompt.result = None  # It may stay in the line for long, behind a slow prompt.
+        batch = RolloutBatch(results, positions + self._dropped_positions, dict(self._batch_counts))
+
+        self.ages = [self._batch_number - prompt.called_in_batch for prompt in prompts]
+        self._live_count -= len(prompts)
+        self._batch_number += 1
+        self.batch = {}
+        self._dropped_positions = []
+        self._batch_counts.clear()
+        return batch
+
+    def _get_batch_size(self) -> int:
+        """Return how many results the next batch needs, as far as is known."""
+        left = self._live_count + self._unbegun_count
+        is_last = left < self._limits.batch_size + self._limits.min_last_batch
+        return left if is_last else self._limits.batch_size
+
+    def _make_ready(self, prompt: Prompt) -> None:
+        self._ready[prompt] = None
+        if prompt.outcome != "kept":
+            self._live_count -= 1  # The next prompt fills its place.
+            self.counts[prompt.outcome] += 1
+
+    def _take(self, prompt: Prompt) -> None:
+        del self._ready[prompt]
+        prompt.is_taken = True
+        if prompt.outcome == "kept":
+            self.batch[prompt.position] = prompt
+            self._overtakers += 1
+        else:
+            self._dropped_positions.append(prompt.position)
+            self._batch_counts[prompt.outcome] += 1
+
+    def _leave_line(self) -> None:
+        prompt = self._line.popleft()
+        if prompt.outcome == "kept":
+            self._overtakers -= 1
+            self.filtered_in_a_row = 0
+        elif prompt.outcome == "filtered":
+            self.filtered_in_a_row += 1

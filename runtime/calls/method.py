@@ -120,7 +120,7 @@ def rpc(
     even if the call holds the GIL. The worker's open calls raise a `PeerLostError` that names the
     method and its line, and the worker is restarted as after any kill. Time in the queue does not
     count. A direct call of the function has no limit, nor has a call that is in pdb when its time
-    is up. A program that has started or attached to the job refuses to serve such a handler.
+    is up. A program that has started its job or attached to it refuses to serve such a handler.
 
     Raises `MisuseError` for options that make no sense, and for a signature that is not the stub's.
     """

@@ -39,7 +39,7 @@ def limit_time(name: str, handler: Callable[..., Any], limit_s: float) -> Callab
         if address is None:
             raise MisuseError(
                 f"{name}() has a kill_after, but this program is no worker that its job could "
-                "kill: serve the method in a role or a worker group"
+                "kill: serve the method in a role or a worker group, or call it directly"
             )
 
         call = limited_calls.LimitedCall(name, limit_s, threading.get_native_id(), time.monotonic())

@@ -22,7 +22,8 @@ Behind a shell script or another command, `wrapped.py` gives each Python only a 
 `shell_scripts.py` tells it where that would change what the script does.
 
 A rank that torchrun, srun or mpirun has started becomes a worker in `embedded.py`, with the help of
-`torchrun_env`, `store_rendezvous`, `embedded_plan` and `embedded_agent`.
+`torchrun_env`, `store_rendezvous`, `embedded_plan` and `embedded_agent`. `job_of_one` makes a job
+of a lone process, for tests.
 """
 
 from typing import TYPE_CHECKING

@@ -14,10 +14,11 @@ import signal
 import socket
 import sys
 import threading
-from contextlib import suppress
-from typing import Literal, NamedTuple
+from contextlib import ExitStack, suppress
+from typing import Any, Literal, NamedTuple
 
-from runtime.base import alarms, messages
+from runtime.base import alarms, messages, ranks
+from runtime.calls import context
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.worker_spec import WorkerSpec
@@ -40,7 +41,7 @@ _DRAIN_TIMEOUT_S = 60.0
 _OUTSIDE_OF_JOB_MESSAGE = (
     "runtime.init() joins a job that torchrun, srun or mpirun has started, and this process is in "
     "none: start it with `torchrun --nproc-per-node 2 script.py`, or with "
-    "`python -m runtime.launch script.py`"
+    "`python -m runtime.launch script.py`. In a test, write runtime.init(config={})"
 )
 
 
@@ -64,13 +65,18 @@ class _InitState:
         self.lock = threading.RLock()
         self.joined: _JoinedJob | None = None
         self.has_left = False
+        self.job_of_one: ExitStack | None = None
+        """What ends the job that `init(config=...)` has started."""
 
 
 _init_state = _InitState()
+# A forked child must not end its parent's job.
+os.register_at_fork(after_in_child=lambda: setattr(_init_state, "job_of_one", None))
 
 
 def init(
     *,
+    config: Any = None,
     timeout: float = _DEFAULT_TIMEOUT_S,
     transport: Literal["auto", "zmq"] = "auto",
     arena: int | None = None,
@@ -98,6 +104,12 @@ def init(
     RUNTIME_HANG_TIMEOUT sets the limit for hangs. With RUNTIME_ON_HANG=restart the agent kills a
     hung rank, and your launcher decides what follows.
 
+    With `config`, it needs no launcher: this process becomes a job of its own, so that a test can
+    run a role's code. It is the only worker, `default-0`, and its `job_info.user_config` is a copy
+    of `config`. Queues, weights, datasets, kv, barriers and checkpoints work, and the test plays
+    the other roles' parts in them. There are no other roles to call, and no worker groups can be
+    added. `shutdown` ends that job, and so does the next call with a `config`.
+
     `timeout` is how many seconds to wait for the other ranks. `transport="zmq"` turns off unix
     sockets and shared memory. `arena` is the bytes of shared memory on this host: by default a
     quarter of its memory, and none with 0. `port_range` is (low, high) for TCP, which only jobs of
@@ -105,11 +117,15 @@ def init(
 
     Raises `RendezvousError` naming the ranks that did not come, and `ConfigError` if the
     environment or `runtime.toml` is wrong. Raises `MisuseError` outside of any job, after
-    `shutdown`, and if it was called with other settings before.
+    `shutdown`, if it was called with other settings before, and for a `config` within a job.
     """
     settings = InitSettings(timeout, transport, arena, port_range)
     _check_settings(settings)
     with _init_state.lock:
+        if config is not None:
+            _start_job_of_one(config, settings)
+            return current_worker()
+
         joined = _init_state.joined
         if joined is not None:
             if settings != joined.settings:
@@ -134,10 +150,11 @@ def init(
 
 
 def shutdown() -> None:
-    """Leave the job that `init` has joined, within a few seconds. Calls to this rank then fail.
+    """Leave the job of `init`, within a few seconds. Calls to this rank then fail.
 
     Without `init`, or called again, it does nothing. A process that ends need not call it.
     """
+    _end_job_of_one()
     _disconnect_from_job(at_exit=False)
 
 
@@ -161,6 +178,33 @@ def _identify_rank() -> ExternalRank:
     if me is None:
         raise MisuseError(_OUTSIDE_OF_JOB_MESSAGE)
     return me
+
+
+# -- a job of one -----------------------------------------------------------------------------
+
+
+def _start_job_of_one(config: Any, settings: InitSettings) -> None:
+    """Start a job of this process alone, in place of an earlier one that a test has left."""
+    from runtime.worker.job_of_one import start_job_of_one  # A rank needs no control plane.
+
+    _end_job_of_one()
+    # A single rank is let through, since tests are often run by `srun pytest`.
+    if context.get_identity() is not None or ranks.count_launched_ranks() > 1:
+        raise MisuseError(
+            "runtime.init(config=...) makes a lone process a job of its own, but this one is part "
+            "of a job already: leave out config="
+        )
+    _init_state.job_of_one = start_job_of_one(config, settings)
+    atexit.register(_end_job_of_one)
+
+
+def _end_job_of_one() -> None:
+    with _init_state.lock:
+        job = _init_state.job_of_one
+        _init_state.job_of_one = None
+        if job is not None:
+            atexit.unregister(_end_job_of_one)
+            job.close()
 
 
 # -- forming the job --------------------------------------------------------------------------

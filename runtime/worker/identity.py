@@ -179,7 +179,7 @@ def current_worker() -> Worker:
     if _current_worker is None:
         raise MisuseError(
             "this process is not a worker of a job: start it with "
-            "`python -m runtime.launch script.py`"
+            "`python -m runtime.launch script.py`. In a test, call runtime.init(config={})"
         )
     return _current_worker
 

@@ -163,7 +163,11 @@ _ROLE_KEYS: dict[str, _ValueReader] = {
     "wait_for": _read_names,
     "rank_variables": _read_bool,
 }
-_RESTART_KEYS: dict[str, _ValueReader] = {"policy": _make_choice_reader(Policy), "max": _read_int}
+_RESTART_KEYS: dict[str, _ValueReader] = {
+    "policy": _make_choice_reader(Policy),
+    "max": _read_int,
+    "together_with": _read_names,
+}
 _RESOURCE_KEYS: dict[str, _ValueReader] = {
     "cpu": _read_float,
     "memory": _read_float,
@@ -323,7 +327,8 @@ def _read_role(name: str, table: Any, problems: list[str]) -> tuple[RoleSpec, bo
     restart = _read_valid_values(
         values.pop("restart", {}), f"{prefix}restart.", _RESTART_KEYS, problems
     )
-    restart["only_killed"] = not restart and not is_server
+    restart["only_killed"] = "restart" not in table and not is_server
+    restart["has_default_max"] = "max" not in restart
     restart.setdefault("policy", "gang" if kind == "elastic" else "one")
 
     amounts = _read_valid_values(

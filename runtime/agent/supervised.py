@@ -19,7 +19,7 @@ from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
 from runtime.processes.cgroups import count_oom_kills
 from runtime.processes.family import Family
-from runtime.processes.jobdir import locate_stop_note
+from runtime.processes.jobdir import has_worker_flag, locate_stop_note
 from runtime.processes.output import Capture
 from runtime.processes.watch import ChildWatcher
 
@@ -117,6 +117,8 @@ class SupervisedProcess:
             evidence=evidence,
             host_time=host_time,
             ended_early=ended_early,
+            has_answered=has_worker_flag(self.spec.address, "answered"),
+            was_serving=has_worker_flag(self.spec.address, "serving"),
         )
         return add_exit_note(death, self.spec.address)
 

@@ -240,11 +240,20 @@ class JobBuilder:
         """Have a worker killed that uses more of the host's memory than `limit`, such as "8GB"."""
         return self._set_role_options(memory_limit=limit)
 
-    def restart(self, max: int = 3, policy: str | None = None) -> Self:
-        """Allow `max` restarts. The `policy` is "gang" (the whole role), "one" or "never"."""
-        restart: dict[str, Any] = {"max": max}
-        if policy:
-            restart["policy"] = policy
+    def restart(
+        self,
+        max: int | None = None,
+        policy: str | None = None,
+        *,
+        together_with: str | Sequence[str] | None = None,
+    ) -> Self:
+        """Allow `max` restarts. The `policy` is "gang" (the whole role), "one" or "never".
+
+        Without `max` there are 3, which a role that is no driver earns back by answering calls.
+        This role and those in `together_with` restart together, whichever of them fails.
+        """
+        given = {"max": max, "policy": policy or None, "together_with": together_with}
+        restart = {key: value for key, value in given.items() if value is not None}
         return self._set_role_options(restart=restart)
 
     def not_driver(self) -> Self:

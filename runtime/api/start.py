@@ -130,7 +130,9 @@ class BackgroundLaunch:
         """Print an event, and pass it to the user's `on_event`."""
         if self._prints_output and event.data:
             _print(event.kind, event.data.decode(errors="backslashreplace"))
-        elif self._prints_output and event.kind in ("message", "restarting"):
+        elif (
+            self._prints_output and event.kind in ("message", "restarting") and not event.is_repeat
+        ):
             _print("stderr", f"runtime: {event.text}\n")
         elif self._prints_output and event.kind == "verdict":
             _print("stderr", event.text)

@@ -145,6 +145,10 @@ class Death:
     If there was none, the "type" is empty, and the "traceback" leads to the exit.
     """
     suspicion: int = Suspicion.NONE
+    has_answered: bool = False
+    """Whether the process had returned a result of one of the user's handlers."""
+    was_serving: bool = False
+    """Whether the process only served calls by then, or a handler has ended it with `os._exit`."""
 
     @classmethod
     def from_dict(cls, message: Mapping[str, Any]) -> Death:

@@ -5,7 +5,7 @@ from the launcher's command line. `plan/` places it on hosts.
 
 Begin with `JobSpec` and `RoleSpec` below. `entry_text.py` reads what a role runs, `servers.py` has
 what is special about servers, and `validation.py` checks a job once, where it is made.
-`role_names.py` names the role of an actor.
+`restarts.py` finds the roles that restart together, and `role_names.py` the role of an actor.
 """
 
 from __future__ import annotations
@@ -103,7 +103,25 @@ class Restart:
     max: int = 3
     only_killed: bool = field(default=False, compare=False)
     """True if the job says nothing of restarts. Then a worker is restarted if it was killed, but
-    not if it raised or exited with an error code."""
+    not if it raised or exited with an error code, unless that exit came from a handler."""
+    together_with: tuple[str, ...] = ()
+    """The roles that restart as a whole whenever this one does, and the other way round."""
+    has_default_max: bool = field(default=False, compare=False)
+    """True if the job sets no `max`. Then a worker of a role that is no driver earns its restarts
+    back by answering a call."""
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # Pickles of earlier releases lack `has_default_max`.
+        vars(self).update({"has_default_max": state.get("only_killed", False)} | state)
+
+    def _to_table(self) -> dict[str, Any]:
+        """Return the keys that a `job.toml` states for this policy."""
+        table: dict[str, Any] = {"policy": self.policy}
+        if not self.has_default_max:
+            table["max"] = self.max
+        if self.together_with:
+            table["together_with"] = list(self.together_with)
+        return table
 
 
 @pickle_by_public_name
@@ -121,7 +139,9 @@ class RoleSpec:
     """True if the job lasts until this role has returned."""
     env: Mapping[str, str] = field(default_factory=dict)
     resource: Resource = field(default_factory=Resource)
-    restart: Restart = field(default_factory=lambda: Restart(only_killed=True))
+    restart: Restart = field(
+        default_factory=lambda: Restart(only_killed=True, has_default_max=True)
+    )
     comm_auto_setup_process_group: bool = True
     comm_pre_check: bool = True
     group: str | None = None
@@ -195,7 +215,7 @@ def convert_role_to_table(role: RoleSpec) -> dict[str, Any]:
     if role.restart.only_killed:
         table.pop("restart", None)
     else:
-        table["restart"] = {"policy": role.restart.policy, "max": role.restart.max}
+        table["restart"] = role.restart._to_table()
     if role.nnodes:
         fewest, most = role.nnodes
         table["nnodes"] = f"{fewest}:{most}"

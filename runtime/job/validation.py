@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import JobSpec, OpenJob, Policy, RoleSpec
+from runtime.job.restarts import find_partner_problems
 from runtime.job.servers import find_server_problems
 
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -175,6 +176,7 @@ def find_job_problems(job: JobSpec, faulty_roles: frozenset[str] = frozenset()) 
         problems += _find_collocation_problems(job, collocation, collocated, faulty_roles)
         collocated |= collocation
 
+    problems += find_partner_problems(job)
     if not faulty_roles:
         problems += find_server_problems(job)
     if not problems and not faulty_roles:

@@ -59,6 +59,7 @@ from runtime.errors import ConfigError, WireError, join_names
 from runtime.job import format_actor_name
 from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss
 from runtime.launcher.link import AgentLink
+from runtime.launcher.repeated_restarts import RestartLines
 from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Frame, FrameKind, unpack_output
 from runtime.processes.disks import run_in_home, run_on_disk
@@ -96,7 +97,8 @@ class LaunchEvent(NamedTuple):
     - "started", "exited": the worker `name` has started, or has ended for the cause `text`
     - "stdout", "stderr": `data` has whole lines of the worker `name`, each with its prefix
     - "rows": `open_rows` has a worker's progress bars; only a launcher on a terminal gets these
-    - "restarting", "message": `text` is for the user; `name` is the host, if an agent has sent it
+    - "restarting": workers of the role `name` start again, and `text` says why
+    - "message": `text` is for the user; `name` is the host, if an agent has sent it
     - "verdict": the job hangs, and `text` has the lines that say who is waited for
     """
 
@@ -109,6 +111,8 @@ class LaunchEvent(NamedTuple):
     open_rows: OpenRows | None = None
     prefix_size: int = 0
     """The number of bytes that the prefix takes in each line of `data`."""
+    is_repeat: bool = False
+    """A service restarts as it has just done several times, so the screen leaves this out."""
 
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
@@ -156,6 +160,7 @@ class LaunchSession(aio.Service):
         """The loop time until which the master waits for a checkpoint."""
         self._is_detaching = False
         self._restart_count = 0
+        self._restart_lines = RestartLines()
         self._started_workers: set[str] = set()
         self._expected_workers: set[str] = set()
         """The workers on the hosts that this launcher has started."""
@@ -346,8 +351,11 @@ class LaunchSession(aio.Service):
                 await self._listener(LaunchEvent("rows", open_rows=event.open_rows))
             case RestartingEvent():
                 self._restart_count += 1
-                text = report.describe_restart(event.restart)
-                await self._listener(LaunchEvent("restarting", text))
+                now = asyncio.get_running_loop().time()
+                text, is_repeat = self._restart_lines.describe(event.restart, now)
+                await self._listener(
+                    LaunchEvent("restarting", text, event.restart.role, is_repeat=is_repeat)
+                )
             case MessageEvent():
                 await self._listener(LaunchEvent("message", event.text, agent.name))
             case OwnVariablesEvent():

@@ -171,7 +171,7 @@ class _Terminal:
             self._print(f"runtime: {event.text}\n")
         elif event.kind == "verdict":
             self._print(event.text)
-        elif event.text:
+        elif event.text and not event.is_repeat:
             self._print_unless_quiet(f"runtime: {event.text}\n")
 
         # A host that joins a job hears only that its workers have started.

@@ -6,6 +6,9 @@ names the workers. Other workers' output never waits, and the log files have eve
 
 Warnings of workers and messages of agents are never held back. Once the screen has enough that
 differ only in their numbers, further ones are left out, and the same message names who sent them.
+
+Once the restarts of a service are thinned out, so are its tracebacks, and its crash dumps stay in
+the logs.
 """
 
 from __future__ import annotations
@@ -46,6 +49,11 @@ _HEADING_WORDS = (b"Traceback (most", b'  File "')
 _WARNING = re.compile(rb"Warning\b|\bwarning\b|\bWARNING\b|\[W\d| error runtime\.")
 """Python's warnings, loggers, torch's C++ code, and the errors that this package logs."""
 _WARNING_WORDS = (b"Warning", b"warning", b"WARNING", b"[W", b" error runtime.")
+_CRASH_DUMP_LINE = re.compile(
+    rb"Fatal Python error: |Thread 0x|Current thread|Extension modules: |$"
+    rb'|  (File ".*", line [\d?]+ in |Binary file |<no Python frame>|Garbage-collecting|\.\.\.$)'
+)
+"""The beginnings of the lines that `faulthandler` writes when a process crashes."""
 _END_OF_EXCEPTION_GROUP = re.compile(rb" +\+-{30,}")
 _TORCH_RANK_MARK = re.compile(rb"\[rank\d+\]: ")
 """torch.distributed puts this before each line of an uncaught error."""
@@ -144,6 +152,7 @@ class TracebackFolder:
         self._unnamed_senders: dict[str, list[str]] = {}
         """The workers or hosts whose copies the user is not told of, by what they are copies of."""
         self._notice_timer: asyncio.TimerHandle | None = None
+        self._roles_that_keep_crashing: set[str] = set()
 
     def put(self, event: LaunchEvent) -> None:
         """Show an event now, unless it has a part of a traceback."""
@@ -155,7 +164,10 @@ class TracebackFolder:
         held = self._held_by_worker.get(event.name)
         if event.kind == "restarting":
             self.flush()
-            self._shown_by_signature.clear()  # Each attempt shows its own errors.
+            if event.is_repeat:
+                self._roles_that_keep_crashing.add(event.name)
+            else:
+                self._shown_by_signature.clear()  # Each attempt shows its own errors.
         elif held is not None and not held.is_in_frames:
             self._release(event.name)  # What the worker does next must not overtake it.
         self._show(event)
@@ -170,11 +182,14 @@ class TracebackFolder:
         """Show the lines that come before a heading, and hold back the others."""
         held = self._held_by_worker.get(event.name)
         may_be_folded = any(word in event.data for word in _HEADING_WORDS + _WARNING_WORDS)
-        if held is None and not may_be_folded:
+        keeps_crashing = self._keeps_crashing(event.name)
+        if held is None and not may_be_folded and not keeps_crashing:
             self._show(event)
             return
 
         lines = _split_lines(event)
+        if keeps_crashing:
+            lines = [line for line in lines if not _CRASH_DUMP_LINE.match(line.text)]
         if held is None:
             headings = (index for index, line in enumerate(lines) if _HEADING.fullmatch(line.text))
             start = next(headings, len(lines))
@@ -191,6 +206,10 @@ class TracebackFolder:
             held.add(line)
         if len(held.lines) > _MAX_HELD_LINES:
             self._release(event.name)
+
+    def _keeps_crashing(self, worker: str) -> bool:
+        role, _, _ = worker.rpartition("-")
+        return role in self._roles_that_keep_crashing
 
     def _release_if_whole(self, worker: str) -> None:
         """Release a traceback, or wait a little longer for its end, as a busy host needs."""
@@ -209,8 +228,10 @@ class TracebackFolder:
         signature = b"\n".join(held.signature)
         earlier = self._shown_by_signature.pop(signature, None)
 
-        # A worker that repeats its own traceback has failed again, which is news.
-        if earlier is None or worker in earlier.workers or _is_old(earlier, loop.time()):
+        # A worker that repeats its own traceback has failed again, which is usually news.
+        keeps_crashing = self._keeps_crashing(worker)
+        is_news = earlier is not None and worker in earlier.workers and not keeps_crashing
+        if earlier is None or is_news or _is_old(earlier, loop.time()):
             texts = {line.text for line in held.lines}
             shown = _ShownTraceback(worker, {worker}, texts, loop.time())
             self._show_lines(worker, held.lines)
@@ -219,7 +240,8 @@ class TracebackFolder:
             shown.workers.add(worker)
             shown.last_seen_at = loop.time()
             self._show_lines(worker, shown.select_new_lines(held))
-            self._name_sender_soon(worker, f"traceback as {shown.first_worker}")
+            if not keeps_crashing:
+                self._name_sender_soon(worker, f"traceback as {shown.first_worker}")
 
         self._shown_by_signature[signature] = shown
         if len(self._shown_by_signature) > _MAX_REMEMBERED_TRACEBACKS:

@@ -10,6 +10,7 @@ from typing import Any
 
 from runtime.base.phrases import format_count
 from runtime.job import WITNESS, JobSpec, Restart, RoleSpec
+from runtime.job.restarts import resolve_restart
 from runtime.job.servers import list_awaited_servers
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Host, Launch, Plan
@@ -88,7 +89,7 @@ def _format_role(
 ) -> list[str]:
     """Return the lines of one role. The variables that all its workers share are shown once."""
     size = format_count(len(launches), "worker")
-    restart = _format_restart_policy(role.restart, has_spares)
+    restart = _format_restart_policy(resolve_restart(job, role), has_spares)
     title = f"role {role.name}: {role.kind}, {size}, restart {restart}"
     if role.is_server:
         title += f", server, ready by {role.ready}"
@@ -132,6 +133,8 @@ def _format_restart_policy(restart: Restart, has_spares: bool) -> str:
         words = "never, but for a lost host"
     else:
         words = "never"
+    if restart.together_with:
+        words += f", together with {' and '.join(restart.together_with)}"
     return f"{words} if killed" if restart.only_killed else words
 
 

@@ -12,6 +12,7 @@ from msgspec import field
 
 from runtime.base.messages import Payload
 from runtime.job import JobSpec, Kind, RoleSpec
+from runtime.job.restarts import resolve_restart
 from runtime.job.servers import list_awaited_servers, list_named_servers
 from runtime.plan.devices import get_device_request
 
@@ -89,6 +90,10 @@ class RoleDescription(Payload):
     """How often a gang, or a single actor, may be restarted after a failure. It may be infinite."""
     only_killed: bool = False
     """Whether only a death by signal leads to a restart."""
+    has_default_max: bool = False
+    """Whether the workers earn their restarts back by answering calls, unless they are drivers."""
+    together_with: list[str] = field(default_factory=list)
+    """All other roles that restart when this one does."""
     driver: bool = False
     """Whether the job waits for the role to return."""
     join_timeout_s: float = 0.0
@@ -139,6 +144,7 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
     if role.nnodes:
         # The most may be `math.inf`, for a role that takes every host.
         nnodes = [int(min(count, sys.maxsize)) for count in role.nnodes]
+    restart = resolve_restart(job, role)
     return RoleDescription(
         name=role.name,
         kind=role.kind,
@@ -150,9 +156,11 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         accelerator=float(get_device_request(role)),
         implied=bool(role.resource.implied),
         collocation=collocation,
-        policy=role.restart.policy,
-        max=role.restart.max,
-        only_killed=bool(role.restart.only_killed),
+        policy=restart.policy,
+        max=restart.max,
+        only_killed=bool(restart.only_killed),
+        has_default_max=bool(restart.has_default_max),
+        together_with=list(restart.together_with),
         driver=bool(role.driver),
         join_timeout_s=float(join_timeout_s),
         is_server=role.is_server,

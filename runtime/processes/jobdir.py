@@ -8,6 +8,7 @@ import shutil
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Literal, get_args
 
 from runtime.errors import ConfigError
 
@@ -20,6 +21,9 @@ _WORKER_FILE_SUFFIXES = ("", ".u", ".watch", ".step", ".pulse", ".stack", ".stop
 """The files of a worker process are named by its address and one of these: its three sockets, its
 progress file, its pulse, its stacks, its stop note and its exit note.
 """
+
+WorkerFlag = Literal["answered", "serving"]
+"""What a worker records for `Death.has_answered` and `Death.was_serving`."""
 
 
 def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
@@ -92,6 +96,19 @@ def locate_exit_note(address: str) -> str:
     return address.removeprefix("ipc://") + ".exit"
 
 
+def set_worker_flag(address: str, flag: WorkerFlag) -> None:
+    """Set a flag of the worker at `address`, which its agent reads after the worker's end.
+
+    It is a symbolic link, so it outlasts a SIGKILL and needs no free file descriptor.
+    """
+    with suppress(OSError):
+        os.symlink(flag, f"{address.removeprefix('ipc://')}.{flag}")
+
+
+def has_worker_flag(address: str, flag: WorkerFlag) -> bool:
+    return os.path.islink(f"{address.removeprefix('ipc://')}.{flag}")
+
+
 def locate_stop_note(address: str) -> str:
     """Return the path of the stop note for the worker that listens at `address`.
 
@@ -109,7 +126,8 @@ def locate_limited_calls(address: str) -> str:
 def remove_worker_files(address: str) -> None:
     """Remove the files of the process that has listened at `address`, and has exited."""
     path = address.removeprefix("ipc://")
-    for suffix in _WORKER_FILE_SUFFIXES:
+    flag_suffixes = [f".{flag}" for flag in get_args(WorkerFlag)]
+    for suffix in (*_WORKER_FILE_SUFFIXES, *flag_suffixes):
         with suppress(OSError):
             os.unlink(path + suffix)
     shutil.rmtree(f"{path}.py", ignore_errors=True)  # The watchers of a program's Pythons.

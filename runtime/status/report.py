@@ -132,13 +132,12 @@ def describe_restart(restart: ActorsRestarting) -> str:
         workers = restart.names[0]
     failure = restart.failure
     if failure is None:
-        return f"restarting {workers} on {join_names(restart.hosts, 4)}"
+        text = f"restarting {workers} on {join_names(restart.hosts, 4)}"
+        return f"{text}, together with {restart.together_with}" if restart.together_with else text
     cause = describe_cause(failure) if failure.exception or failure.suspicion else failure.cause
     reason = "; ".join(filter(None, (cause, failure.evidence)))
-    return (
-        f"{failure.name} failed ({reason}): restarting {workers}, "
-        f"attempt {restart.attempt} of {restart.max}"
-    )
+    text = f"{failure.name} failed ({reason}): restarting {workers}"
+    return text if restart.is_routine else f"{text}, attempt {restart.attempt} of {restart.max}"
 
 
 # The failure box
@@ -166,6 +165,8 @@ def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") ->
         lines.append(_prefix_with_label("logs", sanitize(log_dir)))
     lines += _format_later_failures(outcome.failures[1:], outcome.unlisted_failures, width)
 
+    if outcome.restarts and not outcome.failures:  # The title of a failed job has the count.
+        lines += _format_field("restarts", str(outcome.restarts), width)
     if duration:
         lines += _format_field("took", duration, width)
     lines += _format_field("exit code", str(outcome.code), width)

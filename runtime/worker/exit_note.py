@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NoReturn
 from runtime.base.program import PACKAGE_FOLDER
 from runtime.base.thread_frames import get_handled_errors
 from runtime.base.user_code import is_user_file
-from runtime.processes.jobdir import locate_exit_note
+from runtime.processes.jobdir import locate_exit_note, set_worker_flag
 from runtime.worker import error_report
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ class ExitNote:
     """The exit note of this process. Only the first call of `write` counts."""
 
     def __init__(self, spec: WorkerSpec) -> None:
+        self._address = spec.address
         self._path = locate_exit_note(spec.address)
         self._entry_target = spec.entry.target
         self._pid = os.getpid()
@@ -76,6 +77,9 @@ class ExitNote:
         os._exit = note_and_exit
 
     def _note_hard_exit(self, ending: SystemExit, status: int) -> None:
+        waits = sys.modules.get("runtime.base.waits")  # A script without handlers may not have it.
+        if waits is not None and waits.current_handler.get() is not None:
+            set_worker_flag(self._address, "serving")
         own_error = sys.exception()
         # Another thread ends the process if the main thread is stuck, as in its `finally`.
         main_thread = threading.main_thread().ident or 0

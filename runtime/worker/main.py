@@ -23,6 +23,7 @@ from runtime.base import alarms, exit_checks, program
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
 from runtime.processes import spawn
+from runtime.processes.jobdir import set_worker_flag
 from runtime.worker import debugging, error_report, finalization, objects, rank_setup, scripts
 from runtime.worker.connection import JobConnection
 from runtime.worker.exit_note import ExitNote
@@ -224,6 +225,7 @@ class _WorkerLifecycle:
 
     def _serve_calls(self, node_thread: NodeThread) -> None:
         """Give the main thread to the handlers until the worker is asked to stop."""
+        set_worker_flag(self._spec.address, "serving")
         self._stop_request.redirect_to(self._handler_runner.stop)
         self._handler_runner.serve(after_each=self._stage_runner.start_tasks)
         if not self._stop_request.is_requested:

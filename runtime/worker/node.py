@@ -26,6 +26,7 @@ from runtime.control.client import ControlClient
 from runtime.control.wait_warnings import RoleWarningFilter
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.job import ActorInfo
+from runtime.processes.jobdir import set_worker_flag
 from runtime.transport.base import Transport
 
 if TYPE_CHECKING:
@@ -139,6 +140,8 @@ class Node(Service):
         transport = HostTransport(spec.peer, address, local=uses_unix, pool=pool, settings=settings)
         node = cls(transport, identity, runner=runner, prepare=prepare)
         node.endpoint.has_user_loop = True
+        record_answer = partial(set_worker_flag, spec.address, "answered")
+        node.endpoint.first_results.on_first_result = record_answer
         return node
 
     @classmethod

@@ -63,6 +63,8 @@ class Job:
         """`skew_s` is how far the clocks of the hosts are off. It changes no other draw."""
         self.skew_s = skew_s
         self.clocks = Random(seed)
+        self.policies = Random(f"policies {seed}")
+        """It draws partners and answers to calls, and changes no other draw."""
         self.world = world = World(seed)
         self.random = random = world.random
         self.processes: dict[str, Process] = {}
@@ -106,6 +108,10 @@ class Job:
         if random.random() < 0.3:
             roles[1] |= {"total": hosts, "per_group": 1, "collocation": "t+w"}
             roles[0] |= {"collocation": "t+w"}
+        if self.policies.random() < 0.25:
+            for role, partner in zip(roles, "wt", strict=True):
+                role |= {"policy": "gang", "only_killed": False, "has_default_max": False}
+                role |= {"together_with": [partner]}
         return roles
 
     def role(self, name: str) -> dict[str, Any]:
@@ -119,6 +125,7 @@ class Job:
             "policy": random.choice(["gang"] * 3 + ["one"] * 6 + ["never"]),
             "max": random.randint(0, 3),
             "driver": random.random() < 0.2,
+            "has_default_max": self.policies.random() < 0.4,
         }
 
     def change_of_roles(self) -> AddRoles | RemoveRole:
@@ -305,6 +312,8 @@ class Process:
         self.asked = self.failed = False
         """The stop has reached it; it has failed before that."""
         self._failed_at: float | None = None
+        self.answers = agent.job.policies.random() < 0.5
+        """It answers a call before it ends."""
         if name.startswith("t-") and agent.is_unfit:
             self.world.later(self.world.random.random() * 0.2, self._dies, _NO_ENTRY)
             return
@@ -354,7 +363,8 @@ class Process:
         self.client.alive = False
         stopped = self.asked and not self.failed
         failed_at = self._failed_at or self.world.now
-        self.agent.report(self.client.peer, how | {"stopped": stopped}, failed_at)
+        facts = {"stopped": stopped, "has_answered": self.answers}
+        self.agent.report(self.client.peer, how | facts, failed_at)
         for other in self.agent.job.processes.values() if self.failed else ():
             if self.world.chance(0.05):
                 other.raises("PeerLostError", f"{self.name} is gone", self.name)

@@ -18,6 +18,7 @@ from runtime.control.membership import (
     evictions,
     host_loss,
     job_end,
+    partners,
     pending,
     placement,
     reconcile,
@@ -83,6 +84,14 @@ MUTANTS = {
     ),
     "one failure restarts all": (restart.handle_exit, '== "gang"', '!= ""'),
     "never is restarted": (restart.handle_exit, '== "never"', "is None"),
+    "answers earn nothing": (restart.handle_exit, "death.has_answered", "False"),
+    "answers lift the user's max": (restart.handle_exit, "role.earns_restarts", "True"),
+    "a partner is not restarted": (partners._include_in_restart, "has_finished and ", ""),
+    "a role starts beside its old partner": (
+        partners.stop_partners_of_restarting_roles,
+        "member.has_processes",
+        "False",
+    ),
     "a lost host is ignored": (host_loss.lose_host, "job.list_actors_on_node(role, number)", "()"),
     "a worker starts on a lost host": (
         restart._restart_actors_separately,

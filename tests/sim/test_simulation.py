@@ -42,6 +42,8 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
         "dropped",
         "stayed",
         "left a failing host",
+        "earned",
+        "together",
         0,
         1,
         69,

@@ -7,6 +7,7 @@ processes really do.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from itertools import permutations
 from typing import Any, NamedTuple
 
 from runtime.control.membership.messages import PackedLayout
@@ -38,7 +39,12 @@ class Umpire:
         self._causes: dict[Any, set[str]] = defaultdict(set)
         """By unit, since its last start: "failed", "lost", "asked", "joined", "unfit", "partner".
 
-        "killed" says that one of the failures was a kill."""
+        "killed" says that one of the failures was a kill, and "together" that the unit restarts
+        with another role."""
+        self._limits: dict[tuple[str, int], int] = {}
+        """By role and addition, the restarts that each unit may use."""
+        self._met: dict[str, set[str]] = defaultdict(set)
+        """By process, the attempts of its partner role that were wanted at the same time."""
         self._failed_places: set[tuple[str, int]] = set()
         """Name and node of all ranks of "t" that have ever failed."""
         self._plain_restarts = 0
@@ -56,12 +62,24 @@ class Umpire:
         self._fresh = True
         self._outside |= message["op"] in ("stop", "kill")
         for seat in self._seats.values():
+            if message.get("peer") == seat.peer and seat.desired and message.get("has_answered"):
+                self._heard_answer(seat)
             if message.get("peer") == seat.peer and (message.get("code") or message.get("signal")):
                 self._heard_end(seat, message)
             elif message["op"] in ("restart", "remove") and message.get("role") == seat.unit[0]:
                 self._causes[seat.unit].add("asked")
             elif "joins" in message and seat.unit[0] == "t":
                 self._causes[seat.unit].add("joined")
+
+    def _heard_answer(self, seat: Seat) -> None:
+        role = self._world.job_state.roles.get(seat.unit[0])
+        if role is not None and role.has_default_max and not role.driver:
+            self.seen["earned"] += self._used[seat.unit] > 0
+            self._used[seat.unit] = self._used[seat.unit, "at most"] = 0
+            self._limits[role.name, role.added] = 10
+
+    def _get_limit(self, role: Any) -> int:
+        return self._limits.setdefault((role.name, role.added), role.max)
 
     def _heard_end(self, seat: Seat, report: Any) -> None:
         causes = self._causes[seat.unit]
@@ -70,7 +88,7 @@ class Umpire:
         if report.get("error", {}).get("final"):
             causes.add("unfit")
             return
-        if seat.desired == "run" or "unfit" in causes or "partner" in causes:
+        if seat.desired == "run" or causes & {"unfit", "partner", "together"}:
             causes.add("failed")
         if report.get("signal") and "failed" in causes:
             causes.add("killed")
@@ -87,8 +105,10 @@ class Umpire:
         for seat in self._seats.values():
             if job.nodes[seat.node].state == "lost":
                 self._causes[seat.unit].add("lost" if seat.desired else "was lost")
+        self._check_partners(job)
         seats = {}
         for role in job.roles.values():
+            self._get_limit(role)
             own = {a.name: Seat(a.peer, a.node, a.desired, _unit(role, a)) for a in role.actors}
             self._check_group(job, role)
             self._check_changes(job, role, own)
@@ -105,6 +125,21 @@ class Umpire:
         if job.stage != self._stage:
             self._check_stage(job)
             self._stage = job.stage
+
+    def _check_partners(self, job: Any) -> None:
+        """Demand that no process meets two attempts of its partner role."""
+        linked = [role for role in job.roles.values() if role.together_with and role.actors]
+        for role, partner in permutations(linked, 2):
+            if self._causes[_unit(role, role.actors[0])] - {"together", "was lost"}:
+                unit = _unit(partner, partner.actors[0])
+                if any(seat.unit == unit and seat.desired for seat in self._seats.values()):
+                    self._causes[unit].add("together")
+                    self.seen["together"] = 1
+            attempts = {actor.peer.partition(".")[2] for actor in partner.actors if actor.desired}
+            for actor in role.actors:
+                if actor.desired:
+                    self._met[actor.peer] |= attempts
+                    demand(len(self._met[actor.peer]) <= 1, actor, "meets a new", partner.name)
 
     def _check_group(self, job: Any, role: Any) -> None:
         if not role.reservation or job.stage != "running":
@@ -197,8 +232,8 @@ class Umpire:
             )
         if "failed" in causes and "lost" not in causes:
             self._used[unit, "at most"] += 1
-            self._used[unit] += not causes & {"was lost", "asked", "unfit", "partner"}
-            demand(self._used[unit] <= role.max, unit, "is restarted too often")
+            self._used[unit] += not causes & {"was lost", "asked", "unfit", "partner", "together"}
+            demand(self._used[unit] <= self._get_limit(role), unit, "is restarted too often")
             self.seen["restarted"] += 1
 
     def _demand_dead(self, seat: Seat, what: str) -> None:
@@ -230,7 +265,7 @@ class Umpire:
             if (
                 "failed" in causes
                 and "lost" not in causes
-                and self._used[unit, "at most"] >= role.max
+                and self._used[unit, "at most"] >= self._get_limit(role)
                 # A gang of several hosts is judged when all its ranks have ended: one may be on a
                 # lost host.
                 and (

@@ -16,6 +16,7 @@ Begin with `state_machine.py`, which takes the requests. A dead worker's restart
     where they go         room (what is free), placement (of roles), strategies (of bundles)
     what waits for room   pending
     workers and hosts go  restart, host_loss, bad_hosts (who is to blame), evictions (what follows)
+    roles go together     partners
     ends without failure  suspects (they may explain the failures of others)
     servers and clients   servers, early_ends
     a job stands still    hangs (explains the deaths that follow)

@@ -45,3 +45,7 @@ class ActorsRestarting(Event, tag="restarting"):
     """How many restarts are allowed."""
     failure: Death | None
     """The failure that has caused the restart. None means that the restart uses up none."""
+    together_with: str = ""
+    """The role whose restart has led to this one."""
+    is_routine: bool = False
+    """Whether a service restarts that answers calls, and so may do this any number of times."""

@@ -344,6 +344,8 @@ class ReportExit(BaseMembershipRequest[None], tag="exited"):
     """When the report was sent, by the same clock as `host_time`."""
     ended_early: bool = False
     exit_trace: dict[str, Any] = field(default_factory=dict)
+    has_answered: bool = False
+    was_serving: bool = False
 
     @classmethod
     def from_death(cls, peer: str, death: Death, *, stopped: bool, sent: float) -> Self:
@@ -363,6 +365,8 @@ class ReportExit(BaseMembershipRequest[None], tag="exited"):
             sent=sent,
             ended_early=death.ended_early,
             exit_trace=death.exit_trace,
+            has_answered=death.has_answered,
+            was_serving=death.was_serving,
         )
 
 

@@ -7,6 +7,7 @@ from runtime.control.membership import (
     early_ends,
     evictions,
     job_end,
+    partners,
     pending,
     restart,
     servers,
@@ -25,6 +26,7 @@ def reconcile(job: JobState) -> None:
         _clear_away_ended_roles(job)
         evictions.drop_unfit_hosts(job)
         held_back = evictions.move_ranks_off_failing_hosts(job)
+        held_back |= partners.stop_partners_of_restarting_roles(job)
         restart.start_pending_actors(job, held_back)
         _hand_out_room(job, held_back)
 

@@ -204,6 +204,10 @@ class Role(RoleDescription):
     """Whether the role restarts though no actor has failed. Its actors' exits are then no
     failures.
     """
+    restart_begun_by: str = ""
+    """While the role restarts with its partners, the one of them that has begun (`partners.py`)."""
+    has_answered: bool = False
+    """Whether a worker of the role has ever earned its restarts back by answering a call."""
     removing: bool = False
     """Whether the role is being removed. It is forgotten as soon as its processes have ended."""
     removal_cause: str = ""
@@ -244,6 +248,12 @@ class Role(RoleDescription):
     def drives(self) -> bool:
         """Return whether the role runs a program of its own, for which it may need other roles."""
         return self.driver and not self.serves
+
+    @property
+    def earns_restarts(self) -> bool:
+        """Return whether a worker of the role gets its restarts back by answering a call."""
+        # A temporary role's limit holds for its whole life, as `max_restarts` does in Ray.
+        return self.has_default_max and not self.driver and self.temporary is None
 
     @property
     def needs(self) -> Amounts:

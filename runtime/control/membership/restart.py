@@ -8,7 +8,8 @@ The decision has two steps. `handle_exit` records the failure and marks actors a
 Once their processes have ended and they have hosts, `start_pending_actors` starts them, or gives
 up if `_find_reason_not_to_restart` finds one. Each gang, or single actor, may be restarted `max`
 times. A lost host uses up none of these restarts, and `give_restarts_back` returns them to a job
-that makes progress. A role that cannot be restarted soon after an edit waits for the next edit.
+that makes progress. A service without a `max` of the user's has them back whenever it has answered
+a call. A role that cannot be restarted soon after an edit waits for the next edit.
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that
 would count as finished. Which failure was the first is decided in `control/failures.py`.
@@ -54,6 +55,10 @@ save a whole step without the failed rank.
 """
 _HEALTHY_RUN_S = 3600.0
 """How long a process must have run before its predecessors' failures can be forgiven."""
+_SERVICE_MAX_RESTARTS = 10
+"""The `max` of a service once it has answered a call. A few crashes in a row are then no sign that
+it is broken: they happen by chance, and when a call that crashes it is retried.
+"""
 _EDIT_TRIAL_S = 600.0
 """For how long after a restart with edited code a failure is put down to the edit."""
 _EDIT_WAIT_S = 600.0
@@ -80,6 +85,8 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
     job.fence(actor, death.cause, _classify_exit(death))
     if role.is_external:
         return
+    if death.has_answered and role.earns_restarts:
+        _give_restarts_back_to_service(role, actor)
     if not death.exit_code:
         if was_to_run and job.stage == "running" and not role.driver and role.temporary is None:
             early_ends.record_early_end(job, actor)
@@ -99,7 +106,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         is_dismissed = job.stage == "running" and not actor.start_pending
         # The job does not fail of an actor that it has removed, but that actor's callers may.
         if role.temporary is not None and role.removing and death.error:
-            _mark_failures_recovered(job, [death])
+            mark_failures_recovered(job, [death])
             return
         if is_dismissed:
             return
@@ -149,6 +156,8 @@ def _build_death_record(job: JobState, actor: Actor, report: ReportExit) -> Deat
         lost=report.lost,
         ended_early=report.ended_early,
         exit_trace=report.exit_trace,
+        has_answered=report.has_answered,
+        was_serving=report.was_serving,
         host_time=report.host_time,
         job_time=job.now - age_s,
     )
@@ -194,8 +203,13 @@ def _has_ended_on_request(role: Role, report: ReportExit) -> bool:
 
 def start_pending_actors(job: JobState, held_back: set[str]) -> None:
     """Start the actors that are to start again, as far as they can, except those in `held_back`."""
+
     # Elastic roles go first: one that shrinks frees the roles that are collocated with it.
-    for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
+    # A role goes before the partners that it has stopped, since its restart may yet be refused.
+    def compute_sort_key(role: Role) -> tuple[bool, bool]:
+        return role.kind != "elastic", role.restart_begun_by not in ("", role.name)
+
+    for role in sorted(job.roles.values(), key=compute_sort_key):
         pending = [actor for actor in role.actors if actor.start_pending]
         if not pending:
             continue
@@ -206,11 +220,9 @@ def start_pending_actors(job: JobState, held_back: set[str]) -> None:
         if role.temporary is None and any(map(job.is_unplaced, pending)):
             placement.move_unplaced_actors(job)
         ready = [actor for actor in pending if actor.name not in held_back]
-        if not ready:
-            continue
         if role.restarting:
             _restart_actors_together(job, role, may_start=len(ready) == len(pending))
-        else:
+        elif ready:
             _restart_actors_separately(job, role, ready)
 
 
@@ -240,7 +252,8 @@ def _restart_actors_together(job: JobState, role: Role, *, may_start: bool) -> N
 def _stop_gang(job: JobState, role: Role) -> None:
     """Stop the survivors of a gang, or give up at once if it is certain not to start again."""
     why = f"{list_unrecovered_failures(job, role.actors)[0].name} failed"
-    has_restarts_left = role.actors[0].restarts < role.max
+    # Whether the survivors have answered calls is known only when they have ended.
+    has_restarts_left = role.actors[0].restarts < role.max or role.earns_restarts
     may_restart_for_free = any(
         actor.displaced or bad_hosts.is_late_host_on_trial(job, role, actor.node)
         for actor in role.actors
@@ -314,17 +327,23 @@ def _restart_if_allowed(
         first_failure = find_suspect(first_failure, job.failures) or first_failure
 
     suspects.clear_suspects(job, role, actors)
-    _mark_failures_recovered(job, failures)
+    mark_failures_recovered(job, failures)
     if places and places != [(actor.node, actor.devices) for actor in actors]:
         job.place_role_actors(role, places, "its role has fewer hosts now")
+    together_with = "" if role.restart_begun_by == role.name else role.restart_begun_by
+    is_routine = role.has_answered and bool(first_failure or together_with)
     role.restarting = False
     role.renewing = False
+    role.restart_begun_by = ""
     role.port = 0
     job.restarts += 1
 
     names = [actor.name for actor in actors]
     hosts = list(dict.fromkeys(actor.host for actor in actors))
-    job.emit(ActorsRestarting(role.name, names, hosts, leader.restarts, role.max, first_failure))
+    event = ActorsRestarting(
+        role.name, names, hosts, leader.restarts, role.max, first_failure, together_with, is_routine
+    )
+    job.emit(event)
 
     # All ranks of a gang have the same incarnation, also those that it has just gained.
     gang_incarnation = leader.incarnation + 1
@@ -346,12 +365,14 @@ def _find_reason_not_to_restart(
         return ""
 
     if leader.restarts >= role.max:
+        if role.earns_restarts and (role.has_answered or first_failure.was_serving):
+            return f"{name} has answered no call in its last {role.max} attempts"
         # The user sees the job's count, which includes other roles' restarts and the free ones.
         if 0 < role.max < job.restarts:
             return f"{name} has used up its restarts (max = {role.max})"
         return ""
 
-    if role.only_killed and not any(death.is_restarted_by_default for death in failures):
+    if not _is_cause_restarted(role, failures):
         return (
             f"{name} is not restarted, since it was not killed; "
             "restart = { max = 3 } in its role restarts after errors, too"
@@ -380,13 +401,32 @@ def may_restart(role: Role, actors: list[Actor], failures: list[Death]) -> bool:
     """Return whether the role's policy allows a restart of these actors after these failures."""
     if actors[0].restarts >= role.max or any(death.is_final for death in failures):
         return False
-    return not role.only_killed or any(death.is_restarted_by_default for death in failures)
+    return _is_cause_restarted(role, failures)
+
+
+def _is_cause_restarted(role: Role, failures: list[Death]) -> bool:
+    """Return whether the role's policy covers the way in which these workers have ended."""
+    if not role.only_killed or any(death.is_restarted_by_default for death in failures):
+        return True
+    # An exit from a handler, as by `os._exit`, is a crash, and no decision of the role's program.
+    has_crashed = any(death.was_serving and not death.error for death in failures)
+    return role.earns_restarts and has_crashed
 
 
 def _charge_restart_budget(role: Role, leader: Actor, failure: Death) -> None:
     leader.restarts += 1
-    role.counted_failures.append(CountedFailure(failure.name, failure.host, failure.category))
-    del role.counted_failures[:-_MAX_FAILURES_KEPT]
+    # The oldest stay. They show who has been moved in vain, and must not take another spare.
+    if len(role.counted_failures) < _MAX_FAILURES_KEPT:
+        role.counted_failures.append(CountedFailure(failure.name, failure.host, failure.category))
+
+
+def _give_restarts_back_to_service(role: Role, actor: Actor) -> None:
+    """Forgive the earlier failures of an actor that has answered a call, or of its gang."""
+    role.has_answered = True
+    role.max = _SERVICE_MAX_RESTARTS
+    leader = role.actors[0] if role.policy == "gang" else actor
+    leader.restarts = 0
+    leader.last_errors = []
 
 
 def give_restarts_back(job: JobState, saving_role: str) -> None:
@@ -471,7 +511,7 @@ def end_wait_for_edit(job: JobState, role: Role) -> None:
         return
     role.edit_deadline = None
     role.renewing = True
-    _mark_failures_recovered(job, list_unrecovered_failures(job, role.actors))
+    mark_failures_recovered(job, list_unrecovered_failures(job, role.actors))
     for actor in role.actors:
         actor.restarts = 0
         actor.last_errors = []
@@ -490,6 +530,7 @@ def restart_role_without_failure(
         return
     role.restarting = True
     role.renewing = True
+    role.restart_begun_by = ""
     job.set_start_pending(role.actors, True)
     job.ask_to_stop(role, why, grace_s)
 
@@ -515,7 +556,7 @@ def _continue_without_actors(
     processes.
     """
     job.set_start_pending(actors, False)
-    _mark_failures_recovered(job, list_unrecovered_failures(job, actors))
+    mark_failures_recovered(job, list_unrecovered_failures(job, actors))
     role.deadline = None
     role.edit_deadline = None
     if len(actors) == len(role.actors):
@@ -532,7 +573,7 @@ def list_unrecovered_failures(job: JobState, actors: list[Actor]) -> list[Death]
     return [death for death in job.failures if death.name in names and not death.recovered]
 
 
-def _mark_failures_recovered(job: JobState, failures: list[Death]) -> None:
+def mark_failures_recovered(job: JobState, failures: list[Death]) -> None:
     """Note that these failures do not end the job.
 
     The latest past failures are kept, since later failures may follow from them.

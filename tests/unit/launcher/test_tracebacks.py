@@ -156,6 +156,22 @@ async def test_a_traceback_is_shown_again_when_it_is_news():
     assert (console.count("Traceback"), console.count("the same")) == (4, 0)
 
 
+async def test_a_service_that_keeps_crashing_shows_only_what_is_new():
+    dump = (
+        "Fatal Python error: Segmentation fault\n\n"
+        'Current thread 0x7f (most recent call first):\n  File "t.py", line 3 in f\n\n'
+        "Extension modules: zmq (total: 1)\n"
+    )
+    console = PlayedConsole()
+    for attempt in range(50):
+        console.folder.put(LaunchEvent("restarting", name="w", is_repeat=True))
+        console.print(0, f"attempt {attempt}\n{dump}")
+        console.print(1, make_traceback())
+        await asyncio.sleep(1)
+    assert console.count("attempt") == 50
+    assert len(console.lines) == 50 + len(make_traceback().splitlines())
+
+
 WARNINGS = {
     "python": "/lib/a.py:12: UserWarning: rank {rank} is slow\n  warnings.warn(text)\n",
     "ours": "12:03:44.{rank} warning runtime.worker.node: node w-{rank} is slow\n",

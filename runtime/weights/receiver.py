@@ -114,9 +114,9 @@ class WeightReceiver:
     def update(self, min_version: int | None = None, timeout: float | None = None) -> int:
         """Fetch the newest version if the replica lacks it, and return the version that it has.
 
-        All ranks of the replica call this, and get the same version. It waits for the senders only
-        if the replica has no version, or none from `min_version` on. If a source fails, it tries
-        again. Nothing may use the model meanwhile, and nothing writes to it after this has ended.
+        All ranks of the replica call this, and get the same version. It waits for the next publish
+        if the newest version is out of reach, or is below `min_version`. If a source fails, it
+        tries again. Other code must not use the model meanwhile.
 
         Calls may overlap. Those that come during an update share the next one, or take turns if the
         replica has several ranks. New weights are written only when each `@rpc` handler that has

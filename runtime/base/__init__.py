@@ -15,6 +15,6 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     sharded tensors     geometry computes their boxes, local_shards finds their memory,
                         memory_layouts the memory that they share, and fsdp_groups those of FSDP2
     for two features    hashing (datasets and pipelines), position_keys (datasets and checkpoints),
-                        tensor_names (checkpoints and weights)
+                        tensor_names (checkpoints and weights), weight_versions (weights and queues)
     public names        exports imports them on first use, and pickles stores objects under them
 """

@@ -69,6 +69,12 @@ class QueueLevel:
     """The workers that have put items, or are trying to."""
     consumers: tuple[str, ...] = ()
     """The workers that have got items, or are trying to."""
+    put_total: int = 0
+    dropped: int = 0
+
+    def describe_drops(self) -> str:
+        """Return a text such as "60 of 180 items dropped", or "" if none were."""
+        return f"{self.dropped} of {self.put_total} items dropped" if self.dropped else ""
 
 
 def fold_equal_waits(waits: Iterable[OpenWait]) -> list[OpenWait]:

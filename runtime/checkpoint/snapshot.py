@@ -393,6 +393,12 @@ def _encode_as_text(value: Any, path: Path) -> dict[str, str]:
     is_torch_name = kind.__module__ == "torch" and kind.__name__ in ("dtype", "device")
     if kind in (float, complex) or is_torch_name:
         return {kind.__name__: str(value).removeprefix("torch.")}
+    queues = get_imported("runtime.queues.queue")
+    if queues is not None and isinstance(value, queues.DataQueue):
+        raise MisuseError(
+            f"{format_path(path)} is a DataQueue, whose items no checkpoint holds: leave it out. "
+            "To train each prompt once across resumes, save a runtime.data.rollouts instead"
+        )
     raise MisuseError(
         f"{format_path(path)} is a {kind.__name__}, and checkpoints hold no pickle. "
         "Make it plain data (vars(), dataclasses.asdict(), str()), "

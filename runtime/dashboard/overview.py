@@ -204,6 +204,7 @@ def _describe_queue(queue: QueueLevel) -> dict[str, Any]:
         "name": queue.name,
         "size": queue.size,
         "capacity": queue.capacity,
+        "drops": queue.describe_drops(),
         "producers": _describe_names(queue.producers),
         "consumers": _describe_names(queue.consumers),
     }

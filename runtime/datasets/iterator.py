@@ -158,7 +158,9 @@ class ShardIterator:
                 cursor.acknowledge_shard(task)
                 return
         raise LeaseLost(
-            "this shard is not leased here: it is acknowledged already, or the dataset was set back"
+            "this shard is not leased here: it is acknowledged already, the dataset was set back, "
+            "or another process has leased it, and only that one can acknowledge it. To have "
+            "prompts count as done when they are trained, use runtime.data.rollouts"
         )
 
     def step_committed(self, step: int) -> None:

@@ -226,6 +226,7 @@ class ActivityTracker:
             calls_served=self._pulse.calls_served,
             items_moved=self._pulse.items_moved,
             held_bytes=self._pulse.held_bytes,
+            queue_drops=self._pulse.queue_drops,
             server_address=self._latest.server_address,
             unanswered_s=self._measure_age(self._latest.unanswered_since) or 0.0,
         )

@@ -77,6 +77,8 @@ class WorkerActivity(Payload):
     """The IP address and the port, if the worker is a server that has become ready."""
     unanswered_s: float = 0.0
     """For how long that server has left its health checks without an answer."""
+    queue_drops: str = ""
+    """How many items a queue of the worker has dropped, in words, or "" if none has."""
 
 
 class ChildLook(Payload):

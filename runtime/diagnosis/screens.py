@@ -224,10 +224,10 @@ def _introduce_awaited(wait: WorkerWait) -> str:
 
 
 def _list_queue_rows(verdict: Verdict) -> list[_ScreenRow]:
-    rows = [
-        _ScreenRow("queue", f"'{queue.name}' of {queue.owner}: {describe_level(queue)}", 1)
-        for queue in verdict.queues[:_MAX_QUEUES]
-    ]
+    rows = []
+    for queue in verdict.queues[:_MAX_QUEUES]:
+        facts = ", ".join(filter(None, [describe_level(queue), queue.describe_drops()]))
+        rows.append(_ScreenRow("queue", f"'{queue.name}' of {queue.owner}: {facts}", 1))
     if len(verdict.queues) > _MAX_QUEUES:
         rows.append(_ScreenRow("queue", f"… and {len(verdict.queues) - _MAX_QUEUES} more", 1))
     return rows

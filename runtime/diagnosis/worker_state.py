@@ -47,6 +47,8 @@ class Pulse:
     """The size of the values that the worker holds for futures."""
     serving_method: str = ""
     """The method of the oldest unanswered call."""
+    queue_drops: str = ""
+    """How many items a queue of the worker has dropped, in words, or "" if none has."""
     seconds_by_use: dict[tuple[str, str], float] = field(default_factory=dict)
     """How much time the worker has spent so far on each of its recent `pulse.TimeUse`s."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from runtime.base.messages import AnswerT, Payload, Request
+from runtime.base.weight_versions import Publication
 from runtime.errors import Closed
 
 # -- answers --------------------------------------------------------------------------------------
@@ -60,7 +61,7 @@ class QueueStatistics(NamedTuple):
     got_total: int
     """The number of items given to consumers. One that came back and went again counts twice."""
     dropped: int
-    """The number of items that were older than a `min_version`."""
+    """The number of items that were older than a `min_version`, or came from undone weights."""
     came_back: int
     """The number of items whose lease was given back or expired, or whose consumer died."""
     closed: bool
@@ -87,6 +88,8 @@ class PutItems(QueueRequest[PutResult], tag="put"):
     is_group: bool = False
     """True if the items must go in, and come out, all at once."""
     timeout: float | None = None
+    origin: Publication | None = None
+    """The weights of `version`, if the producer holds such."""
 
 
 class GetItems(QueueRequest[GetResult], tag="get"):
@@ -97,6 +100,8 @@ class GetItems(QueueRequest[GetResult], tag="get"):
     min_version: int | None
     lease: bool
     timeout: float | None = None
+    resumes: tuple[Publication, ...] = ()
+    """The items whose origin one of these undoes are to be dropped."""
 
 
 class ConfirmDelivery(QueueRequest[None], tag="took"):

@@ -10,6 +10,7 @@ gives up or dies before that, the items come back to the front of the queue, in 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +19,7 @@ from typing import Any
 import msgspec
 
 from runtime.base.wait_records import QueueLevel
+from runtime.base.weight_versions import Publication
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues.messages import (
     GetItems,
@@ -31,10 +33,15 @@ from runtime.queues.messages import (
 from runtime.wire.codec import Encoded, join_payloads
 from runtime.wire.frames import LIMITS
 
+logger = logging.getLogger(__name__)
+
 _RATE_WINDOW_S = 10.0
 """The time over which rates are averaged."""
 _MAX_REMEMBERED_IDS = 4096
 """How many dead consumers, and how many settled leases, an owner remembers."""
+_DROPPED_SHARE_TO_WARN = 0.1
+_DROPS_TO_WARN = 10
+"""The first warning takes so many dropped items, and each further one so many times more."""
 
 _GetId = tuple[str, int]
 """Identifies a get by the consumer's process and the id of its call."""
@@ -43,14 +50,31 @@ _GetId = tuple[str, int]
 class ItemGroup:
     """Items that enter and leave the queue together. Most groups have one item."""
 
-    __slots__ = ("items", "number", "size", "version")
+    __slots__ = ("items", "number", "origin", "size", "version")
 
-    def __init__(self, number: int, items: list[Encoded], version: int | None) -> None:
+    def __init__(
+        self,
+        number: int,
+        items: list[Encoded],
+        version: int | None,
+        origin: Publication | None = None,
+    ) -> None:
         self.number = number
         """The place of the first item among all items that were ever put into the queue."""
         self.items = items
         self.version = version
+        self.origin = origin
         self.size = sum(map(_count_item_bytes, items))
+
+    def is_outdated_for(self, request: GetItems) -> bool:
+        """Return whether the items are too old for a get, or come from undone weights."""
+        if self.version is None or request.min_version is None:
+            return False
+        if self.version < request.min_version:
+            return True
+        if self.origin is None or not request.resumes:
+            return False
+        return any(resume.undoes(self.origin) for resume in request.resumes)
 
 
 class _WaitingPut(msgspec.Struct, eq=False):
@@ -116,8 +140,8 @@ class _RateMeter:
 class QueueOwner:
     """The items and the waiting requests of one queue. Use it only on the loop's thread.
 
-    It holds at most `size` items and `max_bytes` bytes (None: no bound). A lease lasts `lease_s`
-    seconds (None: as long as its holder lives).
+    It holds at most `size` items and `max_bytes` bytes (None: no bound), unless a get needs more to
+    reach its `min_size`. A lease lasts `lease_s` seconds (None: as long as its holder lives).
     """
 
     def __init__(
@@ -145,6 +169,10 @@ class QueueOwner:
         self._recent_lease_settlements: dict[tuple[str, int, int, bool], None] = {}
         """The latest calls of `settle_lease`, so that a repeated one is recognized."""
 
+        self._unmet_min_size = 0
+        """That of the last get, if it has timed out. Its consumer may be about to ask again."""
+        self._drops_to_warn = _DROPS_TO_WARN
+
         self._put_total = 0
         self._got_total = 0
         self._dropped_total = 0
@@ -164,9 +192,9 @@ class QueueOwner:
             raise Closed(f"queue {self._name!r} is closed")
         # A group gets its number when it goes in.
         if request.is_group:
-            groups = [ItemGroup(0, items, request.version)]
+            groups = [ItemGroup(0, items, request.version, request.origin)]
         else:
-            groups = [ItemGroup(0, [item], request.version) for item in items]
+            groups = [ItemGroup(0, [item], request.version, request.origin) for item in items]
         put = _WaitingPut(asyncio.Future(), deque(groups), len(items))
         self._check_can_fit(put, request.is_group)
 
@@ -238,6 +266,7 @@ class QueueOwner:
         """End a get that has timed out or was cancelled, unless it has been answered."""
         self._waiting_gets.pop(get, None)
         if not get.answer.done():
+            self._unmet_min_size = get.request.min_size
             result = GetResult([], self._describe_wait(get.request))
             get.answer.set_result(join_payloads(result))
 
@@ -343,7 +372,16 @@ class QueueOwner:
         self, owner: str, producers: tuple[str, ...], consumers: tuple[str, ...]
     ) -> QueueLevel:
         """Return how full the queue is, with the names of these workers. Any thread may ask."""
-        return QueueLevel(self._name, owner, self._depth, self._size, producers, consumers)
+        return QueueLevel(
+            self._name,
+            owner,
+            self._depth,
+            self._size,
+            producers,
+            consumers,
+            self._put_total,
+            self._dropped_total,
+        )
 
     def _count_leased_items(self) -> int:
         return sum(len(delivery.leased or ()) for delivery in self._deliveries.values())
@@ -368,8 +406,14 @@ class QueueOwner:
     def _fail_gets_if_drained(self) -> None:
         """Fail the gets of a closed, empty queue, unless other consumers may return items."""
         holders = {peer for peer, _ in self._deliveries}
-        # A consumer does not wait for the items that it holds itself.
-        hopeless = [get for get in self._waiting_gets if holders <= {get.peer}]
+        hopeless = list(self._waiting_gets)
+        if holders:
+            # If all holders wait, none can return an item. One of them is told, and the others
+            # wait on for what that one holds.
+            if not holders <= {get.peer for get in hopeless}:
+                return
+            first_holder = min(holders)
+            hopeless = [get for get in hopeless if get.peer == first_holder]
         for get in hopeless:
             del self._waiting_gets[get]
             if not get.answer.done():
@@ -395,9 +439,14 @@ class QueueOwner:
         return self._put_total > total_before
 
     def _has_room_for(self, group: ItemGroup) -> bool:
-        if self._depth + len(group.items) > self._size:
-            return False
-        return self._max_bytes is None or self._bytes + group.size <= self._max_bytes
+        has_places = self._depth + len(group.items) <= self._size
+        has_bytes = self._max_bytes is None or self._bytes + group.size <= self._max_bytes
+        if has_places and has_bytes:
+            return True
+        # The bounds yield to a get that lacks items, or it and the put would wait for each other.
+        if self._depth < self._unmet_min_size:
+            return True
+        return any(self._depth < get.request.min_size for get in self._waiting_gets)
 
     def _serve_gets(self) -> bool:
         """Serve the waiting gets in order, and return whether any was served.
@@ -410,10 +459,11 @@ class QueueOwner:
         for get in list(self._waiting_gets):
             request = get.request
             if request.min_version is not None:
-                self._drop_items_older_than(request.min_version)
+                self._drop_outdated_items(request)
             has_enough = self._depth >= request.min_size or self.closed
             if self._groups and has_enough and not get.answer.cancelled():
                 del self._waiting_gets[get]
+                self._unmet_min_size = 0
                 groups = self._take_groups(request.min_size, request.max_size)
                 self._record_delivery(get, groups)
                 get.answer.set_result(_encode_groups(groups))
@@ -452,16 +502,16 @@ class QueueOwner:
         leased: dict[int, ItemGroup] = {}
         for group in groups:
             for offset, item in enumerate(group.items):
-                leased[len(leased)] = ItemGroup(group.number + offset, [item], group.version)
+                number = group.number + offset
+                leased[len(leased)] = ItemGroup(number, [item], group.version, group.origin)
         delivery = _Delivery(groups, leased)
         self._deliveries[get.peer, get.call_id] = delivery
         if self._lease_s is not None:
             loop = asyncio.get_running_loop()
             delivery.expiry = loop.call_later(self._lease_s, self.give_back, get.peer, get.call_id)
 
-    def _drop_items_older_than(self, version: int) -> None:
-        """Drop the items of older versions. Items without a version stay."""
-        if all(group.version is None or group.version >= version for group in self._groups):
+    def _drop_outdated_items(self, request: GetItems) -> None:
+        if not any(group.is_outdated_for(request) for group in self._groups):
             return
         old_groups = self._groups
         old_depth = self._depth
@@ -469,9 +519,21 @@ class QueueOwner:
         self._depth = 0
         self._bytes = 0
         for group in old_groups:
-            if group.version is None or group.version >= version:
+            if not group.is_outdated_for(request):
                 self._append_group(group)
         self._dropped_total += old_depth - self._depth
+
+        is_large_share = self._dropped_total >= _DROPPED_SHARE_TO_WARN * self._put_total
+        if is_large_share and self._dropped_total >= self._drops_to_warn:
+            self._drops_to_warn = _DROPS_TO_WARN * self._dropped_total
+            logger.warning(
+                "queue %r has dropped %d of %d items, whose versions were below min_version or "
+                "undone by a resume. What takes long to make is lost most often. "
+                "runtime.data.rollouts bounds staleness without dropping anything",
+                self._name,
+                self._dropped_total,
+                self._put_total,
+            )
 
     def _append_group(self, group: ItemGroup) -> None:
         self._groups.append(group)

@@ -6,9 +6,9 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar, overload
 
-from runtime.base import waits
+from runtime.base import waits, weight_versions
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.messages import AnswerT
 from runtime.base.pickles import pickle_by_public_name
@@ -102,8 +102,9 @@ class DataQueue(Generic[T]):
       whether its items went in.
 
     Only the owner's `size`, `max_bytes` and `lease_s` count. `size` bounds the number of items, and
-    `max_bytes` (None: no bound) their encoded size. Items that come back may exceed the bounds for
-    a while. A lease lasts `lease_s` seconds (None: as long as its consumer lives).
+    `max_bytes` (None: no bound) their encoded size. The bounds are exceeded by items that come
+    back, and by those that a get needs to reach its `min_size`. A lease lasts `lease_s` seconds
+    (None: as long as its consumer lives).
 
     Every blocking method takes a `timeout` in seconds (None: no limit) and raises `Timeout`. In
     async code use the `_async` variants: a blocking method would stop that code's loop, and on the
@@ -130,6 +131,7 @@ class DataQueue(Generic[T]):
         self._name = name
         self._lease_s = check_seconds("lease_s", lease_s, above_0=True)
         self._context = get_current()
+        self._has_warned_of_versions = False
         self._registration_error: RuntimeFault | None = None
         """Why the name was refused, if that became known only after the constructor returned."""
 
@@ -203,8 +205,10 @@ class DataQueue(Generic[T]):
     ) -> Future[tuple[PutResult, list[Encoded]]]:
         """Check the arguments, encode the items, and send them to the owner."""
         timeout = check_seconds("timeout", timeout)
+        origin = None
         if version is not None:
             version = check_int("version", version, 0)
+            origin = weight_versions.find_received(version)
         wait_for_gpu = not is_in_event_loop()
         items = [
             codec.encode(obj, what=f"item {place}", wait_for_gpu=wait_for_gpu, carries_futures=True)
@@ -212,9 +216,8 @@ class DataQueue(Generic[T]):
         ]
         if any(item.buffers for item in items):
             items = self._stage_buffers(items)
-        return self._start_request(
-            PutItems(version, is_group=group is not None), items, timeout
-        ).future
+        message = PutItems(version, is_group=group is not None, origin=origin)
+        return self._start_request(message, items, timeout).future
 
     def _stage_buffers(self, items: list[Encoded]) -> list[Encoded]:
         """Copy the buffers of all items in one step, so the caller may change the originals."""
@@ -230,6 +233,39 @@ class DataQueue(Generic[T]):
 
     # -- getting ----------------------------------------------------------------------------------
 
+    @overload
+    def get(
+        self,
+        batch_size: int = 1,
+        timeout: float | None = None,
+        *,
+        min_size: int = 1,
+        lease: Literal[False] = False,
+        min_version: int | None = None,
+    ) -> list[T]: ...
+
+    @overload
+    def get(
+        self,
+        batch_size: int = 1,
+        timeout: float | None = None,
+        *,
+        min_size: int = 1,
+        lease: Literal[True],
+        min_version: int | None = None,
+    ) -> list[Leased[T]]: ...
+
+    @overload
+    def get(
+        self,
+        batch_size: int = 1,
+        timeout: float | None = None,
+        *,
+        min_size: int = 1,
+        lease: bool,
+        min_version: int | None = None,
+    ) -> list[Any]: ...
+
     def get(
         self,
         batch_size: int = 1,
@@ -243,7 +279,8 @@ class DataQueue(Generic[T]):
 
         With `lease`, return `Leased` objects, whose items come back unless they are acknowledged.
         With `min_version`, items that were put with an older version are dropped for everybody, and
-        counted. Items without a version are kept.
+        counted. So are those whose producer held weights that this process has since undone, by
+        publishing an earlier version. Items without a version are kept.
 
         A group is never cut. One that does not fit is left for the next get, unless it is needed to
         reach `min_size`. Then more than `batch_size` items are returned.
@@ -255,6 +292,39 @@ class DataQueue(Generic[T]):
         return self._run_get(
             self._build_get_request(batch_size, timeout, min_size, lease, min_version)
         )
+
+    @overload
+    async def get_async(
+        self,
+        batch_size: int = 1,
+        timeout: float | None = None,
+        *,
+        min_size: int = 1,
+        lease: Literal[False] = False,
+        min_version: int | None = None,
+    ) -> list[T]: ...
+
+    @overload
+    async def get_async(
+        self,
+        batch_size: int = 1,
+        timeout: float | None = None,
+        *,
+        min_size: int = 1,
+        lease: Literal[True],
+        min_version: int | None = None,
+    ) -> list[Leased[T]]: ...
+
+    @overload
+    async def get_async(
+        self,
+        batch_size: int = 1,
+        timeout: float | None = None,
+        *,
+        min_size: int = 1,
+        lease: bool,
+        min_version: int | None = None,
+    ) -> list[Any]: ...
 
     async def get_async(
         self,
@@ -334,12 +404,14 @@ class DataQueue(Generic[T]):
         timeout = check_seconds("timeout", timeout)
         if min_size > batch_size:
             raise MisuseError(f"min_size={min_size} is more than batch_size={batch_size}")
+        resumes: tuple[weight_versions.Publication, ...] = ()
         if min_version is not None:
+            resumes = tuple(weight_versions.resumes.values())
             # A negative one is allowed, and drops nothing.
             min_version = check_int("min_version", min_version, -(2**63))
         if self._registration_error is not None:
             raise self._registration_error
-        message = GetItems(min_size, batch_size, min_version, bool(lease))
+        message = GetItems(min_size, batch_size, min_version, bool(lease), resumes=resumes)
         return PendingRequest(self._client, message, (), timeout)
 
     def _run_get(self, request: PendingRequest[GetResult]) -> list[Any]:
@@ -365,7 +437,12 @@ class DataQueue(Generic[T]):
             waited_s = request.timeout or 0.0
             raise Timeout(f"no items within {waited_s:g} s: {result.why}", waited_s)
 
-        is_leased = isinstance(request.message, GetItems) and request.message.lease
+        message = request.message
+        assert isinstance(message, GetItems)
+        if weight_versions.resumes and not self._has_warned_of_versions:
+            self._warn_of_undone_versions(message, result)
+
+        is_leased = message.lease
         call_id = request.answered_call_id
         values = []
         errors = []
@@ -389,6 +466,23 @@ class DataQueue(Generic[T]):
                 raise MisuseError(text)
             logger.error(text)
         return values
+
+    def _warn_of_undone_versions(self, request: GetItems, result: GetResult) -> None:
+        """Warn of items that are ahead of a resumed trainer, but could not be proven undone."""
+        published = max(weight_versions.published_versions.values())
+        if request.min_version is not None and request.min_version > published:
+            return  # The queue's versions count something else.
+        newest = max(group.version or 0 for group in result.groups)
+        if newest > published:
+            self._has_warned_of_versions = True
+            logger.warning(
+                "queue %r has given out items of version %d, but this process has resumed, and has "
+                "published only version %d. They may come from weights that the resume has undone. "
+                "runtime.data.rollouts rules that out",
+                self._name,
+                newest,
+                published,
+            )
 
     def _give_back_items(self, request: PendingRequest[GetResult]) -> None:
         """Send the items of an interrupted get back, if it has been answered."""

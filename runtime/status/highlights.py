@@ -1,4 +1,4 @@
-"""Put a running job's weights, oldest calls and checkpoints into words, for `status` and the page.
+"""Put a running job's weights, checkpoints, calls and queues into words, for `status` and the page.
 
 Each subject gets only a few lines, however large the job is. Users' text is not escaped here.
 """
@@ -27,6 +27,7 @@ def list_highlights(status: JobStatus) -> dict[str, list[str]]:
         "weights": weights_lines + _count_omitted(status.weights),
         "checkpoint": _shorten([_describe_checkpoint(each) for each in newest_checkpoints]),
         "call": _describe_oldest_calls(status),
+        "queue": _describe_queue_drops(status),
     }
 
 
@@ -69,6 +70,11 @@ def _describe_oldest_calls(status: JobStatus) -> list[str]:
     oldest.sort(key=get_age, reverse=True)
     serving = [worker for worker in oldest if worker.call_s is not None]
     return _shorten([f"{worker.name}: {describe_call(worker)}" for worker in serving])
+
+
+def _describe_queue_drops(status: JobStatus) -> list[str]:
+    owners = [each for workers in status.roles.values() for each in workers if each.queue_drops]
+    return _shorten([f"{owner.name}: {owner.queue_drops}" for owner in owners])
 
 
 def _describe_checkpoint(checkpoint: CheckpointStatus) -> str:

@@ -154,6 +154,7 @@ def _add_activity(
         cpu_percent=activity.cpu_percent,
         memory_bytes=activity.memory_bytes,
         held_bytes=activity.held_bytes,
+        queue_drops=activity.queue_drops,
         call=activity.serving_method,
         call_s=activity.serving_s,
     )

@@ -15,6 +15,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from runtime.base import waits
 from runtime.status.checked_record import map_file, read_record, write_record
 
 if TYPE_CHECKING:
@@ -68,10 +69,11 @@ class PulseFile:
     def write_counters(
         self, counters: PulseCounters, seconds_by_use: dict[TimeUse, float] | None = None
     ) -> None:
-        """Store the counters and the sums, together with the present time."""
+        """Store the counters and the sums, together with the queues' drops and the present time."""
         fields = counters._asdict()
         fields["waiting_for"] = shorten_description(counters.waiting_for)
         fields["serving_method"] = shorten_description(counters.serving_method)
+        fields["queue_drops"] = _describe_queue_drops()
         fields["seconds_by_use"] = seconds_by_use or {}
         fields["at"] = time.monotonic()
         write_record(self._mapped_file, _COUNTERS_OFFSET, marshal.dumps(fields))
@@ -112,6 +114,14 @@ def read_pulse(spec: WorkerSpec) -> Pulse | None:
 def shorten_description(text: str) -> str:
     """Return what a pulse can hold of the text of a wait, a method or a use of time."""
     return _replace_surrogates(text[:_MAX_DESCRIPTION_LENGTH])
+
+
+def _describe_queue_drops() -> str:
+    """Describe the queue of this process that has dropped the most items, if any has."""
+    queue = max(waits.list_queue_levels(), key=lambda queue: queue.dropped, default=None)
+    if queue is None or not queue.dropped:
+        return ""
+    return shorten_description(f"{queue.describe_drops()} from {queue.name!r}")
 
 
 def _choose_phase(innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> PhaseRecord:

@@ -173,6 +173,7 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     - `waits_for` says what the worker waits for. Once that has lasted a few seconds, `wait_s` says
       how long, and `waits_on` names the workers that can end the wait.
     - `call` is the method of the oldest call that it has not answered, and `call_s` its age.
+    - `queue_drops` says how many items were dropped from its queue that has dropped the most.
     - `cpu_percent` (100 is one core) and `memory_bytes` are those of the worker's own process.
     - `held_bytes` is the size of the values that it holds for futures, such as those of `put`.
     - `gpus` has the numbers that `nvidia-smi` gives to the worker's GPUs. `gpu_percent` is how busy
@@ -197,6 +198,7 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     gpu_count: int = 0
     call: str = ""
     call_s: float | None = None
+    queue_drops: str = ""
 
 
 class GpuStatus(NamedTuple):

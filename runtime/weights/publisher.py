@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import torch
 
-from runtime.base import futures
+from runtime.base import futures, weight_versions
 from runtime.base.futures import SafeFuture
 from runtime.calls import peer_loop
 from runtime.calls.context import Context, get_current
@@ -63,6 +63,7 @@ class Publisher:
         self.checks = SenderChecks(name)
         self._name = name
         self._copy: PublishedCopy | None = None
+        self._last_version: int | None = None
         self._copy_numbers = itertools.count(1)
         self._turn_to_tell = asyncio.Lock()
         """Keeps the messages to the master in order, also when one has to be sent again."""
@@ -94,7 +95,8 @@ class Publisher:
                 self._tell_master(WithdrawCopy(self._name))
             raise
         runs = shorten_names(senders)
-        return self._tell_master(AnnounceVersion(self._name, version, source, runs))
+        announcement = AnnounceVersion(self._name, version, source, runs)
+        return peer_loop.submit(self._announce_in_turn(announcement), self.context.loop)
 
     def release(self) -> None:
         """Wait for the receivers that are reading the copy, and free it."""
@@ -142,6 +144,19 @@ class Publisher:
     async def _tell_master_in_turn(self, request: ControlRequest[None]) -> None:
         async with self._turn_to_tell:
             await self.context.control.ask(request)
+
+    async def _announce_in_turn(self, announcement: AnnounceVersion) -> None:
+        """Announce a version, and let this process's queues know what it undoes."""
+        version = announcement.version
+        async with self._turn_to_tell:
+            weight_versions.published_versions[self._name] = version
+            number = await self.context.control.ask(announcement)
+
+        may_go_back = self._last_version is None or version < self._last_version
+        if may_go_back and number > 1:
+            resume = weight_versions.Publication(self._name, number, version)
+            weight_versions.resumes[self._name] = resume
+        self._last_version = version
 
     async def _serve_after_return(self) -> None:
         """Say that nothing more will come, and keep the process alive if it has a copy.

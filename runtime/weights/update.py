@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from random import Random
 
-from runtime.base import waits
+from runtime.base import waits, weight_versions
 from runtime.base.aio import Backoff
 from runtime.base.phrases import format_count
 from runtime.control.weights.messages import (
@@ -77,6 +77,8 @@ class ReplicaUpdate:
             started_at = time.monotonic()
             report = UpdateAttempt(self._state, order, self._waiter).run()
             if report.outcome == "ok":
+                received = weight_versions.Publication(self._name, order.publication, order.version)
+                weight_versions.received[self._name] = received
                 return order.version
             self._record_failure(order, report, time.monotonic() - started_at)
             self._waiter.sleep(backoff.next())

@@ -179,6 +179,27 @@ def check_a_program_with_a_lock_of_its_own_does_not_deadlock(job):
     assert job.publish() == job.do(take_turn) == first.result()
 
 
+def check_a_queue_drops_the_items_of_undone_versions(job):
+    async def put_sample(engine):
+        version = await engine.policy.update_async()
+        await runtime.DataQueue("samples").put_async(version, version=version)
+
+    samples = runtime.DataQueue("samples", is_master=True)
+    kept = job.publish()
+    job.do(put_sample)
+    job.publish()
+    job.do(put_sample)
+
+    job.version = kept - 1
+    job.publish()
+    repeated = job.publish()
+    job.do(put_sample)
+    assert samples.get(9, min_version=kept) == [kept, repeated]
+    assert samples.statistics().dropped == 1
+    with pytest.raises(runtime.MisuseError, match=r"runtime\.data\.rollouts"):
+        runtime.CheckpointManager("checkpoints").save({"samples": samples}, 1)
+
+
 def check_the_ranks_of_a_replica_update_equally_often(job):
     for _ in range(3):
         version = job.publish()
@@ -205,6 +226,7 @@ def main():
         check_new_weights_wait_for_running_requests(job, ["generate_at_gate"])
         check_new_weights_wait_for_running_requests(job, ["generate_on_thread", True])
         check_a_program_with_a_lock_of_its_own_does_not_deadlock(job)
+        check_a_queue_drops_the_items_of_undone_versions(job)
         check_the_ranks_of_a_replica_update_equally_often(job)
     print("all checks have passed")
 

@@ -73,8 +73,11 @@ class _UpdateStep(_WeightsRequest[AnswerT]):
 # -- senders --------------------------------------------------------------------------------------
 
 
-class AnnounceVersion(_WeightsRequest[None], tag="announce"):
-    """Says that this sender now holds `version`, and no earlier one. It is answered at once."""
+class AnnounceVersion(_WeightsRequest[int], tag="announce"):
+    """Says that this sender now holds `version`, and no earlier one.
+
+    It is answered at once, with the number that the publication has, or will have.
+    """
 
     version: int
     source: WeightSource

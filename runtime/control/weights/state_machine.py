@@ -170,6 +170,7 @@ class WeightUpdates(StateMachine):
             # Requests that are answered at once.
             case requests.AnnounceVersion():
                 effects = self._announce_version(weights, worker, request, now)
+                return [*effects, Reply(call, weights.publications.senders[worker].set_number)]
             case requests.WithdrawCopy():
                 weights.publications.withdraw_copy(worker)
                 effects = self._give_orders(weights, now)

@@ -56,13 +56,14 @@ function buildQueue(queue) {
   }
   const fill = makeBox("div", "fill", []);
   fill.style.width = hasLimit ? `${Math.min(100, (100 * queue.size) / queue.capacity)}%` : "0";
-  const users = [
+  const facts = [
+    queue.drops,
     queue.producers.count > 0 && `filled by ${queue.producers.text}`,
     queue.consumers.count > 0 && `read by ${queue.consumers.text}`,
   ];
   return makeBox("div", "queue", [
     makeBox("div", "spread", [makeText("span", "names", queue.name), makeText("span", "", level)]),
     hasLimit ? makeBox("div", "bar", [fill]) : null,
-    makeText("p", "muted", joinFacts(users)),
+    makeText("p", "muted", joinFacts(facts)),
   ]);
 }

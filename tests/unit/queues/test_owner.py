@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Coroutine
 from typing import Any
 
 import pytest
 
+from runtime.base.weight_versions import Publication
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues.messages import GetItems, PutItems, PutResult
 from runtime.queues.owner import QueueOwner
@@ -228,3 +230,92 @@ async def test_the_waiting_get_of_a_dead_consumer_is_not_given_what_comes_back()
     queue.owner.handle_loss("a", "SIGKILL")
     assert waiting.cancelled()
     assert await queue.get() == [1]
+
+
+@pytest.mark.parametrize("bounds", [{"size": 8}, {"max_bytes": 5}])
+async def test_the_bounds_yield_to_a_get_that_lacks_items_and_no_further(bounds) -> None:
+    queue = Queue(**bounds)
+    puts = [await started(queue.put(n, n, n, whole=True)) for n in range(7)]
+    assert await queue.get(8, 8, None) == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+    assert queue.owner.compute_statistics().depth == (6 if "size" in bounds else 3)
+    for put in puts:
+        put.cancel()
+
+
+async def test_a_consumer_and_a_producer_that_both_poll_get_past_the_bounds() -> None:
+    queue = Queue(size=4)
+    await queue.put(1, 2, 3)
+    assert await queue.put(4, 5, whole=True, timeout=0) == 0
+    assert await queue.get(4, 4) == []
+    assert await queue.put(4, 5, whole=True, timeout=0) == 2
+    assert await queue.get(4, 4) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_no_mix_of_bounds_groups_and_leases_deadlocks(seed: int) -> None:
+    rng = random.Random(seed)
+    size = rng.randint(1, 12)
+    queue = Queue(size, rng.choice([None, 3 * size]))
+    counts = [rng.randint(1, size) for _ in range(40)]
+    got = []
+
+    async def produce() -> None:
+        for count in counts:
+            await queue.put(*range(count), whole=rng.random() < 0.8, size=rng.randint(1, 3))
+        queue.owner.close()
+
+    async def consume(peer: str) -> None:
+        """Acknowledge each batch only when the next is there."""
+        held = []
+        is_open = True
+        while is_open:
+            queue.calls += 1
+            call_id = queue.calls
+            request = GetItems(rng.randint(1, size), size, None, lease=True)
+            try:
+                _, batch = split_payloads(await queue.owner.get(request, peer, call_id))
+            except Closed:
+                is_open, batch = False, []
+            for lease in held:
+                queue.owner.settle_lease(peer, *lease, True)
+            got.extend(held)
+            held = [(call_id, place) for place in range(len(batch))]
+
+    async with asyncio.timeout(1000):
+        await asyncio.gather(produce(), *map(consume, "abc"))
+    assert len(got) == sum(counts)
+
+
+@pytest.mark.parametrize(("stale_every", "warning_count"), [(11, 0), (10, 3), (2, 3)])
+async def test_drops_are_warned_of_from_a_tenth_on_and_ever_more_rarely(
+    stale_every: int, warning_count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = Queue()
+    for _ in range(1100):
+        await queue.put(*range(stale_every - 1), version=1)
+        await queue.put(0, version=0)
+        await queue.get(version=1)
+    assert len(caplog.records) == warning_count
+    drops = queue.owner.measure_level("a-0", (), ()).describe_drops()
+    assert drops == f"1100 of {1100 * stale_every} items dropped"
+
+
+async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> None:
+    queue = Queue()
+    origins = [
+        Publication("policy", 11, 10),  # The trainer has resumed at this version.
+        Publication("policy", 12, 11),
+        Publication("critic", 12, 11),
+        Publication("policy", 22, 11),  # It was published anew.
+        None,
+    ]
+    for number, origin in enumerate(origins):
+        await queue.owner.put(
+            PutItems(origin.version if origin else 11, origin=origin), items(number)
+        )
+    await queue.get(peer="dead", lease=True)
+    queue.owner.handle_loss("dead", "SIGKILL")
+
+    request = GetItems(1, 9, 9, lease=False, resumes=(Publication("policy", 21, 10),))
+    _, found = split_payloads(await queue.owner.get(request, "c", 99))
+    assert [item.body[0] for item in found] == [0, 2, 3, 4]

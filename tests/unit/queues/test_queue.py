@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from runtime.base import waits
+from runtime.base import waits, weight_versions
 from runtime.base.wait_records import QueueLevel
+from runtime.base.weight_versions import Publication
 from runtime.calls import context
 from runtime.errors import Closed, LeaseLost, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
@@ -268,7 +269,8 @@ async def test_waits_levels_and_moved_items_are_visible_to_a_watcher() -> None:
         putting = asyncio.create_task(put)
         await asyncio.sleep(1)
         assert list_awaited() == [("queue put", "q", ("a-0",))]
-        assert waits.list_queue_levels() == [QueueLevel("q", "a-0", 2, 2, ("a-0",), ("a-1",))]
+        level = QueueLevel("q", "a-0", 2, 2, ("a-0",), ("a-1",), put_total=3)
+        assert waits.list_queue_levels() == [level]
         assert waits.list_served_calls() == []
 
         await other.get_async()
@@ -298,3 +300,20 @@ async def test_confirmations_that_are_lost_with_their_link_are_repeated() -> Non
 
         one.endpoint.mark_dead(other.peer, "SIGKILL")
         assert await owner.get_async(9) == [4]
+
+
+@pytest.mark.parametrize(
+    ("has_resumed", "min_version", "is_warned"),
+    [(True, 9, True), (True, None, True), (True, 15, False), (False, 9, False)],
+)
+async def test_items_ahead_of_a_resumed_trainer_are_warned_of_once(
+    has_resumed, min_version, is_warned, monkeypatch, caplog
+) -> None:
+    resumes = {"policy": Publication("policy", 21, 10)} if has_resumed else {}
+    monkeypatch.setattr(weight_versions, "resumes", resumes)
+    monkeypatch.setattr(weight_versions, "published_versions", {"policy": 10})
+    async with _pair() as (owner, other):
+        await owner.put_async("a", "b", version=19)
+        for item in "ab":
+            assert await other.get_async(min_version=min_version) == [item]
+    assert caplog.text.count("items of version 19") == is_warned

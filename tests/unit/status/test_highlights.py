@@ -50,7 +50,14 @@ def test_hundreds_of_engines_and_roles_take_a_few_lines():
         checkpoints=tuple(CheckpointStatus(role, 1, "", 9.0) for role in roles),
     )
     highlights = list_highlights(status)
-    assert [len(lines) for lines in highlights.values()] == [6, 5, 5]
+    assert [len(lines) for lines in highlights.values()] == [6, 5, 5, 0]
     assert highlights["weights"][1] == "rollout-499: version 1, lag 499"
     assert highlights["call"][0] == "actor.499-0: f() for 8 min 19 s"
     assert highlights["call"][-1].startswith("… 496 more")
+
+
+def test_a_queues_drops_are_shown_with_its_owner():
+    owner = make_worker("trainer", 0, queue_drops="6 of 18 items dropped from 'samples'")
+    status = JobStatus("running", None, 0, {"trainer": [owner, make_worker("trainer", 1)]})
+    lines = screens.format_status(status, 0.0).splitlines()
+    assert "queue      trainer-0: 6 of 18 items dropped from 'samples'" in lines

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from runtime.base import waits
+from runtime.base.wait_records import QueueLevel
 from runtime.job import Entry
 from runtime.status.pulse import (
     MAX_PHASE_NAME_LENGTH,
@@ -14,7 +16,7 @@ from runtime.status.pulse import (
 from tests.support.worker_process import worker_spec
 
 
-def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
+def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypatch) -> None:
     spec = worker_spec(tmp_path, Entry("script", "train.py"))
     file = PulseFile(spec)
     name = "\U0001f600" * (MAX_PHASE_NAME_LENGTH - 1)
@@ -22,6 +24,8 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
     texts = [shorten_description(chr(0x1F600 + number) * 999) for number in range(MAX_TIME_USES)]
     sums = {("phase", text): float(len(text)) for text in texts}
     long_text = "\udc80" + "\U0001f600" * 999
+    levels = [QueueLevel("\U0001f600" * 200, "a-0", 0, 1, (), (), 9, dropped) for dropped in (0, 2)]
+    monkeypatch.setattr(waits, "list_queue_levels", lambda: levels)
     file.write_counters(PulseCounters(1, 2, 3, True, long_text, 4.0, 2**62, long_text), sums)
 
     pulse = read_pulse(spec)
@@ -32,6 +36,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
     assert pulse.serving_method == pulse.waiting_for
     assert pulse.phase == name + "?"
     assert pulse.seconds_by_use == sums
+    assert pulse.queue_drops.startswith("2 of 9 items dropped from '")
 
 
 def test_a_missing_empty_or_half_written_file_gives_no_pulse(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ class Rig:
 
     def publish(self, version: int, role: str = "trainer") -> None:
         for worker in self.roles[role]:
-            assert self.announce(worker, version).answer is None
+            assert self.announce(worker, version).answer > 0
 
     def wait_for_delivery(self, worker: str = "trainer-0", role: str = "rollout") -> Question:
         return self.ask(worker, messages.WaitForDelivery(NAME, (role,)))

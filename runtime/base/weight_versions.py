@@ -1,0 +1,35 @@
+"""Remember what this process has published and received, so that queues can tell undone versions.
+
+A trainer that resumes at an earlier step uses its versions a second time. Only the number that the
+master gives to each publication tells the old ones from the new. The dicts' keys are names.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Publication(NamedTuple):
+    """One publication of the weights `name`. Later ones have higher numbers, from 1 on."""
+
+    name: str
+    number: int
+    version: int
+
+    def undoes(self, other: Publication) -> bool:
+        """Return whether the senders have gone back here from `other`."""
+        is_later = self.name == other.name and self.number > other.number
+        return is_later and self.version < other.version
+
+
+received: dict[str, Publication] = {}
+"""What this process's receivers have fetched last."""
+published_versions: dict[str, int] = {}
+"""What this process's senders have published last."""
+resumes: dict[str, Publication] = {}
+"""Where this process has taken over from earlier senders, or has last gone back itself."""
+
+
+def find_received(version: int) -> Publication | None:
+    """Return the publication of this version, if a receiver of this process holds it."""
+    return next((each for each in received.copy().values() if each.version == version), None)

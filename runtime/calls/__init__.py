@@ -13,8 +13,10 @@ joins the calling side (`Caller`) to the serving side (`Callee`). A call such as
 
 The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and settles the `Future`.
 
-    what programs call       actor, group, proxy, stub, method (`@rpc`), future, sequence
-    calls of many members    gather, balance, batch, broadcast, relay
+    what programs call       actor, group, proxy, stub, method (`@rpc`), future, sequence,
+                             signatures
+    calls of many members    gather, batch, broadcast, relay
+    calls of any member      balancer, balanced_call, affinity, failing, readiness
     the calling side         outgoing, routes, backpressure, decoding, unfinished, awaited
     the serving side         incoming, method_table, handler_context, cycles, fence,
                              first_results, lost_weights

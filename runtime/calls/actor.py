@@ -15,6 +15,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.locator import PING
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
+from runtime.calls.signatures import calls_one
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
 from runtime.calls.submit import MethodRef
 from runtime.job import ActorInfo
@@ -66,6 +67,7 @@ class RoleActor:
         options = submit.check_options(timeout, retry, idempotent)
         return RoleActor(self.info, self._endpoint, options)
 
+    @calls_one
     def call(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call `method` (a name or a function). A member that is still starting is waited for.
 

@@ -21,6 +21,7 @@ from runtime.base.aio import Service
 from runtime.base.running_loop import find_running_loop
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import backpressure, user_loop
+from runtime.calls.balancer import Balancer
 from runtime.calls.callee import Callee
 from runtime.calls.caller import Caller, LinkSettings
 from runtime.calls.decoding import AnswerDecoder
@@ -36,6 +37,7 @@ from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import find_rpc_methods, get_rpc_options
 from runtime.calls.method_table import MethodTable
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions
+from runtime.calls.readiness import Readiness
 from runtime.calls.references.exchange import FutureExchange
 from runtime.calls.references.messages import OWNER_METHOD
 from runtime.calls.references.owner import FutureOwner
@@ -118,7 +120,8 @@ class Endpoint(Service):
         self.unexport = self._methods.remove
         self.list_exports = self._methods.list_names
         self.export(PING, _answer_ping)
-        self.first_results = FirstResults(actor_name)
+        self.readiness = Readiness(self._methods)
+        self.first_results = FirstResults(actor_name, self.readiness)
         self.record_broadcast: Callable[[Sequence[str], str], None] | None = None
         """Tells the job, from the peer loop, to which actors and method a broadcast goes."""
 
@@ -136,6 +139,7 @@ class Endpoint(Service):
         self._mailbox: Mailbox | None = None
         self._caller: Caller
         self._callee: Callee
+        self.balancer: Balancer
         self.futures: FutureExchange
         """Passes futures to other processes, and borrows theirs."""
 
@@ -195,6 +199,7 @@ class Endpoint(Service):
             self.spawn,
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )
+        self.balancer = Balancer(self._caller, self.spawn)
         settings = ExecutionSettings(
             self._sync_runner,
             self._prepare_handler_thread,
@@ -216,6 +221,7 @@ class Endpoint(Service):
         if self._mailbox is None:
             return
         self._caller.close()
+        self.balancer.close()
         try:
             await self._callee.close()
         finally:

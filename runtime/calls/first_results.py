@@ -10,14 +10,15 @@ from collections.abc import Callable, Iterable
 
 from runtime.calls.lost_weights import LostWeights
 from runtime.calls.method_table import ExportedMethod
+from runtime.calls.readiness import Readiness
 
 
 class FirstResults:
     """Reports the first result of a user's handler, and passes results on to `LostWeights`."""
 
-    def __init__(self, actor_name: str) -> None:
+    def __init__(self, actor_name: str, readiness: Readiness) -> None:
         self.is_watching = False
-        self.lost_weights = LostWeights(actor_name)
+        self.lost_weights = LostWeights(actor_name, readiness)
         self._on_first_result: Callable[[], None] | None = None
         self._lock = threading.Lock()
 

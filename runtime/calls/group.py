@@ -1,21 +1,22 @@
 """Call the members of a role: all of them, the first, the least busy, or each with a piece.
 
 `submit` explains the steps that each call takes. `batch` divides arguments among the members, and
-`gather`, `balance`, `sequence` and `stream_consumer` collect the answers.
+`gather`, `balanced_call`, `sequence` and `stream_consumer` collect the answers.
 """
 
 from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, overload
 
 from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import batch, context, submit
 from runtime.calls.actor import RoleActor, raise_missing_attribute
-from runtime.calls.balance import BalancedCall, choose_member
+from runtime.calls.affinity import Affinity
+from runtime.calls.balanced_call import BalancedCall
 from runtime.calls.broadcast import Broadcast
 from runtime.calls.future import Future
 from runtime.calls.gather import GroupAnswers, build_group_error
@@ -24,6 +25,7 @@ from runtime.calls.method import get_rpc_name
 from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, OutgoingCall
 from runtime.calls.peer_loop import refuse_blocking
 from runtime.calls.sequence import FutureSequence, PieceResult, make_piece_settler
+from runtime.calls.signatures import calls_all, calls_one
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
 from runtime.calls.submit import MethodRef, PreparedCall
 from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, suggest_name
@@ -48,6 +50,8 @@ class RoleGroup(Sequence[RoleActor]):
     Indexing gives a `RoleActor`, and slicing gives a group. A method is given by name or as a
     function. Arguments that cannot be sent raise `MisuseError` before anything is sent.
     """
+
+    _affinity: Affinity | None = None
 
     def __init__(
         self, name: str | None = None, roles: Sequence[str] | None = None, *, optional: bool = False
@@ -78,14 +82,29 @@ class RoleGroup(Sequence[RoleActor]):
         retry: int = 0,
         idempotent: bool = False,
         return_exceptions: bool = False,
+        affinity: Hashable | None = None,
     ) -> RoleGroup:
-        """Return a copy of this group whose calls have these options, and no others.
+        """Return a copy of this group whose calls have these options.
 
         `timeout` is a deadline in seconds. If a member dies before it answers, an `idempotent` call
         is sent again to its next process, up to `retry` times. With `return_exceptions`, failures
-        stand among the results instead of being raised together.
+        stand among the results instead of being raised together. These four replace all that the
+        group had.
+
+        With an `affinity`, `call_any` keeps to one member for as long as its process lives. The key
+        is a string, an integer, bytes, a UUID or a tuple of those, and a new key goes to the least
+        busy member. Each calling process has keys of its own. It remembers those of the groups that
+        it still holds, and the last 100,000. An affinity alone leaves the other options as they
+        are, and those leave the affinity.
         """
-        group = copy.copy(self)
+        group = self.__copy__()
+        if affinity is not None and self._actors:
+            # The same key may be used for engines and for tools, or for two slices of a role.
+            scope = self._actors[0].name
+            group._affinity = self._endpoint.balancer.affinities.find(scope, affinity)
+            if timeout is None and not (retry or idempotent or return_exceptions):
+                return group
+
         group._options = submit.check_options(timeout, retry, idempotent)
         group._actors = [
             RoleActor(actor.info, self._endpoint, group._options) for actor in self._actors
@@ -129,6 +148,11 @@ class RoleGroup(Sequence[RoleActor]):
         return group
 
     def __getstate__(self) -> dict[str, Any]:
+        if self._affinity is not None:
+            raise MisuseError(
+                f"{self!r} has an affinity, which another process would not share: send the group "
+                "without it, or one member, such as group[0]"
+            )
         state = vars(self).copy()
         del state["_endpoint"]
         del state["_round_robin"]
@@ -142,6 +166,7 @@ class RoleGroup(Sequence[RoleActor]):
 
     # -- calling all members --------------------------------------------------------------------
 
+    @calls_all
     def call(
         self, method: MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:
@@ -247,29 +272,36 @@ class RoleGroup(Sequence[RoleActor]):
 
     # -- calling some members -------------------------------------------------------------------
 
+    @calls_one
     def call_rank0(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call `method` of the first member only."""
         self._refuse_if_empty("call_rank0", method)
         return self[0].call(method, *args, **kwargs)
 
+    @calls_one
     def call_any(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call `method` of the member that has the fewest calls of this process to answer.
+        """Call `method` of the ready member that has the fewest calls of this process to answer.
 
-        Members with equally many take turns. An `idempotent` call (see `options`) moves to another
-        member when its own is lost. A member that has failed this method three times in a row is
-        avoided for a second, and for twice as long after each further failure, up to 30 s.
+        A member that is starting, or whose restart has lost a `broadcast`, gets nothing while
+        another is ready. A call that could not be sent yet goes to whichever is ready first.
+        `options(affinity=key)` keeps related calls on one member.
+
+        Members with equally many calls take turns. An `idempotent` call (see `options`) moves to
+        another member when its own is lost. A member that has failed this method three times in a
+        row is avoided for a second, and for twice as long after each further failure, up to 30 s.
         """
         self._refuse_if_empty("call_any", method)
         endpoint = self._endpoint
         first = next(self._round_robin) % len(self)
-        names = [actor.name for actor in (*self._actors[first:], *self._actors[:first])]
+        names = tuple([actor.name for actor in (*self._actors[first:], *self._actors[:first])])
         # The peer loop makes the final choice. This guess only says whose send window to wait for.
-        likely_name = choose_member(endpoint, names, get_rpc_name(method))
-        prepared = submit.prepare_call(endpoint, [likely_name], method, args, kwargs, self._options)
+        likely_name = endpoint.balancer.predict(names, get_rpc_name(method), self._affinity)
+        options = self._options._replace(is_balanced=True)
+        prepared = submit.prepare_call(endpoint, [likely_name], method, args, kwargs, options)
 
         calls: list[OutgoingCall] = []
         future = submit.create_future(endpoint, prepared.method, f"any of {self.name}", calls)
-        balanced_call = BalancedCall(endpoint, names, prepared, future, calls)
+        balanced_call = BalancedCall(endpoint, names, prepared, future, calls, self._affinity)
         endpoint.mailbox.run(balanced_call.start)
         return future
 

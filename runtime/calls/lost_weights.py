@@ -9,32 +9,34 @@ broadcast, and that process may have been restarted too, so the master remembers
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable
-from concurrent.futures import Future
+
+from runtime.calls.readiness import Readiness
 
 logger = logging.getLogger(__name__)
+
+_REASON = (
+    "its restart has lost the weights that were broadcast to it. Broadcast again, or if the "
+    "program restores them in another way, write broadcast(..., warn_after_restart=False)"
+)
 
 
 class LostWeights:
     """The broadcasts that this process lacks, though an earlier process of the actor got them."""
 
-    def __init__(self, actor_name: str) -> None:
+    def __init__(self, actor_name: str, readiness: Readiness) -> None:
         self._actor_name = actor_name
         self.load_methods: set[str] = set()
         """The methods that have to run to restore the weights."""
-        self._restored = Future[None]()
+        self._readiness = readiness
         self._has_warned = False
 
     def expect(self, load_methods: Iterable[str]) -> None:
         """Count the weights as lost until each of `load_methods` has run."""
         self.load_methods = set(load_methods)
-
-    async def wait_until_restored(self) -> None:
         if self.load_methods:
-            # Without the shield, one caller that gives up would cancel the wait of all.
-            await asyncio.shield(asyncio.wrap_future(self._restored))
+            self._readiness.add_reason(_REASON)
 
     def note_result(self, method: str) -> None:
         """Record that a user's handler has returned a result, and warn once if weights are missing.
@@ -45,7 +47,7 @@ class LostWeights:
         if method in self.load_methods:
             self.load_methods.remove(method)
             if not self.load_methods:
-                self._restored.set_result(None)
+                self._readiness.remove_reason(_REASON)
         elif self.load_methods and not self._has_warned:
             self._has_warned = True
             logger.warning(

@@ -52,6 +52,8 @@ class CallOptions(NamedTuple):
     """How many calls the callee runs at once. Its death costs only so many, the oldest, a retry."""
     fails_program_at_exit: bool = True
     """False if the program has still succeeded when the call fails after its last line."""
+    is_balanced: bool = False
+    """True if the balancer has chosen the callee, and may choose another until the call is sent."""
 
     def shorten_timeout(self, elapsed_s: float) -> CallOptions:
         """Return the options for a further try, when `elapsed_s` of the timeout have passed."""

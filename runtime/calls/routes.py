@@ -16,7 +16,8 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from enum import IntEnum
 from typing import Any
 
 import msgspec
@@ -44,6 +45,18 @@ SEND_WINDOW_BYTES = 16 * 1024**2
 A call may leave even if it is larger than the room that is left. Otherwise a large call, such as
 new weights, could wait for ever behind small calls whose handlers are waiting for those weights.
 """
+
+
+class MemberState(IntEnum):
+    """How well a callee can answer, as far as this process knows. The lowest is the best."""
+
+    READY = 0
+    STARTING = 1
+    """There is no link to it: it is starting or restarting, or its link has just ended."""
+    UNREADY = 2
+    """It runs, but may answer wrongly or not at all. `readiness.py` has the reasons."""
+    GONE = 3
+    """The last lookup has found that it has ended, and is not restarted."""
 
 
 class FollowUp(msgspec.Struct):
@@ -79,6 +92,19 @@ class Route:
         """How many of the fence's lost processes were named on `link`."""
         self.follow_ups: deque[FollowUp] = deque()
         """The follow-ups on `link` that are not known to have arrived, oldest first."""
+
+        # These are for `balancer.Balancer`.
+        self.state = MemberState.STARTING
+        self.is_balanced = False
+        """True once the callee was among the members for a balanced call."""
+        self.next_lookup_at = 0.0
+        self.concurrency: dict[str, int] = {}
+        """How many calls the callee runs at once, for each method that has a limit."""
+        self.latest_calls: dict[str, deque[OutgoingCall]] = {}
+        """The last few balanced calls of each such method."""
+        self.last_queued_direct_id = 0
+        """The id of the user's last call that had to wait here, and is for this callee alone."""
+
         self._transmit = transmit
         self._window_bytes: float = SEND_WINDOW_BYTES
         self._window_callbacks: list[Callable[[], None]] = []
@@ -112,13 +138,15 @@ class Route:
                 self._transmit_and_count_bytes(call, link)
 
     def is_unused(self) -> bool:
-        """Return whether the route has no link, is getting none, and holds no call back."""
-        return self.link is None and self.task is None and not self._open_broadcasts
+        """Return whether the route has no link, is getting none, and holds nothing of value."""
+        has_no_link = self.link is None and self.task is None
+        return has_no_link and not self._open_broadcasts and not self.is_balanced
 
     def close(self) -> None:
         """Forget the link, which has ended, and what was in flight on it."""
         self.link = None
         self.bytes_in_flight = 0
+        self.state = MemberState.STARTING
 
     # -- sending --------------------------------------------------------------------------------
 
@@ -199,6 +227,8 @@ class Route:
         else:
             self._queue[call] = None
             self.bytes_waiting += call.size
+            if not call.options.is_balanced and not call.method.startswith(RESERVED_PREFIX):
+                self.last_queued_direct_id = call.id
 
     def _is_window_open(self) -> bool:
         return self.bytes_in_flight < self._window_bytes
@@ -366,7 +396,7 @@ class Route:
 class RouteTable:
     """The routes to all callees of this process. It finds their addresses and makes their links.
 
-    Its methods run on the peer loop, except for `list_full`.
+    Its methods run on the peer loop, except for `find` and `list_full`.
     """
 
     def __init__(
@@ -388,6 +418,12 @@ class RouteTable:
         self._control_only = control_only
         self._loop = asyncio.get_running_loop()
         self._routes: dict[str, Route] = {}
+        self.before_opening: Callable[[Route], Awaitable[None]] | None = None
+        """Is awaited when the address of an actor is found, before any call leaves for it."""
+
+    def find(self, name: str) -> Route | None:
+        """Return the route to the actor `name`, if there is one. Any thread may ask."""
+        return self._routes.get(name)
 
     def list_all(self) -> list[Route]:
         """Return all routes."""
@@ -436,7 +472,13 @@ class RouteTable:
         """Look up the actor of `route` and open a link to it, or fail the calls that wait."""
         error: RuntimeFault | None = None
         try:
-            route.address = await self._locator.resolve_living(route.name)
+            while True:
+                route.address = await self._locator.resolve_living(route.name)
+                if self.before_opening is not None:
+                    await self.before_opening(route)
+                if not self._locator.is_dead(route.address.peer):
+                    break
+                route.close()
         except RuntimeFault as fault:
             error = fault
         except Exception as failure:
@@ -465,6 +507,7 @@ class RouteTable:
             route.open(link, has_window=not is_control)
 
     def _fail_waiting_calls(self, route: Route, error: Exception) -> None:
+        route.state = MemberState.GONE
         for call in route.withdraw_all():
             self._fail_call(call, error)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Generic, Literal, ParamSpec, Protocol, TypeVar, cast, overload
 
 from runtime.base.annotations import read_signature
@@ -93,14 +93,20 @@ class Stub(StubBase, Generic[P, ValueT, FutureT]):
         retry: int = 0,
         idempotent: bool = False,
         return_exceptions: bool = False,
+        affinity: Hashable | None = None,
     ) -> Stub[P, ValueT, FutureT]:
         """Return the same stub, whose calls have the options of `RoleGroup.options`."""
-        options = {
+        if affinity is not None and self._how != "any":
+            raise MisuseError(f'{self!r}: an affinity needs @remote(..., how="any")')
+        options: dict[str, Any] = {
             "timeout": timeout,
             "retry": retry,
             "idempotent": idempotent,
             "return_exceptions": return_exceptions,
         }
+        if affinity is not None and not any(options.values()):
+            options = self._options.copy()
+        options["affinity"] = self._options.get("affinity") if affinity is None else affinity
         return Stub(self.function, self._role, self._how, options)
 
     def _get_group(self) -> RoleGroup:

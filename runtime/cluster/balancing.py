@@ -20,7 +20,7 @@ STRATEGIES = ("round_robin", "least_loaded", "random")
 
 
 class Balancer:
-    """Assigns items to targets by one of the `STRATEGIES`, and avoids those with a dead rank."""
+    """Assigns items to targets by one of the `STRATEGIES`, and prefers those that are ready."""
 
     def __init__(self, caller: GroupCaller, strategy: str) -> None:
         self._caller = caller
@@ -85,9 +85,11 @@ class Balancer:
     def _select_usable_targets(self, method: str, targets: list[list[int]]) -> list[list[int]]:
         """Return the targets that are not to be avoided. If none is left, return all."""
         living = [target for target in targets if self._caller.dead_ranks.isdisjoint(target)]
+        restarting_ranks = self._caller.find_restarting_ranks()
+        ready = [target for target in living if restarting_ranks.isdisjoint(target)] or living
         healthy = []
         # The other strategies give a failing worker no more than its share.
         if self._strategy == "least_loaded":
             paused_ranks = self._caller.find_paused_ranks(method)
-            healthy = [target for target in living if paused_ranks.isdisjoint(target)]
-        return healthy or living or targets
+            healthy = [target for target in ready if paused_ranks.isdisjoint(target)]
+        return healthy or ready or targets

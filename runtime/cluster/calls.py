@@ -81,6 +81,11 @@ class GroupCaller:
             if self._failing_members.is_paused(name, method, now)
         }
 
+    def find_restarting_ranks(self) -> set[int]:
+        """Return the ranks that are not ready after a death, as one that has lost a broadcast."""
+        is_restarting = self._endpoint.balancer.is_restarting
+        return {rank for rank, name in enumerate(self._actor_names) if is_restarting(name)}
+
     def needs_trial(self, ranks: list[int], method: str) -> bool:
         """Return whether one of `ranks` is to get only one call of `method` until it succeeds."""
         names = [self._actor_names[rank] for rank in ranks]

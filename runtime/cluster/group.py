@@ -300,11 +300,14 @@ class WorkerGroup:
     def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the worker or tied group that `load_balancing_strategy` chooses; return a future.
 
-        The strategies are "round_robin" (the default), "least_loaded" and "random". "least_loaded"
-        avoids a worker that keeps failing, as `RoleGroup.call_any` does.
+        The strategies are "round_robin" (the default), "least_loaded" and "random". As in
+        `RoleGroup.call_any`, all pass over a worker that is restarting or has lost a broadcast, and
+        "least_loaded" also over one that keeps failing.
         """
+        self._check_method_name(method_name)
+        self._supervisor.ensure_some_callable(self._tied_ranks)
         parts = self._balancer.assign(method_name, [CallPart((), args, kwargs)], self._tied_ranks)
-        futures = self._send_call_parts(method_name, parts, result_ranks=()).futures
+        futures = [future for _, future in self._supervisor.caller.send(method_name, parts)]
         if len(futures) == 1:
             return futures[0]
         return self._supervisor.caller.combine(method_name, futures)
@@ -430,7 +433,7 @@ class WorkerGroup:
 
         if self._balances_load:
             self._check_method_name(method)
-            self._supervisor.ensure_callable()
+            self._supervisor.ensure_some_callable(targets)
             sent = self._balancer.send(method, items, targets, may_block=may_block)
             give_up = self._supervisor.mark_stranded
             return MultiWorkerFuture(method, sent, result_ranks, give_up, by_item=True)

@@ -20,7 +20,7 @@ from typing import Any
 from runtime.base import gpu, ranks
 from runtime.base.annotations import read_signature
 from runtime.base.messages import decode, encode
-from runtime.calls import user_loop
+from runtime.calls import context, user_loop
 from runtime.calls.method import peer_loop_rpc, runtime_rpc
 from runtime.calls.proxy import export_rpc_method
 from runtime.calls.references.arguments import fetch_values
@@ -46,6 +46,8 @@ _VARIABLES_READ_AT_CUDA_START = (
 )
 """The environment variables that have no effect once CUDA has been started."""
 
+_NOT_CONSTRUCTED = "its constructor has not returned"
+
 
 class GroupWorker:
     """The object in each worker process of a group, which builds and hosts the user's object."""
@@ -58,6 +60,8 @@ class GroupWorker:
         self._hosted_object: HostedObject | None = None
         self._step_gate = StepGate()
         self._usage_meter = UsageMeter()
+        self._readiness = context.get_current().endpoint.readiness
+        self._readiness.add_reason(_NOT_CONSTRUCTED)
 
     def teardown(self) -> None:
         """Let the calls that run come to their end, and then free the user's object."""
@@ -107,12 +111,15 @@ class GroupWorker:
             )
         for name, method in self._step_gate.list_control_methods().items():
             export_rpc_method(name, peer_loop_rpc(name)(method))
+        if not self._settings.backend:
+            self._readiness.remove_reason(_NOT_CONSTRUCTED)
         return names
 
     @runtime_rpc(messages.JOIN_METHOD)
     def join(self) -> None:
         """Form the group's process group, or connect the one that the constructor has made."""
         distributed.ensure_connected()
+        self._readiness.remove_reason(_NOT_CONSTRUCTED)
 
     @peer_loop_rpc(messages.INSPECT_METHOD)
     def inspect(self) -> object:

@@ -9,6 +9,7 @@ from runtime.calls import batch, gather, submit
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import get_rpc_name
+from runtime.calls.signatures import calls_all
 from runtime.cluster.calls import CallPart, GroupCaller
 
 
@@ -26,6 +27,7 @@ class LockstepRoleGroup(RoleGroup):
         del vars(ordinary)["_caller"]
         return copy, (ordinary,)
 
+    @calls_all
     def call(
         self, method: submit.MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:

@@ -112,6 +112,9 @@ class GroupSupervisor:
         self._restart_lock = threading.RLock()
         self._restarts_left = max_restarts
         self._death_noticed = threading.Event()
+        self._restart_thread: threading.Thread | None = None
+        self._restarts_ranks_alone = False
+        """True once that thread has found that only the dead ranks restart."""
         self._unconstructed_ranks: set[int] = set()
         """The ranks whose constructor has still to run, or has failed."""
         self._stranded_calls: list[Future[Any]] = []
@@ -299,6 +302,21 @@ class GroupSupervisor:
                 f"{self.name} cannot be called, since {reason}: restart_failed_workers() first"
             )
 
+    def ensure_some_callable(self, targets: Sequence[Sequence[int]]) -> None:
+        """Do what `ensure_callable` does, for a call that any one of `targets` may answer.
+
+        While workers without a process group restart, return at once if a target is spared.
+        """
+        self.was_called = True
+        dead_ranks = self.caller.dead_ranks
+        if self._restarts_left and dead_ranks and not self._is_restarting_in_background():
+            self._begin_restart()
+        while self._is_restarting_in_background():
+            if self._restarts_ranks_alone and any(map(dead_ranks.isdisjoint, targets)):
+                return
+            time.sleep(_POLL_INTERVAL_S)
+        self.ensure_callable()
+
     def mark_stranded(self, ranks: list[int]) -> bool:
         """Record that these ranks may hang in a collective, since another rank has raised.
 
@@ -333,6 +351,9 @@ class GroupSupervisor:
                 restarts_all = True
             ranks = set(range(len(members))) if restarts_all else failed
             self._unconstructed_ranks |= ranks
+            if not restarts_all:
+                self.caller.dead_ranks |= ranks
+                self._restarts_ranks_alone = True
             self._restart_processes(only_dead=not restarts_all)
 
             # More may have died meanwhile, and the master has restarted those as well.
@@ -355,6 +376,7 @@ class GroupSupervisor:
         """
         self._death_noticed.clear()
         self._restarts_left -= 1
+        self._restarts_ranks_alone = False
         ranks = self.restart()
         if not ranks:
             self._restarts_left += 1
@@ -373,14 +395,20 @@ class GroupSupervisor:
                 exit_cause.add_done_callback(self._on_worker_death)
 
     def _on_worker_death(self, exit_cause: Future[Any]) -> None:
-        """Begin a restart on a thread of its own, since this is called on the peer loop."""
-        if exit_cause.cancelled() or exit_cause.exception():
-            return
+        if not exit_cause.cancelled() and not exit_cause.exception():
+            self._begin_restart()
+
+    def _begin_restart(self) -> None:
+        """Begin a restart on a thread of its own, so that any thread may call this."""
         if self._is_closed or self._death_noticed.is_set():
             return
         if threading.main_thread().is_alive():
             self._death_noticed.set()
-            start_daemon(f"restart of {self.name}", self._restart_in_background)
+            name = f"restart of {self.name}"
+            self._restart_thread = start_daemon(name, self._restart_in_background)
+
+    def _is_restarting_in_background(self) -> bool:
+        return self._restart_thread is not None and self._restart_thread.is_alive()
 
     def _restart_in_background(self) -> None:
         try:

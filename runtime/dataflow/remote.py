@@ -16,6 +16,7 @@ from typing import Any
 
 from runtime.api.roles import build_add_request, build_hosting_role
 from runtime.base.pickles import pickle_by_public_name
+from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc, runtime_rpc
@@ -34,6 +35,7 @@ _STOP_GRACE_S = 5.0
 """How long a process gets to end by itself when its role is removed."""
 _QUERY_TIMEOUT_S = 5.0
 """The timeout for asking a service how long one of its calls has been waiting."""
+_NOT_OPENED = "its operator has not been opened yet"
 
 
 class ReplicaEntryPoint:
@@ -45,6 +47,11 @@ class ReplicaEntryPoint:
         actor = worker.actor_info
         wiring, factory = worker.job_info.user_config
         self._task = make_task(factory, wiring, actor.rank, actor.restart_count)
+        if actor.restart_count:
+            # The senders then prefer the other replicas while this one loads its model again.
+            readiness = context.get_current().endpoint.readiness
+            readiness.add_reason(_NOT_OPENED)
+            self._task.on_opened = partial(readiness.remove_reason, _NOT_OPENED)
 
     def run(self) -> None:
         self._task.run()

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
+from runtime.calls import context
 from runtime.dataflow import failing_replicas
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.packets import STRATEGIES, hash_key, normalize_key, pack
@@ -74,7 +75,7 @@ class Router:
         ]
 
     def send(self, payload: Any, key: Any = None, strategy: str | None = None) -> None:
-        """Send an item. Without a strategy the replicas take turns, and stuck ones are skipped."""
+        """Send an item. Without a strategy replicas take turns, except stuck or restarting ones."""
         if strategy is not None and strategy not in STRATEGIES:
             raise MisuseError(
                 f"partition_strategy={strategy!r}: allowed are {', '.join(STRATEGIES)}"
@@ -92,6 +93,9 @@ class Router:
                 chosen: Sequence[Connection] = replicas
                 if strategy != "broadcast":
                     chosen = (replicas[position % len(replicas)],)
+                if strategy is None and len(replicas) > 1 and self._is_restarting(chosen[0]):
+                    running = [each for each in replicas if not self._is_restarting(each)] or chosen
+                    chosen = (running[next(self._spare_round_robin_counter) % len(running)],)
                 for connection in chosen:
                     if connection.is_full:
                         # Only an item without a strategy may go to another replica.
@@ -165,6 +169,7 @@ class Router:
             while preferred.is_full:
                 if time.monotonic() - preferred.blocked_since >= _SKIP_FULL_REPLICA_AFTER_S:
                     free = [spare for spare in spares if not spare.is_full]
+                    free = [spare for spare in free if not self._is_restarting(spare)]
                     if time.monotonic() < trial_at:
                         free = [spare for spare in free if not self._is_failing(spare)]
                     if free:
@@ -173,6 +178,10 @@ class Router:
                 if self._has_ended:
                     raise self._make_ended_error()
         return preferred
+
+    def _is_restarting(self, connection: Connection) -> bool:
+        reader = self._reader_by_connection.get(connection)
+        return reader is not None and context.get_current().endpoint.balancer.is_restarting(reader)
 
     def _is_failing(self, connection: Connection) -> bool:
         is_failing, valid_until = self._flags.get(connection, (False, 0.0))

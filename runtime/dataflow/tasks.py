@@ -91,6 +91,7 @@ class ReplicaTask:
         self.ctx = ctx
         self.status = "created"
         self.operator: Any = None
+        self.on_opened: Callable[[], None] = lambda: None
         self._node = ctx.wiring.node
         self._thread: threading.Thread | None = None
         self._items_in = 0
@@ -125,6 +126,7 @@ class ReplicaTask:
         try:
             if not self._has_finished_before():
                 self._open()
+                self.on_opened()
                 self._report("running")
                 self._process()
             self._finish()

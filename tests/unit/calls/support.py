@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
@@ -28,6 +29,7 @@ class Directory:
         self.gone: dict[str, str] = {}
         self.asked: list[str] = []
         self.exit_cause_delay_s = 0.0
+        self._start_counts = Counter[str]()
         self._changed = asyncio.Event()
 
     def roles(self) -> Mapping[str, list[ActorInfo]]:
@@ -42,7 +44,8 @@ class Directory:
 
     def started(self, endpoint: Endpoint) -> None:
         name = endpoint.peer.rpartition(".")[0]
-        self.running[name] = endpoint.address
+        self.running[name] = endpoint.address._replace(incarnation=self._start_counts[name])
+        self._start_counts[name] += 1
         self._change()
 
     def stopped(self, name: str, cause: str, *, for_good: bool = False) -> None:

@@ -117,7 +117,7 @@ def test_a_provider_takes_the_name_of_its_stub() -> None:
         async def method(self, rows: list[int], note: str = "", extra: int = 1) -> list[int]:
             return rows
 
-    assert get_rpc_options(other_name) == ("plain", False, None, True, True)
+    assert get_rpc_options(other_name) == ("plain", False, None, True, True, None)
     assert get_rpc_options(Provider.method) == ("double", False, 2, True, True)
 
 

@@ -97,7 +97,7 @@ async def test_an_error_of_the_handler_does_not_move_on(job: World) -> None:
         worker(job, rank).export("lost", lost)
     with pytest.raises(RemoteError, match="somebody else"):
         await RoleGroup("w").options(idempotent=True).call_any("lost")
-    assert sum(endpoint.statistics().calls_in for endpoint in job._open) == 1
+    assert sum(endpoint.statistics().errors_in for endpoint in job._open) == 1
 
 
 @pytest.mark.looptime

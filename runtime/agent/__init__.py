@@ -25,6 +25,7 @@ The workers of this host:
     starting.py             turns a desired worker into a process
     supervised.py           one running worker
     exits.py                collects evidence about a worker's death
+    time_limits.py          kills a worker whose handler runs longer than its `kill_after`
     leftovers.py            ends the processes that workers leave behind
     adopted.py              watches ranks that torchrun, srun or mpirun has started
     saves.py                runs checkpoint writers; `idle_writers.py` keeps them between saves

@@ -43,6 +43,7 @@ from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, ControlAccess
 from runtime.agent.starting import create_arena, make_basic_spec
+from runtime.agent.time_limits import enforce_time_limits
 from runtime.base import aio
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -215,7 +216,7 @@ class AdoptedRanks(aio.Service):
             return False
         self._kill_causes[name] = cause
         # The other launcher can only report the signal.
-        logger.warning("%s is killed (%s): %s", name, cause, evidence)
+        logger.warning("%s is killed (%s)%s", name, cause, evidence and f": {evidence}")
         return True
 
     async def leave(self, grace_s: float) -> None:
@@ -266,6 +267,7 @@ class AdoptedRanks(aio.Service):
             self.ended.set_result(None)
 
     async def _on_start(self) -> None:
+        self.serve(enforce_time_limits(self), "time limits")
         if self._arena is not None:
             self._arena_listener = self._arena.serve(locate_arena_socket(self._assignment.job_dir))
 

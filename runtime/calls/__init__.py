@@ -25,7 +25,7 @@ The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and sett
     finding other processes  directory, locator
     threads and event loops  mailbox, peer_loop, user_loop, asyncio_patches, prompt_loop, timers
     state of the process     context, role_owners, identity, group_store
-    special cases            loopback (calls to oneself), gpu_staging, empty_stubs
+    special cases            loopback (calls to oneself), gpu_staging, empty_stubs, time_limit
 
 A *peer* is one process, and an *actor* is one rank of a role, which a new peer continues after a
 restart. A *cast* is a call without an answer. A *payload* is encoded arguments or an encoded

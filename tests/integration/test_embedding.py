@@ -358,3 +358,22 @@ def test_a_hung_rank_is_named_on_stderr_and_killed_if_that_is_asked_for(
     assert outside.lines("waited for  default-1"), outside.output()
     assert "default-1 is killed (RUNTIME_ON_HANG=restart)" in outside.output()
     outside.assert_nothing_left()
+
+
+def test_a_rank_is_killed_for_a_handler_that_outlasts_its_kill_after(
+    outside: Outside, write: Write
+) -> None:
+    program = """
+        import time, runtime
+
+        @runtime.rpc(kill_after=0.5)
+        def step():
+            time.sleep(600)
+
+        runtime.init(timeout=60)
+        runtime.RoleGroup("default").call(step).result()
+    """
+    outside.start_ranks(1, write("hangs.py", program))
+    assert outside.wait() == [-signal.SIGKILL], outside.output()
+    outside.assert_nothing_left()
+    assert "step() ran longer than its kill_after of 0.5 s, at hangs.py:5" in outside.output()

@@ -46,7 +46,9 @@ class Grader:
 
 def train():
     queue = runtime.DataQueue("<i>samples</i>", is_master=True, size=8)
-    queue.put(1, 2, 3)
+    queue.put(-1, version=0)
+    queue.put(0, 1, 2, 3)
+    queue.get(min_version=1)
     runtime.notify_checkpoint(7, ODD_NAME)
     for step in range(13):
         loss = 1 / (step + 1) if step < 9 else float("nan")
@@ -106,6 +108,7 @@ def check_hung_job(browser: Browser) -> None:
     assert re.fullmatch(rf"trainer: step 7, .+ s ago, in {re.escape(SHOWN_ODD_NAME)}", checkpoint)
     assert call.startswith("grader-0: score() for ")
     browser.wait_for_text("#queues", "<i>samples</i>\n3 of 8")
+    browser.wait_for_text("#queues", "1 of 5 items dropped")
     browser.wait_for_text("#curves .problem", "NaN at step")
     assert sorted(browser.read("#curves .names")) == [SHOWN_ODD_NAME, "loss"]
     assert len(browser.read("#curves polyline.first")) == 2

@@ -100,6 +100,13 @@ def check_async_engine(llm, publish):
     asyncio.run(receiver.update_async())
     assert llm.events[4:] == one_update
 
+    async def overlap():
+        return await asyncio.gather(*(receiver.update_async() for _ in range(100)))
+
+    engine.paused = False
+    llm.events.clear()
+    assert (asyncio.run(overlap()), llm.events) == ([2] * 100, one_update * 2)
+
     data_parallel = VllmWeightReceiver("policy", AsyncLlm(llm, rank_count=4))
     with pytest.raises(MisuseError, match="data_parallel_size"):
         asyncio.run(data_parallel.update_async())

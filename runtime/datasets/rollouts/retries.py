@@ -4,12 +4,13 @@ An error does not tell whether the prompt or the workers are at fault: an engine
 raise anything, and a prompt can kill its worker. So only a comparison with other prompts counts.
 
 - Tries come in pairs. The second follows at once, while `call_any` avoids a broken worker.
-- After a pair the prompt is a *suspect*. It waits until a call that began after its failure has
-  given a result. In an outage none does, so nothing is held against any prompt.
-- There may be no such call, as at the end of the data. So a *probe* calls another prompt, and its
-  result is thrown away.
-- A suspect gets a *strike* if it fails again while no other suspect runs. Otherwise it may have
-  died with a worker that another one has killed. Enough strikes skip it.
+- After a pair the prompt is a *suspect*, and waits until the workers have shown that they work. In
+  an outage they do not, so nothing is held against any prompt.
+- They show it by the result of a call that began after the failure. There may be none, as at the
+  end of the data. So a *probe* calls another prompt, and its result is thrown away.
+- A suspect gets a *strike* if it fails again right after such a result, or beside a probe that then
+  succeeds. No other suspect may run meanwhile, since that one may have killed its worker.
+- Enough strikes skip it.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ class Retries:
         """
         self._strikes_to_skip = _STRIKES_TO_SKIP
         self._workers_were_well_at = -math.inf
-        """When the latest call began that has given a result."""
+        self._last_pair_failed_at = -math.inf
+        self._failed_beside_probe: list[Prompt] = []
         self._next_probe_position = first - 1
         self._next_probe_at = -math.inf
         self.probe: Prompt | None = None
@@ -74,10 +76,10 @@ class Retries:
             suspect = self._waiting_suspects[0]
             if now < suspect.failed_at + PAUSE_S:
                 break
+            if self._are_workers_in_doubt() and self.probe is None and now >= self._next_probe_at:
+                self.probe = Prompt(self._next_probe_position % self._end)
+                due.append(self.probe)
             if self._workers_were_well_at <= suspect.failed_at:
-                if self.probe is None and now >= self._next_probe_at:
-                    self.probe = Prompt(self._next_probe_position % self._end)
-                    due.append(self.probe)
                 break
             self._lone_suspect = None if self._running_suspects else suspect
             self._running_suspects.add(suspect)
@@ -101,10 +103,15 @@ class Retries:
         assert self.probe is not None
         self.record_answer(self.probe, has_result)
         self.probe = None
-        if not has_result:
+        if has_result:
+            self._workers_were_well_at = now
+            for suspect in self._failed_beside_probe:
+                suspect.strikes += 1
+        else:
             self.failed_probes += 1
             self._next_probe_at = now + PAUSE_S
             self._next_probe_position -= 1  # This prompt may be a bad one, too.
+        self._failed_beside_probe.clear()
 
     def record_failure(self, prompt: Prompt, now: float) -> bool:
         """Note that a call has failed. Return whether the prompt is to be tried again."""
@@ -112,15 +119,23 @@ class Retries:
         prompt.failed_at = now
         is_first_of_pair = prompt.failures % 2 == 1
         if is_first_of_pair and prompt is self._lone_suspect:
-            prompt.strikes += 1
+            if not self._are_workers_in_doubt():
+                prompt.strikes += 1
+            elif self.probe is not None:
+                self._failed_beside_probe.append(prompt)
         is_at_fault = prompt.strikes >= self._strikes_to_skip
         if is_first_of_pair and not is_at_fault:
             self._second_tries.append(prompt)
             return True
 
+        self._last_pair_failed_at = now
         if prompt in self._running_suspects:
             self._running_suspects.remove(prompt)
             self._max_running_suspects = 1
         if not is_at_fault:
             self._waiting_suspects.append(prompt)
         return not is_at_fault
+
+    def _are_workers_in_doubt(self) -> bool:
+        """Return whether an outage may have begun since the workers last showed that they work."""
+        return self._workers_were_well_at <= self._last_pair_failed_at

@@ -1,0 +1,260 @@
+"""Play the window of prompts against workers in fake time. SIM_RUNS=n plays more histories."""
+
+import heapq
+import itertools
+import os
+import random
+import sys
+from collections import Counter
+
+import pytest
+
+from runtime.datasets.rollouts.ledger import Ledger
+from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
+
+FAILURE = object()
+POLL_S = 0.25
+
+
+class World:
+    """Workers whose `answer(position, began_at)` gives the seconds that it takes and its value."""
+
+    def __init__(self, answer):
+        self.answer = answer
+        self.now = 0.0
+        self.calls = Counter()
+        self.skipped = []
+
+    def start(self, limits, ledger):
+        """Begin a loop, and forget the calls of the one before."""
+        self.limits = limits
+        self.ledger = ledger
+        self.window = PromptWindow(limits, ledger)
+        self.version = 0
+        self.in_flight = []
+        self.order = itertools.count()
+
+    def next_batch(self, is_lost=lambda: False):
+        """Do what the collector does, and return the positions of the batch."""
+        window = self.window
+        deadline = self.now + 100_000
+        while True:
+            while self.in_flight and self.in_flight[0][0] <= self.now:
+                self._settle(*heapq.heappop(self.in_flight)[2:])
+            for prompt in window.take_calls(self.now):
+                self.calls[prompt.position] += 1
+                seconds, value = self.answer(prompt.position, self.now)
+                call = (self.now + seconds, next(self.order), prompt, value, self.version)
+                heapq.heappush(self.in_flight, call)
+            assert len(self.in_flight) <= self._count_allowed_calls()
+            if window.fill_batch():
+                lost = [position for position in window.batch if is_lost()]
+                if not lost:
+                    break
+                for position in lost:
+                    window.record_loss(position, self.now)
+            next_answer_at = self.in_flight[0][0] if self.in_flight else deadline
+            self.now = min(next_answer_at, self.now + POLL_S)
+            assert self.now < deadline, "the loop stands still"
+
+        batch = window.take_batch()
+        self.ledger.record(batch.finished, batch.counts)
+        assert window.ages == [self.version - version for _, version in batch.results]
+        assert max(window.ages, default=0) <= self.limits.max_staleness
+        self.version += 1
+        return [position for position, _ in batch.results]
+
+    def play(self, limits):
+        self.start(limits, Ledger())
+        return list(iter(self.next_batch, []))
+
+    def _count_allowed_calls(self):
+        limits = self.limits
+        return limits.batch_size * (limits.prefetch + 1) + limits.min_last_batch
+
+    def _settle(self, prompt, value, version):
+        if value is FAILURE:
+            self.window.record_failure(prompt, self.now)
+            if prompt.outcome == "skipped":
+                self.skipped.append(prompt.position)
+        else:
+            result = None if value is None else (prompt.position, version)
+            self.window.record_result(prompt, result, self.now)
+
+
+def flatten(batches):
+    return list(itertools.chain(*batches))
+
+
+def play_history(seed):
+    rng = random.Random(seed)
+    end = rng.randint(1, 80)
+    may_overtake = rng.random() < 0.6
+    filter_rate = rng.choice([0, 0, 0.3, 0.8])
+    filtered = {position for position in range(end) if rng.random() < filter_rate}
+    poisoned = {position for position in range(end) if rng.random() < 0.05} - filtered
+    if len(filtered | poisoned) == end:
+        poisoned = set()  # Without any result there is no evidence, and the loop waits.
+    good = [position for position in range(end) if position not in filtered | poisoned]
+    outages = []
+    for _ in range(rng.randint(0, 2)):
+        begin = rng.uniform(0, 60)
+        outages.append((begin, begin + rng.choice([0.5, 5, 200])))
+    failure_rate = rng.choice([0, 0.05])
+    loss_rate = rng.choice([0, 0, 0.1])
+
+    def answer(position, now):
+        seconds = min(0.1 * rng.paretovariate(0.8), 30)
+        if position in filtered:
+            return rng.choice([0.001, seconds]), None  # A filter needs no engine.
+        is_out = any(begin < now + seconds and now < stop for begin, stop in outages)
+        if is_out or position in poisoned or rng.random() < failure_rate:
+            return rng.choice([0.001, seconds]), FAILURE
+        return seconds, True
+
+    world = World(answer)
+    saved = (0, [], {}, [])
+    while True:
+        position, owed, counts, trained = saved
+        size = rng.randint(1, 9)
+        max_staleness = rng.randint(0, 5)
+        prefetch = rng.randint(0, max_staleness) if may_overtake else max_staleness
+        ranks = rng.randint(1, size)
+        ledger = Ledger(position, owed, counts)
+        world.start(WindowLimits(end, size, max_staleness, prefetch, ranks), ledger)
+        sizes = []
+        while not sizes or (sizes[-1] and rng.random() < 0.85):
+            batch = world.next_batch(is_lost=lambda: rng.random() < loss_rate)
+            trained = trained + batch
+            sizes.append(len(batch))
+            world.now += rng.choice([0, 1])
+            if rng.random() < 0.5:
+                saved = (ledger.position, list(ledger.owed), dict(ledger.counts), trained)
+        assert set(sizes[:-2]) <= {size}
+        assert max(sizes) < size + ranks
+        if not sizes[-1]:
+            break
+
+    assert sorted(trained) == good
+    assert may_overtake or trained == good
+    assert set(world.skipped) == poisoned
+    assert (ledger.position, ledger.owed) == (end, {})
+    assert ledger.counts["skipped"] == len(poisoned)
+    assert ledger.counts["filtered"] == len(filtered)
+
+
+def test_each_prompt_is_trained_once_in_seeded_histories():
+    for seed in range(int(os.environ.get("SIM_RUNS", "500"))):
+        try:
+            play_history(seed)
+        except AssertionError as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+def test_quick_results_overtake_a_slow_one_until_it_is_due():
+    world = World(lambda position, now: (100 if position == 0 else 1, True))
+    batches = world.play(WindowLimits(12, batch_size=2, max_staleness=3, prefetch=1))
+    assert batches == [[1, 2], [3, 4], [0, 5], [6, 7], [8, 9], [10, 11]]
+    assert set(world.calls.values()) == {1}
+
+
+@pytest.mark.parametrize(("end", "sizes"), [(8, [4, 4]), (10, [4, 6]), (11, [4, 4, 3]), (2, [2])])
+def test_a_rest_of_fewer_prompts_than_ranks_goes_with_the_batch_before_it(end, sizes):
+    batches = World(lambda *_: (1, True)).play(WindowLimits(end, 4, 0, 0, min_last_batch=3))
+    assert list(map(len, batches)) == sizes
+
+
+@pytest.mark.parametrize("seconds_to_fail", [0.001, 600])
+@pytest.mark.parametrize("begin", [0, 2, 4])
+@pytest.mark.parametrize("size", [1, 5])
+def test_an_outage_of_an_hour_skips_nothing(size, begin, seconds_to_fail):
+    world = World(lambda _, now: (seconds_to_fail, FAILURE) if begin <= now < 3600 else (1, True))
+    assert flatten(world.play(WindowLimits(5, size, 0, 0))) == [0, 1, 2, 3, 4]
+
+
+def test_after_an_outage_the_whole_window_runs_at_once():
+    world = World(lambda _, now: (0.001, FAILURE) if now < 100 else (60, True))
+    assert world.play(WindowLimits(1000, 1000, 0, 0)) == [list(range(1000))]
+    assert world.now < 100 + 3 * 60  # a probe, and then all
+    assert world.calls.total() < 3 * 1000 + 110
+
+
+@pytest.mark.parametrize("bad", [{0}, {4}, {0, 1, 2}, {1, 2, 3, 4}])
+def test_bad_prompts_are_skipped_with_a_window_of_one(bad):
+    world = World(lambda position, now: (1, FAILURE if position in bad else True))
+    assert flatten(world.play(WindowLimits(5, 1, 0, 0))) == sorted({0, 1, 2, 3, 4} - bad)
+    assert world.ledger.counts == {"skipped": len(bad), "repeated": 6 * len(bad)}
+
+
+def test_many_bad_prompts_share_their_probes():
+    world = World(lambda position, now: (0.01, FAILURE) if position % 10 == 0 else (60, True))
+    assert len(flatten(world.play(WindowLimits(200, 200, 0, 0)))) == 180
+    assert world.now < 6 * 60
+
+
+def test_short_outages_in_a_row_skip_nothing():
+    def answer(position, now):
+        is_well = now % 20 < 1.5 or now > 1000
+        return (1, True) if is_well and now > 5 else (0.001, FAILURE)
+
+    world = World(answer)
+    assert flatten(world.play(WindowLimits(500, 50, 1, 1))) == list(range(500))
+
+
+def test_a_broken_worker_that_gets_every_other_call_skips_nothing():
+    answers = itertools.cycle([(0.001, FAILURE), (60, True)])
+    world = World(lambda position, now: (1, FAILURE) if 60 < now < 70 else next(answers))
+    assert flatten(world.play(WindowLimits(9, 1, 0, 0))) == list(range(9))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_prompt_that_kills_the_only_worker_takes_no_other_with_it(seed):
+    rng = random.Random(seed)
+    killer = rng.randrange(200)
+    deaths = []
+
+    class KilledWorld(World):
+        def _settle(self, prompt, value, version):
+            if prompt.position == killer and self.now >= self.restarted_at + 0.5:
+                deaths.append(self.now)
+                self.restarted_at = self.now + 5
+                self.in_flight = [(self.now, *call[1:3], FAILURE, 0) for call in self.in_flight]
+                heapq.heapify(self.in_flight)
+            super()._settle(prompt, value, version)
+
+    def answer(position, now):
+        if now < world.restarted_at:
+            return 0.001, FAILURE
+        return (1, FAILURE) if position == killer else (rng.uniform(2, 10), True)
+
+    world = KilledWorld(answer)
+    world.restarted_at = 0
+    batches = world.play(WindowLimits(200, 50, 3, 3))
+    assert flatten(batches) == [position for position in range(200) if position != killer]
+    assert len(deaths) < 12
+    assert world.now < 500  # One by one, they would take 1,200 s.
+
+
+@pytest.mark.parametrize("extra_staleness", [0, 100])
+def test_the_work_for_a_result_does_not_grow_with_the_window(extra_staleness):
+    def count_lines_per_result(prefetch):
+        rng = random.Random(0)
+        world = World(lambda *_: (rng.random(), True))
+        lines = itertools.count()
+
+        def trace(frame, event, arg):
+            if "runtime/datasets/rollouts" not in frame.f_code.co_filename:
+                return None
+            next(lines)
+            return trace
+
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            world.play(WindowLimits(6000, 8, prefetch + extra_staleness, prefetch))
+        finally:
+            sys.settrace(previous)
+        return next(lines) / 6000
+
+    assert count_lines_per_result(prefetch=511) < 1.2 * count_lines_per_result(prefetch=3)

@@ -5,7 +5,8 @@ through which commands and programs reach a job on one of its hosts.
 
     finding a job         jobs (its stored *record*)
     asking it             messages, admin; door is the endpoint's fixed name for other versions
-    its status            overview; progress carries each worker's step and metrics
+    its status            overview; progress carries each worker's step and metrics, and
+                          rollout_metrics names those of a loop over rollouts
     its workers' insides  pulse and watcher_protocol connect each worker's watcher to its agent.
                           checked_record is how progress and pulse write to their files
     its logs              logfiles reads them, logprint prints them, and bar_area draws their bars

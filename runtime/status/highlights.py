@@ -1,4 +1,4 @@
-"""Put a running job's weights, checkpoints, calls and queues into words, for `status` and the page.
+"""Describe a job's weights, checkpoints, calls, queues and rollouts, for `status` and the page.
 
 Each subject gets only a few lines, however large the job is. Users' text is not escaped here.
 """
@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import chain
 from math import inf
 
 from runtime.base.phrases import fold_names, format_duration
 from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsStatus
 from runtime.status.records import JobStatus, WorkerStatus
+from runtime.status.rollout_metrics import RolloutMetrics, find_rollout_metrics
 
 _MAX_LINES = 4
 _MAX_NAME_RANGES = 4
@@ -28,6 +30,7 @@ def list_highlights(status: JobStatus) -> dict[str, list[str]]:
         "checkpoint": _shorten([_describe_checkpoint(each) for each in newest_checkpoints]),
         "call": _describe_oldest_calls(status),
         "queue": _describe_queue_drops(status),
+        "rollouts": _describe_rollouts(status),
     }
 
 
@@ -75,6 +78,27 @@ def _describe_oldest_calls(status: JobStatus) -> list[str]:
 def _describe_queue_drops(status: JobStatus) -> list[str]:
     owners = [each for workers in status.roles.values() for each in workers if each.queue_drops]
     return _shorten([f"{owner.name}: {owner.queue_drops}" for owner in owners])
+
+
+def _describe_rollouts(status: JobStatus) -> list[str]:
+    """Describe each loop over `rollouts`. Those that have ended, such as evaluations, come last."""
+    loops = {}
+    for worker in chain.from_iterable(status.roles.values()):
+        for method, loop in find_rollout_metrics(worker.metrics).items():
+            loops[f"{worker.name}: {method}()"] = loop
+    names = sorted(loops, key=lambda name: not loops[name].in_flight)
+    return _shorten([f"{name}: {_describe_loop(loops[name])}" for name in names])
+
+
+def _describe_loop(loop: RolloutMetrics) -> str:
+    calls = f"{loop.in_flight:.0f} in flight"
+    if loop.in_flight:
+        calls += f", the oldest for {format_duration(loop.oldest_s)} (position {loop.oldest:.0f})"
+    ages = f"mean age {loop.age_mean:.1f}, highest {loop.age_max:.0f}"
+    counts = (
+        f"{loop.repeated:.0f} repeated, {loop.filtered:.0f} filtered, {loop.skipped:.0f} skipped"
+    )
+    return f"{calls}; {ages}; {counts}"
 
 
 def _describe_checkpoint(checkpoint: CheckpointStatus) -> str:

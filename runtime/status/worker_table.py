@@ -10,6 +10,7 @@ from typing import Any
 from runtime.base.phrases import fold_names, format_duration, format_size
 from runtime.errors import join_names
 from runtime.status.records import GpuStatus, WorkerStatus
+from runtime.status.rollout_metrics import is_rollout_metric
 
 PROCESS_TITLES = (
     "worker",
@@ -60,6 +61,8 @@ def format_worker_cells(workers: Sequence[WorkerStatus]) -> dict[str, str]:
 
     metrics = []
     for name in dict.fromkeys(name for worker in workers for name in worker.metrics):
+        if is_rollout_metric(name):
+            continue  # The highlights have these.
         values = [worker.metrics.get(name) for worker in workers]
         metrics.append(f"{name}={format_span(values, _format_metric)}")
     gpu = [

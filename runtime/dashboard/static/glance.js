@@ -1,4 +1,4 @@
-// Draw what each role uses, and the job's weights, oldest calls and last checkpoints.
+// Draw what each role uses, and the job's weights, rollouts, oldest calls and last checkpoints.
 
 import { byId, makeBox, makeText, renderIfChanged } from "./dom.js";
 
@@ -21,9 +21,10 @@ function buildUsage(rows) {
   });
 }
 
-function buildHighlights({ weights, call, checkpoint }) {
+function buildHighlights({ weights, rollouts, call, checkpoint }) {
   return [
     ...(weights.length > 0 ? buildSubject("weights", weights) : []),
+    ...(rollouts.length > 0 ? buildSubject("rollouts", rollouts) : []),
     ...buildSubject("checkpoint", checkpoint, "none reported"),
     ...buildSubject("oldest calls", call, "none seen"),
   ];

@@ -22,6 +22,7 @@ from runtime.datasets.rollouts.retries import Prompt
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch
 from runtime.datasets.source import SampleSource
 from runtime.errors import Closed, MisuseError, NotExposedError, RemoteError
+from runtime.status.rollout_metrics import RolloutMetrics
 from runtime.worker.identity import current_worker
 
 log = logging.getLogger(__name__)
@@ -34,6 +35,8 @@ _REPORT_INTERVAL_S = 1.0
 _PROBES_BEFORE_WARNING = 5
 _PROBES_BEFORE_ERROR = 1800
 _PROBES_BEFORE_ERROR_IF_NEVER_WORKED = 30
+_PROBES_BEFORE_TYPE_ERROR = 2
+"""The workers of a `WorkerGroup` report a wrong signature as a `TypeError` of the handler."""
 
 _FILTERED_BEFORE_WARNING = 1000
 _FILTERED_BEFORE_WARNING_IF_NEVER_WORKED = 100
@@ -179,8 +182,12 @@ class RolloutCollector:
                 _summarize(error),
             )
         # Lost workers, refused connections and timeouts are all an `OSError`.
-        looks_like_bug = not self._window.has_had_result and not isinstance(error, OSError)
-        limit = _PROBES_BEFORE_ERROR_IF_NEVER_WORKED if looks_like_bug else _PROBES_BEFORE_ERROR
+        if self._window.has_had_result or isinstance(error, OSError):
+            limit = _PROBES_BEFORE_ERROR
+        elif isinstance(error, TypeError):
+            limit = _PROBES_BEFORE_TYPE_ERROR
+        else:
+            limit = _PROBES_BEFORE_ERROR_IF_NEVER_WORKED
         if failed_probes >= limit:
             error.add_note(
                 f"rollouts: {self._name} has given no result in {failed_probes} tries with other "
@@ -215,17 +222,17 @@ class RolloutCollector:
             return
         oldest = next(iter(self._calls), None)
         ages = self._window.ages or [0]
-        numbers = {
-            "in_flight": len(self._calls),
-            "oldest_s": round(now - oldest.called_at, 1) if oldest else 0,
-            "age_mean": round(sum(ages) / len(ages), 2),
-            "age_max": max(ages),
+        metrics = RolloutMetrics(
+            in_flight=len(self._calls),
+            oldest=oldest.position % len(self._source) if oldest else 0,
+            oldest_s=now - oldest.called_at if oldest else 0,
+            age_mean=sum(ages) / len(ages),
+            age_max=max(ages),
             **{name: self._window.counts[name] for name in COUNT_NAMES},
-        }
-        metrics = {f"{self._method}/{name}": number for name, number in numbers.items()}
+        )
         worker = current_worker()
         users_report = worker.progress
-        worker.report(None, **metrics)
+        worker.report(None, **metrics.name_values(self._method))
         # `progress` is what the program itself has reported last.
         worker._progress = users_report or worker.progress
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -27,6 +28,9 @@ log = logging.getLogger(__name__)
 
 _STATE_FORMAT = 1
 _STATE_MODE = "rollouts"
+
+_skipped_by_loop: dict[tuple[str, int], int] = {}
+"""The skipped prompts of the loops that this process leads, by their method and length."""
 
 
 def rollouts(
@@ -69,7 +73,7 @@ def rollouts(
     prompts succeed in between. To find that out, another prompt may be called once more, and that
     result is thrown away. While all calls fail, the loop waits and skips nothing. It raises their
     error after half an hour or more, or after half a minute if the handler has never worked and the
-    error is no `OSError`. A wrong method or signature raises at once. All ranks get these errors.
+    error is no `OSError`. A wrong method or signature raises right away. All ranks get the error.
 
     **Large results** pass through the first rank. If the handler returns `runtime.put(value)`, by
     itself or as an item of a tuple, list or dict, each rank fetches only the futures that it reads.
@@ -78,7 +82,7 @@ def rollouts(
 
     `state_dict()` is the position after the last batch that the loop has got, and holds no results.
     `break` cancels the calls in flight, and the next `for` goes on at that position. `peer-runtime
-    status` and the dashboard show the loop as metrics of the first rank, such as `play/in_flight`.
+    status` and the dashboard show the loop, and so do the first rank's metrics `rollouts/...`.
     """
     if not isinstance(workers, RoleGroup):
         raise MisuseError(
@@ -154,10 +158,6 @@ class Rollouts:
         finally:
             if self._current_loop is this_loop:
                 self._cancel_calls()
-        skipped = self._ledger.counts["skipped"]
-        if skipped and self._ranks.is_first:
-            text = "the rollouts of %s have ended, with %s in all"
-            log.warning(text, self._name, format_count(skipped, "skipped prompt"))
 
     def __aiter__(self) -> NoReturn:
         raise MisuseError(
@@ -213,6 +213,8 @@ class Rollouts:
         request = self._arguments | {"position": ledger.position, "owed": len(ledger.owed)}
         batch = self._ranks.share(request, self._collect)
         ledger.record(batch.finished, batch.counts)
+        if ledger.counts["skipped"] and self._ranks.is_first:
+            _skipped_by_loop[self._name, self._limits.end] = ledger.counts["skipped"]
         return batch.results
 
     def _collect(self) -> RolloutBatch:
@@ -233,6 +235,14 @@ class Rollouts:
         self._collector = None
         if collector is not None:
             collector.close()
+
+
+@atexit.register
+def _warn_of_skipped_prompts() -> None:
+    """Put the counts among the job's last lines, since each prompt's warning may be days old."""
+    for (name, _), count in _skipped_by_loop.items():
+        prompts = format_count(count, "prompt")
+        log.warning("the rollouts of %s have skipped %s that kept failing", name, prompts)
 
 
 class _ShortBatch(list[Any]):

@@ -4,6 +4,7 @@ from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsSt
 from runtime.status import screens
 from runtime.status.highlights import list_highlights
 from runtime.status.records import JobStatus
+from runtime.status.rollout_metrics import RolloutMetrics
 from tests.support.simulated_job import make_worker
 
 
@@ -50,7 +51,7 @@ def test_hundreds_of_engines_and_roles_take_a_few_lines():
         checkpoints=tuple(CheckpointStatus(role, 1, "", 9.0) for role in roles),
     )
     highlights = list_highlights(status)
-    assert [len(lines) for lines in highlights.values()] == [6, 5, 5, 0]
+    assert [len(lines) for lines in highlights.values()] == [6, 5, 5, 0, 0]
     assert highlights["weights"][1] == "rollout-499: version 1, lag 499"
     assert highlights["call"][0] == "actor.499-0: f() for 8 min 19 s"
     assert highlights["call"][-1].startswith("… 496 more")
@@ -61,3 +62,24 @@ def test_a_queues_drops_are_shown_with_its_owner():
     status = JobStatus("running", None, 0, {"trainer": [owner, make_worker("trainer", 1)]})
     lines = screens.format_status(status, 0.0).splitlines()
     assert "queue      trainer-0: 6 of 18 items dropped from 'samples'" in lines
+
+
+def test_loops_over_rollouts_get_lines_of_their_own_and_leave_the_users_metrics_alone():
+    metrics = {
+        **RolloutMetrics(0, 0, 0, 0, 0, 0, 0, 0).name_values("evaluate"),
+        **RolloutMetrics(24, 17, 75.0, 1.5, 2, 3, 10, 1).name_values("play"),
+        "rollouts/cut_off/in_flight": 1.0,
+        "rollouts/reward": 0.5,
+    }
+    status = JobStatus(
+        "running", None, 0, {"trainer": [make_worker("trainer", 0, metrics=metrics)]}
+    )
+    assert list_highlights(status)["rollouts"] == [
+        "trainer-0: play(): 24 in flight, the oldest for 1 min 15 s (position 17); "
+        "mean age 1.5, highest 2; 3 repeated, 10 filtered, 1 skipped",
+        "trainer-0: evaluate(): 0 in flight; "
+        "mean age 0.0, highest 0; 0 repeated, 0 filtered, 0 skipped",
+    ]
+    screen = screens.format_status(status, 0.0)
+    assert "rollouts/reward=0.5" in screen
+    assert "in_flight" not in screen

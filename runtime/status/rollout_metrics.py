@@ -1,0 +1,54 @@
+"""Carry the numbers of a loop over `runtime.data.rollouts` among a worker's metrics.
+
+So they reach `status`, the dashboard's curves and Prometheus without a message of their own.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from math import isfinite
+from typing import NamedTuple
+
+_PREFIX = "rollouts/"
+_MAX_METHOD_LENGTH = 29
+"""With a longer name, the progress file would shorten the names of the metrics."""
+
+
+class RolloutMetrics(NamedTuple):
+    """One loop, as it was when it last waited for a batch."""
+
+    in_flight: float
+    oldest: float
+    """The position of the prompt whose call has been in flight for longest."""
+    oldest_s: float
+    age_mean: float
+    age_max: float
+    """The ages are those of the last batch's results, in batches."""
+    repeated: float
+    filtered: float
+    skipped: float
+
+    def name_values(self, method: str) -> dict[str, float]:
+        """Return the metrics by the names under which a worker reports them."""
+        prefix = f"{_PREFIX}{method[-_MAX_METHOD_LENGTH:]}/"
+        return {prefix + field: value for field, value in self._asdict().items()}
+
+
+def is_rollout_metric(name: str) -> bool:
+    return name.startswith(_PREFIX) and name.rpartition("/")[2] in RolloutMetrics._fields
+
+
+def find_rollout_metrics(metrics: Mapping[str, float]) -> dict[str, RolloutMetrics]:
+    """Return the loops among a worker's metrics, by their methods."""
+    values_by_method = defaultdict[str, dict[str, float]](dict)
+    for name, value in metrics.items():
+        if is_rollout_metric(name) and isfinite(value):
+            method, _, field = name.removeprefix(_PREFIX).rpartition("/")
+            values_by_method[method][field] = value
+    # A worker that has reached the limit on its metrics may have only some of a loop's.
+    return {
+        method: RolloutMetrics(**values)
+        for method, values in values_by_method.items()
+        if len(values) == len(RolloutMetrics._fields)
+    }

@@ -1,0 +1,335 @@
+"""`runtime.data.rollouts` in a single controller, in a gang, and under torchrun."""
+
+import re
+from textwrap import dedent
+
+import pytest
+
+pytestmark = pytest.mark.timeout(180)
+
+HEAD = """
+import asyncio, json, os, pathlib, subprocess, sys, time
+from pytest import raises
+
+import runtime
+from runtime import MisuseError, RoleGroup, rpc
+from runtime.data import rollouts
+from runtime.datasets.rollouts import retries
+
+def flatten(batches):
+    return [result for batch in batches for result in batch]
+
+async def until(name):
+    while not os.path.exists(name):
+        await asyncio.sleep(0.02)
+
+class Agent:
+    version = None
+
+    @rpc
+    def load_weights(self, state_dict, version):
+        self.version = version
+
+    @rpc
+    async def echo(self, prompt):
+        return prompt
+
+    @rpc
+    async def play(self, prompt):
+        version = self.version
+        await asyncio.sleep(0.1 if prompt % 10 == 3 else 0)
+        return None if prompt % 3 == 1 else (prompt, version)
+
+    @rpc
+    async def picky(self, prompt):
+        if prompt == 5:
+            raise ValueError("too long")
+        await asyncio.sleep(0.2 if prompt == 8 else 0)
+        return prompt
+
+    @rpc
+    async def broken(self, prompt):
+        return undefined
+
+    @rpc
+    async def forgetful(self, prompt):
+        pass
+
+    @rpc
+    async def outage(self, prompt):
+        if prompt == 3 and not os.path.exists("down"):
+            pathlib.Path("down").touch()
+        if os.path.exists("down") and os.path.getsize("down") < 40:
+            with open("down", "a") as file:
+                file.write("x")
+            raise ConnectionRefusedError("the engine is down")
+        return prompt
+
+    @rpc
+    async def held(self, prompt):
+        if prompt == 2:
+            await until("go")
+        return None if prompt == 0 else prompt
+
+    @rpc
+    async def slow(self, prompt):
+        await asyncio.sleep(1.5 * prompt)
+        return prompt
+
+    @rpc
+    def queued(self, prompt):
+        if prompt[0] >= 2:
+            asyncio.run(until("first batch"))
+        return prompt[0]
+
+    @rpc
+    async def stored(self, prompt):
+        return os.getpid(), runtime.put(prompt)
+"""
+
+
+def make_program(text):
+    return HEAD + dedent(text)
+
+
+def test_a_single_controller(write, shell):
+    write("numbers.jsonl", "".join(f'{{"n": {number}}}\n' for number in range(20)))
+    program = """
+    group = runtime.WorkerGroup(runtime.VirtualCluster([2]), runtime.WorkerBuilder(Agent))
+    workers = group.workers
+    retries.PAUSE_S = 0.01
+
+    # No result is too old, and a healthy loop that filters is quiet.
+    for max_staleness, prefetch in [(0, 0), (2, 2), (3, 1)]:
+        batches = rollouts(
+            range(30), workers, "play", global_batch_size=4,
+            max_staleness=max_staleness, prefetch=prefetch,
+        )
+        prompts = []
+        workers.broadcast({}, version=0).result()
+        for step, batch in enumerate(batches):
+            assert all(step - version <= max_staleness for _, version in batch)
+            prompts += [prompt for prompt, _ in batch]
+            workers.broadcast({}, version=step + 1).result()
+        if prefetch < max_staleness:
+            prompts.sort()
+        assert prompts == [prompt for prompt in range(30) if prompt % 3 != 1]
+    with raises(MisuseError, match="has ended: give epochs="):
+        list(batches)
+
+    # Each kind of dataset has the order of a loader, also with a resume after each batch.
+    runtime.DatasetRegistry().register("numbers", "numbers.jsonl", "jsonl", shuffle=True)
+    mapped = runtime.ShardedDataset("numbers").map(lambda row: row["n"])
+    blend = runtime.data.blend(["numbers", range(9)], weights=[2, 1], shuffle=True)
+    for dataset in [range(20), "numbers", mapped, blend]:
+        order = {"shuffle": True} if isinstance(dataset, range) else {}
+        results = []
+        state = None
+        for size in [3, 7] * 9:
+            batches = rollouts(
+                dataset, workers, "echo", global_batch_size=size, max_staleness=1, epochs=2, **order
+            )
+            if state:
+                batches.load_state_dict(json.loads(state))
+            results += next(iter(batches), [])
+            state = json.dumps(batches.state_dict())
+        plain = mapped if dataset is mapped else runtime.ShardedDataset(dataset, **order)
+        assert results == [*plain, *plain]
+
+    # A stored state of format 1 still opens, also within a loop. Others are refused.
+    batches = rollouts(range(8), workers, "echo", global_batch_size=2, max_staleness=1)
+    stored = {
+        "format": 1, "mode": "rollouts", "samples": 8, "seed": None,
+        "content": batches.state_dict()["content"],
+        "position": 6, "owed": [1, 4], "repeated": 3, "filtered": 1, "skipped": 0,
+    }
+    loop = iter(batches)
+    assert next(loop) == [0, 1]
+    batches.load_state_dict(stored)
+    assert batches.state_dict() == stored
+    assert list(loop) == [[1, 4], [6, 7]]
+    loader = runtime.data.loader(range(8))
+    for owner, state, message in [
+        (batches, stored | {"format": 2}, "has format 2"),
+        (batches, stored | {"samples": 9}, "saved with samples 9"),
+        (batches, loader.state_dict(), "not the state_dict"),
+        (loader, stored, "mode 'rollouts'"),
+    ]:
+        with raises(MisuseError, match=message):
+            owner.load_state_dict(state)
+
+    for dataset, given, options, message in [
+        (range(8), group, {}, "group.workers"),
+        (range(8), workers, {"prefetch": 1}, "older than max_staleness=0"),
+        (mapped, workers, {"shuffle": True}, "go to ShardedDataset"),
+        (mapped.filter(bool), workers, {}, "let the handler return None"),
+    ]:
+        with raises(MisuseError, match=message):
+            rollouts(dataset, given, "echo", global_batch_size=2, **options)
+    with raises(TypeError, match="no len"):
+        len(batches)
+    with raises(MisuseError, match="no `async for`"):
+        aiter(batches)
+    with raises(runtime.NotExposedError, match="did you mean 'echo'"):
+        list(rollouts(range(8), workers, "ecko", global_batch_size=2))
+
+    # Prompts that fill the send window hold up no batch that is complete.
+    long_prompts = [bytes([number]) * (6 << 20) for number in range(12)]
+    results = []
+    for batch in rollouts(long_prompts, workers, "queued", global_batch_size=2, max_staleness=5):
+        pathlib.Path("first batch").touch()
+        results += batch
+    assert results == list(range(12))
+
+    print("FAULTS", flush=True)
+    assert flatten(rollouts(range(4), workers, "outage", global_batch_size=1)) == [0, 1, 2, 3]
+    with raises(TypeError, match="version"):
+        list(rollouts(range(8), workers, "load_weights", global_batch_size=2))
+    batches = rollouts(range(200), workers, "forgetful", global_batch_size=4)
+    with raises(MisuseError, match="None for every prompt"):
+        list(batches)
+    assert batches.state_dict()["position"] == 0
+    """
+    write("program.py", make_program(program))
+    healthy, faults = shell("python program.py").split("FAULTS")
+    assert [line for line in healthy.splitlines() if not line.startswith("runtime: ")] == []
+    assert faults.count('raise ConnectionRefusedError("the engine is down")') == 1
+    assert faults.count("Agent.outage() fails for every prompt. The loop waits") == 1
+    assert faults.count("Does it lack a `return`?") == 1
+    assert "is skipped" not in faults
+
+
+JOB = """
+if __name__ == "__main__":
+    job = runtime.JobBuilder().role("trainer").run(train).total(int(sys.argv[1]))
+    sys.exit(job.role("agent").run(Agent).total(2).not_driver().build().submit())
+"""
+
+
+def test_a_gang(write, shell):
+    program = """
+    from runtime.base import waits
+
+    def train():
+        retries.PAUSE_S = 0.01
+        worker = runtime.current_worker()
+        rank = worker.actor_info.rank
+        agents = RoleGroup("agent")
+
+        # An evaluation inside the loop, a `break`, and a rest of fewer prompts than ranks.
+        batches = rollouts(range(11), agents, "echo", global_batch_size=3, max_staleness=1)
+        worker.report(7, loss=0.5)
+        for batch in batches:
+            [results] = rollouts(["a", "b"], agents, "echo", global_batch_size=2)
+            assert (batch, results) == ([0, 1, 2], ["a", "b"])
+            assert batches.state_dict()["position"] == 3
+            break
+        assert list(batches) == [[3, 4, 5], [6, 7, 8, 9, 10]]
+        assert worker.progress[:2] == (7, {"loss": 0.5})
+
+        # Nobody warns while the first rank waits for a slow episode.
+        loop = iter(rollouts(range(2), agents, "slow", global_batch_size=1))
+        assert next(loop) == [0]
+        waits.WARN_AFTER_S = 0.5
+        assert next(loop) == [1]
+        waits.WARN_AFTER_S = 10
+
+        # `status` shows a loop that is stuck.
+        if rank == 1:
+            command = [sys.executable, "-m", "runtime", "status", worker.job_info.job_id]
+            watcher = subprocess.Popen(["bash", "-c", '''
+                until "$@" > status.txt && grep -q 'held.*: 1 in' status.txt; do sleep 0.2; done
+                touch go
+            ''', "-", *command])
+        assert list(rollouts(range(4), agents, "held", global_batch_size=3)) == [[1, 2, 3]]
+        if rank == 1:
+            watcher.wait()
+        runtime.barrier("healthy")
+        print("FAULTS", file=sys.stderr, flush=True)
+
+        with raises(MisuseError, match=r"global_batch_size 3 .trainer-2 has 4"):
+            list(rollouts(range(9), agents, "echo", global_batch_size=3 + (rank == 2)))
+        with raises(MisuseError, match="trainer-0 asks for rollouts with method 'agent.play"):
+            list(rollouts(range(9), agents, "echo" if rank else "play", global_batch_size=3))
+        with raises(runtime.errors.ArgumentError, match="its signature is"):
+            list(rollouts(range(9), agents, "load_weights", global_batch_size=3))
+        with raises(NameError, match="undefined"):
+            list(rollouts(range(9), agents, "broken", global_batch_size=3))
+
+        [batch] = rollouts(range(3), agents, "play", global_batch_size=3)
+        assert len(batch[rank::3]) == (rank < 2)
+
+        # A worker dies with the values of results that are not handed out yet.
+        values = []
+        for batch in rollouts(range(12), agents, "stored", global_batch_size=4, max_staleness=2):
+            is_first = not values
+            values += [value.result() for _, value in batch]
+            runtime.barrier("read")
+            if is_first and rank == 0:
+                agents.call("echo", 0).result()
+                os.kill(batch[0][0], 9)
+                agents.options(retry=1, idempotent=True).call("echo", 0).result()
+        assert values == list(range(12))
+    """
+    write("program.py", make_program(program) + JOB)
+    output = shell("python program.py 3")
+    assert "warning" not in output.partition("FAULTS")[0]
+    assert output.count("NameError: name 'undefined' is not defined (raised in agent-") == 2
+    assert re.findall(r"trainer (\d).*slice of a batch of 2 rollouts is empty", output) == ["2"]
+    status = " ".join(shell("cat status.txt").split())
+    assert re.search(r"trainer-0: held\(\): 1 in flight, the oldest for .* \(position 2\)", status)
+
+
+def test_a_resume_on_other_ranks_keeps_the_overtaken_prompts_and_the_count_of_skips(write, shell):
+    program = """
+    def train():
+        retries.PAUSE_S = 0.01
+        batches = rollouts(
+            range(40), RoleGroup("agent"), "picky", global_batch_size=3, max_staleness=4, prefetch=1
+        )
+        state = {"data": batches, "trained": [], "step": 0}
+        checkpoints = runtime.CheckpointManager("checkpoints")
+        is_resumed = os.path.exists("resume")
+        if is_resumed:
+            checkpoints.restore(state)
+        for batch in batches:
+            state["trained"] += batch
+            state["step"] += 1
+            if not is_resumed and batches.state_dict()["skipped"]:
+                checkpoints.save(state, state["step"])
+                checkpoints.wait_sync()
+                return
+        assert sorted(state["trained"]) == [prompt for prompt in range(40) if prompt != 5]
+    """
+    write("program.py", make_program(program) + JOB)
+    first = shell("python program.py 2")
+    assert "the prompt 5 (position 5 of epoch 0) is skipped" in first
+    second = shell("touch resume; python program.py 1")
+    assert "is skipped" not in second
+    for output in (first, second):
+        last_screen = "\n".join(output.splitlines()[-3:])
+        assert last_screen.count("agent.picky() have skipped 1 prompt") == 1
+
+
+def test_under_torchrun_the_workers_are_all_ranks_or_some(write, shell):
+    program = """
+    rank = runtime.init().actor_info.rank
+
+    @rpc
+    def double(prompt):
+        return 2 * prompt
+
+    ranks = RoleGroup("default")
+    runtime.barrier("exported")
+    assert list(rollouts(range(6), ranks, double, global_batch_size=3)) == [[0, 2, 4], [6, 8, 10]]
+    if rank == 0:
+        with raises(MisuseError, match="default-0 is one of the workers"):
+            rollouts(range(4), ranks[:1], double, global_batch_size=2)
+    else:
+        assert list(rollouts(range(4), ranks[:1], double, global_batch_size=2)) == [[0, 2], [4, 6]]
+    runtime.barrier("done")
+    print("ok", flush=True)
+    """
+    write("program.py", make_program(program))
+    output = shell("python -m torch.distributed.run --standalone --nproc-per-node 3 program.py")
+    assert output.count("ok") == 3

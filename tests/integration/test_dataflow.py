@@ -417,6 +417,41 @@ def kills_lose_nothing(kind):
         env.submit()
 
 
+def a_restarting_replica_is_passed_over(kind):
+    def wait_for(mark):
+        while not Path(mark).exists():
+            time.sleep(0.02)
+
+    def produce():
+        yield from range(20)
+        wait_for("restarting")
+        for n in range(100, 110):  # These are sent while the news of the death arrives.
+            time.sleep(0.05)
+            yield n
+        yield from range(200, 220)
+
+    class Loads:
+        def open(self):
+            if self.ctx.restart_count:
+                Path("restarting").touch()
+                wait_for("all have passed")
+
+        def execute(self, n):
+            if self.ctx.parallel_index and not self.ctx.restart_count:
+                time.sleep(1)
+                os.kill(os.getpid(), 9)
+            return n
+
+    class Counts(set):
+        def execute(self, n):
+            self.add(n)
+            if self >= set(range(200, 220)):
+                Path("all have passed").touch()
+
+    (env := kind()).from_source(produce).map(Loads, parallelism=2).sink(Counts)
+    assert env.submit().restarts == 1
+
+
 CASES = [
     parallel_replicas_keep_all_items_in_order,
     keys_comaps_and_joins,
@@ -451,6 +486,7 @@ def test_on_threads(case):
     [
         *((case, "python") for case in CASES),
         (a_plain_service_has_the_main_thread, "python"),
+        (a_restarting_replica_is_passed_over, "python"),
         (kills_lose_nothing, "peer-runtime launch"),
     ],
 )

@@ -5,7 +5,7 @@ import re
 WARNING = re.compile(r"(\S+) was restarted and has answered (\w+)\(\) without the weights")
 
 ENGINE = """
-import asyncio, os, signal
+import asyncio, os, signal, time
 from pytest import raises
 import runtime
 from runtime import RoleGroup, current_worker, rpc
@@ -27,6 +27,10 @@ class Engine:
     @rpc
     def generate(self):
         return self.version
+
+    @rpc
+    def generate_rank(self):
+        return current_worker().actor_info.rank
 
     @rpc
     async def generate_async(self):
@@ -76,6 +80,7 @@ def main():
         assert engines[0].call("generate").result() is None
     restart(engines[:1])
     assert engines[0].call("generate_async").result() is None
+    assert {engines[::7].call_any("generate_rank").result() for _ in range(6)} == {7}
     assert list(engines[1].stream("generate_tokens")) == [None]
 
     # A load that has failed does not count, and neither does one of two.
@@ -134,6 +139,37 @@ with runtime.VirtualCluster([2], use_gpus=False) as cluster:
         group.workers.broadcast({"w": [3.0]}, version=3).result()
         restart(group)
         assert generate(group, "generate_async") == [3, None]
+
+    # Calls for any worker pass over one that is constructed anew, and then lacks its weights.
+    class SlowToRestart(Engine):
+        def __init__(self):
+            super().__init__()
+            if os.path.exists("killed"):
+                open("constructing", "w").close()
+                while not os.path.exists("served"):
+                    time.sleep(0.02)
+
+    def call_any_worker(group):
+        futures = [group.submit("generate") for _ in range(4)]
+        futures += [group.workers.call_any("generate") for _ in range(4)]
+        return {future.result(60) for future in futures}
+
+    with runtime.WorkerGroup(cluster, SlowToRestart, restart_on_failure=True) as group:
+        group.workers.broadcast({"w": [4.0]}, version=4).result()
+        open("killed", "w").close()
+        with raises(runtime.WorkerFailureError):
+            group.run_single_worker_single_data("die", 1)
+        assert call_any_worker(group) == {4}
+        while not os.path.exists("constructing"):
+            time.sleep(0.02)
+        assert call_any_worker(group) == {4}
+        open("served", "w").close()
+        assert group.restart_failed_workers() == []
+        assert call_any_worker(group) == {4}
+
+        group.workers.broadcast({"w": [5.0]}, version=5).result()
+        while group.submit("generate_rank").result() != 1:
+            pass
 """
 
 

@@ -51,7 +51,7 @@ def leave_unchecked(group: RoleGroup) -> None:
 
 def find_wrong_arguments(group: RoleGroup) -> None:
     group.call(Engine.generate, 3)  # type: ignore[call-overload]
-    group.call(Engine.generate, "a", wrong=1)  # type: ignore[call-overload]
+    group.call(Engine.generate, "a", wrong=1)  # type: ignore[arg-type]
     group.call_any(Engine.generate)  # type: ignore[call-overload]
     group.call_rank0(Engine.count, 1)  # type: ignore[call-overload]
     group[0].call(score)  # type: ignore[call-overload]

@@ -270,6 +270,11 @@ def test_a_gang(write, shell):
                 os.kill(batch[0][0], 9)
                 agents.options(retry=1, idempotent=True).call("echo", 0).result()
         assert values == list(range(12))
+
+        waits.WARN_AFTER_S = 0.5
+        if rank == 0:
+            with raises(runtime.PeerLostError, match="exit 0, but trainer-0 waits for it in the"):
+                list(rollouts(range(9), agents, "echo", global_batch_size=3))
     """
     write("program.py", make_program(program) + JOB)
     output = shell("python program.py 3")

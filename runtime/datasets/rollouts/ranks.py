@@ -23,7 +23,7 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.identity import identify_launched_rank
 from runtime.calls.locator import PING
 from runtime.datasets.rollouts.window import RolloutBatch
-from runtime.errors import MisuseError, NotExposedError, join_names
+from runtime.errors import MisuseError, NotExposedError, PeerLostError, join_names
 from runtime.wire import codec
 
 _DELIVER = "runtime.rollouts"
@@ -40,6 +40,16 @@ def _deliver(message: codec.Encoded) -> None:
     _inbox.put(message)
 
 
+def _receive() -> dict[str, Any] | None:
+    """Return the next message, or None if it is time to look whether its sender still lives."""
+    try:
+        payload = _inbox.get(timeout=waits.WARN_AFTER_S)
+    except Empty:
+        return None
+    [message], _ = codec.decode_arguments(*payload)
+    return dict(message)
+
+
 class LoopingRanks:
     """The ranks of this process's role, without those that are set apart as `workers`."""
 
@@ -52,9 +62,10 @@ class LoopingRanks:
             return
 
         info = context.get_identity().info
-        self._role = RoleGroup(info.role)
+        role = RoleGroup(info.role)
         self._own_name = info.name
-        all_names = [actor.name for actor in self._role]
+        self._actors = {actor.name: actor for actor in role}
+        all_names = list(self._actors)
         worker_names = {actor.name for actor in workers}
         self._names = [name for name in all_names if name not in worker_names] or all_names
         if info.name not in self._names:
@@ -62,6 +73,8 @@ class LoopingRanks:
                 f"{info.name} is one of the workers of {loop_name}, so it only answers calls. "
                 f"The ranks that loop are {join_names(self._names, 4)}"
             )
+        self._followers = copy.copy(role)
+        self._followers._actors = [self._actors[name] for name in self._names[1:]]
         context.get_current().endpoint.export(_DELIVER, _deliver, raw=True)
 
     def __len__(self) -> int:
@@ -84,72 +97,68 @@ class LoopingRanks:
             _inbox_lock.release()
 
     def _lead(self, request: dict[str, Any], collect: Callable[[], RolloutBatch]) -> RolloutBatch:
-        others = self._select(self._names[1:])
-        missing = set(self._names[1:])
-        requests = {}
-        subject = f"all ranks to ask for a batch of {self._loop_name}"
-        with waits.Wait(lambda: [OpenWait("other", subject, tuple(sorted(missing)))]) as wait:
-            while missing:
-                message = self._receive(missing)
-                if message is not None:
-                    requests[message["rank"]] = message["request"]
-                    missing.discard(message["rank"])
-                elif not self._has_met:  # Later on, a rank may just be busy.
-                    self._warn_of_absence(wait, missing)
-        self._has_met = True
-
+        requests = self._wait_for_requests()
         try:
             for name, other_request in requests.items():
                 self._check_same_request(request, name, other_request)
             batch = collect()
-            sent = others.broadcast(batch._asdict(), _DELIVER, warn_after_restart=False)
+            sent = self._followers.broadcast(batch._asdict(), _DELIVER, warn_after_restart=False)
         except Exception as error:
             body, buffers = codec.encode_error(error)
             message = {"error": bytes(body), "buffers": [bytes(buffer) for buffer in buffers]}
-            others.broadcast(message, _DELIVER, warn_after_restart=False).exception()
+            self._followers.broadcast(message, _DELIVER, warn_after_restart=False).exception()
             raise
         sent.result()
         return batch
 
+    def _wait_for_requests(self) -> dict[str, dict[str, Any]]:
+        missing = {actor.name for actor in self._followers}
+        requests = {}
+        subject = f"all ranks to ask for a batch of {self._loop_name}"
+        with waits.Wait(lambda: [OpenWait("other", subject, tuple(sorted(missing)))]) as wait:
+            while missing:
+                message = _receive()
+                if message is not None:
+                    requests[message["rank"]] = message["request"]
+                    missing.discard(message["rank"])
+                    continue
+                self._call_rank(min(missing), PING)
+                if not self._has_met:  # Later on, a rank may just be busy.
+                    self._warn_of_absence(wait, missing)
+        self._has_met = True
+        return requests
+
     def _follow(self, request: dict[str, Any]) -> RolloutBatch:
-        first = self._select(self._names[:1])[0]
-        awaited = OpenWait("other", f"a batch of {self._loop_name}", (first.name,))
+        first = self._names[0]
+        awaited = OpenWait("other", f"a batch of {self._loop_name}", (first,))
         with waits.Wait(lambda: [awaited]) as wait:
             warn_at = time.monotonic() + waits.WARN_AFTER_S
             while True:
                 try:
-                    first.call(_DELIVER, {"rank": self._own_name, "request": request}).result()
+                    self._call_rank(first, _DELIVER, {"rank": self._own_name, "request": request})
                     break
                 except NotExposedError:  # The first rank has not called `rollouts` yet.
                     time.sleep(_EXPORT_POLL_INTERVAL_S)
                 if time.monotonic() >= warn_at:
-                    self._warn_of_absence(wait, [first.name])
-            message = None
-            while message is None:
-                message = self._receive([first.name])
+                    self._warn_of_absence(wait, [first])
+            while (message := _receive()) is None:
+                self._call_rank(first, PING)
 
         if "error" in message:
-            info = first.info
+            info = self._actors[first].info
             raise codec.decode_error(
                 message["error"], message["buffers"], role=info.role, rank=info.rank
             )
         return RolloutBatch(**message)
 
-    def _receive(self, senders: Collection[str]) -> dict[str, Any] | None:
-        """Return the next message, or None if none comes for long. Raise if a sender is gone."""
+    def _call_rank(self, name: str, method: str, *args: Any) -> None:
+        """Call another rank. If it is gone, the error says that this rank needs it for the loop."""
         try:
-            payload = _inbox.get(timeout=waits.WARN_AFTER_S)
-        except Empty:
-            self._select(senders).call(PING).result()
-            return None
-        [message], _ = codec.decode_arguments(*payload)
-        return dict(message)
-
-    def _select(self, names: Collection[str]) -> RoleGroup:
-        wanted = set(names)
-        group = copy.copy(self._role)
-        group._actors = [actor for actor in self._role if actor.name in wanted]
-        return group
+            self._actors[name].call(method, *args).result()
+        except PeerLostError as error:
+            waiting = f"{self._own_name} waits for it in the loop over {self._loop_name}"
+            error.args = (f"{error.reason}, but {waiting}. {_RULE}",)
+            raise
 
     def _warn_of_absence(self, wait: waits.Wait, missing: Collection[str]) -> None:
         names = join_names(sorted(missing), 4)

@@ -218,8 +218,9 @@ class RolloutCollector:
         """Show the loop among this worker's metrics, which `status` and the dashboard read."""
         now = time.monotonic()
         self._next_report_at = now + _REPORT_INTERVAL_S
-        if context.get_identity() is None:
-            return
+        identity = context.get_identity()
+        if identity is None or identity.info.role not in identity.job.roles:
+            return  # No agent reads the reports of a program that has only attached to its job.
         oldest = next(iter(self._calls), None)
         ages = self._window.ages or [0]
         metrics = RolloutMetrics(

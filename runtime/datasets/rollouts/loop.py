@@ -82,7 +82,8 @@ def rollouts(
 
     `state_dict()` is the position after the last batch that the loop has got, and holds no results.
     `break` cancels the calls in flight, and the next `for` goes on at that position. `peer-runtime
-    status` and the dashboard show the loop, and so do the first rank's metrics `rollouts/...`.
+    status` and the dashboard show the loop, if the launcher has started its process. The numbers
+    are the first rank's metrics `rollouts/METHOD/...`.
     """
     if not isinstance(workers, RoleGroup):
         raise MisuseError(

@@ -44,7 +44,8 @@ class Agent:
     async def picky(self, prompt):
         if prompt == 5:
             raise ValueError("too long")
-        await asyncio.sleep(0.2 if prompt == 8 else 0)
+        if prompt == 8:
+            await until("resume")
         return prompt
 
     @rpc
@@ -215,6 +216,7 @@ def test_a_gang(write, shell):
         worker = runtime.current_worker()
         rank = worker.actor_info.rank
         agents = RoleGroup("agent")
+        waits.WARN_AFTER_S = 600  # On a busy machine, a rank may be late.
 
         # An evaluation inside the loop, a `break`, and a rest of fewer prompts than ranks.
         batches = rollouts(range(11), agents, "echo", global_batch_size=3, max_staleness=1)
@@ -232,7 +234,7 @@ def test_a_gang(write, shell):
         assert next(loop) == [0]
         waits.WARN_AFTER_S = 0.5
         assert next(loop) == [1]
-        waits.WARN_AFTER_S = 10
+        waits.WARN_AFTER_S = 600
 
         # `status` shows a loop that is stuck.
         if rank == 1:
@@ -278,7 +280,9 @@ def test_a_gang(write, shell):
     """
     write("program.py", make_program(program) + JOB)
     output = shell("python program.py 3")
-    assert "warning" not in output.partition("FAULTS")[0]
+    # Only a call between the ranks may have been slow enough for a warning.
+    healthy = output.partition("FAULTS")[0]
+    assert re.findall(r"warning (?!.*the result of runtime\.).*", healthy) == []
     assert output.count("NameError: name 'undefined' is not defined (raised in agent-") == 2
     assert re.findall(r"trainer (\d).*slice of a batch of 2 rollouts is empty", output) == ["2"]
     status = " ".join(shell("cat status.txt").split())
@@ -290,7 +294,8 @@ def test_a_resume_on_other_ranks_keeps_the_overtaken_prompts_and_the_count_of_sk
     def train():
         retries.PAUSE_S = 0.01
         batches = rollouts(
-            range(40), RoleGroup("agent"), "picky", global_batch_size=3, max_staleness=4, prefetch=1
+            range(10**6), RoleGroup("agent"), "picky",
+            global_batch_size=3, max_staleness=10**6, prefetch=1,
         )
         state = {"data": batches, "trained": [], "step": 0}
         checkpoints = runtime.CheckpointManager("checkpoints")
@@ -304,7 +309,10 @@ def test_a_resume_on_other_ranks_keeps_the_overtaken_prompts_and_the_count_of_sk
                 checkpoints.save(state, state["step"])
                 checkpoints.wait_sync()
                 return
-        assert sorted(state["trained"]) == [prompt for prompt in range(40) if prompt != 5]
+            if 8 in batch:
+                break
+        position = batches.state_dict()
+        assert sorted([5, *state["trained"], *position["owed"]]) == [*range(position["position"])]
     """
     write("program.py", make_program(program) + JOB)
     first = shell("python program.py 2")

@@ -1,1 +1,1 @@
-"""The SFT and GRPO examples share this code: starting a job, devices, checkpoints and reports."""
+"""Help the examples to start a job, choose devices, save checkpoints and report."""

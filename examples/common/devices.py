@@ -16,7 +16,7 @@ def choose_own_device() -> torch.device:
 
 
 def choose_helper_device() -> torch.device:
-    """Return the device of an evaluator or a rollout.
+    """Return the device of an evaluator or an engine.
 
     The trainers take a host's first GPUs, so helpers take the last. If there are too few they share
     with a trainer, which is allowed, because helpers are in no NCCL group.

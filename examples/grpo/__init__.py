@@ -1,1 +1,1 @@
-"""A tiny transformer learns to add by GRPO. `README.md` says how to run this example."""
+"""A tiny transformer learns by GRPO. `README.md` says how to run this example."""

@@ -1,4 +1,4 @@
-"""Compute the two losses: the supervised one of the warm-up, and that of GRPO."""
+"""Train the model that adds: by a supervised loss in the warm-up, and then by that of GRPO."""
 
 from __future__ import annotations
 
@@ -62,3 +62,15 @@ def compute_policy_loss(model: nn.Module, samples: list[Sample], settings: Setti
     gain = torch.minimum(ratio * advantages, clipped * advantages)
     entropy = -(log_probs.exp() * log_probs).sum(dim=2)
     return -((gain + settings.entropy * entropy) * mask).sum() / mask.sum()
+
+
+def step_optimizer(
+    model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor, rate: float
+) -> None:
+    """Take one optimizer step at the learning rate `rate`. DDP averages the ranks' gradients."""
+    for group in optimizer.param_groups:
+        group["lr"] = rate
+    optimizer.zero_grad()
+    loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()

@@ -10,11 +10,15 @@ import sys
 import torch
 
 from examples.common.devices import choose_own_device, print_device
-from examples.grpo.learning import Sample, compute_policy_loss, compute_supervised_loss
+from examples.grpo.learning import (
+    Sample,
+    compute_policy_loss,
+    compute_supervised_loss,
+    step_optimizer,
+)
 from examples.grpo.model import Adder, sample
 from examples.grpo.problems import QUESTION, decode, encode, list_questions, score_answer, solve
 from examples.grpo.settings import Settings
-from examples.grpo.train import step_optimizer
 from runtime import (
     BatchedDataDict,
     VirtualCluster,

@@ -1,7 +1,4 @@
-"""The parts of the second example that can be called without a job.
-
-The job itself: tests/examples/test_grpo.py.
-"""
+"""The parts of the GRPO example that can be called without a job. `test_grpo.py` runs the job."""
 
 from __future__ import annotations
 

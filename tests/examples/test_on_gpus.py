@@ -5,12 +5,13 @@ example run it without GPUs.
 """
 
 import re
+import shlex
 
 import pytest
 import torch
 
+from tests.rl.job import SMALL, make_options
 from tests.support.gpus import export_standin
-from tests.support.grpo import BRIEF_OPTIONS, BRIEF_SETTINGS
 from tests.support.job import ROOT
 
 EXAMPLES = ROOT / "examples"
@@ -56,25 +57,24 @@ def test_sft_learns_and_resumes_with_the_same_bits(run, gpus, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("gpus", "options", "trainers", "rollouts"),
-    [(1, "", [0], [0, 0]), (8, "--trainers 4", [0, 1, 2, 3], [6, 7])],
+    ("gpus", "trainers", "engines"), [(1, [0], [0, 0]), (8, [0, 1, 2, 3], [6, 7])]
 )
-def test_grpo_shares_one_gpu_or_spreads_over_many(run, options, trainers, rollouts):
-    """`test_grpo.py` shows that it learns on two."""
-    command = f"python {EXAMPLES}/grpo/run.py --fast --out out --steps 3"
-    output = run(f"{command} {options} {' '.join(BRIEF_OPTIONS)}")
-    assert "192 samples used" in output
+def test_grpo_shares_one_gpu_or_spreads_over_many(run, trainers, engines):
+    config = SMALL | {"prompts": 8, "epochs": 1, "evaluate_every": 2}
+    output = run(f"peer-runtime launch {shlex.join(make_options(config, len(trainers)))}")
+    assert "step 2: held-out reward" in output
     assert find_devices(output, "trainer") == [f"cuda:{index}" for index in trainers]
-    assert find_devices(output, "rollout") == [f"cuda:{index}" for index in rollouts]
+    assert find_devices(output, "engine") == [f"cuda:{index}" for index in engines]
 
 
 @pytest.mark.parametrize("gpus", [1, 2])
 def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
     """`tests/integration/test_worker_groups.py` shows that it learns."""
-    program = f"""
+    # The whole warm-up takes a minute. This one ends at the first right answers.
+    program = """
         from examples.grpo import one_program, settings
 
-        one_program.SETTINGS = settings.Settings(**{BRIEF_SETTINGS})
+        one_program.SETTINGS = settings.Settings(warm_reward=0.002, warm_batch=16, groups=4)
         one_program.main(steps=2)
         """
     output = run(f"python {write('brief.py', program)}")

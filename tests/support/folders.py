@@ -13,6 +13,7 @@ TIMEOUTS = {
     "integration": 240,
     "hosts": 240,
     "held": 240,
+    "rl": 600,
     "examples": 480,
     "gpu": 480,
     "libraries": 480,

@@ -1,0 +1,59 @@
+"""The example's trainer and engine, which record what `audit.py` needs, and do nothing else."""
+
+import os
+import zlib
+
+import torch
+import torch.distributed as dist
+
+import runtime
+from examples.grpo import engine, trainer
+from tests.held.job import record
+from tests.rl.services import AuditedTurn
+
+
+def compute_checksum(tensors):
+    flat = torch.cat([tensor.detach().flatten() for tensor in tensors])
+    return zlib.crc32(flat.cpu().numpy().tobytes())
+
+
+class Engine(engine.Engine):
+    def __init__(self):
+        super().__init__()
+        record("start", pid=os.getpid())
+
+    @runtime.rpc
+    async def generate(self, tokens, seed):
+        turn = await super().generate(tokens, seed)
+        checksum = compute_checksum(self.model.parameters())
+        return AuditedTurn(turn.action, turn.log_prob, self.weights.version, checksum)
+
+
+class Trainer(trainer.Trainer):
+    def setup(self):
+        super().setup()
+        record("start", pid=os.getpid())
+
+    def train(self, step, groups):
+        before = self._compute_checksum()
+        super().train(step, groups)
+        after = self._compute_checksum()
+
+        prompts = [group[0].prompt for group in groups]
+        turns = [turn for group in groups for episode in group for turn in episode.turns]
+        used_weights = sorted({(turn.version, turn.checksum) for turn in turns})
+        prompts_by_rank = [None] * dist.get_world_size()
+        dist.all_gather_object(prompts_by_rank, prompts)
+        if dist.get_rank() == 0:
+            record(
+                "step",
+                step=step,
+                before=before,
+                after=after,
+                prompts_by_rank=prompts_by_rank,
+                used_weights=used_weights,
+                master=runtime.master().host,
+            )
+
+    def _compute_checksum(self):
+        return compute_checksum(parameter.full_tensor() for parameter in self.model.parameters())

@@ -1,7 +1,8 @@
 """Make one call of `RoleGroup.call_any`, and fail over if its member is lost.
 
-The `Balancer` chooses the member of each attempt. A call fails over only if it is idempotent or had
-not been sent: once for each other member, and then `retry` times. All attempts share one deadline.
+The `Balancer` chooses the member of each attempt. A call that had been sent fails over only if it
+is idempotent: once for each other member, and then `retry` times. One that had not been sent goes
+on for as long as a member is left. All attempts share one deadline.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ class BalancedCall:
         self._prepared_call = prepared
         self._future = future
         self._calls = calls
-        self._failure_count = 0
+        self._repeats_left = 0
+        """How many more times the call may be sent after a member was lost with it."""
+        if prepared.options.idempotent:
+            self._repeats_left = len(members) - 1 + prepared.options.retry
         self._clock = endpoint.mailbox.loop.time
         self._started_at = self._clock()
 
@@ -60,9 +64,9 @@ class BalancedCall:
         method, payload, options = self._prepared_call
         options = options.shorten_timeout(self._clock() - self._started_at)
         if options.retry:
-            # The caller's own retries would wait for the same member to restart. Ours are used up
-            # only by deaths, and not by a link that keeps breaking.
-            is_retry_next = options.idempotent and self._failure_count >= len(self.members) - 1
+            # The caller's own retries would wait for the same member to restart. Ours wait for the
+            # ruling as those do, or a host that is not yet known to be lost would use them all up.
+            is_retry_next = options.idempotent and self._repeats_left <= options.retry
             options = options._replace(retry=0, awaits_ruling=is_retry_next)
         prepared = submit.PreparedCall(method, payload, options)
 
@@ -74,16 +78,16 @@ class BalancedCall:
     def _on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         """Settle the future, or try again if the member was lost."""
         self._endpoint.balancer.record_answer(call, error)
-        if is_callee_lost(error) and self._may_fail_over(call):
-            self._failure_count += 1
+        may_fail_over = False
+        if is_callee_lost(error) and not self._future.done():
+            if call.link is None:  # Its lookup has found that the member is gone.
+                self.members = tuple(name for name in self.members if name != call.target)
+                may_fail_over = bool(self.members)
+            else:
+                may_fail_over = self._repeats_left > 0
+                self._repeats_left -= 1
+
+        if may_fail_over:
             self.start()
         else:
             self._future.settle(value, error)
-
-    def _may_fail_over(self, call: OutgoingCall) -> bool:
-        options = self._prepared_call.options
-        limit = len(self.members) - 1
-        if options.idempotent:
-            limit += options.retry
-        may_repeat = options.idempotent or call.link is None
-        return may_repeat and self._failure_count < limit and not self._future.done()

@@ -81,8 +81,8 @@ class Balancer:
         """Return the routes to `members`, and look for those that have no link."""
         routes = [self._routes.get_or_create(name) for name in members]
         for route in routes:
-            if not route.is_balanced:
-                route.is_balanced = True
+            if not route.is_watched:
+                route.is_watched = True
                 if route.address is None:
                     route.state = _READY
                     self._loop.call_later(_GRACE_S, self._end_grace, route)
@@ -98,7 +98,7 @@ class Balancer:
         This is for senders that choose by rules of their own. It also has the member watched.
         """
         route = self._routes.find(name)
-        if route is None or not route.is_balanced or self._needs_lookup(route):
+        if route is None or not route.is_watched or self._needs_lookup(route):
             self._loop.call_soon_threadsafe(self.watch, [name])
         return route is not None and route.address is not None and route.state is not _READY
 
@@ -116,7 +116,7 @@ class Balancer:
         address = route.address
         assert address is not None
         is_ready = not address.incarnation  # Only a restart loses a broadcast.
-        if route.is_balanced or not is_ready:
+        if route.is_watched or not is_ready:
             try:
                 reason, route.concurrency = await self._ask(address, 0.0, _PROBE_TIMEOUT_S)
                 is_ready = not reason
@@ -142,7 +142,7 @@ class Balancer:
             if not reason:
                 route.state = _READY
                 self._move_calls_soon()
-            elif route.is_balanced and address.incarnation and not has_warned:
+            elif route.is_watched and address.incarnation and not has_warned:
                 has_warned = True
                 logger.warning("%s is passed over for other workers, since %s", route.name, reason)
 
@@ -246,8 +246,9 @@ class Balancer:
             # Thousands of calls may wait for minutes, and one look serves for all of a kind.
             kinds_that_stay = set()
             for call in list(line):
-                kind = (call.members, call.method, call.affinity is None)
-                if call.attempt.link is not None or call.attempt.callback is None:
+                attempt = call.attempt
+                kind = (call.members, call.method, call.affinity is None, _may_leave(attempt))
+                if attempt.route is not route or not _is_waiting(attempt):
                     del line[call]
                 elif route.state is not _READY and kind not in kinds_that_stay:
                     better = self._find_better(call)
@@ -268,8 +269,10 @@ class Balancer:
         if call.affinity is not None:
             if self._can_keep_keys(route):
                 return None
-            has_key_moved = call.affinity.route is not route
-            return call.affinity.route if has_key_moved else best
+            # An earlier call of the key may have moved already.
+            own = call.affinity.route
+            has_key_moved = own is not None and own is not route and own.name in call.members
+            return own if has_key_moved else best
         if route.state is _STARTING:
             has_room = not _is_saturated(best, call.method)
             return best if has_room and _may_leave(call.attempt) else None
@@ -289,8 +292,12 @@ def _is_saturated(route: Route, method: str) -> bool:
     return all(call.callback is not None for call in latest_calls.copy())
 
 
+def _is_waiting(attempt: OutgoingCall) -> bool:
+    """Return whether a call is still wanted, and has not been sent."""
+    return attempt.link is None and attempt.callback is not None
+
+
 def _may_leave(attempt: OutgoingCall) -> bool:
     """Return whether a call is unsent, and no later call to its member counts on following it."""
-    is_unsent = attempt.link is None and attempt.callback is not None
     is_last: bool = attempt.id > attempt.route.last_queued_direct_id
-    return is_unsent and is_last
+    return _is_waiting(attempt) and is_last

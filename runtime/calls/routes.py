@@ -95,8 +95,8 @@ class Route:
 
         # These are for `balancer.Balancer`.
         self.state = MemberState.STARTING
-        self.is_balanced = False
-        """True once the callee was among the members for a balanced call."""
+        self.is_watched = False
+        """True once the balancer keeps track of the callee. The route is then never removed."""
         self.next_lookup_at = 0.0
         self.concurrency: dict[str, int] = {}
         """How many calls the callee runs at once, for each method that has a limit."""
@@ -140,7 +140,7 @@ class Route:
     def is_unused(self) -> bool:
         """Return whether the route has no link, is getting none, and holds nothing of value."""
         has_no_link = self.link is None and self.task is None
-        return has_no_link and not self._open_broadcasts and not self.is_balanced
+        return has_no_link and not self._open_broadcasts and not self.is_watched
 
     def close(self) -> None:
         """Forget the link, which has ended, and what was in flight on it."""

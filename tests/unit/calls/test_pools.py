@@ -7,6 +7,7 @@ import gc
 import pickle
 import random
 from collections import Counter, defaultdict
+from itertools import pairwise
 
 import pytest
 import torch
@@ -147,6 +148,20 @@ async def test_a_call_to_all_members_still_comes_after_the_calls_before_it(pool)
     assert [label for _, label in pool.log] == ["add", "add", "total"] * 4
 
 
+async def test_a_call_that_has_to_stay_does_not_hold_back_later_ones(pool):
+    group = RoleGroup("w")
+    earlier = [group.call_any("work") for _ in range(4)]
+    total = group.call("work")
+    later = [group.call_any("work") for _ in range(40)]
+    await asyncio.sleep(5)
+    await pool.start(2)
+    assert await count_ranks(later) == {2: 40}
+
+    await pool.start(0, 1, 3)
+    await total
+    assert len(await count_ranks(earlier)) == 4
+
+
 async def test_a_waiting_call_keeps_its_deadline_and_can_be_cancelled(pool):
     group = RoleGroup("w").options(timeout=10)
     futures = [group.call_any("work", number, 60) for number in range(4)]
@@ -170,6 +185,31 @@ async def test_a_retry_does_not_wait_for_its_own_member_to_restart(pool):
     await pool.kill(1 - first)
     await pool.start(first)
     assert await count_ranks([future]) == {first: 1}
+
+
+async def test_a_member_that_is_gone_costs_a_call_only_one_attempt(pool):
+    await pool.start(0)
+    group = RoleGroup("w")[:2].options(idempotent=True)
+    futures = [group.call_any("work", 0, 10) for _ in range(2)]
+    await asyncio.sleep(1)
+    await pool.kill(0, for_good=True)
+    await asyncio.sleep(5)
+    await pool.start(1)
+    assert await count_ranks(futures) == {1: 2}
+
+    await pool.kill(1, for_good=True)
+    with pytest.raises(PeerLostError):
+        await group.call_any("work")
+
+
+async def test_a_member_that_is_gone_leaves_the_calls_to_one_without_its_broadcast(pool):
+    await pool.start(0, 1)
+    await pool.kill(1)
+    await pool.start(1, has_lost_weights=True)
+    future = RoleGroup("w")[:2].options(idempotent=True).call_any("work", 0, 10)
+    await asyncio.sleep(1)
+    await pool.kill(0, for_good=True)
+    assert await count_ranks([future]) == {1: 1}
 
 
 async def test_a_call_that_kills_each_member_runs_out_of_retries(pool):
@@ -280,6 +320,16 @@ async def test_slices_of_a_role_have_keys_of_their_own(pool):
     assert sorted((await count_ranks(futures)).values()) == [5, 5]
 
 
+async def test_a_waiting_call_does_not_follow_its_key_out_of_its_slice(pool):
+    episode = RoleGroup("w").options(affinity="a")
+    first_half = episode[:2].call_any("work")
+    await asyncio.sleep(1)
+    await pool.start(3)
+    assert await episode[2:].call_any("work") == 3
+    await pool.start(1)
+    assert await first_half == 1
+
+
 async def test_an_affinity_and_the_other_options_leave_each_other_alone(pool):
     await pool.start(0, 1, 2, 3)
 
@@ -359,5 +409,5 @@ async def test_episodes_keep_their_process_through_random_deaths(pool, seed):
 
     await asyncio.gather(kill_and_restart(), *map(play, range(12)))
     for turns in turns_by_key.values():
-        for (peer, _), (next_peer, answered_at) in zip(turns, turns[1:], strict=False):
+        for (peer, _), (next_peer, answered_at) in pairwise(turns):
             assert peer == next_peer or died_at[peer] < answered_at

@@ -18,23 +18,18 @@ class FirstResults:
 
     def __init__(self, actor_name: str, readiness: Readiness) -> None:
         self.is_watching = False
-        self.lost_weights = LostWeights(actor_name, readiness)
+        self._lost_weights = LostWeights(actor_name, readiness)
         self._on_first_result: Callable[[], None] | None = None
         self._lock = threading.Lock()
 
-    @property
-    def on_first_result(self) -> Callable[[], None] | None:
-        """Return what is called once, on the handler's thread, before the first result is sent."""
-        return self._on_first_result
-
-    @on_first_result.setter
-    def on_first_result(self, callback: Callable[[], None]) -> None:
+    def call_at_first_result(self, callback: Callable[[], None]) -> None:
+        """Have `callback` called once, on the handler's thread, before the first result is sent."""
         self._on_first_result = callback
         self.is_watching = True
 
     def expect_broadcasts(self, load_methods: Iterable[str]) -> None:
         """Watch until each of `load_methods` has run, since this process was restarted."""
-        self.lost_weights.expect(load_methods)
+        self._lost_weights.expect(load_methods)
         self.is_watching = True
 
     def note_result(self, method: ExportedMethod) -> None:
@@ -45,5 +40,5 @@ class FirstResults:
             if self._on_first_result is not None:
                 self._on_first_result()
                 self._on_first_result = None
-            self.lost_weights.note_result(method.name)
-            self.is_watching = bool(self.lost_weights.load_methods)
+            self._lost_weights.note_result(method.name)
+            self.is_watching = bool(self._lost_weights.load_methods)

@@ -141,7 +141,7 @@ class Node(Service):
         node = cls(transport, identity, runner=runner, prepare=prepare)
         node.endpoint.has_user_loop = True
         record_answer = partial(set_worker_flag, spec.address, "answered")
-        node.endpoint.first_results.on_first_result = record_answer
+        node.endpoint.first_results.call_at_first_result(record_answer)
         return node
 
     @classmethod

@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import signal
 import sys
+from collections import Counter
 
 import pytest
 import torch
@@ -95,6 +96,12 @@ def test_it_can_call_itself_but_has_no_other_roles():
     assert me.call("add", 1, 2).result() == 3
     with pytest.raises(runtime.MisuseError, match="no role 'engine'; its roles are: default"):
         runtime.RoleGroup("engine")
+
+
+def test_a_worker_group_is_refused():
+    runtime.init(config={})
+    with pytest.raises(runtime.MisuseError, match=r"leave out runtime\.init\(\)"):
+        runtime.WorkerGroup(runtime.VirtualCluster([1]), runtime.WorkerBuilder(Counter))
 
 
 def test_it_is_never_killed_for_a_handler():

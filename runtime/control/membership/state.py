@@ -255,8 +255,9 @@ class JobState:
         """Raise unless the job runs, and starts its workers itself."""
         if self.settings.embedded:
             raise MisuseError(
-                "roles cannot be added to a job of torchrun, srun or mpirun; "
-                "start it with peer-runtime launch"
+                "a job of runtime.init() starts no processes, so no role or worker group can be "
+                "added to it: leave out runtime.init(), and run the program by itself or with "
+                "peer-runtime launch"
             )
         if self.stage != "running":
             raise Closed(f"the job is {self.stage}: no role is added")

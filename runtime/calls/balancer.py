@@ -115,7 +115,8 @@ class Balancer:
         """Find out whether the process that `route` is about to open a link to is ready."""
         address = route.address
         assert address is not None
-        is_ready = not address.incarnation  # Only a restart loses a broadcast.
+        # Without an answer, this stands. Only a restart loses a broadcast.
+        is_ready = not address.incarnation or address.peer == route.ready_peer
         if route.is_watched or not is_ready:
             try:
                 reason, route.concurrency = await self._ask(address, 0.0, _PROBE_TIMEOUT_S)
@@ -124,8 +125,7 @@ class Balancer:
                 logger.debug("%s has not answered the readiness probe: %s", address.peer, error)
 
         if is_ready:
-            route.state = _READY
-            self._move_calls_soon()
+            self._mark_ready(route, address)
         else:
             route.state = MemberState.UNREADY
             self._spawn_task(self._wait_until_ready(route, address), f"wait for {address.peer}")
@@ -140,11 +140,15 @@ class Balancer:
                 await asyncio.sleep(_GRACE_S)
                 continue
             if not reason:
-                route.state = _READY
-                self._move_calls_soon()
+                self._mark_ready(route, address)
             elif route.is_watched and address.incarnation and not has_warned:
                 has_warned = True
                 logger.warning("%s is passed over for other workers, since %s", route.name, reason)
+
+    def _mark_ready(self, route: Route, address: PeerAddress) -> None:
+        route.state = _READY
+        route.ready_peer = address.peer
+        self._move_calls_soon()
 
     async def _ask(
         self, address: PeerAddress, wait_s: float, timeout: float | None
@@ -172,12 +176,14 @@ class Balancer:
         """Return the route for a new call. Among equals, the first one wins."""
         if affinity is not None:
             own = affinity.route
-            if own is not None and own in routes:
-                # An earlier call of the key may wait there. The two have to move together.
-                has_waiting_calls = own.state is _STARTING and own in self._waiting
-                if has_waiting_calls or self._can_keep_keys(own):
-                    return own
-            return self._find_best(routes, method)
+            if own is None or own not in routes:
+                return self._find_best(routes, method)
+            # An earlier call of the key may wait there. The two have to move together.
+            has_waiting_calls = own.state is _STARTING and own in self._waiting
+            if has_waiting_calls or self._can_keep_keys(own):
+                return own
+            best = self._find_best(routes, method)
+            return best if best.state < own.state else own
 
         best = self._find_best(routes, method)
         starting = [route for route in routes if route.state is _STARTING]
@@ -299,5 +305,8 @@ def _is_waiting(attempt: OutgoingCall) -> bool:
 
 def _may_leave(attempt: OutgoingCall) -> bool:
     """Return whether a call is unsent, and no later call to its member counts on following it."""
-    is_last: bool = attempt.id > attempt.route.last_queued_direct_id
-    return _is_waiting(attempt) and is_last
+    direct_calls = attempt.route.direct_calls
+    while direct_calls and not _is_waiting(direct_calls[-1]):
+        direct_calls.pop()
+    is_followed = bool(direct_calls) and direct_calls[-1].id > attempt.id
+    return _is_waiting(attempt) and not is_followed

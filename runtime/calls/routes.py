@@ -102,8 +102,10 @@ class Route:
         """How many calls the callee runs at once, for each method that has a limit."""
         self.latest_calls: dict[str, deque[OutgoingCall]] = {}
         """The last few balanced calls of each such method."""
-        self.last_queued_direct_id = 0
-        """The id of the user's last call that had to wait here, and is for this callee alone."""
+        self.direct_calls: list[OutgoingCall] = []
+        """The user's calls for this callee alone that have had to wait for its link."""
+        self.ready_peer = ""
+        """The last process of the callee that was found ready. A process stays so."""
 
         self._transmit = transmit
         self._window_bytes: float = SEND_WINDOW_BYTES
@@ -129,6 +131,7 @@ class Route:
         """Send on `link` from now on, beginning with the calls that wait."""
         self.link = link
         self.losses_sent = 0
+        self.direct_calls.clear()
         self._window_bytes = SEND_WINDOW_BYTES if has_window else math.inf
         self._flush_queue()
         # A handler's calls ignore the send window, so its later ones would overtake these.
@@ -227,8 +230,9 @@ class Route:
         else:
             self._queue[call] = None
             self.bytes_waiting += call.size
-            if not call.options.is_balanced and not call.method.startswith(RESERVED_PREFIX):
-                self.last_queued_direct_id = call.id
+            is_direct = not call.options.is_balanced and not call.method.startswith(RESERVED_PREFIX)
+            if is_direct and self.link is None:
+                self.direct_calls.append(call)
 
     def _is_window_open(self) -> bool:
         return self.bytes_in_flight < self._window_bytes
@@ -319,6 +323,7 @@ class Route:
         self._calls_behind_gpu_copy = {}
         self._calls_behind_argument = {}
         self._unordered_calls = {}
+        self.direct_calls.clear()
         self.bytes_waiting = 0
         self._run_window_callbacks()
         return calls

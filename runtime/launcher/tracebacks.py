@@ -7,8 +7,7 @@ names the workers. Other workers' output never waits, and the log files have eve
 Warnings of workers and messages of agents are never held back. Once the screen has enough that
 differ only in their numbers, further ones are left out, and the same message names who sent them.
 
-Once the restarts of a service are thinned out, so are its tracebacks, and its crash dumps stay in
-the logs.
+Once the restarts of a service are thinned out, so are its tracebacks and its crash dumps.
 """
 
 from __future__ import annotations
@@ -167,6 +166,7 @@ class TracebackFolder:
             if event.is_repeat:
                 self._roles_that_keep_crashing.add(event.name)
             else:
+                self._roles_that_keep_crashing.discard(event.name)
                 self._shown_by_signature.clear()  # Each attempt shows its own errors.
         elif held is not None and not held.is_in_frames:
             self._release(event.name)  # What the worker does next must not overtake it.

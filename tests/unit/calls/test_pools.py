@@ -14,6 +14,7 @@ import torch
 
 from runtime.calls import affinity
 from runtime.calls.group import RoleGroup
+from runtime.calls.readiness import PROBE_METHOD
 from runtime.calls.stub import remote
 from runtime.errors import MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
@@ -162,6 +163,14 @@ async def test_a_call_that_has_to_stay_does_not_hold_back_later_ones(pool):
     assert len(await count_ranks(earlier)) == 4
 
 
+async def test_a_direct_call_that_is_given_up_holds_nothing_back(pool):
+    group = RoleGroup("w")
+    futures = [group.call_any("work") for _ in range(8)]
+    await group.options(timeout=1, return_exceptions=True).call("work")
+    await pool.start(0)
+    assert await count_ranks(futures) == {0: 8}
+
+
 async def test_a_waiting_call_keeps_its_deadline_and_can_be_cancelled(pool):
     group = RoleGroup("w").options(timeout=10)
     futures = [group.call_any("work", number, 60) for number in range(4)]
@@ -256,6 +265,7 @@ async def test_members_without_their_broadcast_are_called_if_there_is_no_other(p
     await pool.start(0, 1, has_lost_weights=True)
     group = RoleGroup("w")[:2]
     assert (await count_ranks([group.call_any("work") for _ in range(4)])).total() == 4
+    assert len({await group.options(affinity="a").call_any("work") for _ in range(4)}) == 1
 
 
 async def test_a_member_that_is_gone_is_not_looked_up_for_each_call(pool):
@@ -290,6 +300,25 @@ async def test_a_key_stays_through_errors_and_a_broken_link(pool):
     assert await episode.call_any("work") == rank
 
     pool.job.directory.exit_cause_delay_s = 1.5
+    link = episode._endpoint.caller.routes.find(f"w-{rank}").link
+    link.close()
+    episode._endpoint.on_link_lost(link, "reset")
+    assert await episode.call_any("work") == rank
+
+
+async def test_a_key_stays_with_a_restarted_member_that_is_slow_after_a_broken_link(pool):
+    await pool.start(0, 1)
+    await pool.kill(0, 1)
+    await pool.start(0, 1)
+    episode = RoleGroup("w")[:2].options(affinity="a")
+    rank = await episode.call_any("work")
+
+    async def answer_late(wait_s):
+        await asyncio.sleep(5)
+        return "", {}
+
+    pool.endpoints[rank].unexport(PROBE_METHOD)
+    pool.endpoints[rank].export(PROBE_METHOD, answer_late)
     link = episode._endpoint.caller.routes.find(f"w-{rank}").link
     link.close()
     episode._endpoint.on_link_lost(link, "reset")

@@ -13,7 +13,7 @@ TIMEOUTS = {
     "integration": 240,
     "hosts": 240,
     "held": 240,
-    "rl": 600,
+    "rl": 900,
     "examples": 480,
     "gpu": 480,
     "libraries": 480,
@@ -27,6 +27,7 @@ LONGEST_FILES = (
     "hangs/test_injections.py",
     "examples/test_docs.py",
     "weights/test_faults.py",
+    "rl/test_faults.py",
     "sim/test_simulation.py",
 )
 

@@ -284,6 +284,7 @@ def test_a_gang(write, shell):
     healthy = output.partition("FAULTS")[0]
     assert re.findall(r"warning (?!.*the result of runtime\.).*", healthy) == []
     assert output.count("NameError: name 'undefined' is not defined (raised in agent-") == 2
+    assert re.search(r"(?m)^\[trainer 0\] +return undefined$", output)  # a traceback, line by line
     assert re.findall(r"trainer (\d).*slice of a batch of 2 rollouts is empty", output) == ["2"]
     status = " ".join(shell("cat status.txt").split())
     assert re.search(r"trainer-0: held\(\): 1 in flight, the oldest for .* \(position 2\)", status)

@@ -164,10 +164,10 @@ class RolloutCollector:
             self._warned_of.add(type(error))
             log.warning(
                 "%s has failed for %s, which is repeated. Further errors of this type are only "
-                "counted. %s",
+                "counted",
                 self._name,
                 self._describe(prompt),
-                error,
+                exc_info=error,
             )
 
     def _check_outage(self, is_failing: bool) -> None:

@@ -1,103 +1,117 @@
-"""The generators: each holds a copy of the model, keeps it up to date, and completes prompts."""
+"""The generators: each holds a copy of the model, keeps it up to date, and answers problems."""
 
-from typing import NamedTuple
+import asyncio
+import random
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from typing import Any
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GenerationConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
 import runtime
-from grpo import compute_log_probs, pad
+from grpo import Completion, Sample, assign_advantages, pad
+from task import compute_reward
 
 WEIGHTS = "policy"
 """The name under which the trainers publish their weights."""
 
-
-class Completion(NamedTuple):
-    """The tokens that were generated for one prompt."""
-
-    tokens: list[int]
-    finished: bool
-    """Whether the model has ended with a stop token, rather than being cut off."""
-    version: int
-    """The version of the weights that generated the tokens."""
+Problem = dict[str, Any]
+"""What `load_problems` lists. Only the reward reads more than the chat under "messages"."""
 
 
 class Generator:
     """A worker that answers the trainers' calls. After a restart it fetches the weights again."""
 
     def __init__(self) -> None:
-        config = runtime.current_worker().job_info.user_config
-        self.max_new_tokens = config["max_new_tokens"]
-        self.stop_tokens = find_stop_tokens(config["model"])
-        if config["engine"] == "transformers":
-            self.engine = TransformersEngine(config["model"], WEIGHTS, self.stop_tokens)
-        elif config["engine"] == "vllm":
+        self.config = SimpleNamespace(**runtime.current_worker().job_info.user_config)
+        self.tokenizer = AutoTokenizer.from_pretrained(self.config.model)
+        if self.config.engine == "transformers":
+            self.engine = TransformersEngine(self.config, self.tokenizer.eos_token_id)
+        elif self.config.engine == "vllm":
             from vllm_engine import VllmEngine
 
-            self.engine = VllmEngine(config["model"], WEIGHTS, self.stop_tokens)
+            self.engine = VllmEngine(self.config, WEIGHTS)
         else:
-            raise ValueError(f'engine is {config["engine"]!r}: write "transformers" or "vllm"')
+            raise ValueError(f'engine is {self.config.engine!r}: write "transformers" or "vllm"')
+
+    async def teardown(self) -> None:
+        self.engine.shutdown()
 
     @runtime.rpc
-    def generate(
-        self, prompts: list[list[int]], seeds: list[int], temperature: float
-    ) -> list[Completion]:
-        """Fetch the newest weights, and return one completion for each prompt."""
-        version = self.engine.update()
-        # The seeds are divided among the generators like the prompts, so each has a different
-        # first one. The engine takes one seed for its whole batch.
-        rows = self.engine.generate(prompts, temperature, self.max_new_tokens, seeds[0])
-        return [Completion(tokens, tokens[-1] in self.stop_tokens, version) for tokens in rows]
+    async def sample_group(self, problem: Problem) -> list[Sample]:
+        """Return several answers to one problem, with their advantages."""
+        group = await self.answer([problem] * self.config.group_size, self.config.temperature)
+        assign_advantages(group)
+        return group
 
     @runtime.rpc
-    def compute_log_probs(self, tokens: list[int]) -> list[float]:
-        """Fetch the newest weights, and return the log-probability of each token but the first."""
-        self.engine.update()
-        return self.engine.compute_log_probs(tokens)
+    async def answer(self, problems: list[Problem], temperature: float = 0.0) -> list[Sample]:
+        """Fetch the newest weights, and return a scored answer to each problem."""
+        version = await self.engine.receiver.update_async()
+        chats = [problem["messages"] for problem in problems]
+        prompts = self.tokenizer.apply_chat_template(
+            chats, add_generation_prompt=True, return_dict=False
+        )
+        # With this seed, it makes no difference which generator gets the call.
+        seed = random.Random(f"{self.config.seed}/{version}/{prompts}").getrandbits(31)
+        completions = await self.engine.generate(prompts, temperature, seed)
+
+        samples = []
+        for problem, prompt, completion in zip(problems, prompts, completions, strict=True):
+            text = self.tokenizer.decode(completion.tokens, skip_special_tokens=True)
+            reward = compute_reward(problem, text, completion.finished)
+            samples.append(Sample(prompt, completion, text, reward))
+        return samples
 
 
 class TransformersEngine:
-    """Generates with transformers. `VllmEngine` has the same methods."""
+    """Generates with transformers, for one call at a time. `VllmEngine` has the same methods."""
 
-    def __init__(self, model: str, weights: str, stop_tokens: list[int]) -> None:
+    def __init__(self, config: SimpleNamespace, end_token: int) -> None:
         device, dtype = choose_device_and_dtype()
-        self.model = AutoModelForCausalLM.from_pretrained(model, dtype=dtype).to(device)
+        self.model = AutoModelForCausalLM.from_pretrained(config.model, dtype=dtype).to(device)
+        of_model = self.model.generation_config.eos_token_id or []
+        self.stop_tokens = [end_token, *(of_model if isinstance(of_model, list) else [of_model])]
         # A model's own defaults, such as top-p or a repetition penalty, would draw the samples
         # from another distribution than the one that is trained. So would the library's top-k.
         self.model.generation_config = GenerationConfig(
-            eos_token_id=stop_tokens, pad_token_id=stop_tokens[0]
+            max_new_tokens=config.max_new_tokens,
+            eos_token_id=self.stop_tokens,
+            pad_token_id=end_token,
+            return_dict_in_generate=True,
+            output_scores=True,
         )
-        self.stop_tokens = stop_tokens
-        self.receiver = runtime.WeightReceiver(weights, self.model)
+        self.receiver = runtime.WeightReceiver(WEIGHTS, self.model)
+        self.thread = ThreadPoolExecutor(max_workers=1)
 
-    def update(self) -> int:
-        """Fetch the newest weights, and return their version."""
-        return self.receiver.update()
+    def shutdown(self) -> None:
+        self.thread.shutdown(cancel_futures=True)
 
-    def generate(
-        self, prompts: list[list[int]], temperature: float, max_new_tokens: int, seed: int
-    ) -> list[list[int]]:
-        """Return the tokens that follow each prompt. A temperature of 0 is greedy."""
+    async def generate(
+        self, prompts: list[list[int]], temperature: float, seed: int
+    ) -> list[Completion]:
+        """Return a completion for each prompt. A temperature of 0 is greedy."""
+        return await asyncio.wrap_future(self.thread.submit(self.run, prompts, temperature, seed))
+
+    def run(self, prompts: list[list[int]], temperature: float, seed: int) -> list[Completion]:
         torch.manual_seed(seed)
         sampling = {}
         if temperature > 0:
             sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
         tokens, mask = pad(prompts, "left", self.model.device)
-        output = self.model.generate(
-            tokens, attention_mask=mask, max_new_tokens=max_new_tokens, **sampling
-        )
-        rows = output[:, tokens.shape[1] :].tolist()
-        return [self.strip_padding(row) for row in rows]
+        output = self.model.generate(tokens, attention_mask=mask, **sampling)
+        rows = output.sequences[:, tokens.shape[1] :]
+        # The scores are the logits that were sampled from, so they include the temperature.
+        log_probs = self.model.compute_transition_scores(rows, output.scores, normalize_logits=True)
+        return list(map(self.strip_padding, rows.tolist(), log_probs.tolist()))
 
-    def compute_log_probs(self, tokens: list[int]) -> list[float]:
-        return compute_log_probs(self.model, tokens)
-
-    def strip_padding(self, tokens: list[int]) -> list[int]:
-        """Return the tokens up to and including the first stop token."""
-        for index, token in enumerate(tokens):
+    def strip_padding(self, tokens: list[int], log_probs: list[float]) -> Completion:
+        """Return the completion up to and including its first stop token."""
+        for length, token in enumerate(tokens, start=1):
             if token in self.stop_tokens:
-                return tokens[: index + 1]
-        return tokens
+                return Completion(tokens[:length], log_probs[:length], finished=True)
+        return Completion(tokens, log_probs, finished=False)
 
 
 def choose_device_and_dtype() -> tuple[torch.device, torch.dtype]:
@@ -105,22 +119,3 @@ def choose_device_and_dtype() -> tuple[torch.device, torch.dtype]:
     if runtime.current_worker().job_info.accelerator_type == "CPU":
         return torch.device("cpu"), torch.float32
     return torch.device("cuda", torch.cuda.current_device()), torch.bfloat16
-
-
-def find_stop_tokens(model: str) -> list[int]:
-    """Return the tokens that end an answer: the tokenizer's, and any that the model adds."""
-    tokens = [AutoTokenizer.from_pretrained(model).eos_token_id]
-    of_model = load_generation_config(model).eos_token_id
-    if isinstance(of_model, list):
-        tokens.extend(of_model)
-    elif of_model is not None:
-        tokens.append(of_model)
-    return sorted(set(tokens))
-
-
-def load_generation_config(model: str) -> GenerationConfig:
-    """Return the model's defaults for generation, which not every model has a file for."""
-    try:
-        return GenerationConfig.from_pretrained(model)
-    except OSError:
-        return GenerationConfig.from_model_config(AutoConfig.from_pretrained(model))

@@ -1,10 +1,14 @@
 """Generation with vLLM, for `engine = "vllm"`. It needs vLLM 0.32, which is no dependency."""
 
-import random
+import asyncio
+import uuid
+from types import SimpleNamespace
 
-from vllm import LLM, SamplingParams
+from vllm import AsyncEngineArgs, SamplingParams
+from vllm.v1.engine.async_llm import AsyncLLM
 
 import runtime
+from grpo import Completion
 from runtime.integrations.vllm import VllmWeightReceiver
 
 MAX_MODEL_LENGTH = 512
@@ -12,45 +16,42 @@ MAX_MODEL_LENGTH = 512
 
 
 class VllmEngine:
-    """Generates with vLLM. `TransformersEngine` has the same methods."""
+    """Generates with vLLM, which batches the calls. `TransformersEngine` has the same methods."""
 
-    def __init__(self, model: str, weights: str, stop_tokens: list[int]) -> None:
+    def __init__(self, config: SimpleNamespace, weights: str) -> None:
         is_on_cpu = runtime.current_worker().job_info.accelerator_type == "CPU"
-        self.llm = LLM(
-            model,
+        arguments = AsyncEngineArgs(
+            model=config.model,
             dtype="float32" if is_on_cpu else "bfloat16",
             max_model_len=MAX_MODEL_LENGTH,
             enforce_eager=is_on_cpu,  # Compiling for the CPU would take longer than it saves.
             generation_config="vllm",  # The model's own defaults would change the distribution.
+            logprobs_mode="processed_logprobs",  # These include the temperature.
             weight_transfer_config={"backend": "peer_runtime"},
         )
-        self.stop_tokens = stop_tokens
+        self.llm = AsyncLLM.from_engine_args(arguments)
+        self.max_new_tokens = config.max_new_tokens
         self.receiver = VllmWeightReceiver(weights, self.llm)
 
-    def update(self) -> int:
-        """Fetch the newest weights, and return their version."""
-        return self.receiver.update()
+    def shutdown(self) -> None:
+        self.llm.shutdown()
 
-    def generate(
-        self, prompts: list[list[int]], temperature: float, max_new_tokens: int, seed: int
-    ) -> list[list[int]]:
-        """Return the tokens that follow each prompt. A temperature of 0 is greedy."""
-        # Equal prompts with one seed would get equal completions, so each draws a seed of its own.
-        seeds = random.Random(seed)
-        sampling = [
-            SamplingParams(
-                temperature=temperature,
-                max_tokens=max_new_tokens,
-                stop_token_ids=self.stop_tokens,
-                seed=seeds.getrandbits(63),
-            )
-            for _ in prompts
+    async def generate(
+        self, prompts: list[list[int]], temperature: float, seed: int
+    ) -> list[Completion]:
+        """Return a completion for each prompt. A temperature of 0 is greedy."""
+        # Equal prompts with one seed would get equal completions, so each has a seed of its own.
+        requests = [
+            self.complete(prompt, temperature, seed + index) for index, prompt in enumerate(prompts)
         ]
-        outputs = self.llm.generate(prompts, sampling, use_tqdm=False)
-        return [list(output.outputs[0].token_ids) for output in outputs]
+        return await asyncio.gather(*requests)
 
-    def compute_log_probs(self, tokens: list[int]) -> list[float]:
-        sampling = SamplingParams(max_tokens=1, prompt_logprobs=0)
-        (output,) = self.llm.generate([tokens], sampling, use_tqdm=False)
-        scored = zip(tokens[1:], output.prompt_logprobs[1:], strict=True)
-        return [by_token[token].logprob for token, by_token in scored]
+    async def complete(self, prompt: list[int], temperature: float, seed: int) -> Completion:
+        sampling = SamplingParams(
+            temperature=temperature, max_tokens=self.max_new_tokens, logprobs=0, seed=seed
+        )
+        updates = self.llm.generate({"prompt_token_ids": prompt}, sampling, uuid.uuid4().hex)
+        *_, output = [update.outputs[0] async for update in updates]
+        scored = zip(output.token_ids, output.logprobs, strict=True)
+        log_probs = [by_token[token].logprob for token, by_token in scored]
+        return Completion(list(output.token_ids), log_probs, output.finish_reason == "stop")

@@ -45,7 +45,9 @@ def start(launch, model, tmp_path):
     """Copy the example, change its task and sizes, and return a function that launches it."""
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("out"))
     shutil.copy(PROGRAMS / "task.py", tmp_path)
+    shutil.copy(PROGRAMS / "recording.py", tmp_path)
     text = (tmp_path / "job.toml").read_text()
+    text = text.replace("trainer:Trainer", "recording:RecordingTrainer")
     for key, value in SETTINGS.items():
         text = re.sub(rf"(?m)^{key} = \S+", f"{key} = {value}", text)
     (tmp_path / "job.toml").write_text(text)
@@ -76,7 +78,7 @@ def kill_worker(job, name):
 
 
 def list_gaps(job):
-    return [float(gap) for gap in re.findall(r"log-probabilities differ by (\S+)", job.out)]
+    return [float(gap) for gap in re.findall(r"log-prob gap (\S+)", job.out)]
 
 
 def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, tmp_path):
@@ -110,13 +112,11 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
     assert "edited, and resumed step 3" in job.out, job.describe()
     assert re.findall(r"step (\d)/5", job.out) == ["1", "2", "3", "4"]
     assert "wrote step 4 from memory" in job.err, job.describe()
-    assert max(list_gaps(job)) < 1e-4
     assert not (tmp_path / "out" / "model").exists()
 
     job = start("config.steps=5", "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
     assert "resumed step 4" in job.out
-    assert max(list_gaps(job)) < 1e-4
     assert "replayed 5 steps" in shell(f"python {PROGRAMS}/replay.py {model} 1e-3", timeout=WAIT_S)
 
     other_model = shutil.copytree(model, tmp_path / "other-model")
@@ -127,9 +127,10 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
 
 
 def test_the_generators_follow_an_adapter(start, tmp_path):
-    job = start("config.steps=2", "config.lora=4", "roles.generator.total=1")
+    on_policy = "config.max_staleness=0"
+    job = start("config.steps=2", "config.lora=4", on_policy, "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
-    assert len(list_gaps(job)) == 3
+    assert len(list_gaps(job)) == 2
     assert max(list_gaps(job)) < 1e-4
     adapter = load_file(tmp_path / "out" / "adapter" / "adapter_model.safetensors")
     assert all(values.any() for values in adapter.values())

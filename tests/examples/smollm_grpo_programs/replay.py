@@ -4,6 +4,7 @@ There is one process, one sample in each pass, no padding and no sharding. The a
 pretrained model's folder, and the relative error that is allowed.
 """
 
+import copy
 import json
 import sys
 import tomllib
@@ -15,12 +16,15 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import runtime
 
 LIBRARY_TOP_K = 50
+MAX_RATIO = 1.05  # as in recording.py
+PROBLEMS = 12
 
 config = tomllib.loads(Path("job.toml").read_text())["config"]
 pretrained = sys.argv[1]
 tolerance = float(sys.argv[2])
-answers = [json.loads(line) for line in Path("answers.jsonl").read_text().splitlines()]
-trained = [answer for answer in answers if "held_out" not in answer]
+steps = len(list(Path().glob("step-*.json")))
+batches = [json.loads(Path(f"step-{step + 1}.json").read_text()) for step in range(steps)]
+trained = [answer for batch in batches for answer in batch]
 
 exported, report = AutoModelForCausalLM.from_pretrained("out/model", output_loading_info=True)
 assert not any(report.values()), report
@@ -30,14 +34,17 @@ assert exported.generation_config.top_k == 2
 tokenizer = AutoTokenizer.from_pretrained("out/model")
 
 
-def run_model(model, answer):
-    """Return the tokens of an answer, and the logits that predict them."""
-    prompt = tokenizer.apply_chat_template(
-        answer["messages"], add_generation_prompt=True, return_dict=False
-    )
-    completion = tokenizer.encode(answer["text"]) + [tokenizer.eos_token_id] * answer["finished"]
-    logits = model(torch.tensor([prompt + completion])).logits[0, len(prompt) - 1 : -1]
-    return torch.tensor(completion), logits
+def run_model(model, prompt, tokens):
+    """Return the logits that predict `tokens`."""
+    return model(torch.tensor([prompt + tokens])).logits[0, len(prompt) - 1 : -1]
+
+
+def score(model, answer):
+    """Return the log-probabilities of an answer's tokens, and those of the whole vocabulary."""
+    tokens = answer["tokens"]
+    logits = run_model(model, answer["prompt"], tokens)
+    log_probs = (logits / config["temperature"]).log_softmax(-1)
+    return log_probs[range(len(tokens)), tokens], log_probs
 
 
 def assert_close(actual, expected, what):
@@ -51,26 +58,38 @@ def assert_close(actual, expected, what):
 model = AutoModelForCausalLM.from_pretrained(pretrained, dtype=torch.float32)
 initial = {name: weight.detach().clone() for name, weight in model.named_parameters()}
 optimizer = torch.optim.AdamW(model.parameters(), lr=config["learning_rate"], weight_decay=0)
-samples_per_step = config["prompts_per_step"] * config["group_size"]
+versions = []
+ages = []
 worst_rank = 0
+highest_ratio = 0
 norms = []
-for step in range(1, trained[-1]["step"] + 1):
-    # A step that was broken off has left some answers before those that were trained on.
-    batch = [answer for answer in trained if answer["step"] == step][-samples_per_step:]
+for batch in batches:
+    versions.insert(0, copy.deepcopy(model).requires_grad_(False))
     rewards = torch.tensor([answer["reward"] for answer in batch]).view(-1, config["group_size"])
     advantages = (rewards - rewards.mean(1, keepdim=True)) / (rewards.std(1, keepdim=True) + 1e-4)
     losses = []
     for answer, advantage in zip(batch, advantages.flatten(), strict=True):
-        tokens, logits = run_model(model, answer)
-        log_probs = (logits / config["temperature"]).log_softmax(-1)
-        drawn = log_probs[range(len(tokens)), tokens]
+        # The generator's log-probabilities must be those of a version that is recent enough.
+        reported = torch.tensor(answer["log_probs"])
+        gaps = [(score(version, answer)[0] - reported).abs().mean() for version in versions]
+        assert min(gaps[: config["max_staleness"] + 1]) < tolerance, gaps
+        ages.append(gaps.index(min(gaps)))
+
+        drawn, log_probs = score(model, answer)
         worst_rank = max(worst_rank, int((log_probs > drawn[:, None]).sum(1).max()))
-        losses.append(-advantage * (drawn - drawn.detach()).exp())
+        ratios = (drawn - reported).exp()
+        highest_ratio = max(highest_ratio, ratios.max().item())
+        # The gradient of a ratio is that of the log-probability, times the ratio.
+        losses.append(-advantage * ratios * (MAX_RATIO / ratios.detach()).clamp(max=1))
     torch.cat(losses).mean().backward()
     norms.append(torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0))
     optimizer.step()
     optimizer.zero_grad()
 
+first_epoch = trained[:: config["group_size"]][:PROBLEMS]
+assert len({tuple(answer["prompt"]) for answer in first_epoch}) == len(first_epoch)
+assert max(ages) > 0, "no sample was stale"
+assert highest_ratio > MAX_RATIO, "no ratio was truncated"
 assert {answer["finished"] for answer in trained} == {True, False}
 assert worst_rank > LIBRARY_TOP_K, "the samples did not come from the whole distribution"
 assert_close(
@@ -89,8 +108,13 @@ assert_close(
 )
 
 # The generators' last answers are the greedy ones of the exported model.
-for answer in answers[-3:]:
-    tokens, logits = run_model(exported, answer)
+for line in Path("held_out.jsonl").read_text().splitlines()[-3:]:
+    answer = json.loads(line)
+    prompt = tokenizer.apply_chat_template(
+        answer["messages"], add_generation_prompt=True, return_dict=False
+    )
+    tokens = tokenizer.encode(answer["text"]) + [tokenizer.eos_token_id] * answer["finished"]
+    logits = run_model(exported, prompt, tokens)
     shortfall = logits.max(1).values - logits[range(len(tokens)), tokens]
     assert shortfall.max() < tolerance, answer
 print(f"replayed {len(norms)} steps")

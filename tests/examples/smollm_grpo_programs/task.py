@@ -1,13 +1,10 @@
-"""A task for the example that a random model can score on. It records every answer.
+"""A task for the example that a random model can score on.
 
-The prompts differ in length, so that batches are padded. While the file `hold-N` exists, the
-trainer waits at its first reward of step N, which lets a test act at a known moment.
+The prompts differ in length, so that batches are padded.
 """
 
 import json
 import string
-import sys
-import time
 from pathlib import Path
 
 
@@ -23,18 +20,7 @@ def load_problems():
 
 def compute_reward(problem, text, finished):
     """Return how many digits the answer has, and one more if it is finished."""
-    reward = float(sum(map(str.isdigit, text)) + finished)
-    step = sys._getframe(1).f_locals["self"].step + 1  # The caller is the trainer.
-    answer = problem | {"step": step, "text": text, "finished": finished, "reward": reward}
-    with Path("answers.jsonl").open("a") as file:
-        print(json.dumps(answer), file=file)
-    if "held_out" not in problem:
-        wait_if_held(step)
-    return reward
-
-
-def wait_if_held(step):
-    """Wait while the test holds the step that is being sampled."""
-    while Path(f"hold-{step}").exists():
-        Path(f"held-{step}").touch()
-        time.sleep(0.05)
+    if "held_out" in problem:
+        with Path("held_out.jsonl").open("a") as file:
+            print(json.dumps(problem | {"text": text, "finished": finished}), file=file)
+    return float(sum(map(str.isdigit, text)) + finished)

@@ -20,6 +20,7 @@ PARTS = {
     "start": "bench.launch",
     "restart": "bench.recovery",
     "calls": "bench.calls",
+    "rollouts": "bench.rollouts",
     "workers": "bench.workers",
     "saves": "bench.saves",
     "weights": "bench.weights",

@@ -13,7 +13,6 @@ from bench import common, offline
 RAY = "Ray 2.60"
 XOSCAR = "xoscar 0.12"
 _REQUIREMENTS = {"ray": "ray==2.60.0", "xoscar": "xoscar==0.12.2"}
-_TURN_LIMIT_S = 180
 
 
 def prepare_python(package: str) -> str:
@@ -29,12 +28,14 @@ def prepare_python(package: str) -> str:
     return python
 
 
-def run_offline(python: str, module: str, first_on_path: Sequence[str] = ()) -> common.Metrics:
+def run_offline(
+    python: str, module: str, first_on_path: Sequence[str] = (), limit_s: float = 180
+) -> common.Metrics:
     """Run `module` where there is only loopback, and return the figures that it wrote."""
     command = offline.wrap([python, "-m", module])
     import_path = os.pathsep.join([*first_on_path, str(common.ROOT)])
     environment = common.make_environment(PYTHONPATH=import_path)
     with common.make_workdir() as cwd:
         with common.start_process_tree(command, cwd=cwd, env=environment) as program:
-            common.wait_for_exit(program, cwd, _TURN_LIMIT_S)
+            common.wait_for_exit(program, cwd, limit_s)
         return common.read_figures(cwd)

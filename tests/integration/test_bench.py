@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench import calls, common, recovery, watching
+from bench import calls, common, recovery, rollouts, watching
 
 
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
@@ -33,3 +33,10 @@ def test_our_side_of_the_calls_gives_a_figure_for_each_row(monkeypatch):
 def test_a_watched_step_is_measured(monkeypatch):
     monkeypatch.setenv("BENCH_SCALE", "0.01")
     assert watching.measure(is_watched=True)["step, ms"] > 0
+
+
+def test_our_side_of_the_rollouts_gives_its_figures(monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    figures = {**rollouts.measure_loop(64, overtakes=True), **rollouts.measure_affinity(300)}
+    assert len(figures) == 3
+    assert all(value > 0 for value in figures.values())

@@ -14,7 +14,7 @@ from runtime.calls.affinity import Affinity
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.gather import is_callee_lost
-from runtime.calls.outgoing import OutgoingCall
+from runtime.calls.outgoing import AnswerCallback, OutgoingCall
 from runtime.calls.routes import Route
 
 
@@ -58,10 +58,15 @@ class BalancedCall:
 
     def send_to(self, route: Route) -> None:
         """Give up the current attempt, if there is one, and make the next on `route`."""
+        method, payload, options = self._prepared_call
+        on_answer: AnswerCallback = self._on_answer
+        for earlier in self._calls:
+            options = options._replace(first_id=earlier.options.first_id or earlier.id)
+            # A program that is exiting has wrapped the callback, to learn of a failure.
+            on_answer = earlier.callback or on_answer
         self._endpoint.caller.abandon_all(self._calls)
         self._calls.clear()
 
-        method, payload, options = self._prepared_call
         options = options.shorten_timeout(self._clock() - self._started_at)
         if options.retry:
             # The caller's own retries would wait for the same member to restart. Ours wait for the
@@ -70,7 +75,7 @@ class BalancedCall:
             options = options._replace(retry=0, awaits_ruling=is_retry_next)
         prepared = submit.PreparedCall(method, payload, options)
 
-        submit.start_call(self._endpoint, route.name, prepared, self._on_answer, self._calls)
+        submit.start_call(self._endpoint, route.name, prepared, on_answer, self._calls)
         for call in self._calls:  # There is none if it could not be made.
             self.attempt = call
             self._endpoint.balancer.record_attempt(self)

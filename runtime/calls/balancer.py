@@ -17,6 +17,7 @@ import logging
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Protocol
 
 from runtime.calls.affinity import Affinity, AffinityTable
@@ -177,7 +178,9 @@ class Balancer:
         if affinity is not None:
             own = affinity.route
             if own is None or own not in routes:
-                return self._find_best(routes, method)
+                # The order of `routes` turns with each call, so episodes of equal length would all
+                # begin at the same member.
+                return self._find_best(sorted(routes, key=attrgetter("last_new_key_id")), method)
             # An earlier call of the key may wait there. The two have to move together.
             has_waiting_calls = own.state is _STARTING and own in self._waiting
             if has_waiting_calls or self._can_keep_keys(own):
@@ -214,8 +217,9 @@ class Balancer:
         attempt = call.attempt
         route = attempt.route
         self._caller.failing_members.record_start(attempt, self._loop.time())
-        if call.affinity is not None:
+        if call.affinity is not None and call.affinity.route is not route:
             call.affinity.route = route
+            route.last_new_key_id = attempt.id
         if call.method in route.concurrency:
             if call.method not in route.latest_calls:
                 # Twice the concurrency keeps a member busy while its answers travel.
@@ -274,6 +278,12 @@ class Balancer:
             return None
         if call.affinity is not None:
             if self._can_keep_keys(route):
+                return None
+            # The calls of a key move together, so all stay if the oldest has to. After a death they
+            # move all the same, or each broadcast would make episodes wait for a restart.
+            oldest = next(iter(self._waiting[route]))
+            is_first_start = route.state is _STARTING and route.address is None
+            if is_first_start and not _may_leave(oldest.attempt):
                 return None
             # An earlier call of the key may have moved already.
             own = call.affinity.route

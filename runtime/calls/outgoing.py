@@ -54,6 +54,8 @@ class CallOptions(NamedTuple):
     """False if the program has still succeeded when the call fails after its last line."""
     is_balanced: bool = False
     """True if the balancer has chosen the callee, and may choose another until the call is sent."""
+    first_id: int = 0
+    """For a further attempt of a balanced call, the id of its first one. Otherwise 0."""
 
     def shorten_timeout(self, elapsed_s: float) -> CallOptions:
         """Return the options for a further try, when `elapsed_s` of the timeout have passed."""

@@ -104,6 +104,8 @@ class Route:
         """The last few balanced calls of each such method."""
         self.direct_calls: list[OutgoingCall] = []
         """The user's calls for this callee alone that have had to wait for its link."""
+        self.last_new_key_id = 0
+        """The id of the last call that has brought the callee a key of an affinity."""
         self.ready_peer = ""
         """The last process of the callee that was found ready. A process stays so."""
 
@@ -159,7 +161,7 @@ class Route:
             self._hold_for_arguments(call)
         elif self._calls_behind_gpu_copy or call.staging is not None:
             self._calls_behind_gpu_copy[call] = None
-            self.bytes_waiting += call.size
+            self._count_as_waiting(call)
         else:
             self._send_or_queue(call)
 
@@ -204,8 +206,17 @@ class Route:
             self._send_when_staged(call)
             return
         calls = self._calls_behind_argument if call.options.keeps_order else self._unordered_calls
+        # A call that comes from another route keeps its place: later ones may wait for its result.
+        has_moved = bool(call.options.first_id) and call.options.keeps_order
+        if has_moved and calls and not _waits_for_arguments(call):
+            oldest = next(iter(calls))
+            if _get_place(call) < _get_place(oldest):  # This spares a whole burst the sorting.
+                self._send_when_staged(call)
+                return
         calls[call] = None
-        self.bytes_waiting += call.size
+        self._count_as_waiting(call)
+        if has_moved:
+            self._calls_behind_argument = dict.fromkeys(sorted(calls, key=_get_place))
         if not _waits_for_arguments(call):
             self.send_ready(call)
 
@@ -219,7 +230,7 @@ class Route:
         """Send a call whose payload is complete, unless a broadcast or the window holds it back."""
         if self._open_broadcasts and self._is_behind_broadcast(call):
             self._calls_behind_broadcast[call] = None
-            self.bytes_waiting += call.size
+            self._count_as_waiting(call)
             return
         if call.options.is_broadcast:
             self._open_broadcasts[call] = None
@@ -229,10 +240,15 @@ class Route:
             self._transmit_and_count_bytes(call, self.link)
         else:
             self._queue[call] = None
-            self.bytes_waiting += call.size
-            is_direct = not call.options.is_balanced and not call.method.startswith(RESERVED_PREFIX)
-            if is_direct and self.link is None:
-                self.direct_calls.append(call)
+            self._count_as_waiting(call)
+
+    def _count_as_waiting(self, call: OutgoingCall) -> None:
+        self.bytes_waiting += call.size
+        is_direct = not call.options.is_balanced and not call.method.startswith(RESERVED_PREFIX)
+        # A call may wait for one thing after another, and the list has to stay in order.
+        is_latest = not self.direct_calls or call.id > self.direct_calls[-1].id
+        if is_direct and is_latest and self.link is None:
+            self.direct_calls.append(call)
 
     def _is_window_open(self) -> bool:
         return self.bytes_in_flight < self._window_bytes
@@ -542,6 +558,11 @@ class RouteTable:
         links = {route.link for route in routes if route.link is not None}
         bytes_on_routes = sum(route.bytes_waiting for route in routes)
         return bytes_on_routes + sum(link.count_queued_bytes() for link in links)
+
+
+def _get_place(call: OutgoingCall) -> int:
+    """Return a number by which calls sort in the order in which the program has made them."""
+    return call.options.first_id or call.id
 
 
 def _waits_for_arguments(call: OutgoingCall) -> bool:

@@ -12,10 +12,12 @@ from itertools import pairwise
 import pytest
 import torch
 
+from runtime.base import program
 from runtime.calls import affinity
 from runtime.calls.group import RoleGroup
 from runtime.calls.readiness import PROBE_METHOD
 from runtime.calls.stub import remote
+from runtime.calls.unfinished import finish_calls
 from runtime.errors import MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World
@@ -169,6 +171,53 @@ async def test_a_direct_call_that_is_given_up_holds_nothing_back(pool):
     await group.options(timeout=1, return_exceptions=True).call("work")
     await pool.start(0)
     assert await count_ranks(futures) == {0: 8}
+
+
+@pytest.mark.parametrize("waits_for", ["its key's member", "an argument"])
+async def test_a_broadcast_is_not_overtaken_by_calls_that_wait(pool, waits_for):
+    group = RoleGroup("w")
+    if waits_for == "an argument":
+        await pool.start(3)
+        seconds = group[3].call("work", "argument", 1)
+        group = group[:3]
+        futures = [group.call_any("work", "generate", seconds) for _ in range(3)]
+    else:
+        group = group[:3]
+        futures = [group.options(affinity=key).call_any("work", "generate") for key in range(3)]
+    loaded = group.broadcast({})
+    for rank in range(3):
+        await pool.start(rank)
+        await asyncio.sleep(5)
+    await loaded
+    await count_ranks(futures)
+    labels = [label for _, label in pool.log if label != "argument"]
+    assert labels == ["generate", {}] * 3
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_a_call_that_moves_goes_before_the_calls_that_wait_for_its_result(pool, seed):
+    rng = random.Random(seed)
+    group = RoleGroup("w")
+    futures = [group.call_any("work") for _ in range(7)]
+    for _ in range(20):
+        futures.append(group.call_any("work", rng.choice(futures)))
+    futures += [group[0].call("work", future) for future in futures]
+    await asyncio.sleep(5)
+    await pool.start(0)
+    assert await count_ranks(futures) == {0: 54}
+
+
+async def test_a_call_that_moves_and_fails_after_the_last_line_fails_the_program(pool, monkeypatch):
+    failures = []
+    monkeypatch.setattr(program, "fail_at_exit", failures.append)
+    group = RoleGroup("w")
+    futures = [group.call_any("work", 0, "no number") for _ in range(4)]
+    exiting = asyncio.create_task(finish_calls(group._endpoint, ["w"], 60, "exit", at_exit=True))
+    await asyncio.sleep(1)
+    await pool.start(0)
+    assert await exiting == []
+    assert all(future.exception() for future in futures)
+    assert len(failures) == 4
 
 
 async def test_a_waiting_call_keeps_its_deadline_and_can_be_cancelled(pool):
@@ -338,6 +387,17 @@ async def test_the_waiting_calls_of_a_key_move_together_and_in_order(pool):
     for key in range(8):
         assert len(await count_ranks(futures[key])) == 1
         assert [turn for _, (other, turn) in pool.log if other == key] == list(range(6))
+
+
+@pytest.mark.parametrize("turn_count", [2, 4])
+async def test_idle_members_take_turns_at_new_keys_however_long_an_episode_is(pool, turn_count):
+    await pool.start(0, 1, 2, 3)
+    group = RoleGroup("w")
+    ranks = Counter()
+    for key in range(12):
+        for _ in range(turn_count):
+            ranks[await group.options(affinity=key).call_any("work")] += 1
+    assert ranks == dict.fromkeys(range(4), 3 * turn_count)
 
 
 async def test_slices_of_a_role_have_keys_of_their_own(pool):

@@ -46,6 +46,7 @@ from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 from runtime.status.screens import build_ended_status
+from runtime.worker.embedded import end_job_of_one
 
 logger = logging.getLogger(__name__)
 
@@ -535,6 +536,7 @@ def _refuse_second_job() -> None:
             )
         if run._attachment is not None:
             run._attachment.close()
+    end_job_of_one()  # An earlier test may have left one.
     if context.get_installed() is not None or context.get_unclaimed_spec() is not None:
         raise MisuseError(
             "this process is a worker of a job already; if its module starts a job when it is "

@@ -108,7 +108,7 @@ def init(
     run a role's code. It is the only worker, `default-0`, and its `job_info.user_config` is a copy
     of `config`. Queues, weights, datasets, kv, barriers and checkpoints work, and the test plays
     the other roles' parts in them. There are no other roles to call, and no worker groups can be
-    added. `shutdown` ends that job, and so does the next call with a `config`.
+    added. `shutdown` ends that job, and so do `start` and the next call with a `config`.
 
     `timeout` is how many seconds to wait for the other ranks. `transport="zmq"` turns off unix
     sockets and shared memory. `arena` is the bytes of shared memory on this host: by default a
@@ -154,7 +154,7 @@ def shutdown() -> None:
 
     Without `init`, or called again, it does nothing. A process that ends need not call it.
     """
-    _end_job_of_one()
+    end_job_of_one()
     _disconnect_from_job(at_exit=False)
 
 
@@ -187,7 +187,7 @@ def _start_job_of_one(config: Any, settings: InitSettings) -> None:
     """Start a job of this process alone, in place of an earlier one that a test has left."""
     from runtime.worker.job_of_one import start_job_of_one  # A rank needs no control plane.
 
-    _end_job_of_one()
+    end_job_of_one()
     # A single rank is let through, since tests are often run by `srun pytest`.
     if context.get_identity() is not None or ranks.count_launched_ranks() > 1:
         raise MisuseError(
@@ -195,15 +195,16 @@ def _start_job_of_one(config: Any, settings: InitSettings) -> None:
             "of a job already: leave out config="
         )
     _init_state.job_of_one = start_job_of_one(config, settings)
-    atexit.register(_end_job_of_one)
+    atexit.register(end_job_of_one)
 
 
-def _end_job_of_one() -> None:
+def end_job_of_one() -> None:
+    """End the job that `init(config=...)` has started, if there is one."""
     with _init_state.lock:
         job = _init_state.job_of_one
         _init_state.job_of_one = None
         if job is not None:
-            atexit.unregister(_end_job_of_one)
+            atexit.unregister(end_job_of_one)
             job.close()
 
 

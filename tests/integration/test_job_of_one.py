@@ -62,6 +62,14 @@ def test_the_next_job_ends_the_last_and_has_nothing_of_it():
     runtime.barrier("alone")
 
 
+def test_a_later_test_can_start_a_job(tmp_path):
+    runtime.init(config={})
+    job = runtime.JobBuilder().role("idle").run(os.getpid).build()
+
+    with runtime.start(job, log_dir=tmp_path) as run:
+        assert len(run.group("idle")) == 1
+
+
 def test_the_process_is_left_as_it_was():
     def look():
         settings = (sys.getswitchinterval(), gc.get_threshold(), dict(os.environ))

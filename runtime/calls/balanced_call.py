@@ -1,6 +1,6 @@
 """Make one call of `RoleGroup.call_any`, and fail over if its member is lost.
 
-The `Balancer` chooses the member of each attempt. A call that had been sent fails over only if it
+`CallBalancer` chooses the member of each attempt. A call that had been sent fails over only if it
 is idempotent: once for each other member, and then `retry` times. One that had not been sent goes
 on for as long as a member is left. All attempts share one deadline.
 """

@@ -57,7 +57,7 @@ class MovableCall(Protocol):
         """Give up the current attempt, and make the next one on `route`."""
 
 
-class Balancer:
+class CallBalancer:
     """The one balancer of a process. It runs on the peer loop, unless a method says otherwise."""
 
     def __init__(self, caller: Caller, spawn: SpawnFunction) -> None:
@@ -200,7 +200,9 @@ class Balancer:
         now = self._loop.time()
 
         def rank(route: Route) -> tuple[int, bool, int]:
-            return route.state, is_paused(route.name, method, now), get_load(route.name)
+            # A frozen member would look idle as soon as its callers have given up.
+            load = get_load(route.name) + route.unconfirmed_cancels
+            return route.state, is_paused(route.name, method, now), load
 
         return min(routes, key=rank)
 

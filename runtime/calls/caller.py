@@ -339,6 +339,7 @@ class Caller:
             call.route.release(call)
             if callback is None:
                 del self._calls[call.id]
+                call.route.unconfirmed_cancels -= 1
             elif callback is _log_undelivered_cast:
                 self._remove_call(call)
             return
@@ -347,6 +348,7 @@ class Caller:
         call.route.release(call)
         if callback is None:
             self.late_answers += 1
+            call.route.unconfirmed_cancels -= 1
         else:
             self._decode_and_deliver(call, record, link.peer)
 
@@ -398,6 +400,8 @@ class Caller:
         else:
             # The call keeps its share of the send window until the callee confirms.
             call.link.send(messages.encode(messages.CancelRecord(call.id)))
+            if call.link is call.route.link and call.id in self._calls:
+                call.route.unconfirmed_cancels += 1
 
     def abandon_all(self, calls: Iterable[OutgoingCall]) -> None:
         """Abandon each of `calls`."""

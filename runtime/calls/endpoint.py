@@ -21,7 +21,7 @@ from runtime.base.aio import Service
 from runtime.base.running_loop import find_running_loop
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import backpressure, user_loop
-from runtime.calls.balancer import Balancer
+from runtime.calls.balancer import CallBalancer
 from runtime.calls.callee import Callee
 from runtime.calls.caller import Caller, LinkSettings
 from runtime.calls.decoding import AnswerDecoder
@@ -139,7 +139,7 @@ class Endpoint(Service):
         self._mailbox: Mailbox | None = None
         self._caller: Caller
         self._callee: Callee
-        self.balancer: Balancer
+        self.balancer: CallBalancer
         self.futures: FutureExchange
         """Passes futures to other processes, and borrows theirs."""
 
@@ -199,7 +199,7 @@ class Endpoint(Service):
             self.spawn,
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )
-        self.balancer = Balancer(self._caller, self.spawn)
+        self.balancer = CallBalancer(self._caller, self.spawn)
         settings = ExecutionSettings(
             self._sync_runner,
             self._prepare_handler_thread,

@@ -1,7 +1,7 @@
 """Tell callers whether this process is ready for `call_any`, as a readiness probe does.
 
 A process that has joined its job may still lack something, such as the weights that were broadcast
-to it before a restart. It answers calls all the same. Only `balancer.Balancer` asks.
+to it before a restart. It answers calls all the same. Only `balancer.CallBalancer` asks.
 """
 
 from __future__ import annotations

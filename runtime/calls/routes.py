@@ -93,11 +93,13 @@ class Route:
         self.follow_ups: deque[FollowUp] = deque()
         """The follow-ups on `link` that are not known to have arrived, oldest first."""
 
-        # These are for `balancer.Balancer`.
+        # These are for `balancer.CallBalancer`.
         self.state = MemberState.STARTING
         self.is_watched = False
         """True once the balancer keeps track of the callee. The route is then never removed."""
         self.next_lookup_at = 0.0
+        self.unconfirmed_cancels = 0
+        """How many calls were given up on `link` without a word from the callee since."""
         self.concurrency: dict[str, int] = {}
         """How many calls the callee runs at once, for each method that has a limit."""
         self.latest_calls: dict[str, deque[OutgoingCall]] = {}
@@ -152,6 +154,7 @@ class Route:
         self.link = None
         self.bytes_in_flight = 0
         self.state = MemberState.STARTING
+        self.unconfirmed_cancels = 0
 
     # -- sending --------------------------------------------------------------------------------
 

@@ -317,6 +317,29 @@ async def test_members_without_their_broadcast_are_called_if_there_is_no_other(p
     assert len({await group.options(affinity="a").call_any("work") for _ in range(4)}) == 1
 
 
+async def test_a_frozen_member_does_not_look_idle_when_its_calls_are_cancelled(pool):
+    await pool.start(0, 1)
+    group = RoleGroup("w")[:2]
+    await group.call_any("work")
+    await asyncio.sleep(1)
+    frozen = pool.endpoints[0]
+    held_records = []
+    frozen.on_record = lambda *record: held_records.append(record)
+
+    unanswered_count = 0
+    for _ in range(20):
+        future = group.call_any("work")
+        await asyncio.sleep(1)
+        unanswered_count += future.cancel()
+    assert unanswered_count == 1
+
+    del frozen.on_record
+    for record in held_records:
+        frozen.on_record(*record)
+    await asyncio.sleep(1)
+    assert {await group.call_any("work") for _ in range(4)} == {0, 1}
+
+
 async def test_a_member_that_is_gone_is_not_looked_up_for_each_call(pool):
     await pool.start(0, 1, 2, 3)
     await pool.kill(0, for_good=True)

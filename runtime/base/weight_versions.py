@@ -9,27 +9,27 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class Publication(NamedTuple):
+class PublicationId(NamedTuple):
     """One publication of the weights `name`. Later ones have higher numbers, from 1 on."""
 
     name: str
     number: int
     version: int
 
-    def undoes(self, other: Publication) -> bool:
+    def undoes(self, other: PublicationId) -> bool:
         """Return whether the senders have gone back here from `other`."""
         is_later = self.name == other.name and self.number > other.number
         return is_later and self.version < other.version
 
 
-received: dict[str, Publication] = {}
+received: dict[str, PublicationId] = {}
 """What this process's receivers have fetched last."""
 published_versions: dict[str, int] = {}
 """What this process's senders have published last."""
-resumes: dict[str, Publication] = {}
+resumes: dict[str, PublicationId] = {}
 """Where this process has taken over from earlier senders, or has last gone back itself."""
 
 
-def find_received(version: int) -> Publication | None:
+def find_received(version: int) -> PublicationId | None:
     """Return the publication of this version, if a receiver of this process holds it."""
     return next((each for each in received.copy().values() if each.version == version), None)

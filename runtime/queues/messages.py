@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from runtime.base.messages import AnswerT, Payload, Request
-from runtime.base.weight_versions import Publication
+from runtime.base.weight_versions import PublicationId
 from runtime.errors import Closed
 
 # -- answers --------------------------------------------------------------------------------------
@@ -88,7 +88,7 @@ class PutItems(QueueRequest[PutResult], tag="put"):
     is_group: bool = False
     """True if the items must go in, and come out, all at once."""
     timeout: float | None = None
-    origin: Publication | None = None
+    origin: PublicationId | None = None
     """The weights of `version`, if the producer holds such."""
 
 
@@ -100,7 +100,7 @@ class GetItems(QueueRequest[GetResult], tag="get"):
     min_version: int | None
     lease: bool
     timeout: float | None = None
-    resumes: tuple[Publication, ...] = ()
+    resumes: tuple[PublicationId, ...] = ()
     """The items whose origin one of these undoes are to be dropped."""
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from runtime.base.wait_records import QueueLevel
-from runtime.base.weight_versions import Publication
+from runtime.base.weight_versions import PublicationId
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues.messages import (
     GetItems,
@@ -57,7 +57,7 @@ class ItemGroup:
         number: int,
         items: list[Encoded],
         version: int | None,
-        origin: Publication | None = None,
+        origin: PublicationId | None = None,
     ) -> None:
         self.number = number
         """The place of the first item among all items that were ever put into the queue."""

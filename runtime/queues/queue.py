@@ -404,7 +404,7 @@ class DataQueue(Generic[T]):
         timeout = check_seconds("timeout", timeout)
         if min_size > batch_size:
             raise MisuseError(f"min_size={min_size} is more than batch_size={batch_size}")
-        resumes: tuple[weight_versions.Publication, ...] = ()
+        resumes: tuple[weight_versions.PublicationId, ...] = ()
         if min_version is not None:
             resumes = tuple(weight_versions.resumes.values())
             # A negative one is allowed, and drops nothing.

@@ -154,7 +154,7 @@ class Publisher:
 
         may_go_back = self._last_version is None or version < self._last_version
         if may_go_back and number > 1:
-            resume = weight_versions.Publication(self._name, number, version)
+            resume = weight_versions.PublicationId(self._name, number, version)
             weight_versions.resumes[self._name] = resume
         self._last_version = version
 

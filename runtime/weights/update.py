@@ -77,7 +77,9 @@ class ReplicaUpdate:
             started_at = time.monotonic()
             report = UpdateAttempt(self._state, order, self._waiter).run()
             if report.outcome == "ok":
-                received = weight_versions.Publication(self._name, order.publication, order.version)
+                received = weight_versions.PublicationId(
+                    self._name, order.publication, order.version
+                )
                 weight_versions.received[self._name] = received
                 return order.version
             self._record_failure(order, report, time.monotonic() - started_at)

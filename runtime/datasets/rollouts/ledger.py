@@ -9,7 +9,7 @@ from itertools import chain
 COUNT_NAMES = ("repeated", "filtered", "skipped")
 
 
-class Ledger:
+class PromptLedger:
     """What a checkpoint keeps of the loop. Each rank has one, and enters each batch into it."""
 
     def __init__(

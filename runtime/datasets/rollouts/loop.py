@@ -18,7 +18,7 @@ from runtime.datasets.blend import unwrap_dataset
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.rollouts.collector import RolloutCollector
-from runtime.datasets.rollouts.ledger import COUNT_NAMES, Ledger
+from runtime.datasets.rollouts.ledger import COUNT_NAMES, PromptLedger
 from runtime.datasets.rollouts.ranks import LoopingRanks
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch, WindowLimits
 from runtime.datasets.source import SampleSource
@@ -134,7 +134,7 @@ class Rollouts:
             "prefetch": limits.prefetch,
         }
 
-        self._ledger = Ledger()
+        self._ledger = PromptLedger()
         self._collector: RolloutCollector | None = None
         self._current_loop: object = None
         """A token of the loop that the collector serves. An abandoned one may end much later."""
@@ -206,7 +206,7 @@ class Rollouts:
             )
         self._cancel_calls()
         counts = {name: state[name] for name in COUNT_NAMES}
-        self._ledger = Ledger(state["position"], state["owed"], counts)
+        self._ledger = PromptLedger(state["position"], state["owed"], counts)
         self._has_ended = False
 
     def _get_next_batch(self) -> list[Any]:

@@ -14,7 +14,7 @@ from collections import Counter, OrderedDict, deque
 from itertools import islice
 from typing import Any, NamedTuple
 
-from runtime.datasets.rollouts.ledger import Ledger
+from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.retries import Prompt, Retries
 
 
@@ -31,7 +31,7 @@ class WindowLimits(NamedTuple):
 
 
 class RolloutBatch(NamedTuple):
-    """The results for the loop, and what `Ledger.record` needs. Only the end has no results."""
+    """The results for the loop, and what the ledger records. Only the end has no results."""
 
     results: list[Any]
     finished: list[int]
@@ -41,7 +41,7 @@ class RolloutBatch(NamedTuple):
 class PromptWindow:
     """The prompts that are begun and not finished, starting from those that `ledger` lacks."""
 
-    def __init__(self, limits: WindowLimits, ledger: Ledger) -> None:
+    def __init__(self, limits: WindowLimits, ledger: PromptLedger) -> None:
         self._limits = limits
         self._unbegun, self._unbegun_count = ledger.list_unfinished(limits.end)
         self._line = deque[Prompt]()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from runtime.base.weight_versions import Publication
+from runtime.base.weight_versions import PublicationId
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues.messages import GetItems, PutItems, PutResult
 from runtime.queues.owner import QueueOwner
@@ -303,10 +303,10 @@ async def test_drops_are_warned_of_from_a_tenth_on_and_ever_more_rarely(
 async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> None:
     queue = Queue()
     origins = [
-        Publication("policy", 11, 10),  # The trainer has resumed at this version.
-        Publication("policy", 12, 11),
-        Publication("critic", 12, 11),
-        Publication("policy", 22, 11),  # It was published anew.
+        PublicationId("policy", 11, 10),  # The trainer has resumed at this version.
+        PublicationId("policy", 12, 11),
+        PublicationId("critic", 12, 11),
+        PublicationId("policy", 22, 11),  # It was published anew.
         None,
     ]
     for number, origin in enumerate(origins):
@@ -316,6 +316,6 @@ async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> 
     await queue.get(peer="dead", lease=True)
     queue.owner.handle_loss("dead", "SIGKILL")
 
-    request = GetItems(1, 9, 9, lease=False, resumes=(Publication("policy", 21, 10),))
+    request = GetItems(1, 9, 9, lease=False, resumes=(PublicationId("policy", 21, 10),))
     _, found = split_payloads(await queue.owner.get(request, "c", 99))
     assert [item.body[0] for item in found] == [0, 2, 3, 4]

@@ -14,7 +14,7 @@ import pytest
 
 from runtime.base import waits, weight_versions
 from runtime.base.wait_records import QueueLevel
-from runtime.base.weight_versions import Publication
+from runtime.base.weight_versions import PublicationId
 from runtime.calls import context
 from runtime.errors import Closed, LeaseLost, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
@@ -309,7 +309,7 @@ async def test_confirmations_that_are_lost_with_their_link_are_repeated() -> Non
 async def test_items_ahead_of_a_resumed_trainer_are_warned_of_once(
     has_resumed, min_version, is_warned, monkeypatch, caplog
 ) -> None:
-    resumes = {"policy": Publication("policy", 21, 10)} if has_resumed else {}
+    resumes = {"policy": PublicationId("policy", 21, 10)} if has_resumed else {}
     monkeypatch.setattr(weight_versions, "resumes", resumes)
     monkeypatch.setattr(weight_versions, "published_versions", {"policy": 10})
     async with _pair() as (owner, other):

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from runtime.datasets.rollouts.ledger import Ledger
+from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
 
 FAILURE = object()
@@ -65,7 +65,7 @@ class World:
         return [position for position, _ in batch.results]
 
     def play(self, limits):
-        self.start(limits, Ledger())
+        self.start(limits, PromptLedger())
         return list(iter(self.next_batch, []))
 
     def _count_allowed_calls(self):
@@ -120,7 +120,7 @@ def play_history(seed):
         max_staleness = rng.randint(0, 5)
         prefetch = rng.randint(0, max_staleness) if may_overtake else max_staleness
         ranks = rng.randint(1, size)
-        ledger = Ledger(position, owed, counts)
+        ledger = PromptLedger(position, owed, counts)
         world.start(WindowLimits(end, size, max_staleness, prefetch, ranks), ledger)
         sizes = []
         while not sizes or (sizes[-1] and rng.random() < 0.85):

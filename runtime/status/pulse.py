@@ -15,7 +15,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from runtime.base import waits
+from runtime.base.imports import get_imported
 from runtime.status.checked_record import map_file, read_record, write_record
 
 if TYPE_CHECKING:
@@ -118,6 +118,10 @@ def shorten_description(text: str) -> str:
 
 def _describe_queue_drops() -> str:
     """Describe the queue of this process that has dropped the most items, if any has."""
+    # The watcher takes an import of this module as the sign that there is something to count.
+    waits = get_imported("runtime.base.waits")
+    if waits is None:
+        return ""
     queue = max(waits.list_queue_levels(), key=lambda queue: queue.dropped, default=None)
     if queue is None or not queue.dropped:
         return ""

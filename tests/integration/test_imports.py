@@ -63,6 +63,7 @@ def test_nothing_is_imported_that_files_alone_do_not_need() -> None:
         ("import runtime", ("torch", "zmq", "asyncio", "msgpack", "numpy", "boto3")),
         ("from runtime import rpc, current_worker", ("torch", "zmq", "asyncio", "numpy")),
         ("import runtime.worker.node", ("torch", "zmq", "numpy", "boto3")),
+        ("import runtime.worker.watcher.thread", ("runtime.base.waits",)),
     ],
 )
 def test_importing_stays_cheap(code: str, absent: tuple[str, ...]) -> None:

@@ -38,9 +38,6 @@ _PROBES_BEFORE_ERROR_IF_NEVER_WORKED = 30
 _PROBES_BEFORE_TYPE_ERROR = 2
 """The workers of a `WorkerGroup` report a wrong signature as a `TypeError` of the handler."""
 
-_FILTERED_BEFORE_WARNING = 1000
-_FILTERED_BEFORE_WARNING_IF_NEVER_WORKED = 100
-
 
 class RolloutCollector:
     """Collects the batches of one loop. Only the loop's thread changes it."""
@@ -196,15 +193,13 @@ class RolloutCollector:
             raise error
 
     def _warn_if_all_is_filtered(self) -> None:
-        count = self._window.filtered_in_a_row
-        limit = _FILTERED_BEFORE_WARNING_IF_NEVER_WORKED
-        if self._window.has_had_result:
-            limit = _FILTERED_BEFORE_WARNING
-        if count >= limit and "filtered" not in self._warned_of:
+        count = self._window.unusually_filtered
+        if count and "filtered" not in self._warned_of:
             self._warned_of.add("filtered")
             log.warning(
                 "%s has returned None for %d prompts in a row, which leaves them out of the "
-                "batches. Does it lack a `return`?",
+                "batches for this epoch. Does it lack a `return`? If it catches errors, let it "
+                "raise them, so that the prompts are repeated",
                 self._name,
                 count,
             )

@@ -17,6 +17,10 @@ from typing import Any, NamedTuple
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.retries import Prompt, Retries
 
+_UNUSUAL_STREAK = 100
+"""So many filtered prompts in a row are unusual, if no earlier streak was a tenth as long."""
+_ALWAYS_UNUSUAL_STREAK = 1000
+
 
 class WindowLimits(NamedTuple):
     """The sizes that shape the batches."""
@@ -62,8 +66,11 @@ class PromptWindow:
         self.retries = Retries(ledger.position, limits.end)
         self.counts = ledger.counts.copy()
         """Unlike the ledger's, these include the prompts that no batch has passed yet."""
-        self.filtered_in_a_row = 0
-        """This counts in the prompts' order, since filtered ones are often the quickest."""
+        self._streak = 0
+        """The filtered prompts in a row. This is the prompts' order, since they are often quick."""
+        self._unusual_streak = _UNUSUAL_STREAK
+        self.unusually_filtered = 0
+        """The length of the last streak that a working filter does not explain, or 0."""
         self.has_had_result = False
         self.ages: list[int] = []
         """The ages of the last batch's results."""
@@ -174,6 +181,9 @@ class PromptWindow:
         prompt = self._line.popleft()
         if prompt.outcome == "kept":
             self._overtakers -= 1
-            self.filtered_in_a_row = 0
+            self._unusual_streak = max(self._unusual_streak, 10 * self._streak)
+            self._streak = 0
         elif prompt.outcome == "filtered":
-            self.filtered_in_a_row += 1
+            self._streak += 1
+            if self._streak >= min(self._unusual_streak, _ALWAYS_UNUSUAL_STREAK):
+                self.unusually_filtered = self._streak

@@ -258,3 +258,24 @@ def test_the_work_for_a_result_does_not_grow_with_the_window(extra_staleness):
         return next(lines) / 6000
 
     assert count_lines_per_result(prefetch=511) < 1.2 * count_lines_per_result(prefetch=3)
+
+
+@pytest.mark.parametrize(
+    ("is_filtered", "expected"),
+    [
+        (lambda position: position >= 20, 880),  # A handler hides an outage until the end.
+        (lambda position: 20 <= position < 220, 200),
+        (lambda position: position % 50, 0),
+        (lambda position: position % 50 or 100 < position < 300, 0),
+    ],
+)
+def test_a_streak_of_filtered_prompts_is_noticed_unless_the_filter_is_that_strict(
+    is_filtered, expected
+):
+    def answer(position, _):
+        # The slow prompt makes a whole streak leave the line in one step.
+        return 50 if position == 19 else 0.01, None if is_filtered(position) else True
+
+    world = World(answer)
+    world.play(WindowLimits(900, 4, 1, 1))
+    assert world.window.unusually_filtered == expected

@@ -120,7 +120,7 @@ class WeightReceiver:
 
         Calls may overlap. Those that come during an update share the next one, or take turns if the
         replica has several ranks. New weights are written only when each `@rpc` handler that has
-        called this has returned, or has called it again.
+        called this has returned, or has called it again. The same holds for each of its tasks.
 
         `timeout` limits the wait for a version, for those handlers and for the other ranks, and
         raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,

@@ -30,7 +30,7 @@ from runtime.calls import context
 from runtime.config import read_config
 from runtime.control.weights.messages import describe_update_wait
 from runtime.errors import Closed, MisuseError, Timeout
-from runtime.weights.readers import ModelReaders
+from runtime.weights.readers import ModelReaders, list_calling_readers
 from runtime.weights.update_waits import GaveWay, UpdateWaiter
 
 RunUpdate = Callable[[int | None, UpdateWaiter], int]
@@ -51,7 +51,7 @@ class _Call:
         self.started_at = time.monotonic()
         self.deadline = math.inf if timeout is None else self.started_at + timeout
         self.thread = threading.get_ident()
-        self.handler = waits.current_handler.get()
+        self.readers = list_calling_readers()
 
     def build_timeout(self, reason: str) -> Timeout:
         waited_s = time.monotonic() - self.started_at
@@ -162,7 +162,7 @@ class SharedUpdates:
     def _enter(self, call: _Call) -> None:
         with self._lock:
             self._calls[call] = None
-            self.readers.enter(call.handler)
+            self.readers.enter(call.readers)
             running = self._running
         if running is None or self._takes_turns:
             return
@@ -236,7 +236,7 @@ class SharedUpdates:
             if call not in self._calls:
                 return None
             del self._calls[call]
-            self.readers.leave(call.handler)
+            self.readers.leave(call.readers)
             self._answers.pop(call, None)
             running = self._running
             is_next_due = running is None and not self._answers

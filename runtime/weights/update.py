@@ -74,6 +74,7 @@ class ReplicaUpdate:
                 self._readers.wait(self._waiter)
                 continue
 
+            self._readers.warn_of_overtaken_reader()
             started_at = time.monotonic()
             report = UpdateAttempt(self._state, order, self._waiter).run()
             if report.outcome == "ok":

@@ -31,11 +31,11 @@ _POLL_INTERVAL_S = 0.1
 """How often a wait for answers looks whether a pause between tries has ended."""
 _REPORT_INTERVAL_S = 1.0
 
-# An outage is measured in failed probes, which are at least a second apart.
-_PROBES_BEFORE_WARNING = 5
-_PROBES_BEFORE_ERROR = 1800
-_PROBES_BEFORE_ERROR_IF_NEVER_WORKED = 30
-_PROBES_BEFORE_TYPE_ERROR = 2
+# An outage is measured in failed canaries, which are at least a second apart.
+_CANARIES_BEFORE_WARNING = 5
+_CANARIES_BEFORE_ERROR = 1800
+_CANARIES_BEFORE_ERROR_IF_NEVER_WORKED = 30
+_CANARIES_BEFORE_TYPE_ERROR = 2
 """The workers of a `WorkerGroup` report a wrong signature as a `TypeError` of the handler."""
 
 
@@ -120,7 +120,7 @@ class RolloutCollector:
     def _settle(self, prompt: Prompt) -> None:
         future = self._calls.pop(prompt)
         error = future.exception()
-        is_probe = prompt is self._window.retries.probe
+        is_canary = prompt is self._window.retries.canary
         if error is None:
             self._window.record_result(prompt, future.result(), time.monotonic())
         else:
@@ -131,7 +131,7 @@ class RolloutCollector:
             self._last_error = error
             self._window.record_failure(prompt, time.monotonic())
             self._warn_of_failure(prompt, error)
-        if is_probe:
+        if is_canary:
             self._check_outage(is_failing=error is not None)
 
     def _repeat_lost_results(self) -> bool:
@@ -168,11 +168,11 @@ class RolloutCollector:
             )
 
     def _check_outage(self, is_failing: bool) -> None:
-        """Warn when the probes keep failing, and raise the last error when there is no hope."""
+        """Warn when the canaries keep failing, and raise the last error when there is no hope."""
         error = self._last_error
         assert error is not None
-        failed_probes = self._window.retries.failed_probes
-        if is_failing and failed_probes == _PROBES_BEFORE_WARNING:
+        failed_canaries = self._window.retries.failed_canaries
+        if is_failing and failed_canaries == _CANARIES_BEFORE_WARNING:
             log.warning(
                 "%s fails for every prompt. The loop waits, and skips none. The last error was %s",
                 self._name,
@@ -180,14 +180,14 @@ class RolloutCollector:
             )
         # Lost workers, refused connections and timeouts are all an `OSError`.
         if self._window.has_had_result or isinstance(error, OSError):
-            limit = _PROBES_BEFORE_ERROR
+            limit = _CANARIES_BEFORE_ERROR
         elif isinstance(error, TypeError):
-            limit = _PROBES_BEFORE_TYPE_ERROR
+            limit = _CANARIES_BEFORE_TYPE_ERROR
         else:
-            limit = _PROBES_BEFORE_ERROR_IF_NEVER_WORKED
-        if failed_probes >= limit:
+            limit = _CANARIES_BEFORE_ERROR_IF_NEVER_WORKED
+        if failed_canaries >= limit:
             error.add_note(
-                f"rollouts: {self._name} has given no result in {failed_probes} tries with other "
+                f"rollouts: {self._name} has given no result in {failed_canaries} tries with other "
                 "prompts either. None was skipped for that, so a resume goes on from here"
             )
             raise error

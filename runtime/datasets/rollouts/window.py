@@ -95,8 +95,8 @@ class PromptWindow:
         """Note what a call has returned. None filters the prompt."""
         has_result = result is not None
         self.has_had_result |= has_result
-        if prompt is self.retries.probe:
-            self.retries.record_probe(has_result, now)
+        if prompt is self.retries.canary:
+            self.retries.record_canary(has_result, now)
             return
         self.retries.record_answer(prompt, has_result)
         prompt.result = result
@@ -105,8 +105,8 @@ class PromptWindow:
 
     def record_failure(self, prompt: Prompt, now: float) -> None:
         """Note that a call has failed. The prompt's outcome tells whether that skips it."""
-        if prompt is self.retries.probe:
-            self.retries.record_probe(False, now)
+        if prompt is self.retries.canary:
+            self.retries.record_canary(False, now)
         elif self.retries.record_failure(prompt, now):
             self.counts["repeated"] += 1
             self._batch_counts["repeated"] += 1

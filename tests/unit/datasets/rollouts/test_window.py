@@ -176,7 +176,7 @@ def test_an_outage_of_an_hour_skips_nothing(size, begin, seconds_to_fail):
 def test_after_an_outage_the_whole_window_runs_at_once():
     world = World(lambda _, now: (0.001, FAILURE) if now < 100 else (60, True))
     assert world.play(WindowLimits(1000, 1000, 0, 0)) == [list(range(1000))]
-    assert world.now < 100 + 3 * 60  # a probe, and then all
+    assert world.now < 100 + 3 * 60  # a canary, and then all
     assert world.calls.total() < 3 * 1000 + 110
 
 
@@ -187,7 +187,7 @@ def test_bad_prompts_are_skipped_with_a_window_of_one(bad):
     assert world.ledger.counts == {"skipped": len(bad), "repeated": 6 * len(bad)}
 
 
-def test_many_bad_prompts_share_their_probes():
+def test_many_bad_prompts_share_their_canaries():
     world = World(lambda position, now: (0.01, FAILURE) if position % 10 == 0 else (60, True))
     assert len(flatten(world.play(WindowLimits(200, 200, 0, 0)))) == 180
     assert world.now < 6 * 60

@@ -88,11 +88,12 @@ class RolloutCollector:
 
     def list_awaited(self) -> list[OpenWait]:
         """Describe the wait for the oldest call. Any thread may ask."""
-        with suppress(
-            StopIteration, RuntimeError, KeyError
-        ):  # There is none, or it has just ended.
+        # There may be no call, or it may just be ending.
+        with suppress(StopIteration, RuntimeError, KeyError):
             return list(next(iter(self._calls.values()))._list_awaited())
-        return [OpenWait("other", f"{self._name} to stop failing")]
+        if self._window.retries.failed_canaries:
+            return [OpenWait("other", f"{self._name} to stop failing")]
+        return [OpenWait("other", f"the next calls of {self._name} to begin")]
 
     # -- calls and their answers ------------------------------------------------------------------
 
@@ -172,7 +173,10 @@ class RolloutCollector:
         error = self._last_error
         assert error is not None
         failed_canaries = self._window.retries.failed_canaries
-        if is_failing and failed_canaries == _CANARIES_BEFORE_WARNING:
+        if failed_canaries < _CANARIES_BEFORE_WARNING:
+            self._warned_of.discard("outage")
+        elif is_failing and "outage" not in self._warned_of:
+            self._warned_of.add("outage")
             log.warning(
                 "%s fails for every prompt. The loop waits, and skips none. The last error was %s",
                 self._name,

@@ -169,8 +169,6 @@ def test_a_single_controller(write, shell):
             rollouts(dataset, given, "echo", global_batch_size=2, **options)
     with raises(TypeError, match="no len"):
         len(batches)
-    with raises(MisuseError, match="no `async for`"):
-        aiter(batches)
     with raises(runtime.NotExposedError, match="did you mean 'echo'"):
         list(rollouts(range(8), workers, "ecko", global_batch_size=2))
 

@@ -6,7 +6,7 @@ import atexit
 import logging
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import Any, NoReturn
+from typing import Any
 
 from runtime.base import waits
 from runtime.base.checks import check_int
@@ -54,7 +54,8 @@ def rollouts(
     with only `map`. `shuffle` and `seed` order a map-style dataset as in `loader`. One loop covers
     all `epochs`. `workers` is a `RoleGroup`, or the `workers` of a `WorkerGroup`, and its timeout
     applies to each call. A handler that returns None filters its prompt, and the next one fills the
-    place. So the number of batches is not known, and there is no `len()`.
+    place. So the number of batches is not known, and there is no `len()`. Nor is there an
+    `async for`: loop in a plain `def`.
 
     **Staleness.** Calls begin only while the loop asks for a batch. So publish the weights before
     you ask for the next, and let the workers update before they generate. Then no result is more
@@ -72,8 +73,8 @@ def rollouts(
     It is skipped, with a warning that names it, only if it fails at least seven times while other
     prompts succeed in between. To find that out, another prompt may be called once more, and that
     result is thrown away. While all calls fail, the loop waits and skips nothing. It raises their
-    error after half an hour or more, or after half a minute if the handler has never worked and the
-    error is no `OSError`. A wrong method or signature raises right away. All ranks get the error.
+    error after half an hour or more, or within half a minute if this loop has had no result yet and
+    the error is no `OSError`. A wrong method or signature raises at once. All ranks get the error.
 
     **Large results** pass through the first rank. If the handler returns `runtime.put(value)`, by
     itself or as an item of a tuple, list or dict, each rank fetches only the futures that it reads.
@@ -159,21 +160,6 @@ class Rollouts:
         finally:
             if self._current_loop is this_loop:
                 self._cancel_calls()
-
-    def __aiter__(self) -> NoReturn:
-        raise MisuseError(
-            "rollouts() has no `async for`: loop over it with `for`, in a plain `def`"
-        )
-
-    def __len__(self) -> NoReturn:
-        # `list()` and tqdm ask for a length, and go on without one after a `TypeError`.
-        raise TypeError(
-            "rollouts() has no len(), since the handler may filter prompts. Without that, there "
-            "are about len(prompts) * epochs / global_batch_size batches"
-        )
-
-    def __bool__(self) -> bool:
-        return True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the last batch that the loop has got."""

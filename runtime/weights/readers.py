@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import time
 import weakref
@@ -25,6 +26,8 @@ _PATIENCE_S = 5.0
 
 Such a program may have a lock of its own, which the updating request holds and a reader waits for.
 """
+_LOCK_METHODS = (asyncio.Lock.acquire, asyncio.Semaphore.acquire, asyncio.Condition.wait)
+_LOCK_CODES = {method.__code__ for method in _LOCK_METHODS}
 
 
 _TaskReference = weakref.ref[asyncio.Task[Any]]
@@ -48,6 +51,20 @@ class Reader(NamedTuple):
             return True
         task = self.task()
         return task is not None and not task.done()
+
+    @property
+    def may_wait_for_lock(self) -> bool:
+        """Return whether this awaits a lock of asyncio, or is a thread, where we cannot tell."""
+        assert self.handler is not None
+        task = self.handler.task if self.task is None else self.task()
+        if task is None:
+            return True
+        awaited = task.get_coro()
+        while inspect.iscoroutine(awaited):
+            if awaited.cr_code in _LOCK_CODES:
+                return True
+            awaited = awaited.cr_await
+        return False
 
     @property
     def is_between_items(self) -> bool:
@@ -114,10 +131,14 @@ class ModelReaders:
         """
         if self._has_lost_patience and not self._have_calls_overlapped:
             return False
-        return any(
-            reader.is_running and reader not in self._update_calls
+        return bool(self._list_reading())
+
+    def _list_reading(self) -> list[Reader]:
+        return [
+            reader
             for reader in self._readers.copy()
-        )
+            if reader.is_running and reader not in self._update_calls
+        ]
 
     def warn_of_overtaken_reader(self) -> None:
         """Warn once if an update is about to write although a reader has not ended."""
@@ -152,5 +173,6 @@ class ModelReaders:
                     raise Timeout(reason, waiter.waited_s)
                 waiter.sleep(_POLL_INTERVAL_S)
                 waiter.check_give_way()
-                waited_s = time.monotonic() - started_at
-                self._has_lost_patience |= waited_s > _PATIENCE_S
+                if time.monotonic() - started_at > _PATIENCE_S and not self._has_lost_patience:
+                    readers = self._list_reading()
+                    self._has_lost_patience = any(reader.may_wait_for_lock for reader in readers)

@@ -34,8 +34,8 @@ class _OrderGiver:
     def serve(self, replica: ReplicaRecord, need: Need) -> list[Effect]:
         """Answer the ranks of a replica, or return no effects if they have to wait.
 
-        A replica that lacks the newest publication never keeps what it has, even if the newest is
-        out of reach. Its weights may be far too old, or a resume may have undone them.
+        A replica that lacks the newest publication and cannot reach it waits for the next, since
+        its weights may be far too old. If none can come it keeps them, unless they were undone.
         """
         publications = self._weights.publications
         newest = publications.newest
@@ -55,9 +55,12 @@ class _OrderGiver:
             if self._supply.is_busy_for(replica) or self._supply.list_fetching_twins(replica):
                 return []
 
-        if self._final_error is not None:
-            return replicas.fail_arrivals(self._weights, replica, self._final_error)
-        return []
+        if self._final_error is None:
+            return []
+        may_be_undone = replica.publication < publications.last_rollback_number
+        if need.may_keep and not may_be_undone and not publications.is_newest_being_undone:
+            return self._let_keep(replica)
+        return replicas.fail_arrivals(self._weights, replica, self._final_error)
 
     @cached_property
     def _supply(self) -> SourceSupply:

@@ -79,6 +79,8 @@ class Publications(Payload):
     """The number of the set that was opened last."""
     settled_number: int = 0
     """The sets up to this number have become publications, or never will."""
+    last_rollback_number: int = 0
+    """The last publication whose version was not higher than that before it, as after a resume."""
 
     def replace_senders(self, role: str, runs: tuple[str, ...]) -> None:
         """Let other workers publish from now on. The newest publication stays the newest."""
@@ -190,6 +192,8 @@ class Publications(Payload):
     def _publish(self, full_set: OpenSet) -> None:
         """Make a full set the newest publication, though a fast sender may have gone on."""
         self._settle_sets_up_to(full_set.number)
+        if self.newest is not None and full_set.version <= self.newest.version:
+            self.last_rollback_number = full_set.number
         self.newest = Publication(full_set.number, full_set.version)
         sources = []
         for worker in self.workers:

@@ -3,11 +3,15 @@
 import asyncio
 import contextvars
 import math
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
+
+import pytest
 
 from runtime.base import waits
 from runtime.calls.incoming import RUNNING, IncomingCall
 from runtime.calls.stream_producer import StreamProducer
+from runtime.errors import Timeout
 from runtime.weights import readers
 from runtime.weights.readers import ModelReaders, Reader, list_calling_readers
 from runtime.weights.update_waits import UpdateWaiter
@@ -66,6 +70,27 @@ def test_weights_that_overtake_a_long_request_give_one_warning(monkeypatch, capl
     assert not update(model, [Reader(None)])
     [warning] = caplog.messages
     assert "replaced while generate() still runs" in warning
+
+
+@pytest.mark.parametrize("has_own_lock", [False, True])
+async def test_a_long_async_request_is_overtaken_only_at_a_lock(monkeypatch, has_own_lock):
+    monkeypatch.setattr(readers, "_PATIENCE_S", 0)
+    model = ModelReaders("policy")
+    lock = asyncio.Lock()
+
+    async def take_second_turn():
+        async with lock if has_own_lock else nullcontext():
+            await asyncio.sleep(3600)
+
+    async with lock:
+        request = asyncio.create_task(take_second_turn())
+        await asyncio.sleep(0)
+        update(model, [Reader(make_handler(task=request))])
+        with suppress(Timeout):
+            model.wait(UpdateWaiter(None, 0.05, math.inf))
+        assert model.are_reading() != has_own_lock
+        request.cancel()
+        await asyncio.wait([request])
 
 
 def test_weights_that_overtake_a_plain_generator_give_a_warning(caplog):

@@ -63,8 +63,8 @@ def test_a_restarted_sender_completes_no_set_of_the_time_before() -> None:
 def test_the_state_does_not_grow_with_the_publishes(publishers: tuple[str, ...]) -> None:
     rig = Rig(trainer=2)
     sizes = []
-    for _ in range(2):
-        for version in range(1000, 1000 + 3 * MAX_OPEN_SETS):
+    for first in (1000, 5000):
+        for version in range(first, first + 3 * MAX_OPEN_SETS):
             for worker in publishers:
                 rig.announce(worker, version)
         sizes.append(len(msgpack.packb(rig.machine.dump())))

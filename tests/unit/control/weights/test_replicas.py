@@ -75,11 +75,16 @@ def test_a_replica_that_has_missed_the_newest_waits_for_the_next(
     assert waiting.answer.version == 9
 
 
-def test_a_replica_that_has_missed_the_last_version_for_good_fails(rig: Rig) -> None:
+@pytest.mark.parametrize("missed", [[6], [5], [3, 6]])
+def test_after_the_last_publish_a_replica_keeps_all_but_undone_weights(
+    rig: Rig, missed: list[int]
+) -> None:
     rig.update("rollout-0")
-    rig.publish(6)
+    for version in missed:
+        rig.publish(version)
     put_newest_out_of_reach(rig, "gone")
-    assert isinstance(rig.begin("rollout-0", held=1, held_version=5).answer, PeerLostError)
+    answer = rig.begin("rollout-0", held=1, held_version=5).answer
+    assert answer is None if missed == [6] else isinstance(answer, PeerLostError)
 
 
 @pytest.mark.parametrize("resumed_at", [3, 5])

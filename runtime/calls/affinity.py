@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Hashable
-from dataclasses import dataclass
-from functools import lru_cache
 from numbers import Integral
 from uuid import UUID
-from weakref import WeakValueDictionary
+
+import msgspec
 
 from runtime.calls.routes import Route
 from runtime.errors import MisuseError
 
 MAX_IDLE_KEYS = 100_000
-"""So many of the latest keys are remembered, besides those that a group or a call still uses."""
+"""At least so many of the latest keys are remembered, and at most twice as many that are idle."""
 
 
-@dataclass(slots=True, weakref_slot=True)
-class Affinity:
+class Affinity(msgspec.Struct, weakref=True):
     """What is known of one key. Only the peer loop changes it."""
 
     route: Route | None = None
@@ -30,20 +29,34 @@ class AffinityTable:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._in_use = WeakValueDictionary[int, Affinity]()
-        # The cache's references keep the latest keys alive when nothing else does.
-        self._find_recent = lru_cache(MAX_IDLE_KEYS)(self._find_or_create)
+        # A key may be a whole prompt, so only its hash is kept. Two keys with one hash merely
+        # share a member. Two generations cost a new key less than an exact order would.
+        self._recent: dict[int, Affinity] = {}
+        self._older: dict[int, Affinity] = {}
 
     def find(self, scope: str, key: Hashable) -> Affinity:
         """Return the affinity of `key`, which is another for each `scope`."""
-        _check_key(key)
-        # A key may be a whole prompt, so only its hash is kept. Two keys with one hash merely
-        # share a member.
-        return self._find_recent(hash((scope, key)))
-
-    def _find_or_create(self, key_hash: int) -> Affinity:
+        if not isinstance(key, (str, int)):
+            _check_key(key)
+        key_hash = hash((scope, key))
         with self._lock:
-            return self._in_use.setdefault(key_hash, Affinity())
+            affinity = self._recent.get(key_hash)
+            if affinity is None:
+                if len(self._recent) >= MAX_IDLE_KEYS:
+                    self._forget_older_keys()
+                affinity = self._older.pop(key_hash, None) or Affinity()
+                self._recent[key_hash] = affinity
+        return affinity
+
+    def _forget_older_keys(self) -> None:
+        """Begin a new generation, and keep of the oldest what a group or a call still holds."""
+        references = {key_hash: weakref.ref(each) for key_hash, each in self._older.items()}
+        self._older = self._recent
+        self._recent = {}
+        for key_hash, reference in references.items():
+            affinity = reference()
+            if affinity is not None:
+                self._older[key_hash] = affinity
 
 
 def _check_key(key: object) -> None:

@@ -164,7 +164,9 @@ class CallBalancer:
     # -- choosing -------------------------------------------------------------------------------
 
     def predict(self, members: Sequence[str], method: str, affinity: Affinity | None) -> str:
-        """Return the member that `choose` would take now. Any thread may ask."""
+        """Return the member for whose send window a new call should wait. Any thread may ask."""
+        if not self._routes.list_full(members):
+            return members[0]  # No choice would make it wait.
         routes = []
         for name in members:
             route = self._routes.find(name)

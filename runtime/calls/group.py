@@ -100,7 +100,7 @@ class RoleGroup(Sequence[RoleActor]):
         group = self.__copy__()
         if affinity is not None and self._actors:
             # The same key may be used for engines and for tools, or for two slices of a role.
-            scope = self._actors[0].name
+            scope = self._actors[0].info.name
             group._affinity = self._endpoint.balancer.affinities.find(scope, affinity)
             if timeout is None and not (retry or idempotent or return_exceptions):
                 return group

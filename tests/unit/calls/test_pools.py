@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import pickle
 import random
 from collections import Counter, defaultdict
@@ -485,8 +484,7 @@ async def test_only_idle_keys_are_forgotten(pool, monkeypatch):
     running = group.options(affinity="running").call_any("work", 0, 1000)
     for key in range(200):
         await group.options(affinity=key).call_any("work")
-    gc.collect()
-    assert len(table._in_use) == 12
+    assert len(table._recent) + len(table._older) <= 22
 
     assert await group.options(affinity="held").call_any("work") == held_rank
     assert await group.options(affinity="running").call_any("work") == await running

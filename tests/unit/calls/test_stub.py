@@ -118,7 +118,7 @@ def test_a_provider_takes_the_name_of_its_stub() -> None:
             return rows
 
     assert get_rpc_options(other_name) == ("plain", False, None, True, True, None)
-    assert get_rpc_options(Provider.method) == ("double", False, 2, True, True)
+    assert get_rpc_options(Provider.method) == ("double", False, 2, True, True, None)
 
 
 def _fewer(x: int) -> None: ...

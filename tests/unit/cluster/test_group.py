@@ -30,6 +30,9 @@ class RunningSupervisor:
     def ensure_callable(self, only_rank=None):
         pass
 
+    def ensure_some_callable(self, targets):
+        pass
+
     def mark_stranded(self, ranks):
         return False
 

@@ -345,3 +345,24 @@ def test_under_torchrun_the_workers_are_all_ranks_or_some(write, shell):
     write("program.py", make_program(program))
     output = shell("python -m torch.distributed.run --standalone --nproc-per-node 3 program.py")
     assert output.count("ok") == 3
+
+
+def test_a_first_rank_that_restarts_alone_fails_the_others(write, launch):
+    program = """
+    from runtime.base import waits
+
+    class DeadlyPrompts(list):
+        def __getitem__(self, index):
+            time.sleep(0.2)  # The other rank learns that its request has arrived.
+            os.kill(os.getpid(), 9)
+
+    def train():
+        waits.WARN_AFTER_S = 0.5
+        list(rollouts(DeadlyPrompts(range(4)), RoleGroup("agent"), "echo", global_batch_size=2))
+    """
+    write("program.py", HEAD + dedent(program))
+    roles = '[roles.trainer]\nentry = "program:train"\ntotal = 2\n'
+    roles += '[roles.agent]\nentry = "program:Agent"\ndriver = false\n'
+    job = launch("--job", write("job.toml", roles))
+    assert job.wait(120) != 0
+    assert "the loop over rollouts of agent.echo()" in " ".join(job.err.split()), job.describe()

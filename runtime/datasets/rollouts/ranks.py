@@ -141,8 +141,16 @@ class LoopingRanks:
                     time.sleep(_EXPORT_POLL_INTERVAL_S)
                 if time.monotonic() >= warn_at:
                     self._warn_of_absence(wait, [first])
+            caller = context.get_current().endpoint.caller
+            asked = caller.routes.find(first)
+            asked_process = None if asked is None else asked.address
             while (message := _receive()) is None:
                 self._call_rank(first, PING)
+                if asked_process is None or caller.is_dead(asked_process.peer):
+                    raise PeerLostError(
+                        f"{first} was restarted alone in the loop over {self._loop_name}: give "
+                        'its role kind = "elastic", so that all ranks resume together'
+                    )
 
         if "error" in message:
             info = self._actors[first].info

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from types import TracebackType
 
 import torch
@@ -51,6 +52,8 @@ class _Call:
         self.started_at = time.monotonic()
         self.deadline = math.inf if timeout is None else self.started_at + timeout
         self.thread = threading.get_ident()
+        self.changed = SafeFuture[None]()
+        """Is done when the call may have got its answer or its turn. The call then replaces it."""
         self.readers = list_calling_readers()
 
     def build_timeout(self, reason: str) -> Timeout:
@@ -105,8 +108,6 @@ class SharedUpdates:
         """The calls that have not returned, the oldest first."""
         self._answers: dict[_Call, tuple[int | BaseException, TracebackType | None]] = {}
         self._running: _Update | None = None
-        self._changed: SafeFuture[None] = SafeFuture()
-        """Is done, and replaced, when a call may have got its answer or its turn."""
 
     def update(self, run: RunUpdate, min_version: int | None, timeout: float | None) -> int:
         """Return the version after an update that begins later than this call."""
@@ -119,13 +120,13 @@ class SharedUpdates:
         try:
             self._enter(call)
             while True:
-                changed = self._changed
+                call.changed = SafeFuture()
                 if call in self._answers:
                     return self._read_answer(call)
                 update = self._begin_if_due(call)
                 if update is None:
                     with waits.Wait(lambda: [describe_update_wait(self._name)]):
-                        futures.wait_for_all([changed], self._limit_wait(call))
+                        futures.wait_for_all([call.changed], self._limit_wait(call))
                 else:
                     update.run_by(run)
         finally:
@@ -139,7 +140,7 @@ class SharedUpdates:
         try:
             self._enter(call)
             while True:
-                changed = self._changed
+                call.changed = SafeFuture()
                 if call in self._answers:
                     return self._read_answer(call)
                 update = self._begin_if_due(call)
@@ -148,7 +149,7 @@ class SharedUpdates:
                 limit_s = self._limit_wait(call)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(limit_s):
-                        await signal_first_done(changed).wait()
+                        await signal_first_done(call.changed).wait()
         except GeneratorExit:  # The coroutine is being closed, and may await nothing more.
             abandoned = self._leave(call)
             if abandoned is not None and self._is_interruptible:
@@ -196,7 +197,7 @@ class SharedUpdates:
         return seconds_left
 
     def _finish(self, _ended: object) -> None:
-        """Answer the calls for which the running update has decided, and wake all calls."""
+        """Answer the calls for which the running update has decided, and wake the calls."""
         with self._lock:
             update = self._running
             assert update is not None
@@ -206,7 +207,7 @@ class SharedUpdates:
                     self._answers[call] = (answer, getattr(answer, "__traceback__", None))
             update.outcome = None  # An error's traceback holds the update, and so the tensors.
             self._running = None
-        self._wake_all()
+        self._wake_calls()
 
     def _find_answer(self, update: _Update, call: _Call) -> int | BaseException | None:
         outcome = update.outcome
@@ -244,17 +245,18 @@ class SharedUpdates:
             if running is not None and self._takes_turns:
                 is_wanted = call not in running.calls
         if is_next_due:
-            self._wake_all()
+            self._wake_calls()
         if running is None or is_wanted:
             return None
         running.waiter.interrupt(Closed("the update was cancelled"))
         return running
 
-    def _wake_all(self) -> None:
+    def _wake_calls(self) -> None:
         with self._lock:
-            changed = self._changed
-            self._changed = SafeFuture()
-        changed.settle()
+            # Of calls that take turns only the oldest can go on, and thousands may wait.
+            calls = list(islice(self._calls, 1 if self._takes_turns else None))
+        for call in calls:
+            call.changed.settle()
 
 
 async def _wait_despite_cancellation(ended: SafeFuture[None]) -> None:

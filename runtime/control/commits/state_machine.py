@@ -346,7 +346,8 @@ class Commits(StateMachine):
             case OfferBlobs():
                 self._record_offered_blobs(save, request)
                 return SaveGoesOn()
-            case GetShare() if save.extents:
+            # A repeated query may come after its rank has written.
+            case GetShare() if save.extents and request.rank in save.unwritten:
                 return WriteShare(save.unwritten[request.rank])
             case GetShare() | GetSaveOutcome():
                 return _wait_for_other_ranks(token, save, request.rank)

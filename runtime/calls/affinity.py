@@ -18,7 +18,7 @@ MAX_IDLE_KEYS = 100_000
 
 
 class Affinity(msgspec.Struct, weakref=True):
-    """What is known of one key. Only the peer loop changes it."""
+    """Holds the member of one key. Only the peer loop changes it."""
 
     route: Route | None = None
     """The route to the key's member. None until the key's first call."""
@@ -36,8 +36,7 @@ class AffinityTable:
 
     def find(self, scope: str, key: Hashable) -> Affinity:
         """Return the affinity of `key`, which is another for each `scope`."""
-        if not isinstance(key, (str, int)):
-            _check_key(key)
+        _check_key(key)
         key_hash = hash((scope, key))
         with self._lock:
             affinity = self._recent.get(key_hash)

@@ -116,7 +116,7 @@ class CallBalancer:
         """Find out whether the process that `route` is about to open a link to is ready."""
         address = route.address
         assert address is not None
-        # Without an answer, this stands. Only a restart loses a broadcast.
+        # Assume this if the probe gets no answer: only a restart can have lost a broadcast.
         is_ready = not address.incarnation or address.peer == route.ready_peer
         if route.is_watched or not is_ready:
             try:

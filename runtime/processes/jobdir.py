@@ -102,11 +102,15 @@ def set_worker_flag(address: str, flag: WorkerFlag) -> None:
     It is a symbolic link, so it outlasts a SIGKILL and needs no free file descriptor.
     """
     with suppress(OSError):
-        os.symlink(flag, f"{address.removeprefix('ipc://')}.{flag}")
+        os.symlink(flag, _locate_worker_flag(address, flag))
 
 
 def has_worker_flag(address: str, flag: WorkerFlag) -> bool:
-    return os.path.islink(f"{address.removeprefix('ipc://')}.{flag}")
+    return os.path.islink(_locate_worker_flag(address, flag))
+
+
+def _locate_worker_flag(address: str, flag: WorkerFlag) -> str:
+    return address.removeprefix("ipc://") + f".{flag}"
 
 
 def locate_stop_note(address: str) -> str:

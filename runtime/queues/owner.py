@@ -41,7 +41,9 @@ _MAX_REMEMBERED_IDS = 4096
 """How many dead consumers, and how many settled leases, an owner remembers."""
 _DROPPED_SHARE_TO_WARN = 0.1
 _DROPS_TO_WARN = 10
-"""The first warning takes so many dropped items, and each further one so many times more."""
+"""How many items must have been dropped before the first warning."""
+_DROP_GROWTH_TO_WARN_AGAIN = 10
+"""The factor by which the dropped items must grow before the next warning."""
 
 _GetId = tuple[str, int]
 """Identifies a get by the consumer's process and the id of its call."""
@@ -525,7 +527,7 @@ class QueueOwner:
 
         is_large_share = self._dropped_total >= _DROPPED_SHARE_TO_WARN * self._put_total
         if is_large_share and self._dropped_total >= self._drops_to_warn:
-            self._drops_to_warn = _DROPS_TO_WARN * self._dropped_total
+            self._drops_to_warn = _DROP_GROWTH_TO_WARN_AGAIN * self._dropped_total
             logger.warning(
                 "queue %r has dropped %d of %d items, whose versions were below min_version or "
                 "undone by a resume. What takes long to make is lost most often. "

@@ -66,7 +66,7 @@ class _InitState:
         self.joined: _JoinedJob | None = None
         self.has_left = False
         self.job_of_one: ExitStack | None = None
-        """What ends the job that `init(config=...)` has started."""
+        """Closing this ends the job that `init(config=...)` has started."""
 
 
 _init_state = _InitState()

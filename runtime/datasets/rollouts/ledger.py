@@ -10,7 +10,7 @@ COUNT_NAMES = ("repeated", "filtered", "skipped")
 
 
 class PromptLedger:
-    """What a checkpoint keeps of the loop. Each rank has one, and enters each batch into it."""
+    """Holds what a checkpoint keeps of the loop. Each rank enters each batch into its own."""
 
     def __init__(
         self, position: int = 0, owed: Iterable[int] = (), counts: Mapping[str, int] | None = None

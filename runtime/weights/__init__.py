@@ -13,7 +13,8 @@ fetches and from where, but no tensor passes through it. Begin with these files,
 
 A receiver maps the copies of its own host. All other pieces reach it through a side group.
 
-    what a rank holds       shards, modules, fsdp, lora, overlaps, layouts, weak_view
+    what a rank holds       shards, modules, fsdp, overlaps, layouts, weak_view
+    models of peft          adapters, base_samples, lora
     which piece comes when  offers, cuts, plan, lanes, kept_plans
     a source                published_copy, pins, lane_sending, kept_groups, weak_tensors, messages
     a receiver's state      receiver_state, replica, connections, held_pins

@@ -13,7 +13,7 @@ import itertools
 import time
 import traceback
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 
@@ -194,13 +194,17 @@ class UpdateAttempt:
         asked_digests = set()
         for source in self._order.sources:
             peer = source.participant.peer
-            lacks_layout = not plans.has_offer(source) and source.layout_digest not in asked_digests
+            # The description of an adapter can change while its layout stays.
+            is_known = plans.has_offer(source) and self._state.adapter is None
+            lacks_offer = not is_known and source.layout_digest not in asked_digests
             is_new = self._may_be_mapped(source) and not self._connections.has_tried_mapping(peer)
-            if lacks_layout or is_new:
+            if lacks_offer or is_new:
                 asked[peer] = source
                 asked_digests.add(source.layout_digest)
 
         offers = self._ask_for_offers(asked, GetOffer())
+        if offers:
+            self._note_adapter(offers.values())
         checked_buffers = None
         for offer in offers.values():
             if tensors is not None and offer.unsent_buffers != checked_buffers:
@@ -220,6 +224,17 @@ class UpdateAttempt:
             if self._may_be_mapped(asked[peer]):
                 self._connections.map(peer, offer.mapping, plans.get_offer(asked[peer]))
             self._note_progress()
+
+    def _note_adapter(self, offers: Iterable[Offer]) -> None:
+        """Begin anew with other tensors if the sources have changed between adapter and model."""
+        had_adapter = self._state.adapter is not None
+        try:
+            self._state.note_adapter(offers)
+        except MisuseError as error:
+            raise self._build_refusal(str(error)) from None
+        if had_adapter != (self._state.adapter is not None):
+            self._state.plans.clear()
+            raise AttemptFailed(f"{self._own_name} has expected other tensors")
 
     def _ask_for_offers(
         self, source_by_peer: dict[str, WeightSource], request: GetOffer

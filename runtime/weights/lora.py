@@ -120,7 +120,7 @@ def _add_adapters(
 ) -> Any:
     """Return this rank's shards of `weight` plus what the adapters of `layers` add to it."""
     if name_dtype(weight.dtype) not in PLAIN_FLOATS:
-        raise _build_refusal(name, "is quantized, as in QLoRA")
+        raise _build_refusal(name, "is quantized, as in QLoRA", "publish with adapter_only=True")
     adapters = [(layer, adapter) for layer in layers for adapter in _list_adapters(name, layer)]
     if not adapters:
         return weight
@@ -163,8 +163,8 @@ def _list_adapters(name: str, layer: Any) -> list[str]:
     return adapters
 
 
-def _build_refusal(name: str, problem: str) -> MisuseError:
-    return MisuseError(f"cannot merge the adapters, since {name!r} {problem}: {_ADVICE}")
+def _build_refusal(name: str, problem: str, advice: str = _ADVICE) -> MisuseError:
+    return MisuseError(f"cannot merge the adapters, since {name!r} {problem}: {advice}")
 
 
 def _compute_delta(layer: Any, adapter: str) -> torch.Tensor:
@@ -214,8 +214,8 @@ class _RoundingLoss:
                 logger.warning(
                     "merge_lora=True: rounding to %s loses about %.0f %% of what the adapters add "
                     "to the weights, so receivers stay closer to the base model than the trainer "
-                    "is. The loss shrinks as the adapters grow. To avoid it, send and receive "
-                    "float32. An engine of transformers can also hold the same model of peft",
+                    "is. The loss shrinks as the adapters grow. To avoid it, publish with "
+                    "adapter_only=True, or send and receive float32",
                     name_dtype(sent_dtype),
                     100 * lost_share,
                 )

@@ -22,6 +22,27 @@ class MappingAddress(Payload, frozen=True):  # type: ignore[misc]
     """The random bytes with which the memory begins. They prove that the right file was opened."""
 
 
+class LoraSettings(Payload):
+    """What the tensors of one layer's adapter mean."""
+
+    rank: int
+    scaling: float
+
+
+class WeightSample(Payload):
+    """The shape of a weight, and the start of its first row."""
+
+    shape: tuple[int, ...]
+    values: list[float]
+
+
+class AdapterDescription(Payload):
+    """The configuration of an adapter that travels alone, by the names of the base model."""
+
+    layers: dict[str, LoraSettings] = msgspec.field(default_factory=dict)
+    base_samples: dict[str, WeightSample] = msgspec.field(default_factory=dict)
+
+
 class Offer(Payload):
     """What a source holds."""
 
@@ -31,6 +52,8 @@ class Offer(Payload):
     """None for a twin, whose tensors are its model's own."""
     unsent_buffers: dict[str, list[float]] = msgspec.field(default_factory=dict)
     """The values of the small buffers that a sender's state dict leaves out."""
+    adapter: AdapterDescription | None = None
+    """None unless the source holds only an adapter."""
 
 
 class GetOffer(Request[Offer | None], tag="offer"):

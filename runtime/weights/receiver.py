@@ -17,6 +17,7 @@ from runtime.control.public import ask_sync
 from runtime.control.weights.messages import CloseReceiver, GetNewestVersion
 from runtime.errors import Closed, MisuseError
 from runtime.weights.destinations import WeightLoader
+from runtime.weights.messages import AdapterDescription
 from runtime.weights.receiver_state import ReceiverOptions, ReceiverState
 from runtime.weights.replica import check_replica, choose_default_replica
 from runtime.weights.shards import LocalTensors, Weights
@@ -47,6 +48,9 @@ class WeightReceiver:
     same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
     `share=False` if you offload the model. A process has one receiver for each name.
 
+    If the senders have `adapter_only`, `tensors` is a model of peft with their `LoraConfig` and
+    their base model, which may be quantized. Only its active adapter is written.
+
     The receiver may need fewer names than are offered. float64, float32, float16 and bfloat16 are
     converted to each other. For float8 or integers, use `load` and quantize there.
     """
@@ -68,7 +72,14 @@ class WeightReceiver:
         options = ReceiverOptions(name, tensors, load, verify, share)
         self._state = ReceiverState(self._context, options)
 
-        located = self._state.locate_tensors()
+        try:
+            located = self._state.locate_tensors()
+        except MisuseError:
+            if not hasattr(tensors, "peft_config"):
+                raise
+            # The base model may be quantized, and the senders may leave it alone.
+            self._state.adapter = AdapterDescription()
+            located = self._state.locate_tensors()
         worker = context.get_identity().info
         if replica is None:
             self._replica = choose_default_replica(worker, tensors, _is_sharded(located))
@@ -219,6 +230,17 @@ class DelegateReceiver(WeightReceiver):
         super().__init__(name, load=load, replica=replica)
         self._state.options = self._state.options._replace(on_behalf_of=on_behalf_of)
         self._state.watches_loader = False  # The worker is told of ignored tensors, and warns.
+
+    @property
+    def adapter(self) -> AdapterDescription | None:
+        """Return the description of the adapter that `load` gets, or None for a whole model."""
+        return self._state.adapter
+
+    @property
+    def publication(self) -> int:
+        """Return the number of the publication that the replica wholly has, or 0."""
+        held = self._state.find_whole_version()
+        return 0 if held is None else held.publication
 
 
 def _check_destination(tensors: Weights | None, load: WeightLoader | None) -> None:

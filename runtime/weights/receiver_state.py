@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import sys
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import torch
@@ -14,9 +16,11 @@ from runtime.calls.context import Context
 from runtime.calls.directory import CAUSE_LEFT, get_actor_name
 from runtime.control.weights.messages import CloseReceiver, Participant, UpdateOrder, WeightSource
 from runtime.control.weights.sender_lists import KnownSenders
+from runtime.errors import MisuseError
 from runtime.weights.connections import SourceConnections
 from runtime.weights.destinations import WeightLoader
 from runtime.weights.kept_plans import KeptPlans
+from runtime.weights.messages import AdapterDescription, Offer
 from runtime.weights.shards import LocalTensors, Weights, locate_tensors
 from runtime.weights.side_group import SideGroup, describe_participant
 from runtime.weights.source import SourceServer
@@ -79,6 +83,8 @@ class ReceiverState:
         self.connections = SourceConnections()
         self.held: HeldVersion | None = None
         """What this rank has. It is None from before the first write until all have confirmed."""
+        self.adapter: AdapterDescription | None = None
+        """The adapter that the senders offer, or None while they offer whole models."""
         self.received_bytes = 0
         self.backend_name = ""
         """The backend of the side group that was used last: "NCCL", "gloo", or "" for none."""
@@ -111,11 +117,39 @@ class ReceiverState:
             device = torch.device("cpu") if gpu_index is None else torch.device("cuda", gpu_index)
             digest = ""
         else:
-            tensors = locate_tensors(self.options.weights, writable=True)
+            tensors = self._locate_weights(self.options.weights)
             device = tensors.device
             digest = tensors.digest
         self._set_identity(device, digest)
         return tensors
+
+    def _locate_weights(self, weights: Weights) -> LocalTensors:
+        if self.adapter is None:
+            return locate_tensors(weights, writable=True)
+        from runtime.weights.adapters import locate_adapter  # This imports peft.
+
+        assert isinstance(weights, torch.nn.Module)
+        return locate_adapter(weights, writable=True)
+
+    def note_adapter(self, offers: Iterable[Offer]) -> None:
+        """Take note of the sources' adapter. Raise `MisuseError` if it does not fit the model."""
+        parts = [offer.adapter for offer in offers if offer.adapter is not None]
+        adapter = AdapterDescription()
+        for part in parts:
+            adapter.layers |= part.layers
+            adapter.base_samples |= part.base_samples
+
+        weights = self.options.weights
+        if parts and weights is not None:
+            if not isinstance(weights, torch.nn.Module) or "peft" not in sys.modules:
+                raise MisuseError(
+                    "the senders publish only an adapter: give the receiver a model of peft, or "
+                    "publish with merge_lora=True"
+                )
+            from runtime.weights.adapters import check_adapter_fits
+
+            check_adapter_fits(weights, adapter)
+        self.adapter = adapter if parts else None
 
     def note_use_of_group(self, group: SideGroup, failure: str) -> None:
         """Take note of an attempt's side group, and turn to gloo if NCCL cannot connect."""

@@ -58,8 +58,9 @@ class WeightSender:
     each `publish`. Floating-point tensors of 16 bits or more are cast to `dtype`, if given,
     except for a module's buffers and what transformers keeps in float32.
 
-    With `merge_lora`, `tensors` is a model of peft, and receivers get its base model with the
-    adapters merged in. The model itself is not changed.
+    With `adapter_only` or `merge_lora`, `tensors` is a model of peft, which is not changed. With
+    the former, only its active LoRA adapter is sent, to vLLM or to a model of peft that has the
+    same base model. With the latter, receivers get the base model with the adapters merged in.
 
     All workers of the caller's role publish each version, each its own shard. If only some do, as
     under `if rank == 0:`, name them in `ranks`.
@@ -69,8 +70,7 @@ class WeightSender:
     sender fail.
 
     Parameters that several senders hold must be equal, since a receiver takes each piece from any
-    one of them. Extra state and non-persistent buffers are not sent. If receivers hold the same
-    model of peft, leave out `merge_lora`, and call `merge_adapter()` on neither side.
+    one of them. Extra state and non-persistent buffers are not sent.
     """
 
     def __init__(
@@ -81,16 +81,19 @@ class WeightSender:
         dtype: torch.dtype | None = None,
         ranks: Iterable[int] | None = None,
         merge_lora: bool = False,
+        adapter_only: bool = False,
     ) -> None:
         """Raise `MisuseError` if this process has an open sender of that name already."""
         check_weights_name(name)
         _check_dtype(dtype)
-        _check_tensors(name, tensors, merge_lora)
+        if merge_lora and adapter_only:
+            raise MisuseError("give either adapter_only=True or merge_lora=True, not both")
+        self._peft_option = "merge_lora" if merge_lora else "adapter_only" if adapter_only else None
+        _check_tensors(name, tensors, self._peft_option)
         self._name = name
         self._tensors: Weights | None = tensors
         """None once the sender is closed."""
         self._dtype = dtype
-        self._merge_lora = merge_lora
         self._senders = _list_senders(current_worker().actor_info, ranks)
         self._missed_version: int | None = None
         """The version that this rank has just failed to publish, while the others may have."""
@@ -255,7 +258,7 @@ class WeightSender:
                 raise Closed(f"{self!r} is closed")
             self._refuse_missed_version(version)
             if tensors is not None:
-                _check_tensors(self._name, tensors, self._merge_lora)
+                _check_tensors(self._name, tensors, self._peft_option)
                 self._tensors = tensors
             self._missed_version = version
             model = self._locate_tensors(self._tensors)
@@ -271,12 +274,16 @@ class WeightSender:
         return _PendingPublish(control, version, announced, request, started_at, deadline)
 
     def _locate_tensors(self, weights: Weights) -> LocalTensors:
-        if not self._merge_lora:
+        if self._peft_option is None:
             self._publisher.checks.check_no_merged_adapter(weights)
             return locate_tensors(weights, writable=False)
-        from runtime.weights.lora import list_merged_weights  # This imports peft.
+        # These import peft.
+        from runtime.weights.adapters import locate_adapter
+        from runtime.weights.lora import list_merged_weights
 
         assert isinstance(weights, torch.nn.Module)
+        if self._peft_option == "adapter_only":
+            return locate_adapter(weights, writable=False)
         return locate_listed_tensors(list_merged_weights(weights, self._dtype), writable=False)
 
     def _refuse_missed_version(self, version: int) -> None:
@@ -332,16 +339,16 @@ class _PendingPublish:
         )
 
 
-def _check_tensors(name: str, tensors: object, merge_lora: bool) -> None:
+def _check_tensors(name: str, tensors: object, peft_option: str | None) -> None:
     if not isinstance(tensors, torch.nn.Module | Mapping):
         raise MisuseError(
             f"WeightSender({name!r}) takes a module or a dict of tensors, such as "
             f"model.state_dict(), not a {type(tensors).__name__}"
         )
-    if merge_lora and (isinstance(tensors, Mapping) or "peft" not in sys.modules):
+    if peft_option and (isinstance(tensors, Mapping) or "peft" not in sys.modules):
         raise MisuseError(
-            f"WeightSender({name!r}, merge_lora=True) takes the model that peft has adapted, not "
-            f"a {type(tensors).__name__}"
+            f"WeightSender({name!r}, {peft_option}=True) takes the model that peft has adapted, "
+            f"not a {type(tensors).__name__}"
         )
 
 

@@ -28,6 +28,7 @@ from runtime.weights.layouts import (
     digest_layout,
     stack_layout,
 )
+from runtime.weights.messages import AdapterDescription
 from runtime.weights.modules import NamedWeights, list_weights
 from runtime.weights.overlaps import check_no_overlap
 from runtime.weights.stacks import TensorStacks
@@ -65,6 +66,7 @@ class LocalTensors:
         self.float32_names: Mapping[torch.dtype, set[str]] = {}
         self.unsent_buffers: Mapping[str, torch.Tensor] = {}
         """These two are those of `NamedWeights`, if the tensors are a module's."""
+        self.adapter: AdapterDescription | None = None
         self._boxes = {tensor.name: tensor.boxes for tensor in layout}
 
     @cached_property

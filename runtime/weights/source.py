@@ -186,7 +186,8 @@ class SourceServer:
             values = {name: read_buffer(buffer) for name, buffer in buffers.items()}
             offer = Offer(encode_layout(tensors.layout), tensors.digest, unsent_buffers=values)
             self._short_layout = drop_inventory(offer.layout)
-        self._last_offer = msgspec.structs.replace(offer, mapping=mapping)
+        adapter = (model or tensors).adapter
+        self._last_offer = msgspec.structs.replace(offer, mapping=mapping, adapter=adapter)
 
         device = (model or tensors).device
         samples = [] if self._is_twin else checksums.sample_boxes(tensors)

@@ -25,6 +25,7 @@ import os
 import subprocess
 import sys
 from functools import partial
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -48,6 +49,7 @@ def check_updates(llm, publish):
     print("delivery", delivery.result())
     assert (receiver.version, llm.label, generate(llm)) == (1, "1", [10, 10])
     assert llm.events == ["reset", "reset"]
+    assert (receiver.update(), llm.events) == (1, ["reset", "reset"])
     assert repr(receiver) == "<VllmWeightReceiver 'policy', version 1>"
 
     publish(1, 11).result()
@@ -91,6 +93,7 @@ def check_async_engine(llm, publish):
     llm.events.clear()
     assert (asyncio.run(receiver.update_async()), generate(llm)) == (2, [20, 20])
     engine.paused = True
+    publish(2, 20).result()
     asyncio.run(receiver.update_async())
     one_update = ["sleep 0 wait", "pause keep", "wake scheduling"]
     assert llm.events == [*one_update, "pause keep"]
@@ -105,7 +108,9 @@ def check_async_engine(llm, publish):
 
     engine.paused = False
     llm.events.clear()
-    assert (asyncio.run(overlap()), llm.events) == ([2] * 100, one_update * 2)
+    assert (asyncio.run(overlap()), llm.events) == ([2] * 100, [])
+    publish(2, 21).result()
+    assert (asyncio.run(overlap()), llm.events) == ([2] * 100, one_update)
 
     data_parallel = VllmWeightReceiver("policy", AsyncLlm(llm, rank_count=4))
     with pytest.raises(MisuseError, match="data_parallel_size"):
@@ -149,7 +154,7 @@ def check_other_engines(old_llm):
 
 
 def generate(llm):
-    return llm.collective_rpc("execute_model")
+    return llm.collective_rpc("execute_model", [SimpleNamespace(scheduled_new_reqs=[])])
 
 
 if __name__ == "__main__":

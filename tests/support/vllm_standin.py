@@ -35,6 +35,7 @@ class Worker:
     """One rank of an engine."""
 
     def __init__(self, rank, size, backend=names.BACKEND):
+        self.rank = rank
         self.loader = Loader(rank)
         self.weight_transfer_engine = SimpleNamespace(
             weights=RankWeights(self.loader), is_model_asleep=lambda: self.is_asleep
@@ -42,6 +43,7 @@ class Worker:
         self.is_asleep = False
         self.vllm_config = SimpleNamespace(
             weight_transfer_config=SimpleNamespace(backend=backend),
+            model_config=SimpleNamespace(seed=0),
             parallel_config=SimpleNamespace(world_size=size, enable_eplb=False),
         )
 
@@ -54,7 +56,7 @@ class Worker:
     def finish_weight_update(self):
         pass
 
-    def execute_model(self):
+    def execute_model(self, scheduler_output):
         return self.loader.values["weight"]
 
     def sleep(self, level):

@@ -124,6 +124,15 @@ class GetNewestVersion(_WeightsRequest[int | None], tag="newest"):
     read_only = True
 
 
+class IsUpToDate(_WeightsRequest[bool], tag="up_to_date"):
+    """Asks whether `BeginUpdate` would let a replica keep the publication `held`.
+
+    It goes through the log as that does, so a master that has been replaced cannot answer it.
+    """
+
+    held: int
+
+
 class PackedSenders(Payload):
     """The sources of a publication, in the order of their ranks. See `sender_lists.py`."""
 
@@ -248,6 +257,7 @@ WeightsRequest = (
     | EndPublishing
     | WaitForDelivery
     | GetNewestVersion
+    | IsUpToDate
     | BeginUpdate
     | ReportPinned
     | ReportProgress

@@ -34,6 +34,10 @@ class WeightUpdates(StateMachine):
         if isinstance(request, requests.GetNewestVersion):
             newest = weights.publications.newest
             return [Reply(call, None if newest is None else newest.version)]
+        if isinstance(request, requests.IsUpToDate):
+            newest = weights.publications.newest
+            is_newest = newest is not None and newest.number == request.held
+            return [Reply(call, is_newest and not weights.publications.is_newest_being_undone)]
 
         self._explainers = {}
         worker = self._roster.worker_by_peer.get(call.client)

@@ -4,6 +4,7 @@ In the process that has the engine, or the URL of its server:
 
     receiver.py         `VllmWeightReceiver`, which leads the engine through an update.
     engines.py          One interface to `LLM`, `AsyncLLM` and `vllm serve`.
+    lifetime.py         Ends the engine with its worker, and the worker with its engine.
     messages.py         What the receiver asks of vLLM's workers, and what they report.
 
 In each of vLLM's worker processes:
@@ -16,8 +17,9 @@ In each of vLLM's worker processes:
     versions.py         The releases of vLLM that the plug-in knows.
     transfer_engine.py  The `WeightTransferEngine` through which vLLM starts an update.
     reloading.py        Gives the tensors to vLLM's loader, and finds parameters that it has missed.
+    lora_entry.py       Gives vLLM an adapter that has travelled alone.
 
-Only `plugin.py` and the last two import vLLM.
+Only `plugin.py` and the last three import vLLM.
 """
 
 from typing import TYPE_CHECKING

@@ -33,6 +33,7 @@ class FileNameConverter:
         in_memory = {} if self._model is None else self._model.state_dict(keep_vars=True)
         self._in_files = _revert_conversion(self._model, in_memory)
         """The tensors of the model's files, without their values."""
+        self._in_memory = in_memory
         self._shapes_to_convert = {
             name: tensor.shape
             for name, tensor in in_memory.items()
@@ -68,6 +69,11 @@ class FileNameConverter:
             held |= tensors
         self.reset()
         return list(_revert_conversion(self._model, held).items())
+
+    def find_file_name(self, name: str) -> str:
+        """Return the name that a tensor has in the files, if they only rename it."""
+        tensor = self._in_memory.get(name)
+        return next((key for key, value in self._in_files.items() if value is tensor), name)
 
     def list_missing(self, converted_names: set[str]) -> list[str]:
         """Return the tensors of the files that are not among these."""

@@ -12,6 +12,8 @@ class AttachRank(Message, tag="attach"):
     job_id: str
     caller_pid: int
     """The process of the receiver. vLLM may run a rank in that very process."""
+    name: str
+    """The weights whose publication the rank is to report."""
 
 
 class UpdateRank(Message, tag="update"):
@@ -43,6 +45,10 @@ class RankReport(Payload):
     worker: str = ""
     """The rank's name in the job."""
     version: int | None = None
+    publication: int = 0
+    """The master's number for what the rank has, which tells equal versions apart."""
+    answers_alone: bool = False
+    """True if the engine has further ranks, each with a receiver of its own."""
     is_whole: bool = True
     """False if the rank's weights are half written or discarded."""
     is_paused_by_receiver: bool = False

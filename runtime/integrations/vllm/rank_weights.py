@@ -6,10 +6,13 @@ import logging
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+import torch
+
 from runtime.base.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.integrations.vllm.file_names import FileNameConverter
 from runtime.weights.loader_use import NamedTensors, find_ignored_tensors
+from runtime.weights.messages import AdapterDescription
 from runtime.weights.receiver import DelegateReceiver
 
 logger = logging.getLogger(__name__)
@@ -46,8 +49,13 @@ class RankWeights:
 
     def __init__(self, loader: ModelLoader, hf_config: Any = None) -> None:
         self.version: int | None = None
+        self.has_base_model = True
+        """Whether the weights are still those of the model's files, apart from an adapter."""
+        self.adapter: AdapterDescription | None = None
+        self.adapter_tensors: dict[str, torch.Tensor] = {}
+        """The adapter that the last update has fetched, if any, for whoever gives it to vLLM."""
+        self.converter = FileNameConverter(hf_config)
         self._loader = loader
-        self._converter = FileNameConverter(hf_config)
         self._why_unusable: str | None = None
         """Why the weights must not be used, or None while they are whole."""
         self._receiver: DelegateReceiver | None = None
@@ -64,6 +72,12 @@ class RankWeights:
     def is_whole(self) -> bool:
         """Return whether all weights belong to one version, or all to the model's files."""
         return self._why_unusable is None
+
+    def find_publication(self, name: str) -> int:
+        """Return the number of the publication of `name` that the replica wholly has, or 0."""
+        if self._receiver is None or self._receiver.name != name:
+            return 0
+        return self._receiver.publication
 
     def check_whole(self) -> None:
         """Raise `RuntimeFault` if the model must not be used."""
@@ -85,12 +99,8 @@ class RankWeights:
         try:
             version = receiver.update(arguments.min_version, arguments.timeout)
             if self._loaded_names:
-                if held_back := self._converter.flush():
-                    self._load_converted(held_back)
-                self._loader.finish()
-                if not self._has_loaded_once:
-                    self._warn_of_missing_tensors(arguments.name)
-                self._has_loaded_once = True
+                if self.adapter is None:
+                    self._finish_loading(arguments.name)
                 self._why_unusable = None
             elif version != self.version:
                 raise MisuseError(f"the weights {arguments.name!r} have no tensors")
@@ -130,29 +140,47 @@ class RankWeights:
     def _load_batch(self, batch: NamedTensors) -> None:
         """Pass a batch from the receiver on to the loader, which an attempt's first one resets."""
         names = {name for name, _ in batch}
-        if any(name.startswith(PEFT_PREFIX) for name in names):
-            raise MisuseError(
-                "the published weights are those of a model of peft, whose names vLLM does not "
-                "know: create the sender with WeightSender(merge_lora=True)"
-            )
         # When a sender fails, the receiver starts over, perhaps with another version.
         is_new_attempt = not self._loaded_names or not self._loaded_names.isdisjoint(names)
         if is_new_attempt:
-            self._loaded_names = names
+            assert self._receiver is not None
+            self._loaded_names = set()
+            self.adapter = self._receiver.adapter
+            self.adapter_tensors = {}
+        if self.adapter is not None:
+            self._loaded_names |= names
+            self.adapter_tensors |= {name: tensor.cpu() for name, tensor in batch}
+            return
+
+        if any(name.startswith(PEFT_PREFIX) for name in names):
+            raise MisuseError(
+                "the published weights are those of a model of peft, whose names vLLM does not "
+                "know: create the sender with adapter_only=True or merge_lora=True"
+            )
+        self._loaded_names |= names
+        if is_new_attempt:
+            self.has_base_model = False
             self._ignored_names = []
             self._converted_names = set()
-            self._converter.reset()
+            self.converter.reset()
             self._loader.begin()
-        self._loaded_names |= names
-        if converted := self._converter.convert(batch):
+        if converted := self.converter.convert(batch):
             self._load_converted(converted)
+
+    def _finish_loading(self, name: str) -> None:
+        if held_back := self.converter.flush():
+            self._load_converted(held_back)
+        self._loader.finish()
+        if not self._has_loaded_once:
+            self._warn_of_missing_tensors(name)
+        self._has_loaded_once = True
 
     def _warn_of_missing_tensors(self, name: str) -> None:
         """Warn of gaps that the loader does not notice, as in a padded layer or a bias."""
-        missing = self._converter.list_missing(self._converted_names)
+        missing = self.converter.list_missing(self._converted_names)
         if not missing:
             return
-        unknown = self._converter.list_unknown(self._converted_names)
+        unknown = self.converter.list_unknown(self._converted_names)
         doubt = ""
         if unknown:
             # vLLM also accepts some names that transformers does not.

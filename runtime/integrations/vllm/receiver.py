@@ -13,12 +13,13 @@ from functools import partial
 from typing import Any, get_args
 
 import msgspec
+import torch
 
 from runtime.base import waits
 from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
-from runtime.control.weights.messages import GetNewestVersion, describe_update_wait
+from runtime.control.weights.messages import GetNewestVersion, IsUpToDate, describe_update_wait
 from runtime.errors import MisuseError, join_names
 from runtime.integrations.vllm.engines import (
     AsyncLlmControl,
@@ -27,6 +28,7 @@ from runtime.integrations.vllm.engines import (
     PauseMode,
     ServerControl,
 )
+from runtime.integrations.vllm.lifetime import tie_to_worker
 from runtime.integrations.vllm.messages import (
     AttachRank,
     InvalidateRank,
@@ -50,7 +52,11 @@ class VllmWeightReceiver:
 
     `engine` is an `LLM`, an `AsyncLLM`, or the URL of a `vllm serve`. It must have been started
     with `weight_transfer_config={"backend": "peer_runtime"}`. Its workers fetch the tensors
-    themselves, as one replica.
+    themselves, as one replica. If the senders have `adapter_only`, it also needs `enable_lora=True`
+    and their base model. Every request that names no other adapter then runs with theirs.
+
+    If the processes of an `LLM` or `AsyncLLM` die, the worker is restarted. They are shut down when
+    the worker ends.
 
     `pause_mode` says what becomes of the requests that run when an update begins. With "wait" they
     finish first. With "keep" they go on under the new weights, and with "abort" they end early.
@@ -75,6 +81,7 @@ class VllmWeightReceiver:
         _check_engine(engine)
         if pause_mode not in get_args(PauseMode):
             raise MisuseError(f'pause_mode={pause_mode!r}: give "wait", "keep" or "abort"')
+        tie_to_worker(engine)
         self.name = name
         self._engine = engine
         self._pause_mode = pause_mode
@@ -98,9 +105,10 @@ class VllmWeightReceiver:
         return ask_sync(GetNewestVersion(self.name))
 
     def update(self, min_version: int | None = None, timeout: float | None = None) -> int:
-        """Pause the engine, load the newest version if it lacks that, and return its version.
+        """Load the newest version if the engine lacks it, and return the version that it has.
 
-        The arguments and errors are those of `WeightReceiver.update`. The prefix cache is emptied.
+        The arguments and errors are those of `WeightReceiver.update`. Only an engine that lacks
+        that version or `min_version` is paused, and loses its prefix cache.
         If this fails half-way, the engine ends at its next request rather than answer from mixed
         weights, unless another update has succeeded by then.
         """
@@ -134,11 +142,23 @@ class VllmWeightReceiver:
         timeout = None if waiter.seconds_left == math.inf else waiter.seconds_left
 
         # This is asked each time, since a server may have been restarted meanwhile.
-        ranks = _ask_ranks(control, AttachRank(context.get_identity().job_id, os.getpid()))
+        job_id = context.get_identity().job_id
+        ranks = _ask_ranks(control, AttachRank(job_id, os.getpid(), self.name))
         _raise_first_error(ranks)
-        replica = tuple(rank.worker for rank in ranks)
+        if self._is_up_to_date(ranks, min_version):
+            self._version = ranks[0].version
+            assert self._version is not None
+            return self._version
 
-        with self._pause(control, ranks[0].is_paused_by_receiver):
+        if self._pause_mode == "wait":
+            # vLLM waits only for the requests that it has begun, and not for those that are on
+            # their way or in its queue. They have been told the old version too.
+            waiter.extend_timeout(math.inf)
+            self._updates.readers.wait(waiter)
+            self._updates.readers.warn_of_overtaken_reader()
+
+        replica = tuple(rank.worker for rank in ranks)
+        with self._pause(control, ranks[0]):
             reports = self._load(control, UpdateRank(self.name, replica, min_version, timeout))
         _raise_first_error(reports)
         self._warn_of_ignored_tensors(reports)
@@ -146,20 +166,37 @@ class VllmWeightReceiver:
         assert version is not None
         return version
 
-    @contextmanager
-    def _pause(self, control: EngineControl, is_paused_by_receiver: bool) -> Iterator[None]:
-        """Pause the engine for a `with` block. One that the user has paused stays so.
+    def _is_up_to_date(self, ranks: list[RankReport], min_version: int | None) -> bool:
+        """Return whether an update would change nothing. The engine goes on generating."""
+        first = ranks[0]
+        is_up_to_date = (
+            first.version is not None
+            and (min_version is None or first.version >= min_version)
+            and not first.is_paused_by_receiver
+            and all(rank.publication == first.publication for rank in ranks)
+            and ask_sync(IsUpToDate(self.name, first.publication))
+        )
+        if not first.answers_alone:
+            return is_up_to_date
+        # A publish may come between the ranks' questions, and none can update without the others.
+        answers = [False] * torch.distributed.get_world_size()
+        torch.distributed.all_gather_object(answers, is_up_to_date)
+        return all(answers)
 
-        `is_paused_by_receiver` is true if an earlier receiver has died in the midst of an update.
-        """
-        if control.is_paused() and not is_paused_by_receiver:
+    @contextmanager
+    def _pause(self, control: EngineControl, rank: RankReport) -> Iterator[None]:
+        """Pause the engine for a `with` block. One that the user has paused stays so."""
+        # An earlier receiver may have died in the midst of an update.
+        if control.is_paused() and not rank.is_paused_by_receiver:
             control.clear_caches()
             yield
             return
 
+        # A request that has begun before the first update would go on without an adapter.
+        must_wait = self._pause_mode == "keep" and rank.version is None
         _ask_ranks(control, RecordPause(is_paused=True))
         try:
-            control.pause(self._pause_mode)
+            control.pause("wait" if must_wait else self._pause_mode)
             control.clear_caches()
             yield
         finally:

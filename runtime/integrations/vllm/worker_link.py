@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -24,6 +24,9 @@ from runtime.integrations.vllm.messages import (
 from runtime.integrations.vllm.names import BACKEND
 from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
 from runtime.job import format_actor_name
+
+if TYPE_CHECKING:
+    from runtime.integrations.vllm.lora_entry import LoraEntry
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +47,7 @@ class WorkerLink:
     def __init__(self, worker: Any) -> None:
         self._worker = worker
         self._guard: WorkerGuard | None = None
+        self._lora_entry: LoraEntry | None = None
         self._is_in_receivers_process = False
         self._is_paused_by_receiver = False
         self._on_behalf_of = ""
@@ -76,6 +80,12 @@ class WorkerLink:
         weights: RankWeights = self._worker.weight_transfer_engine.weights
         return weights
 
+    @property
+    def _answers_alone(self) -> bool:
+        """Return whether each worker of the role runs one rank, as with `external_launcher`."""
+        rank_count: int = self._worker.vllm_config.parallel_config.world_size
+        return self._is_in_receivers_process and rank_count > 1
+
     def _carry_out(self, request: RankRequest, report: RankReport) -> None:
         if self._guard is None:
             _check_engine_config(self._worker.vllm_config)
@@ -85,6 +95,8 @@ class WorkerLink:
             case AttachRank():
                 self._attach(request)
                 report.worker = context.get_identity().info.name
+                report.publication = self._weights.find_publication(request.name)
+                report.answers_alone = self._answers_alone
             case UpdateRank():
                 self._guard.check_awake()
                 self._update(request)
@@ -127,12 +139,26 @@ class WorkerLink:
         self._worker.start_weight_update()
         self._worker.update_weights(asdict(arguments))  # An error here ends vLLM's update too.
         self._worker.finish_weight_update()
+        assert self._guard is not None
+        try:
+            self._guard.lora_request = self._load_adapter()
+        except BaseException as error:
+            self._weights.invalidate(f"the adapter could not be loaded ({error})")
+            raise
+
+    def _load_adapter(self) -> Any:
+        """Give vLLM the adapter that has been fetched, and return its `LoRARequest`, or None."""
+        adapter = self._weights.adapter
+        if adapter is None:
+            return None
+        from runtime.integrations.vllm.lora_entry import LoraEntry  # This imports vLLM.
+
+        self._lora_entry = self._lora_entry or LoraEntry(self._worker, self._weights)
+        return self._lora_entry.load(adapter)
 
     def _choose_replica(self, request: UpdateRank) -> tuple[str, ...]:
         """Return the names of all ranks of the engine."""
-        parallel_config = self._worker.vllm_config.parallel_config
-        if self._is_in_receivers_process and parallel_config.world_size > 1:
-            # With `external_launcher`, each worker of the role runs one rank and sees only that.
+        if self._answers_alone:
             info = context.get_identity().info
             return tuple(format_actor_name(info.role, rank) for rank in range(info.world_size))
         return request.replica
@@ -141,11 +167,14 @@ class WorkerLink:
 class WorkerGuard:
     """Keeps one of vLLM's workers from running a model whose weights are not whole.
 
+    It also gives each request the published adapter, and warns if engines would sample alike.
     It wraps methods of the worker. A hook on the model would not do, since CUDA graphs bypass that.
     """
 
     def __init__(self, worker: Any, weights: RankWeights) -> None:
+        self.lora_request: Any = None
         self._weights = weights
+        self._may_share_seed = _has_seed_of_first_engine(worker)
         self._transfer_engine = worker.weight_transfer_engine
         self._is_asleep: bool | None = None
         """None until this guard sees the weights fall asleep or wake."""
@@ -164,20 +193,43 @@ class WorkerGuard:
         if is_asleep:
             raise MisuseError('vLLM is asleep: call wake_up(tags=["weights"]) before update()')
 
-    def _execute_model(self, *args: Any, **kwargs: Any) -> Any:
+    def _execute_model(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
         self._weights.check_whole()
-        return self._vllm_execute_model(*args, **kwargs)
+        for request in scheduler_output.scheduled_new_reqs:
+            request.lora_request = request.lora_request or self.lora_request
+            if self._may_share_seed:
+                self._warn_if_unseeded(request.sampling_params)
+        return self._vllm_execute_model(scheduler_output, *args, **kwargs)
+
+    def _warn_if_unseeded(self, sampling: Any) -> None:
+        if sampling is not None and sampling.temperature > 0 and sampling.seed is None:
+            self._may_share_seed = False
+            logger.warning(
+                "this role has several engines with vLLM's default seed, which can give the same "
+                "samples for the same prompts. Start each with "
+                "seed=runtime.current_worker().actor_info.rank or --seed $RUNTIME_GLOBAL_RANK, or "
+                "give each request a seed"
+            )
 
     def _sleep(self, level: int = 1) -> None:
         self._vllm_sleep(level)
         self._is_asleep = True
         if level == _SLEEP_LEVEL_THAT_DISCARDS_WEIGHTS:
+            self._weights.has_base_model = False
             self._weights.invalidate(f"sleep(level={level}) has discarded them")
 
     def _wake_up(self, tags: list[str] | None = None) -> None:
         self._vllm_wake_up(tags)
         if not tags or "weights" in tags:
             self._is_asleep = False
+
+
+def _has_seed_of_first_engine(worker: Any) -> bool:
+    """Return whether this is the first rank of a role's second engine, and has the default seed."""
+    # The first engine has that seed rightly, and one warning is enough for a role. With
+    # `external_launcher` the second worker may be the second rank, which must have the same seed.
+    is_second_worker = os.environ.get("RUNTIME_ACTOR", "").endswith("-1")
+    return is_second_worker and worker.rank == 0 and worker.vllm_config.model_config.seed == 0
 
 
 def _check_engine_config(config: Any) -> None:

@@ -34,6 +34,8 @@ def script_receiver(monkeypatch, names: str, outcome: int | Exception) -> None:
     """Make the next receiver deliver a batch for each of `names`, and then end with `outcome`."""
 
     class ScriptedReceiver:
+        adapter = None
+
         def __init__(self, name, load, *_) -> None:
             self._load = load
 

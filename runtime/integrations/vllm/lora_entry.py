@@ -1,0 +1,125 @@
+"""Keep a published adapter among vLLM's LoRA entries, and apply it to every request.
+
+The entry always has the same name and id, so no old version remains. It is given to the requests in
+the worker, since a caller that forgot to name it would silently get the base model's answer.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from safetensors import safe_open
+from safetensors.torch import save_file
+from transformers.utils import cached_file
+from vllm.lora.request import LoRARequest
+from vllm.model_executor.models.utils import is_pp_missing_parameter
+
+from runtime.base.tensor_names import PEFT_PREFIX
+from runtime.errors import MisuseError, join_names
+from runtime.integrations.vllm.rank_weights import RankWeights
+from runtime.weights.base_samples import check_same_base, sample_weights
+from runtime.weights.messages import AdapterDescription, WeightSample
+
+logger = logging.getLogger(__name__)
+
+_LORA_ID = 1_000_000_000
+"""vLLM counts the ids of its own entries from 1."""
+_MAX_NAMES_IN_MESSAGE = 5
+
+
+class LoraEntry:
+    """The adapter of one of vLLM's workers."""
+
+    def __init__(self, worker: Any, weights: RankWeights) -> None:
+        self._worker = worker
+        self._weights = weights
+        self._checked_samples: Mapping[str, WeightSample] | None = None
+
+    def load(self, adapter: AdapterDescription) -> Any:
+        """Add the entry, which vLLM drops at each update. Return the `LoRARequest` for it."""
+        rank = max(settings.rank for settings in adapter.layers.values())
+        lora_config = self._worker.vllm_config.lora_config
+        if lora_config is None or lora_config.max_lora_rank < rank:
+            raise MisuseError(
+                f"the senders publish an adapter of rank {rank}: start vLLM with enable_lora=True "
+                "and a max_lora_rank of at least that, or with --enable-lora and --max-lora-rank"
+            )
+        load_format = self._worker.vllm_config.load_config.load_format
+        if not self._weights.has_base_model or load_format == "dummy":
+            raise MisuseError(
+                "an adapter needs the weights of the model's files, which vLLM does not have after "
+                'sleep(level=2), an update of all weights, or load_format="dummy". Start the '
+                "engine from those files, and let it sleep at level 1"
+            )
+        if adapter.base_samples != self._checked_samples:
+            self._check_base_model(adapter.base_samples)
+            self._checked_samples = adapter.base_samples
+
+        # With the scalings in the tensors, one config fits rsLoRA and all patterns of ranks.
+        scaled = dict(self._weights.adapter_tensors)
+        for layer, settings in adapter.layers.items():
+            name = f"{PEFT_PREFIX}{layer}.lora_B.weight"
+            scaled[name] = scaled[name].float() * settings.scaling
+        config = {"r": rank, "lora_alpha": rank, "target_modules": list(adapter.layers)}
+
+        # vLLM reads an adapter only from files. It never reads a pinned one again.
+        with tempfile.TemporaryDirectory(prefix="peer-runtime-adapter-") as folder:
+            Path(folder, "adapter_config.json").write_text(json.dumps(config))
+            save_file(scaled, Path(folder, "adapter_model.safetensors"))
+            request = LoRARequest("peer_runtime", _LORA_ID, folder)
+            self._worker.add_lora(request)
+            self._worker.pin_lora(_LORA_ID)
+        self._check_all_layers_are_applied()
+        return request
+
+    def _check_base_model(self, offered: Mapping[str, WeightSample]) -> None:
+        """Compare with the model's files, since vLLM's own tensors are fused, cut and packed."""
+        config = self._worker.vllm_config
+        name_by_file_name = {self._weights.converter.find_file_name(name): name for name in offered}
+        found = {}
+        for path in _list_weight_files(config):
+            with safe_open(path, "pt") as file:
+                for file_name in name_by_file_name.keys() & set(file.keys()):
+                    name = name_by_file_name[file_name]
+                    found |= sample_weights({name: file.get_tensor(file_name)})
+        check_same_base(found, offered)
+        if not found:
+            logger.warning(
+                "it cannot be checked that %s is the adapter's base model, since it has no local "
+                "safetensors with the trainer's names: compare both sides' log-probabilities",
+                config.model_config.model,
+            )
+
+    def _check_all_layers_are_applied(self) -> None:
+        """Refuse an adapter of which vLLM has skipped some layers, as it does without a word."""
+        manager = self._worker.model_runner.lora_manager._adapter_manager
+        skipped = [
+            name
+            for name in manager.get_adapter(_LORA_ID).loras
+            if name not in manager.modules and not is_pp_missing_parameter(name, manager.model)
+        ]
+        if skipped:
+            raise MisuseError(
+                f"vLLM does not apply an adapter to {join_names(skipped, _MAX_NAMES_IN_MESSAGE)}: "
+                "leave those layers out of target_modules, or publish with merge_lora=True"
+            )
+
+
+def _list_weight_files(config: Any) -> list[Path]:
+    """List the model's safetensors, in its folder or in the cache of the hub."""
+    model_config = config.model_config
+    config_path = cached_file(
+        model_config.model,
+        "config.json",
+        revision=model_config.revision,
+        cache_dir=config.load_config.download_dir,
+        local_files_only=True,
+        _raise_exceptions_for_missing_entries=False,
+        _raise_exceptions_for_connection_errors=False,
+    )
+    return [] if config_path is None else sorted(Path(config_path).parent.glob("*.safetensors"))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
@@ -22,6 +23,9 @@ Health = Literal["healthy", "failing", "silent", "unclear"]
 """A server is "failing" if it refuses connections or reports an error of its own. A server that
 does not answer in time is "silent", and may only be busy.
 """
+
+AnnounceProbe = Callable[[str, int, str], None]
+"""Is told the address and the port that a request comes from, and its path, before it is sent."""
 
 
 class ProbeResult(NamedTuple):
@@ -52,11 +56,13 @@ class ProbeTarget(NamedTuple):
         return f"{scheme}://{self.authority}"
 
 
-async def probe_server(target: ProbeTarget, timeout_s: float) -> ProbeResult:
+async def probe_server(
+    target: ProbeTarget, timeout_s: float, announce: AnnounceProbe
+) -> ProbeResult:
     """Connect to a server and, unless that is enough, request the path of its health check."""
     try:
         async with asyncio.timeout(timeout_s):
-            health, problem = await _ask_server(target)
+            health, problem = await _ask_server(target, announce)
     except TimeoutError:
         health = "silent"
         problem = f"no answer within {timeout_s:g} s"
@@ -71,7 +77,7 @@ async def probe_server(target: ProbeTarget, timeout_s: float) -> ProbeResult:
     return ProbeResult(health, f"{target.url}{path}: {problem}")
 
 
-async def _ask_server(target: ProbeTarget) -> ProbeResult:
+async def _ask_server(target: ProbeTarget, announce: AnnounceProbe) -> ProbeResult:
     reader, writer = await asyncio.open_connection(target.ip, target.port)
     try:
         if target.ready == READY_BY_TCP:
@@ -79,6 +85,8 @@ async def _ask_server(target: ProbeTarget) -> ProbeResult:
         request = (
             f"GET {target.ready} HTTP/1.1\r\nHost: {target.authority}\r\nConnection: close\r\n\r\n"
         )
+        own_ip, own_port, *_ = writer.get_extra_info("socket").getsockname()
+        announce(own_ip, own_port, target.ready)
         writer.write(request.encode())
         try:
             status_line = await reader.readline()

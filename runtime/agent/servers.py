@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from runtime.agent.inspected import ServerHealth
-from runtime.agent.server_probe import ProbeTarget, probe_server
+from runtime.agent.server_probe import AnnounceProbe, ProbeTarget, probe_server
 from runtime.base.phrases import format_duration
 from runtime.control.client import Ask
 from runtime.control.membership.messages import ReportServerState
@@ -97,6 +97,7 @@ class ServerOutlets(NamedTuple):
     kill: Callable[[str, str], object]
     """Kills the server, and reports that as its failure with this cause and this evidence."""
     on_ready: Callable[[], None]
+    on_probe: AnnounceProbe
 
 
 class ServerWatch:
@@ -136,7 +137,9 @@ class ServerWatch:
         notice_after_s = self._timing.first_notice_s
         interval_s = _FIRST_PROBE_INTERVAL_S
         while True:
-            result = await probe_server(self._target, self._timing.timeout_s)
+            result = await probe_server(
+                self._target, self._timing.timeout_s, self._outlets.on_probe
+            )
             if result.health == "healthy":
                 return
             if result.problem != self._last_problem:
@@ -161,7 +164,9 @@ class ServerWatch:
             await asyncio.sleep(self._timing.ready_interval_s)
             if self.health.unanswered_since is None:
                 self.health.unanswered_since = time.monotonic()
-            result = await probe_server(self._target, self._timing.timeout_s)
+            result = await probe_server(
+                self._target, self._timing.timeout_s, self._outlets.on_probe
+            )
             if result.health != "silent":
                 self.health.unanswered_since = None
             if result.health == "healthy":

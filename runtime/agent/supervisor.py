@@ -366,11 +366,11 @@ class Supervisor(aio.Service):
                 self.spawn(self._warn_if_unwatched(process), f"watcher of {name}")
             # The ranks of an elastic role form one server, at which only rank 0 listens.
             if role_spec.is_server and (role_spec.kind == "simple" or spec.info.rank == 0):
-                watch = self._make_server_watch(spec)
+                watch = self._make_server_watch(spec, process.capture)
                 process.server_health = watch.health
                 process.health_watch = self.spawn(watch.run(), f"health of {name}")
 
-    def _make_server_watch(self, spec: WorkerSpec) -> ServerWatch:
+    def _make_server_watch(self, spec: WorkerSpec, capture: Capture) -> ServerWatch:
         """Make the watch that probes a server which has just been started."""
         name = spec.info.name
         outlets = ServerOutlets(
@@ -378,6 +378,7 @@ class Supervisor(aio.Service):
             warn=self._warn_user,
             kill=partial(self.kill_with_cause, name, spec.incarnation),
             on_ready=partial(self._server_ports.mark_ready, name),
+            on_probe=capture.probe_lines.expect_probe,
         )
         return ServerWatch(spec, outlets, ProbeTiming())
 

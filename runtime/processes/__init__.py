@@ -31,6 +31,7 @@ Pipes and output:
     output.py       gives each worker its pipes, or pseudo-terminals from `ptys.py`
     streams.py      copies one of them to the console, and through `logfile.py` to a file
     screen.py       tells finished lines from progress bars; `lines.py` formats both
+    probe_lines.py  keeps a server's lines about our health checks off the console
 
 Other resources of a host:
     jobdir.py       the private folder for a job's sockets

@@ -23,6 +23,7 @@ from typing import NamedTuple
 from runtime.base import aio
 from runtime.base.columns import count_columns, sanitize
 from runtime.processes.logfile import BufferedLogFile
+from runtime.processes.probe_lines import ProbeLineFilter
 from runtime.processes.ptys import TerminalSize, open_pty
 from runtime.processes.streams import ConsoleSink, StreamCopier, StreamId, StreamName
 
@@ -86,6 +87,7 @@ class Capture:
         self._console_sink = sink
         self._open_log_file = open_log_file
         self.pid = 0
+        self.probe_lines = ProbeLineFilter()
         self._terminal_size = settings.terminal_size
         self._copiers: dict[StreamName, StreamCopier] = {}
         """This is empty again once both pipes are closed."""
@@ -155,7 +157,9 @@ class Capture:
 
         stream = StreamId(source.role, source.rank, source.attempt, name)
         console = self._console_sink if is_shown else None
-        self._copiers[name] = StreamCopier(stream, read_fd, console, self._make_prefix)
+        self._copiers[name] = StreamCopier(
+            stream, read_fd, console, self._make_prefix, self.probe_lines
+        )
         return write_fd
 
     async def _copy_stream(self, name: StreamName) -> None:

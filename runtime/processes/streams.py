@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple, Protocol
 
 from runtime.processes.lines import BAR_SAMPLE_MARK, LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.logfile import BufferedLogFile
+from runtime.processes.probe_lines import ProbeLineFilter
 from runtime.processes.ptys import PROMPT_ANSWERED, TerminalSize, resize_pty
 from runtime.processes.screen import TICK_INTERVAL_S, Screen, remove_escape_sequences
 
@@ -66,6 +67,7 @@ class StreamCopier:
         read_fd: int,
         console: ConsoleSink | None,
         make_prefix: Callable[[], bytes],
+        probe_lines: ProbeLineFilter,
     ) -> None:
         self._stream = stream
         self._read_fd = read_fd
@@ -75,6 +77,7 @@ class StreamCopier:
         self._screen = Screen()
         self._sampler = OpenRowSampler(self._screen)
         self._formatter = LineFormatter(make_prefix, for_terminal=self._is_terminal)
+        self._probe_lines = probe_lines
         self._tail = OutputTail()
         self._file: BufferedLogFile | None = None
         self._write_lock = asyncio.Lock()
@@ -189,11 +192,12 @@ class StreamCopier:
         """Write finished lines to the tail, the log file and the console."""
         if lines:
             async with self._write_lock:
-                self._tail.feed(lines)
+                shown_lines = self._probe_lines.filter(lines)
+                self._tail.feed(shown_lines)
                 await self._write_to_file(lines)
                 # At the stream's end, the console may have this very text from a sample.
                 if lines != self._text_on_console:
-                    await self._write_to_console(lines, is_last=is_last)
+                    await self._write_to_console(shown_lines, is_last=is_last)
                 self._text_on_console = b""
         if self._rows_on_terminal and (lines or is_last):
             self._update_terminal()  # Otherwise the lines would be there twice for a moment.

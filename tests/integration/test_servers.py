@@ -140,3 +140,22 @@ with runtime.start(job.build()) as run:
     assert "BrokenWorkerError: the engine is dead): restarting rollout-0" in output
     assert "answer text" in output
     assert "mute-0 on localhost is gone: not ready within its ready_timeout of 0.1 s" in output
+
+
+def test_the_console_shows_a_clients_requests_but_no_health_checks(write, launch, tmp_path):
+    write("client.py", f"{GET}\nget(sys.argv[1] + '/')")
+    write(
+        "job.toml",
+        """
+        [roles.files]
+        entry = "python -m http.server --bind $RUNTIME_IP $RUNTIME_PORT"
+        ready = "/"
+        [roles.client]
+        entry = "client.py $RUNTIME_URL_FILES"
+        """,
+    )
+    job = launch("--job", "job.toml", "--log-dir", str(tmp_path / "logs"))
+    assert job.wait(120) == 0, job.describe()
+    assert job.err.count('"GET / HTTP/1.1" 200') == 1
+    log_file = tmp_path / "logs/latest/attempt_0/files/0/stderr.log"
+    assert log_file.read_text().count('"GET / HTTP/1.1" 200') > 1

@@ -34,6 +34,10 @@ async def serve(*answers):
     assert remaining == []
 
 
+def ignore(*_):
+    pass
+
+
 def status(code):
     return b"HTTP/1.1 %d Text\r\n\r\n" % code
 
@@ -51,7 +55,7 @@ def status(code):
 )
 async def test_a_probe_judges_the_status_line(answer, health, problem):
     async with serve(answer) as port:
-        result = await probe_server(ProbeTarget("127.0.0.1", port, "/health"), 60)
+        result = await probe_server(ProbeTarget("127.0.0.1", port, "/health"), 60, ignore)
     assert result.health == health
     assert problem in result.problem
 
@@ -60,11 +64,11 @@ async def test_a_silent_server_may_be_busy_and_a_closed_port_is_a_failure():
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         target = ProbeTarget(*listener.getsockname(), "/health")
-        refused = await probe_server(target, 60)
+        refused = await probe_server(target, 60, ignore)
         assert refused == ("failing", f"{target.url}/health: connection refused")
         listener.listen()
-        assert (await probe_server(target, 0.01)).health == "silent"
-        assert (await probe_server(target._replace(ready="tcp"), 60)).health == "healthy"
+        assert (await probe_server(target, 0.01, ignore)).health == "silent"
+        assert (await probe_server(target._replace(ready="tcp"), 60, ignore)).health == "healthy"
     assert ProbeTarget("::1", 80, "tcp").url == "tcp://[::1]:80"
 
 
@@ -85,7 +89,9 @@ async def test_a_server_is_reported_when_ready_and_killed_after_four_failures_in
             peer="llm-0.0",
             env={"RUNTIME_IP": "127.0.0.1", "RUNTIME_PORT": str(port)},
         )
-        outlets = ServerOutlets(ask, warnings.append, lambda *why: kills.append(why), lambda: None)
+        outlets = ServerOutlets(
+            ask, warnings.append, lambda *why: kills.append(why), ignore, ignore
+        )
         await ServerWatch(spec, outlets, ProbeTiming(0, 0, 60, 0)).run()
     assert reports == [(False, "503"), (True, "")]
     assert warnings[0].startswith("llm-0 is not ready after")

@@ -1,8 +1,9 @@
 """Restart the roles together that `together_with` links, since their state lies on both sides.
 
 Each such role is a gang. When one of them begins to restart, for whatever reason, its partners are
-stopped. None starts before all their old processes have ended, and only the first failure uses up a
-restart. From there on each starts by itself, as soon as it has its hosts and its servers.
+stopped. As at the job's stop, those that serve a healthy driver stay until it has ended. None
+starts before all their old processes have ended, and only the first failure uses up a restart. From
+there on each starts by itself, as soon as it has its hosts and its servers.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ def stop_partners_of_restarting_roles(job: JobState) -> set[str]:
     """
     linked_roles = [role for role in job.roles.values() if role.together_with]
     for role in linked_roles:
+        if _needs_partners_to_save(job, role):
+            continue
         if role.restarting and not role.restart_begun_by and _may_start_again(job, role):
             role.restart_begun_by = role.name
             for partner in _list_partners(job, role):
@@ -41,6 +44,12 @@ def _list_partners(job: JobState, role: Role) -> list[Role]:
     partners = [job.roles[name] for name in role.together_with if name in job.roles]
     # A role that was added later may have the name of a partner that was removed.
     return [partner for partner in partners if partner.added == role.added]
+
+
+def _needs_partners_to_save(job: JobState, role: Role) -> bool:
+    """Return whether a healthy driver is still finishing its step, which its partners serve."""
+    is_served = role.driver and not any(partner.driver for partner in _list_partners(job, role))
+    return is_served and role.renewing and role.has_processes
 
 
 def _may_start_again(job: JobState, role: Role) -> bool:

@@ -87,19 +87,20 @@ def test_a_role_without_restarts_left_ends_the_job_and_no_partner_starts():
     assert (end["code"], end["first"]["name"], end["restarts"]) == (137, "trainer-0", 0)
 
 
-def test_the_command_restarts_the_partners_too_and_for_free():
+def test_the_command_restarts_the_servers_once_their_driver_has_ended_and_for_free():
     rig = begin()
-    assert len(list_names(rig.tell(op="restart", role="trainer"), "stop")) == 3
+    assert list_names(rig.tell(op="restart", role="trainer"), "stop") == ["trainer-0"]
+    changes = rig.exits("trainer-0", **STOPPED)
+    assert (ops(changes), list_names(changes, "stop")) == (["stop"], ["llm-0", "llm-1"])
     rig.exits("llm-0", **STOPPED)
-    rig.raises("llm-1", at=100.0)
-    assert len(list_names(rig.exits("trainer-0", **STOPPED), "start")) == 3
+    assert len(list_names(rig.raises("llm-1", at=100.0), "start")) == 3
     assert not any(count_used_restarts(rig).values())
 
 
 def test_a_failed_edit_restarts_the_partner_when_it_is_mended():
     rig = begin(JOB.replace("max = 2", "max = 0"))
     rig.tell(op="restart", role="trainer", is_for_edit=True)
-    for name in ("llm-0", "llm-1", "trainer-0"):
+    for name in ("trainer-0", "llm-0", "llm-1"):
         rig.exits(name, **STOPPED)
     assert rig.raises("trainer-0") == []
     changes = rig.tell(op="restart", role="trainer", is_for_edit=True)

@@ -35,9 +35,6 @@ class Generator:
         else:
             raise ValueError(f'engine is {self.config.engine!r}: write "transformers" or "vllm"')
 
-    async def teardown(self) -> None:
-        self.engine.shutdown()
-
     @runtime.rpc
     async def sample_group(self, problem: Problem) -> list[Sample]:
         """Return several answers to one problem, with their advantages."""
@@ -82,11 +79,10 @@ class TransformersEngine:
             return_dict_in_generate=True,
             output_scores=True,
         )
+        if config.lora > 0:
+            self.model = add_lora(self.model, config.lora)
         self.receiver = runtime.WeightReceiver(WEIGHTS, self.model)
         self.thread = ThreadPoolExecutor(max_workers=1)
-
-    def shutdown(self) -> None:
-        self.thread.shutdown(cancel_futures=True)
 
     async def generate(
         self, prompts: list[list[int]], temperature: float, seed: int
@@ -112,6 +108,15 @@ class TransformersEngine:
             if token in self.stop_tokens:
                 return Completion(tokens[:length], log_probs[:length], finished=True)
         return Completion(tokens, log_probs, finished=False)
+
+
+def add_lora(model: Any, rank: int) -> Any:
+    """Return the model with a new adapter, of the kind that trainers and generators share."""
+    from peft import LoraConfig, get_peft_model
+
+    torch.manual_seed(0)  # All ranks of the trainers must begin with the same adapter.
+    lora = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear")
+    return get_peft_model(model, lora).eval()
 
 
 def choose_device_and_dtype() -> tuple[torch.device, torch.dtype]:

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import runtime
-from generator import WEIGHTS, choose_device_and_dtype
+from generator import WEIGHTS, add_lora, choose_device_and_dtype
 from grpo import Sample, compute_loss
 from task import load_problems
 
@@ -71,7 +71,7 @@ class Trainer:
         trained = {name: weight for name, weight in parameters if weight.requires_grad}
         self.optimizer = torch.optim.AdamW(trained.values(), weight_decay=0.0)
         has_lora = config.lora > 0
-        self.sender = runtime.WeightSender(WEIGHTS, self.model, dtype=dtype, merge_lora=has_lora)
+        self.sender = runtime.WeightSender(WEIGHTS, self.model, dtype=dtype, adapter_only=has_lora)
         self.checkpoints = runtime.CheckpointManager(Path(config.out, "checkpoints"), keep_last_n=2)
         self.state = {
             "model": trained if has_lora else self.model,  # Frozen weights need no saving.
@@ -168,11 +168,7 @@ def load_sharded_model(name: str, lora_rank: int, device: torch.device, dtype: t
     # The model stays in evaluation mode, since dropout would make it differ from the generators'.
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     if lora_rank > 0:
-        from peft import LoraConfig, get_peft_model
-
-        torch.manual_seed(0)  # All ranks must begin with the same adapter.
-        lora = LoraConfig(r=lora_rank, lora_alpha=2 * lora_rank, target_modules="all-linear")
-        model = get_peft_model(model, lora).eval()
+        model = add_lora(model, lora_rank)
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
     precision = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32)
     layers = [part for part in model.modules() if type(part).__name__ in model._no_split_modules]

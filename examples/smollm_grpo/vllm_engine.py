@@ -13,6 +13,8 @@ from runtime.integrations.vllm import VllmWeightReceiver
 
 MAX_MODEL_LENGTH = 512
 """The most tokens of a prompt and its completion together."""
+MAX_LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
+"""Values that vLLM accepts as `max_lora_rank`."""
 
 
 class VllmEngine:
@@ -28,13 +30,12 @@ class VllmEngine:
             generation_config="vllm",  # The model's own defaults would change the distribution.
             logprobs_mode="processed_logprobs",  # These include the temperature.
             weight_transfer_config={"backend": "peer_runtime"},
+            enable_lora=config.lora > 0,
+            max_lora_rank=choose_max_lora_rank(config.lora),
         )
         self.llm = AsyncLLM.from_engine_args(arguments)
         self.max_new_tokens = config.max_new_tokens
         self.receiver = VllmWeightReceiver(weights, self.llm)
-
-    def shutdown(self) -> None:
-        self.llm.shutdown()
 
     async def generate(
         self, prompts: list[list[int]], temperature: float, seed: int
@@ -55,3 +56,11 @@ class VllmEngine:
         scored = zip(output.token_ids, output.logprobs, strict=True)
         log_probs = [by_token[token].logprob for token, by_token in scored]
         return Completion(list(output.token_ids), log_probs, output.finish_reason == "stop")
+
+
+def choose_max_lora_rank(rank: int) -> int:
+    """Return the smallest limit that has room for an adapter of this rank."""
+    for limit in MAX_LORA_RANKS:
+        if limit >= rank:
+            return limit
+    raise ValueError(f"lora is {rank}, but vLLM takes a rank of at most {MAX_LORA_RANKS[-1]}")

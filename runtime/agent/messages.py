@@ -322,6 +322,8 @@ class ExitedEvent(AgentEvent, tag="exited"):
     cause: str = msgspec.field(name="text")
     was_killed: bool = False
     """True if a signal has ended the process, and the job had not asked it to stop."""
+    skipped_prompts: dict[str, int] = msgspec.field(default_factory=dict)
+    """How many prompts the worker's loops over `rollouts` have skipped, by their methods."""
 
 
 class OpenRowsEvent(AgentEvent, tag="rows"):

@@ -73,6 +73,7 @@ from runtime.processes.starter import Starter
 from runtime.processes.watch import ChildWatcher
 from runtime.status.messages import WorkerProcessStatus
 from runtime.status.progress import read_progress, read_steps
+from runtime.status.rollout_metrics import find_rollout_metrics
 
 logger = logging.getLogger(__name__)
 
@@ -558,6 +559,7 @@ class Supervisor(aio.Service):
         """
         was_stopped = process.has_ended_after_stop(death)
         self._history.note_exit(process.spec, death, was_stopped=was_stopped)
+        loops = find_rollout_metrics(read_progress(process.spec).get("metrics", {}))
         remove_worker_files(process.spec.address)  # The history has read its last reports.
         if self._has_left_job:
             return
@@ -568,7 +570,8 @@ class Supervisor(aio.Service):
             self._leftovers.keep(process.spec.info, process.family)
 
         was_killed = death.killed and not was_stopped
-        self._send_event(ExitedEvent(death.name, death.cause, was_killed))
+        skipped_prompts = {method: int(loop.skipped) for method, loop in loops.items()}
+        self._send_event(ExitedEvent(death.name, death.cause, was_killed, skipped_prompts))
         logger.info("%s has ended: %s", death.name, death.cause)
         # Only a failure needs its last lines, and a job may kill thousands of workers on purpose.
         # A rank that leaves with 0 may yet be named as the cause of the others' failures.

@@ -68,6 +68,7 @@ from runtime.processes.streams import OpenRows, StreamId
 from runtime.status import jobs, report
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
+from runtime.status.rollout_metrics import describe_skips
 from runtime.status.screens import describe_start
 
 _KILL_TIMEOUT_S = 3.0
@@ -161,6 +162,8 @@ class LaunchSession(aio.Service):
         self._is_detaching = False
         self._restart_count = 0
         self._restart_lines = RestartLines()
+        self._skipped_prompts: dict[str, int] = {}
+        """The latest count of each loop over `rollouts`. A resumed loop goes on counting."""
         self._started_workers: set[str] = set()
         self._expected_workers: set[str] = set()
         """The workers on the hosts that this launcher has started."""
@@ -207,6 +210,8 @@ class LaunchSession(aio.Service):
             await asyncio.gather(*exits)
         outcome = self._build_outcome()
         await self._store_outcome(outcome)
+        for line in describe_skips(self._skipped_prompts):
+            await self._show_message(line)
         return outcome
 
     @property
@@ -342,6 +347,7 @@ class LaunchSession(aio.Service):
                 self._detach_if_ready()
                 await self._listener(LaunchEvent("started", name=event.name))
             case ExitedEvent():
+                self._skipped_prompts.update(event.skipped_prompts)
                 exited = LaunchEvent("exited", event.cause, event.name, was_killed=event.was_killed)
                 await self._listener(exited)
             case OpenRowsEvent():

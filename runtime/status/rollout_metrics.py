@@ -1,6 +1,7 @@
 """Carry the numbers of a loop over `runtime.data.rollouts` among a worker's metrics.
 
 So they reach `status`, the dashboard's curves and Prometheus without a message of their own.
+The counts of skipped prompts also go to the launcher, when their worker has exited.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from math import isfinite
 from typing import NamedTuple
+
+from runtime.base.phrases import format_count
 
 _PREFIX = "rollouts/"
 _MAX_METHOD_LENGTH = 29
@@ -52,3 +55,12 @@ def find_rollout_metrics(metrics: Mapping[str, float]) -> dict[str, RolloutMetri
         for method, values in values_by_method.items()
         if len(values) == len(RolloutMetrics._fields)
     }
+
+
+def describe_skips(skipped_by_method: Mapping[str, int]) -> list[str]:
+    """Return the lines for a job's last screen, where each prompt's own warning may be days old."""
+    return [
+        f"the rollouts of {method}() have skipped {format_count(count, 'prompt')} that kept failing"
+        for method, count in skipped_by_method.items()
+        if count
+    ]

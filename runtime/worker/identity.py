@@ -8,6 +8,7 @@ import pickle
 import threading
 import time
 from collections.abc import Iterable
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from runtime.base import start_variables
@@ -47,7 +48,6 @@ class Worker:
         self._stop_request = StopRequest(spec.shutdown_timeout_s, locate_stop_note(spec.address))
         self._job_info: JobInfo | None = None
         self._progress: ReportedProgress | None = None
-        self._progress_file: ProgressFile | None = None
         self._phases = OpenPhases()
         # This is not `spec.env`, since what a wrapper around its Python has set stays with it.
         self._variables_at_start = dict(os.environ)
@@ -148,16 +148,20 @@ class Worker:
         broken.exit_as_broken(str(reason), self._spec.error_file, step)
 
     def _publish_progress(self, step: int | None, metrics: dict[str, Any]) -> None:
-        """Write a report to the file that the agent reads. The first report opens the file."""
-        if self._progress is None:
-            from runtime.status.progress import ProgressFile  # Many scripts never report.
-
-            try:
-                self._progress_file = ProgressFile(self._spec)
-            except OSError as error:
-                logger.warning("nobody else sees what this worker reports: %s", error)
+        """Write a report to the file that the agent reads."""
         if self._progress_file is not None:
             self._progress_file.write(step, metrics)
+
+    @cached_property
+    def _progress_file(self) -> ProgressFile | None:
+        """Open the file at the first report."""
+        from runtime.status.progress import ProgressFile  # Many scripts never report.
+
+        try:
+            return ProgressFile(self._spec)
+        except OSError as error:
+            logger.warning("nobody else sees what this worker reports: %s", error)
+            return None
 
     def __str__(self) -> str:
         info = self._spec.info
@@ -182,6 +186,13 @@ def current_worker() -> Worker:
             "`python -m runtime.launch script.py`. In a test, call runtime.init(config={})"
         )
     return _current_worker
+
+
+def publish_metrics(metrics: dict[str, Any]) -> None:
+    """Show metrics of the runtime's own. `Worker.progress` stays what the program has reported."""
+    worker = current_worker()
+    progress = worker.progress
+    worker._publish_progress(progress.step if progress else None, metrics)
 
 
 def find_changed_variables() -> dict[str, str | None]:

@@ -14,7 +14,7 @@ from pytest import raises
 import runtime
 from runtime import MisuseError, RoleGroup, rpc
 from runtime.data import rollouts
-from runtime.datasets.rollouts import retries
+from runtime.datasets.rollouts import collector, retries
 
 def flatten(batches):
     return [result for batch in batches for result in batch]
@@ -188,14 +188,18 @@ def test_a_single_controller(write, shell):
     with raises(MisuseError, match="None for every prompt"):
         list(batches)
     assert batches.state_dict()["position"] == 0
+
+    print("SKIPS", flush=True)
+    assert flatten(rollouts(range(4, 7), workers, "picky", global_batch_size=3)) == [4, 6]
     """
     write("program.py", make_program(program))
-    healthy, faults = shell("python program.py").split("FAULTS")
+    healthy, faults, skips = re.split("FAULTS|SKIPS", shell("python program.py"))
     assert [line for line in healthy.splitlines() if not line.startswith("runtime: ")] == []
     assert faults.count('raise ConnectionRefusedError("the engine is down")') == 1
     assert faults.count("Agent.outage() fails for every prompt. The loop waits") == 1
     assert faults.count("Does it lack a `return`?") == 1
     assert "is skipped" not in faults
+    assert skips.count("picky() have skipped 1 prompt") == 1
 
 
 JOB = """
@@ -319,8 +323,104 @@ def test_a_resume_on_other_ranks_keeps_the_overtaken_prompts_and_the_count_of_sk
     second = shell("touch resume; python program.py 1")
     assert "is skipped" not in second
     for output in (first, second):
-        last_screen = "\n".join(output.splitlines()[-3:])
-        assert last_screen.count("agent.picky() have skipped 1 prompt") == 1
+        assert output.count("have skipped") == 1
+        assert "picky() have skipped 1 prompt" in "".join(output.splitlines()[-2:])
+
+
+def test_only_the_prompt_that_is_at_fault_is_skipped_when_tools_fail(write, launch):
+    # The tool restarts often, so its module imports little.
+    services = """
+    import os, socket, time, urllib.request
+
+    import runtime
+    from runtime import RoleGroup, rpc
+
+    class Tool:
+        def __init__(self):
+            while os.path.exists("stay down"):
+                time.sleep(0.02)
+
+        @rpc
+        def step(self, prompt):
+            if prompt == "killer":
+                os.kill(os.getpid(), 9)
+            if prompt == "leave":
+                os._exit(0)
+
+        @rpc
+        def store(self):
+            return [runtime.put(0)]
+
+    class ToolUser:
+        tries = 0
+
+        @rpc
+        async def play(self, prompt):
+            if prompt == "plain":
+                return prompt
+            tools = RoleGroup("tool")
+            await tools.wait_ready_async()
+            await tools.call_any("step", "")  # A tool earns its restarts back by an answer.
+            await tools.call_any("step", prompt)
+            return prompt
+
+        @rpc
+        async def wait_out(self, prompt):
+            self.tries += prompt != "plain"
+            if prompt == "plain" or self.tries % 12 == 0:
+                return prompt
+            if prompt == "restarting":
+                await RoleGroup("tool").options(timeout=0.01).call_any("step", prompt)
+            with socket.socket() as deaf:
+                deaf.bind(("127.0.0.1", 0))
+                opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+                opener.open("http://%s:%d" % deaf.getsockname())
+
+        @rpc
+        async def gone(self, prompt):
+            return prompt if prompt == "plain" else await RoleGroup("tool").call("step", prompt)
+
+        @rpc
+        async def echo(self, prompt):
+            return prompt
+    """
+    program = """
+    def play(method, prompt):
+        agents = RoleGroup("agent")
+        return flatten(rollouts(["plain", prompt], agents, method, global_batch_size=2))
+
+    def train():
+        retries.PAUSE_S = 0.01
+        [tool] = RoleGroup("tool")
+        stored = tool.call("store").result()
+        assert play("play", "killer") == ["plain"]
+        assert play("echo", stored) == ["plain"]  # Its value has died with the tool.
+        assert play("wait_out", "refused") == ["plain", "refused"]
+
+        tool.call("step", "").result()
+        pathlib.Path("stay down").touch()
+        tool.call("step", "killer").exception()
+        assert play("wait_out", "restarting") == ["plain", "restarting"]
+        os.remove("stay down")
+
+        tool.call("step", "leave").exception()
+        collector._MAX_UNREACHABLE_S = 1
+        with raises(runtime.CallGroupError, match="so a resume goes on"):
+            play("gone", "needs the tool")
+        print("ok", flush=True)
+        os.kill(os.getpid(), 9)
+    """
+    write("services.py", dedent(services))
+    write("program.py", make_program(program))
+    roles = '[roles.trainer]\nentry = "program:train"\nrestart = { policy = "never" }\n'
+    roles += '[roles.agent]\nentry = "services:ToolUser"\ndriver = false\n'
+    roles += '[roles.tool]\nentry = "services:Tool"\ndriver = false\n'
+    job = launch("--job", write("job.toml", roles))
+    assert job.wait(120) != 0
+    assert "ok" in job.out, job.describe()
+    assert len(re.findall(r"(?m)^\[trainer 0\].*cannot reach what it needs", job.err)) == 3
+    skips = re.findall(r"runtime: the rollouts of (\w+)\(\) have skipped 1 prompt", job.err)
+    assert skips == ["play", "echo"]
 
 
 def test_under_torchrun_the_workers_are_all_ranks_or_some(write, shell):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import copy
 import logging
+import math
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -19,11 +21,12 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.datasets.rollouts.ledger import COUNT_NAMES
 from runtime.datasets.rollouts.retries import Prompt
+from runtime.datasets.rollouts.unreachable import is_unreachable
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch
 from runtime.datasets.source import SampleSource
-from runtime.errors import Closed, MisuseError, NotExposedError, RemoteError
-from runtime.status.rollout_metrics import RolloutMetrics
-from runtime.worker.identity import current_worker
+from runtime.errors import Closed, MisuseError, NotExposedError, RemoteError, ValueLostError
+from runtime.status.rollout_metrics import RolloutMetrics, describe_skips
+from runtime.worker.identity import publish_metrics
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +38,14 @@ _REPORT_INTERVAL_S = 1.0
 _CANARIES_BEFORE_WARNING = 5
 _CANARIES_BEFORE_ERROR = 1800
 _CANARIES_BEFORE_ERROR_IF_NEVER_WORKED = 30
-_CANARIES_BEFORE_TYPE_ERROR = 2
-"""The workers of a `WorkerGroup` report a wrong signature as a `TypeError` of the handler."""
+
+_MAX_UNREACHABLE_S = 1800.0
+_MAX_LOSSES = 7
+_UNUSUAL_STREAK = 200
+"""A filter that drops nine prompts in ten leaves out so many in a row once in 10**10 prompts."""
+
+_skipped_by_method: dict[str, int] = {}
+"""The counts of skipped prompts that no launcher shows."""
 
 
 class RolloutCollector:
@@ -58,6 +67,10 @@ class RolloutCollector:
         """The calls in flight, oldest first."""
         self._answered = SimpleQueue[Prompt]()
         self._last_error: BaseException | None = None
+        self._unreachable_since = math.inf
+        """Since when retests have failed to reach what they need."""
+        self._losses = Counter[int]()
+        """By position, how often a `put` value has died while its batch was not complete."""
         self._warned_of: set[object] = set()
         self._next_report_at = 0.0
 
@@ -91,9 +104,7 @@ class RolloutCollector:
         # There may be no call, or it may just be ending.
         with suppress(StopIteration, RuntimeError, KeyError):
             return list(next(iter(self._calls.values()))._list_awaited())
-        if self._window.retries.failed_canaries:
-            return [OpenWait("other", f"{self._name} to stop failing")]
-        return [OpenWait("other", f"the next calls of {self._name} to begin")]
+        return [OpenWait("other", f"the next tries of {self._name}")]
 
     # -- calls and their answers ------------------------------------------------------------------
 
@@ -121,6 +132,8 @@ class RolloutCollector:
     def _settle(self, prompt: Prompt) -> None:
         future = self._calls.pop(prompt)
         error = future.exception()
+        if error is None and _holds_lost_value(future.result()):
+            error = ValueLostError("its result holds a value whose owner has died")
         is_canary = prompt is self._window.retries.canary
         if error is None:
             self._window.record_result(prompt, future.result(), time.monotonic())
@@ -130,8 +143,15 @@ class RolloutCollector:
             if is_final and not isinstance(error, RemoteError):
                 raise error
             self._last_error = error
+            # Thousands of calls may fail at once, so the master is asked only where it matters.
+            if prompt is self._window.retries.lone_retest and is_unreachable(error):
+                self._window.record_failure(prompt, time.monotonic(), is_unreachable=True)
+                self._check_unreachable(prompt, error)
+                return
             self._window.record_failure(prompt, time.monotonic())
             self._warn_of_failure(prompt, error)
+        if prompt is self._window.retries.lone_retest or (prompt.failures and error is None):
+            self._unreachable_since = math.inf
         if is_canary:
             self._check_outage(is_failing=error is not None)
 
@@ -143,6 +163,15 @@ class RolloutCollector:
             if _holds_lost_value(prompt.result)
         ]
         for position in reversed(lost):
+            # Values may keep dying while their prompts wait for each other. Nothing shows which
+            # prompt is at fault then, so none is skipped.
+            self._losses[position] += 1
+            if self._losses[position] == _MAX_LOSSES:
+                raise ValueLostError(
+                    f"the value that {self._name} has put for "
+                    f"{self._describe(self._window.batch[position])} was lost {_MAX_LOSSES} times "
+                    "before its batch was complete: return the value itself"
+                )
             self._window.record_loss(position, time.monotonic())
         return bool(lost)
 
@@ -175,20 +204,15 @@ class RolloutCollector:
         failed_canaries = self._window.retries.failed_canaries
         if failed_canaries < _CANARIES_BEFORE_WARNING:
             self._warned_of.discard("outage")
-        elif is_failing and "outage" not in self._warned_of:
-            self._warned_of.add("outage")
-            log.warning(
-                "%s fails for every prompt. The loop waits, and skips none. The last error was %s",
-                self._name,
-                _summarize(error),
+        elif is_failing:
+            self._warn_once(
+                "outage",
+                f"{self._name} fails for every prompt. The loop waits, and skips none. "
+                f"The last error was {_summarize(error)}",
             )
         # Lost workers, refused connections and timeouts are all an `OSError`.
-        if self._window.has_had_result or isinstance(error, OSError):
-            limit = _CANARIES_BEFORE_ERROR
-        elif isinstance(error, TypeError):
-            limit = _CANARIES_BEFORE_TYPE_ERROR
-        else:
-            limit = _CANARIES_BEFORE_ERROR_IF_NEVER_WORKED
+        may_recover = self._window.has_had_result or isinstance(error, OSError)
+        limit = _CANARIES_BEFORE_ERROR if may_recover else _CANARIES_BEFORE_ERROR_IF_NEVER_WORKED
         if failed_canaries >= limit:
             error.add_note(
                 f"rollouts: {self._name} has given no result in {failed_canaries} tries with other "
@@ -196,17 +220,35 @@ class RolloutCollector:
             )
             raise error
 
-    def _warn_if_all_is_filtered(self) -> None:
-        count = self._window.unusually_filtered
-        if count and "filtered" not in self._warned_of:
-            self._warned_of.add("filtered")
-            log.warning(
-                "%s has returned None for %d prompts in a row, which leaves them out of the "
-                "batches for this epoch. Does it lack a `return`? If it catches errors, let it "
-                "raise them, so that the prompts are repeated",
-                self._name,
-                count,
+    def _check_unreachable(self, prompt: Prompt, error: BaseException) -> None:
+        """Warn that a retest has not reached what it needs, and raise if none has for too long."""
+        problem = f"{self._name} cannot reach what it needs for {self._describe(prompt)}"
+        self._warn_once(
+            "unreachable",
+            f"{problem}. The loop waits, and skips no prompt for that. "
+            f"The last error was {_summarize(error)}",
+        )
+        self._unreachable_since = min(self._unreachable_since, time.monotonic())
+        if time.monotonic() - self._unreachable_since >= _MAX_UNREACHABLE_S:
+            error.add_note(
+                f"rollouts: {problem}. None was skipped for that, so a resume goes on from here"
             )
+            raise error
+
+    def _warn_if_all_is_filtered(self) -> None:
+        if self._window.longest_streak >= _UNUSUAL_STREAK:
+            self._warn_once(
+                "filtered",
+                f"{self._name} has returned None for {self._window.longest_streak} prompts in a "
+                "row, which leaves them out of the batches for this epoch. Does it lack a "
+                "`return`? If it catches errors, let it raise them, so that the prompts are "
+                "repeated",
+            )
+
+    def _warn_once(self, topic: str, text: str) -> None:
+        if topic not in self._warned_of:
+            self._warned_of.add(topic)
+            log.warning("%s", text)
 
     def _describe(self, prompt: Prompt) -> str:
         epoch, place = divmod(prompt.position, len(self._source))
@@ -218,7 +260,10 @@ class RolloutCollector:
         now = time.monotonic()
         self._next_report_at = now + _REPORT_INTERVAL_S
         identity = context.get_identity()
-        if identity is None or identity.info.role not in identity.job.roles:
+        is_worker = identity is not None and identity.info.role in identity.job.roles
+        if not is_worker or identity.is_adopted:
+            _skipped_by_method[self._method] = self._window.counts["skipped"]
+        if not is_worker:
             return  # No agent reads the reports of a program that has only attached to its job.
         oldest = next(iter(self._calls), None)
         ages = self._window.ages or [0]
@@ -230,11 +275,13 @@ class RolloutCollector:
             age_max=max(ages),
             **{name: self._window.counts[name] for name in COUNT_NAMES},
         )
-        worker = current_worker()
-        users_report = worker.progress
-        worker.report(None, **metrics.name_values(self._method))
-        # `progress` is what the program itself has reported last.
-        worker._progress = users_report or worker.progress
+        publish_metrics(metrics.name_values(self._method))
+
+
+@atexit.register
+def _warn_of_skipped_prompts() -> None:
+    for line in describe_skips(_skipped_by_method):
+        log.warning("%s", line)
 
 
 def _announce_answer(answered: SimpleQueue[Prompt], prompt: Prompt, _: Future[Any]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -28,9 +27,6 @@ log = logging.getLogger(__name__)
 
 _STATE_FORMAT = 1
 _STATE_MODE = "rollouts"
-
-_skipped_by_loop: dict[tuple[str, int], int] = {}
-"""The skipped prompts of the loops that this process leads, by their method and length."""
 
 
 def rollouts(
@@ -72,14 +68,17 @@ def rollouts(
     **Failures.** A prompt whose call fails is repeated, so a handler may run more than once for it.
     It is skipped, with a warning that names it, only if it fails at least seven times while other
     prompts succeed in between. To find that out, another prompt may be called once more, and that
-    result is thrown away. While all calls fail, the loop waits and skips nothing. It raises their
-    error after half an hour or more, or within half a minute if this loop has had no result yet and
-    the error is no `OSError`. A wrong method or signature raises at once. All ranks get the error.
+    result is thrown away. The loop waits and skips nothing while all calls fail, and while a prompt
+    cannot reach a role or a server that it needs. It raises the error after half an hour or more,
+    or within half a minute if all calls fail from the start and the error is no `OSError`. A wrong
+    method raises at once. All ranks get the error.
 
     **Large results** pass through the first rank. If the handler returns `runtime.put(value)`, by
     itself or as an item of a tuple, list or dict, each rank fetches only the futures that it reads.
-    A prompt is repeated if its worker dies before the batch is handed out. After that, reading the
-    future raises `ValueLostError`, and a resume repeats the prompt.
+    A value that is lost when its call returns counts as a failure of that call. If its worker dies
+    while the batch waits for other prompts, the prompt is repeated, and the seventh such loss of
+    one prompt raises `ValueLostError`. Once the batch is handed out, reading the future raises
+    that, and a resume repeats the prompt.
 
     `state_dict()` is the position after the last batch that the loop has got, and holds no results.
     `break` cancels the calls in flight, and the next `for` goes on at that position. `peer-runtime
@@ -196,12 +195,9 @@ class Rollouts:
         self._has_ended = False
 
     def _get_next_batch(self) -> list[Any]:
-        ledger = self._ledger
-        request = self._arguments | {"position": ledger.position, "owed": len(ledger.owed)}
-        batch = self._ranks.share(request, self._collect)
-        ledger.record(batch.finished, batch.counts)
-        if ledger.counts["skipped"] and self._ranks.is_first:
-            _skipped_by_loop[self._name, self._limits.end] = ledger.counts["skipped"]
+        place = {"position": self._ledger.position, "owed": len(self._ledger.owed)}
+        batch = self._ranks.share(self._arguments | place, self._collect)
+        self._ledger.record(batch.finished, batch.counts)
         return batch.results
 
     def _collect(self) -> RolloutBatch:
@@ -218,18 +214,9 @@ class Rollouts:
         return batch
 
     def _cancel_calls(self) -> None:
-        collector = self._collector
+        if self._collector is not None:
+            self._collector.close()
         self._collector = None
-        if collector is not None:
-            collector.close()
-
-
-@atexit.register
-def _warn_of_skipped_prompts() -> None:
-    """Put the counts among the job's last lines, since each prompt's warning may be days old."""
-    for (name, _), count in _skipped_by_loop.items():
-        prompts = format_count(count, "prompt")
-        log.warning("the rollouts of %s have skipped %s that kept failing", name, prompts)
 
 
 class _ShortBatch(list[Any]):

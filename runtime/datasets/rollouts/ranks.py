@@ -56,7 +56,6 @@ class LoopingRanks:
     def __init__(self, workers: RoleGroup, loop_name: str) -> None:
         self._loop_name = loop_name
         self._has_met = False
-        self._own_name = ""
         self._names = [""]
         if identify_launched_rank().world == 1:
             return
@@ -80,11 +79,6 @@ class LoopingRanks:
     def __len__(self) -> int:
         return len(self._names)
 
-    @property
-    def is_first(self) -> bool:
-        """Return whether this rank is the one that makes the calls."""
-        return self._own_name == self._names[0]
-
     def share(self, request: dict[str, Any], collect: Callable[[], RolloutBatch]) -> RolloutBatch:
         """Return what `collect` returns in the first rank, if all ranks have the same `request`."""
         if len(self._names) == 1:
@@ -92,7 +86,8 @@ class LoopingRanks:
         if not _inbox_lock.acquire(blocking=False):
             raise MisuseError(f"two threads of {self._own_name} wait for rollouts: use one for all")
         try:
-            return self._lead(request, collect) if self.is_first else self._follow(request)
+            is_first = self._own_name == self._names[0]
+            return self._lead(request, collect) if is_first else self._follow(request)
         finally:
             _inbox_lock.release()
 

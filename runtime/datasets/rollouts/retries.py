@@ -1,7 +1,7 @@
 """Decide when a prompt that has failed is called again, and when it is at fault and is skipped.
 
-An error does not tell whether the prompt or the workers are at fault: an engine that is down can
-raise anything, and a prompt can kill its worker. So only a comparison with other prompts counts.
+Few errors tell whether the prompt or the workers are at fault: an engine that is down can
+raise anything, and a prompt can kill its worker. So a prompt is compared with other prompts.
 
 - Tries come in pairs. The second follows at once, while `call_any` avoids a broken worker.
 - After a pair the prompt is *quarantined* until the workers have shown that they work. In an outage
@@ -10,6 +10,7 @@ raise anything, and a prompt can kill its worker. So only a comparison with othe
   end of the data. So another prompt is called as a *canary*, and its result is thrown away.
 - A prompt gets a *strike* if its retest fails right after such a result, or beside a canary that
   then succeeds. No other retest may run meanwhile, since that one may have killed its worker.
+- A retest that could not reach what it needs gives no strike. The other prompts may not need that.
 - Enough strikes skip it.
 """
 
@@ -49,7 +50,8 @@ class Retries:
         self._second_tries: list[Prompt] = []
         self._quarantined = deque[Prompt]()
         self._retests = set[Prompt]()
-        self._lone_retest: Prompt | None = None
+        self.lone_retest: Prompt | None = None
+        """The last retest, if no other ran beside it. Only its failure can give a strike."""
         self._max_retests = math.inf
         """One after a retest's failure, and one more after each success, as in TCP's slow start.
 
@@ -81,7 +83,7 @@ class Retries:
                 due.append(self.canary)
             if self._workers_were_well_at <= prompt.failed_at:
                 break
-            self._lone_retest = None if self._retests else prompt
+            self.lone_retest = None if self._retests else prompt
             self._retests.add(prompt)
             due.append(self._quarantined.popleft())
         return due
@@ -113,12 +115,12 @@ class Retries:
             self._next_canary_position -= 1  # This prompt may be a bad one, too.
         self._failed_beside_canary.clear()
 
-    def record_failure(self, prompt: Prompt, now: float) -> bool:
+    def record_failure(self, prompt: Prompt, now: float, is_unreachable: bool) -> bool:
         """Note that a call has failed. Return whether the prompt is to be tried again."""
         prompt.failures += 1
         prompt.failed_at = now
         is_first_of_pair = prompt.failures % 2 == 1
-        if is_first_of_pair and prompt is self._lone_retest:
+        if is_first_of_pair and prompt is self.lone_retest and not is_unreachable:
             if not self._are_workers_in_doubt():
                 prompt.strikes += 1
             elif self.canary is not None:

@@ -17,10 +17,6 @@ from typing import Any, NamedTuple
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.retries import Prompt, Retries
 
-_UNUSUAL_STREAK = 100
-"""So many filtered prompts in a row are unusual, if no earlier streak was a tenth as long."""
-_ALWAYS_UNUSUAL_STREAK = 1000
-
 
 class WindowLimits(NamedTuple):
     """The sizes that shape the batches."""
@@ -68,9 +64,7 @@ class PromptWindow:
         """Unlike the ledger's, these include the prompts that no batch has passed yet."""
         self._streak = 0
         """The filtered prompts in a row. This is the prompts' order, since they are often quick."""
-        self._unusual_streak = _UNUSUAL_STREAK
-        self.unusually_filtered = 0
-        """The length of the last streak that a working filter does not explain, or 0."""
+        self.longest_streak = 0
         self.has_had_result = False
         self.ages: list[int] = []
         """The ages of the last batch's results."""
@@ -103,11 +97,11 @@ class PromptWindow:
         prompt.outcome = "kept" if has_result else "filtered"
         self._make_ready(prompt)
 
-    def record_failure(self, prompt: Prompt, now: float) -> None:
+    def record_failure(self, prompt: Prompt, now: float, is_unreachable: bool = False) -> None:
         """Note that a call has failed. The prompt's outcome tells whether that skips it."""
         if prompt is self.retries.canary:
             self.retries.record_canary(False, now)
-        elif self.retries.record_failure(prompt, now):
+        elif self.retries.record_failure(prompt, now, is_unreachable):
             self.counts["repeated"] += 1
             self._batch_counts["repeated"] += 1
         else:
@@ -181,9 +175,7 @@ class PromptWindow:
         prompt = self._line.popleft()
         if prompt.outcome == "kept":
             self._overtakers -= 1
-            self._unusual_streak = max(self._unusual_streak, 10 * self._streak)
             self._streak = 0
         elif prompt.outcome == "filtered":
             self._streak += 1
-            if self._streak >= min(self._unusual_streak, _ALWAYS_UNUSUAL_STREAK):
-                self.unusually_filtered = self._streak
+            self.longest_streak = max(self.longest_streak, self._streak)

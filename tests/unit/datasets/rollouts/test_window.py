@@ -13,6 +13,7 @@ from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
 
 FAILURE = object()
+UNREACHABLE = object()
 POLL_S = 0.25
 
 
@@ -73,8 +74,8 @@ class World:
         return limits.batch_size * (limits.prefetch + 1) + limits.min_last_batch
 
     def _settle(self, prompt, value, version):
-        if value is FAILURE:
-            self.window.record_failure(prompt, self.now)
+        if value in (FAILURE, UNREACHABLE):
+            self.window.record_failure(prompt, self.now, is_unreachable=value is UNREACHABLE)
             if prompt.outcome == "skipped":
                 self.skipped.append(prompt.position)
         else:
@@ -102,11 +103,16 @@ def play_history(seed):
         outages.append((begin, begin + rng.choice([0.5, 5, 200])))
     failure_rate = rng.choice([0, 0.05])
     loss_rate = rng.choice([0, 0, 0.1])
+    needs_tool = {position for position in range(end) if rng.random() < 0.3}
+    tool_stops_at = rng.choice([0, rng.uniform(0, 60)])
+    tool_is_back_at = tool_stops_at + rng.choice([0, 5, 200])
 
     def answer(position, now):
         seconds = min(0.1 * rng.paretovariate(0.8), 30)
         if position in filtered:
             return rng.choice([0.001, seconds]), None  # A filter needs no engine.
+        if position in needs_tool and tool_stops_at <= now < tool_is_back_at:
+            return rng.choice([0.001, seconds]), UNREACHABLE
         is_out = any(begin < now + seconds and now < stop for begin, stop in outages)
         if is_out or position in poisoned or rng.random() < failure_rate:
             return rng.choice([0.001, seconds]), FAILURE
@@ -171,6 +177,25 @@ def test_a_rest_of_fewer_prompts_than_ranks_goes_with_the_batch_before_it(end, s
 def test_an_outage_of_an_hour_skips_nothing(size, begin, seconds_to_fail):
     world = World(lambda _, now: (seconds_to_fail, FAILURE) if begin <= now < 3600 else (1, True))
     assert flatten(world.play(WindowLimits(5, size, 0, 0))) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("restart_s", [0.5, 5, 100])
+def test_a_prompt_that_kills_a_server_is_skipped_and_those_that_it_locks_out_are_not(restart_s):
+    deaths = [-restart_s]
+
+    def answer(position, now):
+        if position % 2:
+            return 1, True
+        if now < deaths[-1] + restart_s:
+            return 0.001, UNREACHABLE
+        if position == 4:
+            deaths.append(now)
+            return 0.001, FAILURE
+        return 1, True
+
+    world = World(answer)
+    assert flatten(world.play(WindowLimits(20, 5, 1, 1))) == [*range(4), *range(5, 20)]
+    assert len(deaths) < 10
 
 
 def test_after_an_outage_the_whole_window_runs_at_once():
@@ -265,17 +290,14 @@ def test_the_work_for_a_result_does_not_grow_with_the_window(extra_staleness):
     [
         (lambda position: position >= 20, 880),  # A handler hides an outage until the end.
         (lambda position: 20 <= position < 220, 200),
-        (lambda position: position % 50, 0),
-        (lambda position: position % 50 or 100 < position < 300, 0),
+        (lambda position: position % 50, 49),
     ],
 )
-def test_a_streak_of_filtered_prompts_is_noticed_unless_the_filter_is_that_strict(
-    is_filtered, expected
-):
+def test_a_streak_of_filtered_prompts_is_counted_in_their_order(is_filtered, expected):
     def answer(position, _):
         # The slow prompt makes a whole streak leave the line in one step.
         return 50 if position == 19 else 0.01, None if is_filtered(position) else True
 
     world = World(answer)
     world.play(WindowLimits(900, 4, 1, 1))
-    assert world.window.unusually_filtered == expected
+    assert world.window.longest_streak == expected

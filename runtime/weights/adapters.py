@@ -6,8 +6,8 @@ offer, so that a receiver can tell whether they mean in its model what they mean
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import re
+from typing import Any, NamedTuple
 
 import torch
 from peft.tuners.lora import LoraLayer
@@ -22,75 +22,89 @@ from runtime.weights.messages import AdapterDescription, LoraSettings
 from runtime.weights.modules import list_submodules, list_weights
 from runtime.weights.shards import LocalTensors, locate_listed_tensors
 
-_SAMPLED_WEIGHTS = 16
-"""Each sample waits for the GPU, and another base model differs in nearly all weights."""
+_ADAPTER_CHILDREN = frozenset(
+    ["lora_A", "lora_B", "lora_dropout", "lora_embedding_A", "lora_embedding_B"]
+)
+"""What peft puts into a layer beside its `base_layer`. These are most of a model's modules."""
+_LAYER_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
 
 
-def locate_adapter(model: torch.nn.Module, *, writable: bool) -> LocalTensors:
-    """Find this rank's boxes of the active adapter. Raise `MisuseError` unless it is plain LoRA.
+class _AdaptedModel(NamedTuple):
+    """The parts of a model, by the names that they have in peft's files or without peft."""
 
-    A sender is also refused if it trains anything else, since that would stay behind.
+    tensors: dict[str, torch.Tensor]
+    layers: dict[str, LoraSettings]
+    base_weights: dict[str, torch.Tensor]
+    module_names: list[str]
+
+
+def locate_adapter(model: torch.nn.Module) -> LocalTensors:
+    """Find a sender's boxes of the active adapter. Raise `MisuseError` unless it is plain LoRA.
+
+    The model is also refused if it trains anything else, since that would stay behind.
     """
-    modules = _list_modules(model)
-    fsdp.reshard_modules(modules.values())
-    tensors = {}
-    layers = {}
-    for name, module in modules.items():
-        adapter = _find_active_adapter(name, module)
-        if adapter is not None:
-            tensors[f"{PEFT_PREFIX}{name}.lora_A.weight"] = module.lora_A[adapter].weight
-            tensors[f"{PEFT_PREFIX}{name}.lora_B.weight"] = module.lora_B[adapter].weight
-            layers[name] = LoraSettings(module.r[adapter], float(module.scaling[adapter]))
+    tensors, layers, base_weights, _ = _split_model(model)
     if not layers:
         raise MisuseError("adapter_only=True, but the model has no active LoRA adapter")
 
-    base_weights = _list_base_weights(modules)
+    # A merged adapter, or PiSSA, changes only some kinds of weights. So one of each is sampled, and
+    # no more, since each sample waits for the GPU.
+    name_by_kind = {}
     for name, weight in base_weights.items():
-        if weight.requires_grad and not writable:
+        if weight.requires_grad:
             raise _build_refusal(name, "is trained too", "freeze it, or publish the whole model")
+        has_adapter = name.rpartition(".")[0] in layers
+        name_by_kind[_LAYER_NUMBER.sub("", name), has_adapter] = name
+    samples = sample_weights({name: base_weights[name] for name in name_by_kind.values()})
 
-    # An odd step does not stay with one kind of layer.
-    step = (len(base_weights) // _SAMPLED_WEIGHTS) | 1
-    samples = sample_weights(dict(list(base_weights.items())[::step]))
-    located = locate_listed_tensors(list_weights(tensors, writable=writable), writable=writable)
+    located = locate_listed_tensors(list_weights(tensors, writable=False), writable=False)
     located.adapter = AdapterDescription(layers, samples)
     return located
 
 
-def check_adapter_fits(model: torch.nn.Module, offered: AdapterDescription) -> None:
-    """Raise `MisuseError` unless a receiver's model has the senders' adapter and base model."""
-    modules = _list_modules(model)
-    fsdp.reshard_modules(modules.values())
-    for name, module in modules.items():
-        adapter = _find_active_adapter(name, module)
-        own = None if adapter is None else LoraSettings(module.r[adapter], module.scaling[adapter])
-        if own != offered.layers.get(name):
+def locate_receiving_adapter(model: torch.nn.Module, offered: AdapterDescription) -> LocalTensors:
+    """Find a receiver's boxes of the active adapter. Raise `MisuseError` unless `offered` fits.
+
+    An empty description, which a receiver has before its first update, fits any adapter.
+    """
+    tensors, layers, base_weights, module_names = _split_model(model)
+    # The receiver may lack whole modules, as a stage of a pipeline does.
+    for name in module_names:
+        own = layers.get(name)
+        if offered.layers and own != offered.layers.get(name):
             raise MisuseError(
                 f"{name!r} has {_describe(own)} here, but {_describe(offered.layers.get(name))} "
                 "in the senders: give both sides the same LoraConfig"
             )
-    base_weights = _list_base_weights(modules)
     shared_names = base_weights.keys() & offered.base_samples.keys()
     own_samples = sample_weights({name: base_weights[name] for name in shared_names})
     check_same_base(own_samples, offered.base_samples)
 
-
-def _list_modules(model: torch.nn.Module) -> dict[str, Any]:
-    """Return all modules, by the names that they have without the wrapper of `get_peft_model`."""
-    return {
-        prefix.removeprefix(PEFT_PREFIX).removesuffix("."): module
-        for prefix, module in list_submodules(model)
-    }
+    located = locate_listed_tensors(list_weights(tensors, writable=True), writable=True)
+    located.adapter = offered  # Twins get the senders' samples, which a quantized model lacks.
+    return located
 
 
-def _list_base_weights(modules: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Return the parameters outside all adapters, by the names that they have without peft."""
-    return {
-        f"{name.removesuffix('.base_layer')}.{attribute}": parameter
-        for name, module in modules.items()
-        for attribute, parameter in module.named_parameters(recurse=False)
-        if ".lora_" not in name
-    }
+def _split_model(model: torch.nn.Module) -> _AdaptedModel:
+    """Tell the active adapter from the base model, in one walk, since each update does this."""
+    submodules: list[tuple[str, Any]] = list_submodules(model, skipped=_ADAPTER_CHILDREN)
+    fsdp.reshard_modules(module for _, module in submodules)
+    found = _AdaptedModel({}, {}, {}, [])
+    for prefix, module in submodules:
+        name = prefix.removeprefix(PEFT_PREFIX).removesuffix(".")
+        found.module_names.append(name)
+        for attribute, parameter in module._parameters.items():
+            if parameter is not None:
+                found.base_weights[f"{name.removesuffix('.base_layer')}.{attribute}"] = parameter
+        adapter = _find_active_adapter(name, module)
+        if adapter is not None:
+            lora_a = module.lora_A[adapter]
+            lora_b = module.lora_B[adapter]
+            fsdp.reshard_modules([lora_a, lora_b])  # peft's wrap policy shards each by itself.
+            found.tensors[f"{PEFT_PREFIX}{name}.lora_A.weight"] = lora_a.weight
+            found.tensors[f"{PEFT_PREFIX}{name}.lora_B.weight"] = lora_b.weight
+            found.layers[name] = LoraSettings(module.r[adapter], float(module.scaling[adapter]))
+    return found
 
 
 def _find_active_adapter(name: str, module: Any) -> str | None:

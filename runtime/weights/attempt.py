@@ -13,7 +13,7 @@ import itertools
 import time
 import traceback
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 
@@ -122,7 +122,9 @@ class UpdateAttempt:
     def _fetch(self) -> ConfirmUpdate:
         """Take all steps up to the confirmation. Raise `AttemptFailed` if one does not succeed."""
         self._watch(self._peers)
-        tensors = self._locate_tensors()
+        # The offers tell whether the whole model is to be written, or only its adapter.
+        offers = self._fetch_offers()
+        tensors = self._locate_tensors(offers)
         # This comes before the pins, so that two twins never wait for each other.
         self._state.stop_sharing(self._waiter)
         plan, receipts = self._plan_and_pin(tensors)
@@ -147,13 +149,18 @@ class UpdateAttempt:
 
     # -- before a byte moves ----------------------------------------------------------------------
 
-    def _locate_tensors(self) -> LocalTensors | None:
+    def _locate_tensors(self, offers: list[Offer]) -> LocalTensors | None:
         """Find the model's memory anew, since its parameters may have been replaced or moved."""
         announced = self._state.identity
         try:
             tensors = self._state.locate_tensors()
         except MisuseError as error:
             raise self._build_refusal(str(error)) from None
+        checked_buffers = None
+        for offer in offers:
+            if tensors is not None and offer.unsent_buffers != checked_buffers:
+                checked_buffers = offer.unsent_buffers
+                self._state.checks.check_unsent_buffers(tensors, checked_buffers)
         if self._state.identity != announced:
             # The master has chosen the sources for the old layout and device.
             raise AttemptFailed(f"the tensors of {self._own_name} have changed")
@@ -161,7 +168,6 @@ class UpdateAttempt:
 
     def _plan_and_pin(self, tensors: LocalTensors | None) -> tuple[KeptPlan, dict[str, PinReceipt]]:
         """Return the plan, and the receipts of the sources that it needs, which stay pinned."""
-        self._fetch_offers(tensors)
         mapped = self._find_mapped_sources()
         try:
             plans = self._state.plans
@@ -187,7 +193,7 @@ class UpdateAttempt:
             raise AttemptFailed(f"the copies that {self._own_name} can map have changed")
         return plan, {peer: receipts[peer] for peer in needed_peers}
 
-    def _fetch_offers(self, tensors: LocalTensors | None) -> None:
+    def _fetch_offers(self) -> list[Offer]:
         """Ask for the layouts that are not known yet, and try to map the copies that are new."""
         plans = self._state.plans
         asked: dict[str, WeightSource] = {}
@@ -204,12 +210,7 @@ class UpdateAttempt:
 
         offers = self._ask_for_offers(asked, GetOffer())
         if offers:
-            self._note_adapter(offers.values())
-        checked_buffers = None
-        for offer in offers.values():
-            if tensors is not None and offer.unsent_buffers != checked_buffers:
-                checked_buffers = offer.unsent_buffers
-                self._state.checks.check_unsent_buffers(tensors, checked_buffers)
+            self._state.note_adapter(offers.values())
 
         # Many sources share an inventory, so each new one is fetched from only one of them.
         peer_by_inventory = {plans.add_offer(offer): peer for peer, offer in offers.items()}
@@ -224,17 +225,7 @@ class UpdateAttempt:
             if self._may_be_mapped(asked[peer]):
                 self._connections.map(peer, offer.mapping, plans.get_offer(asked[peer]))
             self._note_progress()
-
-    def _note_adapter(self, offers: Iterable[Offer]) -> None:
-        """Begin anew with other tensors if the sources have changed between adapter and model."""
-        had_adapter = self._state.adapter is not None
-        try:
-            self._state.note_adapter(offers)
-        except MisuseError as error:
-            raise self._build_refusal(str(error)) from None
-        if had_adapter != (self._state.adapter is not None):
-            self._state.plans.clear()
-            raise AttemptFailed(f"{self._own_name} has expected other tensors")
+        return list(offers.values())
 
     def _ask_for_offers(
         self, source_by_peer: dict[str, WeightSource], request: GetOffer
@@ -418,7 +409,8 @@ class UpdateAttempt:
             return
         weights = self._state.options.weights
         checks.check_no_forward_runs(weights)
-        checks.check_no_merged_adapter(weights)
+        if tensors.adapter is None:  # Otherwise a merged one has been refused.
+            checks.check_no_merged_adapter(weights)
         checks.check_float32_is_kept(tensors.layout, plan.sent_dtypes)
         # A buffer may be a mask, which is meant to be infinite.
         parameters = [tensor for tensor in tensors.layout if not tensor.is_buffer]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -107,7 +107,7 @@ def _list_dict(weights: Mapping[Any, Any], writable: bool) -> NamedWeights:
 
 
 def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
-    submodules = list(_walk_modules(_Submodule(root, "", "")))
+    submodules = _walk_modules(_Submodule(root, "", ""))
     modules = [submodule.module for submodule in submodules]
     fsdp.reshard_modules(modules)
 
@@ -138,9 +138,15 @@ def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
     return NamedWeights(values, buffer_names, float32_names, unsent_buffers)
 
 
-def list_submodules(root: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
-    """List a module and all modules in it, each with the prefix of its weights' names."""
-    return [(each.name_prefix, each.module) for each in _walk_modules(_Submodule(root, "", ""))]
+def list_submodules(
+    root: torch.nn.Module, skipped: Container[str] = ()
+) -> list[tuple[str, torch.nn.Module]]:
+    """List a module and all modules in it, each with the prefix of its weights' names.
+
+    Children whose attribute is in `skipped` are left out, with all that is in them.
+    """
+    submodules = _walk_modules(_Submodule(root, "", ""), skipped)
+    return [(each.name_prefix, each.module) for each in submodules]
 
 
 def _is_small_and_readable(buffer: Any) -> bool:
@@ -168,13 +174,13 @@ def _find_float32_names(
     return names_by_dtype
 
 
-def _walk_modules(parent: _Submodule) -> Iterator[_Submodule]:
-    """Yield a module and all modules in it. One that has several names comes once for each."""
-    yield parent
+def _walk_modules(parent: _Submodule, skipped: Container[str] = ()) -> list[_Submodule]:
+    """List a module and all modules in it. One that has several names comes once for each."""
+    found = [parent]
     kind: type = type(parent.module)
     wrapped_attribute = _find_wrapped_attribute(kind)
     for attribute, child in parent.module._modules.items():
-        if child is None:
+        if child is None or attribute in skipped:
             continue
         key_prefix = f"{parent.key_prefix}{attribute}."
         name_prefix = f"{parent.name_prefix}{attribute}."
@@ -183,7 +189,8 @@ def _walk_modules(parent: _Submodule) -> Iterator[_Submodule]:
             if attribute == _ACTIVATION_WRAPPER_ATTRIBUTE:
                 # This wrapper takes itself out of the keys of the state dict.
                 key_prefix = parent.key_prefix
-        yield from _walk_modules(_Submodule(child, key_prefix, name_prefix))
+        found += _walk_modules(_Submodule(child, key_prefix, name_prefix), skipped)
+    return found
 
 
 @functools.lru_cache(maxsize=1024)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 import torch
@@ -93,6 +94,8 @@ class ReceiverState:
         """Is done when the master knows of `close`."""
         self.identity: ReceiverIdentity
         """It is set by `locate_tensors`."""
+        self._model_digests: dict[str, str] = {}
+        """The digest of the whole model, by that of its adapter."""
         self._failed_connects = 0
         self._cause_by_ended_peer: dict[str, str] = {}
         self._watched: WatchedPeers | None = None
@@ -119,36 +122,38 @@ class ReceiverState:
         else:
             tensors = self._locate_weights(self.options.weights)
             device = tensors.device
-            digest = tensors.digest
+            digest = self._model_digests.get(tensors.digest, tensors.digest)
         self._set_identity(device, digest)
         return tensors
 
     def _locate_weights(self, weights: Weights) -> LocalTensors:
         if self.adapter is None:
             return locate_tensors(weights, writable=True)
-        from runtime.weights.adapters import locate_adapter  # This imports peft.
+        if not isinstance(weights, torch.nn.Module) or "peft" not in sys.modules:
+            raise MisuseError(
+                "the senders publish only an adapter: give the receiver a model of peft, or "
+                "publish with merge_lora=True"
+            )
+        from runtime.weights.adapters import locate_receiving_adapter  # This imports peft.
 
-        assert isinstance(weights, torch.nn.Module)
-        return locate_adapter(weights, writable=True)
+        tensors = locate_receiving_adapter(weights, self.adapter)
+        # A new receiver cannot know that only an adapter travels, and looks for twins by the layout
+        # of its whole model. So all do, except those whose model is quantized and has none.
+        if tensors.digest not in self._model_digests:
+            self._model_digests[tensors.digest] = tensors.digest
+            with suppress(MisuseError):
+                self._model_digests[tensors.digest] = locate_tensors(weights, writable=True).digest
+        return tensors
 
     def note_adapter(self, offers: Iterable[Offer]) -> None:
-        """Take note of the sources' adapter. Raise `MisuseError` if it does not fit the model."""
+        """Take note of whether the sources hold only an adapter, and of its description."""
         parts = [offer.adapter for offer in offers if offer.adapter is not None]
+        if bool(parts) != (self.adapter is not None):
+            self.plans.clear()  # A source whose layout is known is not asked what it holds.
         adapter = AdapterDescription()
         for part in parts:
             adapter.layers |= part.layers
             adapter.base_samples |= part.base_samples
-
-        weights = self.options.weights
-        if parts and weights is not None:
-            if not isinstance(weights, torch.nn.Module) or "peft" not in sys.modules:
-                raise MisuseError(
-                    "the senders publish only an adapter: give the receiver a model of peft, or "
-                    "publish with merge_lora=True"
-                )
-            from runtime.weights.adapters import check_adapter_fits
-
-            check_adapter_fits(weights, adapter)
         self.adapter = adapter if parts else None
 
     def note_use_of_group(self, group: SideGroup, failure: str) -> None:

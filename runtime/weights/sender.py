@@ -283,7 +283,7 @@ class WeightSender:
 
         assert isinstance(weights, torch.nn.Module)
         if self._peft_option == "adapter_only":
-            return locate_adapter(weights, writable=False)
+            return locate_adapter(weights)
         return locate_listed_tensors(list_merged_weights(weights, self._dtype), writable=False)
 
     def _refuse_missed_version(self, version: int) -> None:

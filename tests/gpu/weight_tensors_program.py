@@ -6,6 +6,7 @@ The ranks exchange their shards as objects, so that no side group is needed.
 import copy
 import warnings
 
+import peft
 import pytest
 import standin
 import torch
@@ -18,6 +19,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
+import runtime
 from runtime.errors import MisuseError
 from runtime.weights import checksums, packing
 from runtime.weights.destinations import ModelDestination
@@ -96,6 +98,32 @@ def check_fsdp_receivers(make_model):
 
     with pytest.raises(MisuseError, match="gathered form of an FSDP2 parameter"):
         locate_tensors(dict(model.named_parameters()), writable=True)
+
+
+def check_adapter_only():
+    """The base models are compared by samples from the GPUs, and only the adapter is written."""
+
+    def adapt(seed, **options):
+        config = peft.LoraConfig(r=3, target_modules="all-linear", **options)
+        return peft.get_peft_model(make_dense(seed), config)
+
+    trainer = adapt(1, init_lora_weights=False)
+    expected = run_forward(trainer)
+    engine = fully_shard(adapt(1))
+    assert not torch.equal(run_forward(engine), expected)
+    with runtime.WeightSender("adapter", fully_shard(trainer), adapter_only=True) as sender:
+        sender.publish(1)
+        with runtime.WeightReceiver("adapter", engine) as receiver:
+            assert receiver.update() == 1
+        assert torch.equal(run_forward(engine), expected)
+
+        with (
+            runtime.WeightReceiver("adapter", adapt(2)) as receiver,
+            pytest.raises(MisuseError, match="another base model"),
+        ):
+            receiver.update()
+        dist.barrier()
+        sender.release()
 
 
 def check_tensor_parallel_receiver(mesh):
@@ -196,6 +224,7 @@ def main():
     check_fsdp_receivers(make_dense)
     check_fsdp_receivers(make_experts)
     check_tensor_parallel_receiver(mesh)
+    check_adapter_only()
     check_wrapped_names()
     check_refusals(mesh)
     dist.destroy_process_group()

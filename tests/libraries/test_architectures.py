@@ -10,6 +10,16 @@ CHECKS = [
     "architectures.check_publish_takes_new_tensors",
     "architectures.check_routers_stay_in_float32",
     "architectures.check_trainer_resumes_experts",
+    "adapters.check_bfloat16_keeps_a_young_adapter",
+    "adapters.check_senders_refuse_by_name",
+    "adapters.check_receivers_refuse_another_config",
+    "adapters.check_receivers_refuse_another_base",
+    "adapters.check_the_base_may_have_another_dtype",
+    "adapters.check_scalings_and_names_of_adapters",
+    "adapters.check_wrappers",
+    "adapters.check_one_receiver_follows_changing_senders",
+    "adapters.check_twins",
+    "adapters.check_quantized_bases",
 ]
 
 

@@ -102,8 +102,8 @@ def add_lora(model, **options):
     return peft.get_peft_model(model, peft.LoraConfig(**settings | options)).eval()
 
 
-def make_trainer(kind, mesh, has_lora):
-    model = add_lora(build(kind)) if has_lora else build(kind)
+def make_trainer(kind, mesh, has_lora, **options):
+    model = add_lora(build(kind), **options) if has_lora else build(kind)
     fully_shard(model, mesh=mesh)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     return {"model": model, "optimizer": torch.optim.AdamW(trained, lr=0.02)}
@@ -137,6 +137,24 @@ def load_export(kind, model, has_lora):
     return peft.PeftModel.from_pretrained(build(kind), "export")
 
 
+def check_adapter_alone(name, kind, mesh, trainer):
+    """Send only the adapter. One on experts is refused, and one on their attention is sent."""
+    options = {}
+    if trainer.peft_config["default"].target_parameters:
+        with pytest.raises(runtime.MisuseError, match="has an adapter on experts"):
+            send(name, trainer, None, adapter_only=True)
+        options = {"target_modules": ["q_proj", "o_proj"], "target_parameters": None}
+        state = make_trainer(kind, mesh, has_lora=True, **options)
+        train_one_step(state, kind)
+        trainer = state["model"]
+
+    trained = compute_logits(trainer, kind)
+    engine = add_lora(build(kind), **options)
+    assert (trained - compute_logits(engine, kind)).abs().max() > 0.01
+    send(name, trainer, engine, adapter_only=True)
+    assert_logits(engine, kind, trained)
+
+
 def check_architecture(name, kind, mesh, has_lora):
     state = make_trainer(kind, mesh, has_lora)
     model = state["model"]
@@ -147,6 +165,8 @@ def check_architecture(name, kind, mesh, has_lora):
     send(name, model, engine, merge_lora=has_lora)
     assert_logits(engine, kind, trained)
     assert compute_logits(model, kind).equal(trained)
+    if has_lora:
+        check_adapter_alone(f"{name}-alone", kind, mesh, model)
 
     adapter = {"adapter": peft.get_peft_model_state_dict(model)} if has_lora else {}
     checkpoints = runtime.CheckpointManager("saves")

@@ -19,6 +19,8 @@ MIB = 1 << 20
 
 TRANSFER = "transfer, GB/s"
 WHOLE_STEP = "with the trainers' copy or gathering, GB/s"
+UPDATE = "publish and update, ms"
+RECEIVED = "received, MB"
 BY_NCCL = "by NCCL (1), or else by shared memory or gloo (0)"
 
 

@@ -3,11 +3,12 @@
 `gloo` compares one sender and one receiver on two test hosts with bare gloo. `reshard` moves the
 weights from two FSDP2 ranks to two tensor-parallel ranks of another test host, and compares that
 with `full_tensor()` and `broadcast`. Both need root. `same` does both kinds of transfer within one
-host, beside `broadcast`.
+host, beside `broadcast`. `lora` sends the adapter of a model of peft to another test host, alone
+and merged. It needs root too, and always runs on the CPU.
 
-Where there are GPUs, all parts put the weights on them, and each title names them. Then `gloo`
-compares with bare NCCL, two agents of this machine pose as the hosts, so no root is needed. A
-comparison stays on the CPU if it has too few GPUs: `gloo` needs two, and the others one for each
+Where there are GPUs, the other parts put the weights on them, and each title names them. Then
+`gloo` compares with bare NCCL, two agents of this machine pose as the hosts, so no root is needed.
+A comparison stays on the CPU if it has too few GPUs: `gloo` needs two, and the others one for each
 trainer. With fewer GPUs than workers, the replica shares the trainers'.
 """
 
@@ -15,20 +16,22 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from bench import common
 from bench.common import Figures, Side
 from bench.gpus import list_gpus
 from bench.results import Row
-from bench.timing import WHOLE_STEP
+from bench.timing import RECEIVED, UPDATE, WHOLE_STEP
 from tests.support.hosts import Hosts, make_testbed
 
 OURS = "WeightSender"
 GLOO = "bare gloo"
 NCCL = "bare NCCL"
 BROADCAST = "broadcast"
+ADAPTER_ONLY = "adapter_only"
+MERGE_LORA = "merge_lora"
 _LIMIT_S = 300
 
 _JOB_FILE = """
@@ -36,13 +39,13 @@ config = {{ way = "{way}" }}
 device_type = "{device_type}"
 
 [roles.trainer]
-entry = "bench.weights_job:Trainer"
+entry = "{module}:Trainer"
 kind = "elastic"
 total = {trainers}
 env = {{ CUDA_VISIBLE_DEVICES = "{trainer_mask}" }}
 
 [roles.replica]
-entry = "bench.weights_job:Replica"
+entry = "{module}:Replica"
 kind = "elastic"
 total = {receivers}
 env = {{ CUDA_VISIBLE_DEVICES = "{replica_mask}" }}
@@ -60,7 +63,9 @@ resource = { accelerator = 1 }
 
 def format_job(way: str, trainers: int, receivers: int, gpus: Sequence[str] = ()) -> str:
     """Return the job file. The trainers get the first of `gpus`, and the receivers the last."""
+    has_lora = way in (ADAPTER_ONLY, MERGE_LORA)
     return _JOB_FILE.format(
+        module="bench.weights_lora_job" if has_lora else "bench.weights_job",
         way=way,
         device_type="GPU" if gpus else "CPU",
         trainers=trainers,
@@ -107,11 +112,9 @@ def run_between_gpus(way: str, ranks: int, gpus: Sequence[str]) -> dict[str, flo
 
 
 def compare_between_hosts(
-    title: str, peer: str, ranks: int, turns: int, gpus: Sequence[str]
+    title: str, ways: Mapping[str, str], ranks: int, turns: int, gpus: Sequence[str]
 ) -> list[Figures]:
-    """Compare our way with `peer` on two test hosts, or on `gpus` if there are any."""
-    peer_ways = {GLOO: "gloo", NCCL: "nccl", BROADCAST: "broadcast"}
-    ways = {OURS: "sender", peer: peer_ways[peer]}
+    """Compare `ways`, by the names of their sides, on two test hosts or else on `gpus`."""
     if gpus:
         run = functools.partial(run_between_gpus, ranks=ranks, gpus=gpus)
         sides = [Side(name, functools.partial(run, way)) for name, way in ways.items()]
@@ -125,14 +128,21 @@ def compare_between_hosts(
 def compare_with_gloo(turns: int) -> list[Figures]:
     """Compare a transfer between equal layouts with bare gloo, or on GPUs with bare NCCL."""
     gpus = choose_gpus(ranks=1, least=2)
-    peer = NCCL if gpus else GLOO
-    return compare_between_hosts("one to one, two hosts", peer, 1, turns, gpus)
+    peer = {NCCL: "nccl"} if gpus else {GLOO: "gloo"}
+    return compare_between_hosts("one to one, two hosts", {OURS: "sender"} | peer, 1, turns, gpus)
 
 
 def compare_resharding(turns: int) -> list[Figures]:
     """Compare FSDP2 to tensor parallelism with gathering and broadcasting."""
     gpus = choose_gpus(ranks=2, least=2)
-    return compare_between_hosts("FSDP2 to TP, two hosts", BROADCAST, 2, turns, gpus)
+    ways = {OURS: "sender", BROADCAST: "broadcast"}
+    return compare_between_hosts("FSDP2 to TP, two hosts", ways, 2, turns, gpus)
+
+
+def compare_lora(turns: int) -> list[Figures]:
+    """Compare sending an adapter alone with sending the model into which it is merged."""
+    ways = {ADAPTER_ONLY: ADAPTER_ONLY, MERGE_LORA: MERGE_LORA}
+    return compare_between_hosts("a LoRA adapter, two hosts", ways, 1, turns, gpus=[])
 
 
 def compare_within_host(title: str, ranks: int, turns: int) -> Figures:
@@ -156,9 +166,19 @@ def measure_rows(turns: int = 5) -> list[Row]:
     # The turns on test hosts take several times as long.
     comparisons = compare_resharding(min(turns, 3))
     comparisons.append(compare_within_host("one to one, one host", 1, turns))
-    return [
+    rows = [
         Row(figures.title, figures, WHOLE_STEP, "GB/s", [BROADCAST], ours=OURS)
         for figures in comparisons
+    ]
+    return [*rows, *measure_lora_rows(min(turns, 3))]
+
+
+def measure_lora_rows(turns: int) -> list[Row]:
+    [figures] = compare_lora(turns)
+    peers = [MERGE_LORA]
+    return [
+        Row(figures.title, figures, UPDATE, "ms", peers, ours=ADAPTER_ONLY),
+        Row("its bytes", figures, RECEIVED, "MB", peers, ours=ADAPTER_ONLY, has_ratio=False),
     ]
 
 
@@ -166,6 +186,7 @@ PARTS = {
     "gloo": compare_with_gloo,
     "reshard": compare_resharding,
     "same": compare_layouts_within_host,
+    "lora": compare_lora,
 }
 
 

@@ -16,7 +16,7 @@ from bench.gpus import wait_for_gpu
 WIDTH = 2048
 DTYPE = torch.bfloat16
 LAYER_BYTES = WIDTH * WIDTH * DTYPE.itemsize
-_WARM_UPS = 2
+WARM_UPS = 2
 _versions = itertools.count(1)
 """Versions only rise, so that `min_version` waits for the new one."""
 
@@ -63,7 +63,7 @@ def measure_rate(
     `move` returns what `read_corners` has found in each receiver.
     """
     durations = []
-    for version in itertools.islice(_versions, _WARM_UPS + timing.scale_count(9)):
+    for version in itertools.islice(_versions, WARM_UPS + timing.scale_count(9)):
         prepare(version)
         wait_for_gpu()
         began = time.perf_counter()
@@ -72,4 +72,4 @@ def measure_rate(
         durations.append(time.perf_counter() - began)
         if any(found != {version} for found in corners):
             raise RuntimeError(f"version {version} has arrived as {corners}")
-    return count_layers() * LAYER_BYTES / statistics.median(durations[_WARM_UPS:]) / 1e9
+    return count_layers() * LAYER_BYTES / statistics.median(durations[WARM_UPS:]) / 1e9

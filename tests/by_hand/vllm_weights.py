@@ -124,9 +124,6 @@ class AsyncRollout:
 
         self.llm = AsyncLLM.from_engine_args(AsyncEngineArgs(**get_engine_options()))
 
-    async def teardown(self):
-        self.llm.shutdown()
-
     @runtime.rpc
     async def update(self, name, **arguments):
         return await VllmWeightReceiver(name, self.llm).update_async(**arguments)
@@ -214,6 +211,16 @@ class Checks:
         self.trainer = run.group("trainer")[0]
         self.rollout = run.group("rollout")[0]
 
+    def run_all(self, kind):
+        self.check_updates()
+        self.check_delivery("vllm" if kind == "server" else "rollout")
+        if kind == "async":
+            self.check_running_requests()
+        self.check_sleep()
+        self.check_unfit_weights()
+        self.check_mixed_weights_are_not_used()
+        self.check_restarted_engine()
+
     def train(self, version):
         self.trainer.call("step", version).result()
 
@@ -297,10 +304,10 @@ class Checks:
         self.expect_error("half-way", self.rollout.call("update", "without-v"))
         self.expect_error("a request after that", self.rollout.call("answer"))
 
-    def check_restarted_server(self):
+    def check_restarted_engine(self):
         while self.rollout.call("update", "policy").exception() is not None:
             time.sleep(1)
-        self.expect_same_answer("the restarted server")
+        self.expect_same_answer("the restarted engine")
 
 
 def save_tiny_model(folder, model_type):
@@ -324,21 +331,19 @@ def save_tiny_model(folder, model_type):
     tokenizer.save_pretrained(folder)
 
 
-def build_job(kind, model, tensor_parallel_size):
+def build_job(trainer, rollout, **engine_options):
     options = {
-        "model": model,
         "dtype": "float32",
         "max_model_len": 512,
         "enforce_eager": True,
         "enable_prefix_caching": True,
-        "tensor_parallel_size": tensor_parallel_size,
         "weight_transfer_config": {"backend": "peer_runtime"},
+        **engine_options,
     }
-    rollout = {"llm": LlmRollout, "async": AsyncRollout, "server": ServerRollout}[kind]
     builder = runtime.JobBuilder().config(options)
-    builder = builder.role("trainer").run(Trainer).not_driver().wait_for()
+    builder = builder.role("trainer").run(trainer).not_driver().wait_for()
     builder = builder.role("rollout").run(rollout).not_driver()
-    if kind == "server":
+    if rollout is ServerRollout:
         server = builder.role("vllm").run(build_server_command(options))
         builder = server.ready("/health").env({"VLLM_SERVER_DEV_MODE": "1"})
     return builder.build()
@@ -354,7 +359,7 @@ def build_server_command(options):
     return shlex.join(words)
 
 
-def main():
+def main(checks_class, trainer, own_rollouts, **engine_options):
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kind", choices=["llm", "async", "server"])
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
@@ -366,19 +371,13 @@ def main():
         if arguments.tiny:
             save_tiny_model(folder, arguments.tiny)
         model = folder if arguments.tiny else arguments.model
-        with runtime.start(build_job(arguments.kind, model, arguments.tensor_parallel_size)) as run:
-            checks = Checks(run)
-            checks.check_updates()
-            checks.check_delivery("vllm" if arguments.kind == "server" else "rollout")
-            if arguments.kind == "async":
-                checks.check_running_requests()
-            checks.check_sleep()
-            checks.check_unfit_weights()
-            checks.check_mixed_weights_are_not_used()
-            if arguments.kind == "server":
-                checks.check_restarted_server()
+        engine_options |= {"model": model, "tensor_parallel_size": arguments.tensor_parallel_size}
+        rollouts = {"llm": LlmRollout, "async": AsyncRollout, "server": ServerRollout}
+        rollout = (rollouts | own_rollouts)[arguments.kind]
+        with runtime.start(build_job(trainer, rollout, **engine_options)) as run:
+            checks_class(run).run_all(arguments.kind)
     print("CHECK all hold")
 
 
 if __name__ == "__main__":
-    main()
+    main(Checks, Trainer, {})

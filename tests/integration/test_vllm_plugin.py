@@ -19,6 +19,66 @@ class Trainer:
         self.tensors["weight"].fill_(value)
         return str(self.policy.publish(version, wait=wait))
 """
+ENGINE = """
+import asyncio
+import os
+import threading
+from types import SimpleNamespace
+
+import runtime
+from runtime.integrations.vllm import VllmWeightReceiver
+from tests.support.vllm_standin import AsyncLlm, InProcessLlm, Worker
+
+
+class Manager:
+    failed_proc_name = None
+    manager_stopped = threading.Event()
+
+
+class Client:
+    resources = SimpleNamespace(engine_manager=Manager())
+
+    def shutdown(self):
+        print("the engine is shut down")
+        Manager.manager_stopped.set()
+
+
+class Engine:
+    def __init__(self):
+        self.llm = AsyncLlm(InProcessLlm(Worker(0, 1)), rank_count=1)
+        self.llm.engine_core = Client()
+        self.policy = VllmWeightReceiver("policy", self.llm)
+        self.has_slow_request = asyncio.Event()
+        self.has_next_request = asyncio.Event()
+
+    @runtime.rpc
+    async def generate(self, seed, waits_for_next=False):
+        if self.has_slow_request.is_set():
+            self.has_next_request.set()
+        version = await self.policy.update_async()
+        if waits_for_next:
+            self.has_slow_request.set()
+            await self.has_next_request.wait()
+            await asyncio.sleep(0.3)
+        request = SimpleNamespace(sampling_params=SimpleNamespace(temperature=1, seed=seed))
+        step = SimpleNamespace(scheduled_new_reqs=[request])
+        [answer] = await self.llm.collective_rpc("execute_model", [step])
+        return version, answer
+
+    @runtime.rpc
+    async def wait_for_slow_request(self):
+        await self.has_slow_request.wait()
+
+    @runtime.rpc
+    async def get_pid(self):
+        return os.getpid()
+
+    @runtime.rpc
+    async def lose_engine(self):
+        Manager.failed_proc_name = "EngineCore"
+        Manager.manager_stopped.set()
+        await asyncio.Event().wait()
+"""
 ROLLOUT = """
 import asyncio
 import os
@@ -31,7 +91,7 @@ import msgspec
 import pytest
 
 import runtime
-from runtime.errors import MisuseError, RuntimeFault, Timeout
+from runtime.errors import MisuseError, PeerLostError, RuntimeFault, Timeout
 from runtime.integrations.vllm import VllmWeightReceiver
 from runtime.integrations.vllm.messages import RecordPause
 from runtime.integrations.vllm.names import WORKER_METHOD
@@ -117,6 +177,23 @@ def check_async_engine(llm, publish):
         asyncio.run(data_parallel.update_async())
 
 
+def check_engines_of_a_role(publish):
+    engines = runtime.RoleGroup("engine")
+    assert engines.call("generate", None).result() == [(2, 21)] * 2
+
+    # The first request has been told version 2, and has not reached the engine yet.
+    slow = engines[0].call("generate", 0, waits_for_next=True)
+    engines[0].call("wait_for_slow_request").result()
+    publish(2, 22).result()
+    quick = engines[0].call("generate", 0)
+    assert (slow.result(), quick.result()) == ((2, 21), (2, 22))
+
+    first_pid = engines[0].call("get_pid").result()
+    assert isinstance(engines[0].call("lose_engine").exception(), PeerLostError)
+    assert engines[0].call("get_pid").result() != first_pid
+    assert engines[0].call("generate", 0).result() == (2, 22)
+
+
 def check_server(llm, publish):
     url = serve_http(llm)
     publish(3, 30).result()
@@ -165,6 +242,7 @@ if __name__ == "__main__":
     check_sleep(llm)
     check_failure_in_one_rank(llm)
     check_async_engine(llm, publish)
+    check_engines_of_a_role(publish)
     check_server(llm, publish)
     check_other_engines(llm)
 """
@@ -173,12 +251,17 @@ if __name__ == "__main__":
 @pytest.mark.timeout(180)
 def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
     write("trainer.py", TRAINER)
+    write("engine.py", ENGINE)
     write("rollout.py", ROLLOUT)
     write(
         "job.toml",
         """
         [roles.trainer]
         entry = "trainer:Trainer"
+        driver = false
+        [roles.engine]
+        entry = "engine:Engine"
+        total = 2
         driver = false
         [roles.rollout]
         entry = "rollout.py"
@@ -190,4 +273,7 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
     (delivery,) = [line for line in job.out.splitlines() if "delivery" in line]
     assert "rollout-0" in delivery
     assert "vLLM has ignored these tensors of the weights 'policy'" in job.err
+    assert job.err.count("vLLM's default seed") == 1
+    assert "vLLM's process EngineCore has died" in job.err
+    assert job.out.count("the engine is shut down") == 2
     job.assert_nothing_left()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +19,12 @@ from transformers.utils import cached_file
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.utils import is_pp_missing_parameter
 
+from runtime.base import private_names
 from runtime.base.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, join_names
 from runtime.integrations.vllm.rank_weights import RankWeights
 from runtime.weights.base_samples import check_same_base, sample_weights
-from runtime.weights.messages import AdapterDescription, WeightSample
+from runtime.weights.messages import WeightSample
 
 logger = logging.getLogger(__name__)
 
@@ -38,10 +39,13 @@ class LoraEntry:
     def __init__(self, worker: Any, weights: RankWeights) -> None:
         self._worker = worker
         self._weights = weights
+        self._lora_request: Any = None
         self._checked_samples: Mapping[str, WeightSample] | None = None
 
-    def load(self, adapter: AdapterDescription) -> Any:
-        """Add the entry, which vLLM drops at each update. Return the `LoRARequest` for it."""
+    def load(self) -> None:
+        """Replace the entry by the adapter that was fetched last, or raise `MisuseError`."""
+        adapter = self._weights.adapter
+        assert adapter is not None
         rank = max(settings.rank for settings in adapter.layers.values())
         lora_config = self._worker.vllm_config.lora_config
         if lora_config is None or lora_config.max_lora_rank < rank:
@@ -60,8 +64,9 @@ class LoraEntry:
             self._check_base_model(adapter.base_samples)
             self._checked_samples = adapter.base_samples
 
+        # safetensors refuses tied tensors, so each is copied.
+        scaled = {name: tensor.clone() for name, tensor in self._weights.adapter_tensors.items()}
         # With the scalings in the tensors, one config fits rsLoRA and all patterns of ranks.
-        scaled = dict(self._weights.adapter_tensors)
         for layer, settings in adapter.layers.items():
             name = f"{PEFT_PREFIX}{layer}.lora_B.weight"
             scaled[name] = scaled[name].float() * settings.scaling
@@ -71,11 +76,18 @@ class LoraEntry:
         with tempfile.TemporaryDirectory(prefix="peer-runtime-adapter-") as folder:
             Path(folder, "adapter_config.json").write_text(json.dumps(config))
             save_file(scaled, Path(folder, "adapter_model.safetensors"))
-            request = LoRARequest("peer_runtime", _LORA_ID, folder)
-            self._worker.add_lora(request)
+            self._lora_request = LoRARequest("peer_runtime", _LORA_ID, folder)
+            self._worker.remove_lora(_LORA_ID)
+            self._worker.add_lora(self._lora_request)
             self._worker.pin_lora(_LORA_ID)
         self._check_all_layers_are_applied()
-        return request
+
+    def apply(self, new_requests: Iterable[Any]) -> None:
+        """Prepare a step of the model, and give the adapter to the requests that name no other."""
+        if _LORA_ID not in self._worker.list_loras():
+            self.load()  # vLLM drops all entries after a dummy run.
+        for request in new_requests:
+            request.lora_request = request.lora_request or self._lora_request
 
     def _check_base_model(self, offered: Mapping[str, WeightSample]) -> None:
         """Compare with the model's files, since vLLM's own tensors are fused, cut and packed."""
@@ -97,7 +109,9 @@ class LoraEntry:
 
     def _check_all_layers_are_applied(self) -> None:
         """Refuse an adapter of which vLLM has skipped some layers, as it does without a word."""
-        manager = self._worker.model_runner.lora_manager._adapter_manager
+        worker_manager = self._worker.model_runner.lora_manager
+        private_names.require("loading an adapter", "vllm", worker_manager, "_adapter_manager")
+        manager = worker_manager._adapter_manager
         skipped = [
             name
             for name in manager.get_adapter(_LORA_ID).loras

@@ -47,7 +47,6 @@ class WorkerLink:
     def __init__(self, worker: Any) -> None:
         self._worker = worker
         self._guard: WorkerGuard | None = None
-        self._lora_entry: LoraEntry | None = None
         self._is_in_receivers_process = False
         self._is_paused_by_receiver = False
         self._on_behalf_of = ""
@@ -139,22 +138,20 @@ class WorkerLink:
         self._worker.start_weight_update()
         self._worker.update_weights(asdict(arguments))  # An error here ends vLLM's update too.
         self._worker.finish_weight_update()
+        if self._weights.adapter is not None:
+            self._load_adapter()
+
+    def _load_adapter(self) -> None:
+        from runtime.integrations.vllm.lora_entry import LoraEntry  # This imports vLLM.
+
         assert self._guard is not None
+        if self._guard.lora_entry is None:
+            self._guard.lora_entry = LoraEntry(self._worker, self._weights)
         try:
-            self._guard.lora_request = self._load_adapter()
+            self._guard.lora_entry.load()
         except BaseException as error:
             self._weights.invalidate(f"the adapter could not be loaded ({error})")
             raise
-
-    def _load_adapter(self) -> Any:
-        """Give vLLM the adapter that has been fetched, and return its `LoRARequest`, or None."""
-        adapter = self._weights.adapter
-        if adapter is None:
-            return None
-        from runtime.integrations.vllm.lora_entry import LoraEntry  # This imports vLLM.
-
-        self._lora_entry = self._lora_entry or LoraEntry(self._worker, self._weights)
-        return self._lora_entry.load(adapter)
 
     def _choose_replica(self, request: UpdateRank) -> tuple[str, ...]:
         """Return the names of all ranks of the engine."""
@@ -172,7 +169,7 @@ class WorkerGuard:
     """
 
     def __init__(self, worker: Any, weights: RankWeights) -> None:
-        self.lora_request: Any = None
+        self.lora_entry: LoraEntry | None = None
         self._weights = weights
         self._may_share_seed = _has_seed_of_first_engine(worker)
         self._transfer_engine = worker.weight_transfer_engine
@@ -195,14 +192,15 @@ class WorkerGuard:
 
     def _execute_model(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
         self._weights.check_whole()
-        for request in scheduler_output.scheduled_new_reqs:
-            request.lora_request = request.lora_request or self.lora_request
-            if self._may_share_seed:
-                self._warn_if_unseeded(request.sampling_params)
+        if self.lora_entry is not None and self._weights.adapter is not None:
+            self.lora_entry.apply(scheduler_output.scheduled_new_reqs)
+        if self._may_share_seed:
+            self._warn_if_unseeded(scheduler_output.scheduled_new_reqs)
         return self._vllm_execute_model(scheduler_output, *args, **kwargs)
 
-    def _warn_if_unseeded(self, sampling: Any) -> None:
-        if sampling is not None and sampling.temperature > 0 and sampling.seed is None:
+    def _warn_if_unseeded(self, new_requests: list[Any]) -> None:
+        samplings = [request.sampling_params for request in new_requests if request.sampling_params]
+        if any(sampling.temperature > 0 and sampling.seed is None for sampling in samplings):
             self._may_share_seed = False
             logger.warning(
                 "this role has several engines with vLLM's default seed, which can give the same "

@@ -124,6 +124,9 @@ class Rig:
     def get_newest(self) -> int | None:
         return self.ask(next(iter(self.peers)), messages.GetNewestVersion(NAME)).answer
 
+    def is_up_to_date(self, held: int) -> bool:
+        return self.ask("rollout-0", messages.IsUpToDate(NAME, held)).answer
+
     # -- receivers --------------------------------------------------------------------------------
 
     def begin(

@@ -12,6 +12,7 @@ from runtime.integrations.vllm.rank_weights import (
     UpdateArguments,
 )
 from runtime.weights.loader_use import find_ignored_tensors
+from runtime.weights.messages import AdapterDescription
 
 ARGUMENTS = UpdateArguments("policy", ("rollout-0",), "", None, None)
 
@@ -30,14 +31,13 @@ class RecordingLoader:
         self.steps.append("finish")
 
 
-def script_receiver(monkeypatch, names: str, outcome: int | Exception) -> None:
+def script_receiver(monkeypatch, names: str, outcome: int | Exception, adapter=None) -> None:
     """Make the next receiver deliver a batch for each of `names`, and then end with `outcome`."""
 
     class ScriptedReceiver:
-        adapter = None
-
         def __init__(self, name, load, *_) -> None:
             self._load = load
+            self.adapter = adapter
 
         def update(self, min_version, timeout) -> int:
             for name in names:
@@ -80,6 +80,20 @@ def test_a_model_of_peft_is_refused_before_the_engine_is_touched(monkeypatch) ->
     with pytest.raises(MisuseError, match="merge_lora=True"):
         weights.update(ARGUMENTS)
     assert weights.is_whole
+
+
+def test_an_adapter_is_collected_without_touching_the_base_model(monkeypatch) -> None:
+    loader = RecordingLoader()
+    weights = RankWeights(loader)
+    script_receiver(monkeypatch, "acab", 7, AdapterDescription())
+    weights.update(ARGUMENTS)
+    assert (list(weights.adapter_tensors), loader.steps) == (["a", "b"], [])
+    assert (weights.version, weights.has_base_model) == (7, True)
+
+    weights.close()
+    script_receiver(monkeypatch, "w", 8)
+    weights.update(ARGUMENTS)
+    assert (weights.adapter, weights.adapter_tensors, weights.has_base_model) == (None, {}, False)
 
 
 def test_a_version_without_tensors_is_not_taken_for_loaded(monkeypatch) -> None:

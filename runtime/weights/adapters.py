@@ -7,6 +7,7 @@ offer, so that a receiver can tell whether they mean in its model what they mean
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -17,8 +18,8 @@ from peft.utils.other import AuxiliaryTrainingWrapper
 from runtime.base.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError
 from runtime.weights import fsdp
-from runtime.weights.base_samples import check_same_base, sample_weights
-from runtime.weights.messages import AdapterDescription, LoraSettings
+from runtime.weights.base_samples import check_same_base, sample_files, sample_weights
+from runtime.weights.messages import AdapterDescription, LoraSettings, WeightSample
 from runtime.weights.modules import list_submodules, list_weights
 from runtime.weights.shards import LocalTensors, locate_listed_tensors
 
@@ -27,6 +28,8 @@ _ADAPTER_CHILDREN = frozenset(
 )
 """What peft puts into a layer beside its `base_layer`. These are most of a model's modules."""
 _LAYER_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
+
+_sample_files_once = cache(sample_files)
 
 
 class _AdaptedModel(NamedTuple):
@@ -55,7 +58,7 @@ def locate_adapter(model: torch.nn.Module) -> LocalTensors:
             raise _build_refusal(name, "is trained too", "freeze it, or publish the whole model")
         has_adapter = name.rpartition(".")[0] in layers
         name_by_kind[_LAYER_NUMBER.sub("", name), has_adapter] = name
-    samples = sample_weights({name: base_weights[name] for name in name_by_kind.values()})
+    samples = _sample_base(model, {name: base_weights[name] for name in name_by_kind.values()})
 
     located = locate_listed_tensors(list_weights(tensors, writable=False), writable=False)
     located.adapter = AdapterDescription(layers, samples)
@@ -77,12 +80,24 @@ def locate_receiving_adapter(model: torch.nn.Module, offered: AdapterDescription
                 "in the senders: give both sides the same LoraConfig"
             )
     shared_names = base_weights.keys() & offered.base_samples.keys()
-    own_samples = sample_weights({name: base_weights[name] for name in shared_names})
+    own_samples = _sample_base(model, {name: base_weights[name] for name in shared_names})
     check_same_base(own_samples, offered.base_samples)
 
     located = locate_listed_tensors(list_weights(tensors, writable=True), writable=True)
     located.adapter = offered  # Twins get the senders' samples, which a quantized model lacks.
     return located
+
+
+def _sample_base(model: Any, weights: dict[str, torch.Tensor]) -> dict[str, WeightSample]:
+    """Sample weights of the base model. Those that `from_pretrained` has quantized are in files."""
+    samples = sample_weights(weights)
+    unwrapped = getattr(model, "module", model)
+    if not getattr(unwrapped, "is_quantized", False):
+        return samples
+    # Only these show a merged adapter. Experts are left out, since files hold them in other shapes.
+    names = frozenset(name for name in weights if name.endswith(".weight"))
+    revision = getattr(unwrapped.config, "_commit_hash", None)
+    return _sample_files_once(unwrapped.name_or_path, names, revision) | samples
 
 
 def _split_model(model: torch.nn.Module) -> _AdaptedModel:

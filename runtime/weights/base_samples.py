@@ -6,6 +6,8 @@ The models' names would not do: one model has many paths, and one path has many 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -36,6 +38,28 @@ def sample_weights(weights: Mapping[str, torch.Tensor]) -> dict[str, WeightSampl
                 first_row = view[(0,) * (view.ndim - 1)]
                 values = first_row[:_VALUES_PER_SAMPLE].tolist()
                 samples[name] = WeightSample(tuple(weight.shape), values)
+    return samples
+
+
+def sample_files(
+    model: str, names: frozenset[str], revision: str | None, cache_dir: str | None = None
+) -> dict[str, WeightSample]:
+    """Sample those of the weights `names` that a model has in its folder, or in the hub's cache."""
+    from huggingface_hub import snapshot_download
+    from safetensors import safe_open
+
+    folder = Path(model)
+    if not folder.is_dir():
+        try:
+            options: Any = {"revision": revision, "cache_dir": cache_dir, "local_files_only": True}
+            folder = Path(snapshot_download(model, allow_patterns="*.safetensors", **options))
+        except (OSError, ValueError):
+            return {}
+    samples = {}
+    for path in sorted(folder.glob("*.safetensors")):
+        with safe_open(path, "pt") as file:
+            for name in names.intersection(file.keys()):
+                samples |= sample_weights({name: file.get_tensor(name)})
     return samples
 
 

@@ -69,9 +69,9 @@ class AsyncRollout(vllm_weights.AsyncRollout):
         self.policy = VllmWeightReceiver("policy", self.llm)
 
     @runtime.rpc
-    async def update_and_generate(self, delay_s):
+    async def update_and_generate(self, delay_s, min_version=None):
         """Return the version of the update, those that vLLM has used, and the cached tokens."""
-        version = await self.policy.update_async()
+        version = await self.policy.update_async(min_version)
         await asyncio.sleep(delay_s)
         *_, output = [output async for output in self._generate(vllm_weights.SAMPLING)]
         used = [span.version for span in output.outputs[0].weight_versions]
@@ -125,6 +125,13 @@ class AdapterChecks(Checks):
         answers = [call.result() for call in calls]
         print("CHECK overlapping requests have the versions", [used for _, used, _ in answers])
         assert all(used == [version] for version, used, _ in answers)
+
+        early = self.rollout.call("update_and_generate", 0, min_version=25)
+        time.sleep(5)
+        assert self.rollout.call("update_and_generate", 0).result(60)[:2] == ("24", ["24"])
+        self.train(25)
+        assert early.result(60)[:2] == ("25", ["25"])
+        print("CHECK a request that waits for the next version does not hold up another")
 
     def check_unfit_adapters(self):
         refusals = {

@@ -52,10 +52,11 @@ class Engine:
         self.has_next_request = asyncio.Event()
 
     @runtime.rpc
-    async def generate(self, seed, waits_for_next=False):
+    async def generate(self, seed, waits_for_next=False, min_version=None):
         if self.has_slow_request.is_set():
             self.has_next_request.set()
-        version = await self.policy.update_async()
+        self.llm.llm.events.clear()
+        version = await self.policy.update_async(min_version)
         if waits_for_next:
             self.has_slow_request.set()
             await self.has_next_request.wait()
@@ -68,6 +69,11 @@ class Engine:
     @runtime.rpc
     async def wait_for_slow_request(self):
         await self.has_slow_request.wait()
+
+    @runtime.rpc
+    async def wait_for_pause(self):
+        while not self.llm.llm.events:
+            await asyncio.sleep(0.01)
 
     @runtime.rpc
     async def get_pid(self):
@@ -188,10 +194,17 @@ def check_engines_of_a_role(publish):
     quick = engines[0].call("generate", 0)
     assert (slow.result(), quick.result()) == ((2, 21), (2, 22))
 
+    # A request that waits for a later version does not hold up those that the trainer needs.
+    early = engines[0].call("generate", 0, min_version=3)
+    engines[0].call("wait_for_pause").result()
+    assert engines[0].call("generate", 0).result() == (2, 22)
+    publish(3, 29).result()
+    assert early.result() == (3, 29)
+
     first_pid = engines[0].call("get_pid").result()
     assert isinstance(engines[0].call("lose_engine").exception(), PeerLostError)
     assert engines[0].call("get_pid").result() != first_pid
-    assert engines[0].call("generate", 0).result() == (2, 22)
+    assert engines[0].call("generate", 0).result() == (3, 29)
 
 
 def check_server(llm, publish):

@@ -70,10 +70,12 @@ class FileNameConverter:
         self.reset()
         return list(_revert_conversion(self._model, held).items())
 
-    def find_file_name(self, name: str) -> str:
-        """Return the name that a tensor has in the files, if they only rename it."""
+    def find_file_name(self, name: str) -> str | None:
+        """Return the name that a tensor has in the files, or None if they hold it in other form."""
         tensor = self._in_memory.get(name)
-        return next((key for key, value in self._in_files.items() if value is tensor), name)
+        if tensor is None:
+            return name
+        return next((key for key, value in self._in_files.items() if value is tensor), None)
 
     def list_missing(self, converted_names: set[str]) -> list[str]:
         """Return the tensors of the files that are not among these."""

@@ -13,9 +13,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from safetensors import safe_open
 from safetensors.torch import save_file
-from transformers.utils import cached_file
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.utils import is_pp_missing_parameter
 
@@ -23,7 +21,7 @@ from runtime.base import private_names
 from runtime.base.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, join_names
 from runtime.integrations.vllm.rank_weights import RankWeights
-from runtime.weights.base_samples import check_same_base, sample_weights
+from runtime.weights.base_samples import check_same_base, sample_files
 from runtime.weights.messages import WeightSample
 
 logger = logging.getLogger(__name__)
@@ -54,7 +52,8 @@ class LoraEntry:
                 "and a max_lora_rank of at least that, or with --enable-lora and --max-lora-rank"
             )
         load_format = self._worker.vllm_config.load_config.load_format
-        if not self._weights.has_base_model or load_format == "dummy":
+        has_lost_weights = self._worker.weight_transfer_engine.has_lost_weights()
+        if not self._weights.has_base_model or has_lost_weights or load_format == "dummy":
             raise MisuseError(
                 "an adapter needs the weights of the model's files, which vLLM does not have after "
                 'sleep(level=2), an update of all weights, or load_format="dummy". Start the '
@@ -92,14 +91,15 @@ class LoraEntry:
     def _check_base_model(self, offered: Mapping[str, WeightSample]) -> None:
         """Compare with the model's files, since vLLM's own tensors are fused, cut and packed."""
         config = self._worker.vllm_config
-        name_by_file_name = {self._weights.converter.find_file_name(name): name for name in offered}
-        found = {}
-        for path in _list_weight_files(config):
-            with safe_open(path, "pt") as file:
-                for file_name in name_by_file_name.keys() & set(file.keys()):
-                    name = name_by_file_name[file_name]
-                    found |= sample_weights({name: file.get_tensor(file_name)})
-        check_same_base(found, offered)
+        file_names = {name: self._weights.converter.find_file_name(name) for name in offered}
+        in_files = {key: offered[name] for name, key in file_names.items() if key is not None}
+        found = sample_files(
+            config.model_config.model,
+            frozenset(in_files),
+            config.model_config.revision,
+            config.load_config.download_dir,
+        )
+        check_same_base(found, in_files)
         if not found:
             logger.warning(
                 "it cannot be checked that %s is the adapter's base model, since it has no local "
@@ -115,7 +115,8 @@ class LoraEntry:
         skipped = [
             name
             for name in manager.get_adapter(_LORA_ID).loras
-            if name not in manager.modules and not is_pp_missing_parameter(name, manager.model)
+            if not is_pp_missing_parameter(name, manager.model)
+            and not self._applies_adapter(name, manager.modules.get(name))
         ]
         if skipped:
             raise MisuseError(
@@ -123,17 +124,11 @@ class LoraEntry:
                 "leave those layers out of target_modules, or publish with merge_lora=True"
             )
 
-
-def _list_weight_files(config: Any) -> list[Path]:
-    """List the model's safetensors, in its folder or in the cache of the hub."""
-    model_config = config.model_config
-    config_path = cached_file(
-        model_config.model,
-        "config.json",
-        revision=model_config.revision,
-        cache_dir=config.load_config.download_dir,
-        local_files_only=True,
-        _raise_exceptions_for_missing_entries=False,
-        _raise_exceptions_for_connection_errors=False,
-    )
-    return [] if config_path is None else sorted(Path(config_path).parent.glob("*.safetensors"))
+    def _applies_adapter(self, name: str, layer: Any) -> bool:
+        if name.endswith(".kv_b_proj"):
+            # Earlier versions decode with a copy of this weight, which has no adapter.
+            return hasattr(layer, "apply_mla_absorbed_kv_b_lora")
+        model_type = self._worker.vllm_config.model_config.hf_config.model_type
+        if model_type.startswith("llama4") and name.endswith(".qkv_proj"):
+            return False  # vLLM permutes the rows of this weight, but not those of its adapter.
+        return layer is not None

@@ -7,20 +7,22 @@ import inspect
 import logging
 import math
 import os
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, get_args
 
 import msgspec
 import torch
+from msgspec.structs import replace
 
 from runtime.base import waits
 from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
 from runtime.control.weights.messages import GetNewestVersion, IsUpToDate, describe_update_wait
-from runtime.errors import MisuseError, join_names
+from runtime.errors import MisuseError, Timeout, join_names
 from runtime.integrations.vllm.engines import (
     AsyncLlmControl,
     EngineControl,
@@ -43,6 +45,7 @@ from runtime.weights.update_waits import UpdateWaiter
 
 logger = logging.getLogger(__name__)
 
+_GIVE_WAY_INTERVAL_S = 1.0
 _MAX_NAMES_IN_WARNING = 5
 _NO_VERSION_LABEL = "invalid"
 
@@ -68,6 +71,7 @@ class VllmWeightReceiver:
       otherwise stays paused until the next update.
     - vLLM's processes attach to the job as `driver-N`, and `memory_limit` does not count them.
       Under torchrun they cannot attach, so use `distributed_executor_backend="external_launcher"`.
+    - A KV connector must be able to reset its cache, or it keeps what old weights have computed.
     - A draft model for speculative decoding is not updated.
     - A rank needs room for two copies of a layer's fused experts.
     - gpt-oss needs direct reloading, which is the default from vLLM 0.35 on. From that version on,
@@ -138,9 +142,6 @@ class VllmWeightReceiver:
         return LlmControl(self._engine)
 
     def _update(self, control: EngineControl, min_version: int | None, waiter: UpdateWaiter) -> int:
-        # The time for the pause does not count, since running requests may finish first.
-        timeout = None if waiter.seconds_left == math.inf else waiter.seconds_left
-
         # This is asked each time, since a server may have been restarted meanwhile.
         job_id = context.get_identity().job_id
         ranks = _ask_ranks(control, AttachRank(job_id, os.getpid(), self.name))
@@ -153,18 +154,32 @@ class VllmWeightReceiver:
         if self._pause_mode == "wait":
             # vLLM waits only for the requests that it has begun, and not for those that are on
             # their way or in its queue. They have been told the old version too.
-            waiter.extend_timeout(math.inf)
             self._updates.readers.wait(waiter)
             self._updates.readers.warn_of_overtaken_reader()
 
         replica = tuple(rank.worker for rank in ranks)
+        request = UpdateRank(self.name, replica, min_version, timeout=None)
+        paused_at = time.monotonic()
         with self._pause(control, ranks[0]):
-            reports = self._load(control, UpdateRank(self.name, replica, min_version, timeout))
-        _raise_first_error(reports)
-        self._warn_of_ignored_tensors(reports)
-        version = reports[0].version
-        assert version is not None
-        return version
+            # The time for the pause does not count, since running requests may finish first.
+            waiter.extend_timeout(time.monotonic() - paused_at)
+            with waits.Wait(lambda: [describe_update_wait(self.name, replica)]):
+                return self._load_or_give_way(control, request, waiter)
+
+    def _load_or_give_way(
+        self, control: EngineControl, request: UpdateRank, waiter: UpdateWaiter
+    ) -> int:
+        """Load a version, and stop waiting for `min_version` if another request needs the engine.
+
+        The trainers may need that request's result before they publish again.
+        """
+        may_give_way = request.min_version is not None and not isinstance(control, LlmControl)
+        while may_give_way and waiter.seconds_left > _GIVE_WAY_INTERVAL_S:
+            with suppress(Timeout):
+                return self._load(control, replace(request, timeout=_GIVE_WAY_INTERVAL_S))
+            waiter.check_give_way()
+        timeout = None if waiter.seconds_left == math.inf else waiter.seconds_left
+        return self._load(control, replace(request, timeout=timeout))
 
     def _is_up_to_date(self, ranks: list[RankReport], min_version: int | None) -> bool:
         """Return whether an update would change nothing. The engine goes on generating."""
@@ -203,11 +218,10 @@ class VllmWeightReceiver:
             control.resume()
             _ask_ranks(control, RecordPause(is_paused=False))
 
-    def _load(self, control: EngineControl, request: UpdateRank) -> list[RankReport]:
+    def _load(self, control: EngineControl, request: UpdateRank) -> int:
         """Have the ranks of the paused engine update, and record what they have afterwards."""
         self._version = None
-        with waits.Wait(lambda: [describe_update_wait(self.name, request.replica)]):
-            reports = _ask_ranks(control, request)
+        reports = _ask_ranks(control, request)
 
         is_whole = all(report.is_whole for report in reports)
         if not is_whole or len({report.version for report in reports}) > 1:
@@ -216,7 +230,10 @@ class VllmWeightReceiver:
         elif reports[0].version is not None:
             self._version = reports[0].version
             control.set_version_label(str(self._version))
-        return reports
+        _raise_first_error(reports)
+        self._warn_of_ignored_tensors(reports)
+        assert self._version is not None
+        return self._version
 
     def _warn_of_ignored_tensors(self, reports: list[RankReport]) -> None:
         # A rank rightly ignores the layers and experts of other ranks.

@@ -41,6 +41,17 @@ class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]
         super().__init__(config, vllm_config, device, model)
         model_config = vllm_config.model_config
         self.weights = RankWeights(Reloader(model, model_config, device), model_config.hf_config)
+        # The plug-in sees no sleep before a receiver's first request, but it can see the damage.
+        self._first_norm = self._read_norm() if model_config.enable_sleep_mode else None
+
+    def has_lost_weights(self) -> bool:
+        """Return whether a deep sleep has discarded the weights that vLLM has started with."""
+        return self._first_norm is not None and self._read_norm() != self._first_norm
+
+    def _read_norm(self) -> list[float]:
+        """Return the values of a parameter that is small, and neither quantized nor all zeros."""
+        norms = (value for name, value in self.model.named_parameters() if "norm.weight" in name)
+        return next(norms, torch.empty(0)).tolist()
 
     def is_model_asleep(self) -> bool:
         """Return whether sleep mode has taken the memory of the weights.

@@ -314,6 +314,7 @@ def check_twins():
 def check_quantized_bases():
     """Run this last, since it brings back torchao, which `main.py` hides."""
     del sys.modules["torchao"]
+    transformers.utils.is_torchao_available.cache_clear()
     from torchao.quantization import Int8WeightOnlyConfig, quantize_
 
     def quantize(model):

@@ -170,7 +170,7 @@ def measure_rows(turns: int = 5) -> list[Row]:
         Row(figures.title, figures, WHOLE_STEP, "GB/s", [BROADCAST], ours=OURS)
         for figures in comparisons
     ]
-    return [*rows, *measure_lora_rows(min(turns, 3))]
+    return [*rows, *measure_lora_rows(min(turns, 2))]
 
 
 def measure_lora_rows(turns: int) -> list[Row]:

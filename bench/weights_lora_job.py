@@ -28,14 +28,14 @@ def get_way() -> str:
 
 
 def make_base_model() -> Any:
-    """Return a Llama with the sizes of SmolLM2-135M."""
+    """Return a Llama with the sizes of Qwen2.5-0.5B."""
     config = LlamaConfig(
-        vocab_size=timing.scale_count(49152, least=8),
-        hidden_size=576,
-        intermediate_size=1536,
-        num_hidden_layers=timing.scale_count(30),
-        num_attention_heads=9,
-        num_key_value_heads=3,
+        vocab_size=timing.scale_count(151936, least=8),
+        hidden_size=896,
+        intermediate_size=4864,
+        num_hidden_layers=timing.scale_count(24),
+        num_attention_heads=14,
+        num_key_value_heads=2,
     )
     with torch.device("meta"):
         model: Any = LlamaForCausalLM(config)
@@ -80,7 +80,7 @@ class Trainer:
         options: dict[str, Any] = {get_way(): True}
         durations = []
         with runtime.WeightSender("policy", model, dtype=DTYPE, **options) as sender:
-            for version in range(1, WARM_UPS + timing.scale_count(9) + 1):
+            for version in range(1, WARM_UPS + timing.scale_count(5) + 1):
                 set_adapter(model, version)
                 began = time.perf_counter()
                 sender.publish(version)

@@ -125,7 +125,8 @@ def _split_model(model: torch.nn.Module) -> _AdaptedModel:
 def _find_active_adapter(name: str, module: Any) -> str | None:
     """Return the adapter that a module applies, if any. Refuse all but LoRA on a linear layer."""
     if isinstance(module, AuxiliaryTrainingWrapper):
-        raise _build_refusal(name, "is in modules_to_save, or has trainable tokens")
+        advice = "publish the whole model. merge_lora=True takes modules_to_save, but not QLoRA"
+        raise _build_refusal(name, "is in modules_to_save, or has trainable tokens", advice)
     if not isinstance(module, BaseTunerLayer):
         return None
     if not isinstance(module, LoraLayer):

@@ -30,8 +30,9 @@ def sample_weights(weights: Mapping[str, torch.Tensor]) -> dict[str, WeightSampl
     for name, weight in weights.items():
         local = getattr(weight, "_local_tensor", weight)
         # bitsandbytes packs a weight into one column, which under FSDP has a dtype of floats.
-        is_packed = is_wrapper(local) or weight.shape[-1:] in [(), (1,)]
-        if is_packed or local.is_meta or name_dtype(weight.dtype) not in PLAIN_FLOATS:
+        has_rows = weight.ndim > 0 and weight.shape[-1] > 1
+        is_plain = name_dtype(weight.dtype) in PLAIN_FLOATS and not is_wrapper(local)
+        if not has_rows or not is_plain or local.is_meta:
             continue
         for box, view in find_local_shard(weight, repr(name), "pass").list_views():
             if not any(box.offset):
@@ -55,7 +56,7 @@ def sample_files(
             folder = Path(snapshot_download(model, allow_patterns="*.safetensors", **options))
         except (OSError, ValueError):
             return {}
-    samples = {}
+    samples: dict[str, WeightSample] = {}
     for path in sorted(folder.glob("*.safetensors")):
         with safe_open(path, "pt") as file:
             for name in names.intersection(file.keys()):

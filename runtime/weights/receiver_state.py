@@ -137,8 +137,8 @@ class ReceiverState:
         from runtime.weights.adapters import locate_receiving_adapter  # This imports peft.
 
         tensors = locate_receiving_adapter(weights, self.adapter)
-        # A new receiver cannot know that only an adapter travels, and looks for twins by the layout
-        # of its whole model. So all do, except those whose model is quantized and has none.
+        # The master finds twins by their digests. A new receiver has that of its whole model, so
+        # this one keeps it too. A quantized model cannot be located whole, and has its adapter's.
         if tensors.digest not in self._model_digests:
             self._model_digests[tensors.digest] = tensors.digest
             with suppress(MisuseError):

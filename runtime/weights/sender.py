@@ -88,7 +88,9 @@ class WeightSender:
         _check_dtype(dtype)
         if merge_lora and adapter_only:
             raise MisuseError("give either adapter_only=True or merge_lora=True, not both")
-        self._peft_option = "merge_lora" if merge_lora else "adapter_only" if adapter_only else None
+        self._peft_option = "merge_lora" if merge_lora else None
+        if adapter_only:
+            self._peft_option = "adapter_only"
         _check_tensors(name, tensors, self._peft_option)
         self._name = name
         self._tensors: Weights | None = tensors

@@ -30,6 +30,10 @@ from runtime.integrations.vllm import VllmWeightReceiver
 from tests.support.vllm_standin import AsyncLlm, InProcessLlm, Worker
 
 
+class EngineDeadError(Exception):
+    pass
+
+
 class Manager:
     failed_proc_name = None
     manager_stopped = threading.Event()
@@ -41,6 +45,19 @@ class Client:
     def shutdown(self):
         print("the engine is shut down")
         Manager.manager_stopped.set()
+
+
+class Rank:
+    def __init__(self):
+        self.llm = InProcessLlm(Worker(runtime.current_worker().actor_info.rank, 2))
+        self.policy = VllmWeightReceiver("policy", self.llm)
+
+    @runtime.rpc
+    def generate(self):
+        self.policy.update()
+        step = SimpleNamespace(scheduled_new_reqs=[])
+        [answer] = self.llm.collective_rpc("execute_model", [step])
+        return answer, self.llm.events
 
 
 class Engine:
@@ -80,6 +97,14 @@ class Engine:
         return os.getpid()
 
     @runtime.rpc
+    async def update_ended_engine(self):
+        async def fail(method, args):
+            raise EngineDeadError
+
+        self.llm.collective_rpc = fail
+        await self.policy.update_async()
+
+    @runtime.rpc
     async def lose_engine(self):
         Manager.failed_proc_name = "EngineCore"
         Manager.manager_stopped.set()
@@ -115,7 +140,7 @@ def check_updates(llm, publish):
     print("delivery", delivery.result())
     assert (receiver.version, llm.label, generate(llm)) == (1, "1", [10, 10])
     assert llm.events == ["reset", "reset"]
-    assert (receiver.update(), llm.events) == (1, ["reset", "reset"])
+    assert (receiver.update(timeout=0), llm.events) == (1, ["reset", "reset"])
     assert repr(receiver) == "<VllmWeightReceiver 'policy', version 1>"
 
     publish(1, 11).result()
@@ -205,6 +230,16 @@ def check_engines_of_a_role(publish):
     assert isinstance(engines[0].call("lose_engine").exception(), PeerLostError)
     assert engines[0].call("get_pid").result() != first_pid
     assert engines[0].call("generate", 0).result() == (3, 29)
+    assert isinstance(engines[1].call("update_ended_engine").exception(), PeerLostError)
+    assert engines[1].call("generate", 0).result() == (3, 29)
+
+
+def check_engine_with_a_worker_for_each_rank(publish):
+    ranks = runtime.RoleGroup("rank")
+    assert ranks.call("generate").result() == [(29, ["reset"])] * 2
+    assert ranks.call("generate").result() == [(29, ["reset"])] * 2
+    publish(3, 28).result()
+    assert ranks.call("generate").result() == [(28, ["reset", "reset"])] * 2
 
 
 def check_server(llm, publish):
@@ -256,6 +291,7 @@ if __name__ == "__main__":
     check_failure_in_one_rank(llm)
     check_async_engine(llm, publish)
     check_engines_of_a_role(publish)
+    check_engine_with_a_worker_for_each_rank(publish)
     check_server(llm, publish)
     check_other_engines(llm)
 """
@@ -274,6 +310,10 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
         driver = false
         [roles.engine]
         entry = "engine:Engine"
+        total = 2
+        driver = false
+        [roles.rank]
+        entry = "engine:Rank"
         total = 2
         driver = false
         [roles.rollout]

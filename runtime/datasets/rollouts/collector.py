@@ -7,7 +7,7 @@ import copy
 import logging
 import math
 import time
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -44,6 +44,8 @@ _MAX_LOSSES = 7
 _UNUSUAL_STREAK = 200
 """A filter that drops nine prompts in ten leaves out so many in a row once in 10**10 prompts."""
 
+_skipped_by_loop = defaultdict[str, dict[int, int]](dict)
+"""What this process's loops have skipped, by their method and their number of prompts."""
 _skipped_by_method: dict[str, int] = {}
 """The counts of skipped prompts that no launcher shows."""
 
@@ -150,8 +152,12 @@ class RolloutCollector:
                 return
             self._window.record_failure(prompt, time.monotonic())
             self._warn_of_failure(prompt, error)
-        if prompt is self._window.retries.lone_retest or (prompt.failures and error is None):
+        # Any other end of a retest, or a success after failures, shows that the outage is over.
+        has_recovered = prompt.failures > 0 and error is None
+        if prompt is self._window.retries.lone_retest or has_recovered:
             self._unreachable_since = math.inf
+        if has_recovered:
+            self._warned_of.discard("unreachable")
         if is_canary:
             self._check_outage(is_failing=error is not None)
 
@@ -261,8 +267,13 @@ class RolloutCollector:
         self._next_report_at = now + _REPORT_INTERVAL_S
         identity = context.get_identity()
         is_worker = identity is not None and identity.info.role in identity.job.roles
-        if not is_worker or identity.is_adopted:
-            _skipped_by_method[self._method] = self._window.counts["skipped"]
+        counts = {name: self._window.counts[name] for name in COUNT_NAMES}
+        # An evaluation may call the same method, and must not hide what the training has skipped.
+        skipped_by_length = _skipped_by_loop[self._method]
+        skipped_by_length[len(self._source)] = counts["skipped"]
+        counts["skipped"] = sum(skipped_by_length.values())
+        if identity is None or not is_worker or identity.is_adopted:
+            _skipped_by_method[self._method] = counts["skipped"]
         if not is_worker:
             return  # No agent reads the reports of a program that has only attached to its job.
         oldest = next(iter(self._calls), None)
@@ -273,7 +284,7 @@ class RolloutCollector:
             oldest_s=now - oldest.called_at if oldest else 0,
             age_mean=sum(ages) / len(ages),
             age_max=max(ages),
-            **{name: self._window.counts[name] for name in COUNT_NAMES},
+            **counts,
         )
         publish_metrics(metrics.name_values(self._method))
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakMethod, WeakSet
 
@@ -23,8 +25,21 @@ def tie_to_worker(engine: Any) -> None:
     _watched_managers.add(manager)
     # An `LLM` has no such method itself. The reference is weak, so that `del llm` frees the GPU.
     atexit.register(_shut_down, WeakMethod(getattr(engine, "shutdown", client.shutdown)))
-    if "RUNTIME_ACTOR" in os.environ:  # Only an agent would start this process again.
-        start_daemon("runtime-vllm-watch", _exit_if_engine_dies, manager)
+    start_daemon("runtime-vllm-watch", _watch_engine, manager)
+
+
+@contextmanager
+def exit_if_engine_is_dead() -> Iterator[None]:
+    """Restart this worker if a request in the block finds its engine dead.
+
+    An engine that has got SIGTERM ends as if it had been shut down, so only a request can tell.
+    """
+    try:
+        yield
+    except Exception as error:
+        if type(error).__name__ == "EngineDeadError":
+            _exit_as_broken("vLLM's engine has ended")
+        raise
 
 
 def _shut_down(reference: WeakMethod[Any]) -> None:
@@ -33,9 +48,13 @@ def _shut_down(reference: WeakMethod[Any]) -> None:
         shutdown()
 
 
-def _exit_if_engine_dies(manager: Any) -> None:
-    """End the worker, which would otherwise live on and fail every call."""
+def _watch_engine(manager: Any) -> None:
     manager.manager_stopped.wait()
-    # The name is None after a shutdown that the program has asked for.
-    if manager.failed_proc_name is not None and current_worker().stop_deadline is None:
-        current_worker().exit_as_broken(f"vLLM's process {manager.failed_proc_name} has died")
+    if manager.failed_proc_name is not None:
+        _exit_as_broken(f"vLLM's process {manager.failed_proc_name} has died")
+
+
+def _exit_as_broken(reason: str) -> None:
+    """End a worker that would live on and fail every call, if an agent would start it again."""
+    if "RUNTIME_ACTOR" in os.environ and current_worker().stop_deadline is None:
+        current_worker().exit_as_broken(reason)

@@ -47,7 +47,7 @@ class RankReport(Payload):
     version: int | None = None
     publication: int = 0
     """The master's number for what the rank has, which tells equal versions apart."""
-    answers_alone: bool = False
+    has_receiver_per_rank: bool = False
     """True if the engine has further ranks, each with a receiver of its own."""
     is_whole: bool = True
     """False if the rank's weights are half written or discarded."""

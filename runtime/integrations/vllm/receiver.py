@@ -9,12 +9,11 @@ import math
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, get_args
 
 import msgspec
-import torch
 from msgspec.structs import replace
 
 from runtime.base import waits
@@ -22,7 +21,7 @@ from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
 from runtime.control.weights.messages import GetNewestVersion, IsUpToDate, describe_update_wait
-from runtime.errors import MisuseError, Timeout, join_names
+from runtime.errors import MisuseError, RuntimeFault, Timeout, join_names
 from runtime.integrations.vllm.engines import (
     AsyncLlmControl,
     EngineControl,
@@ -30,7 +29,7 @@ from runtime.integrations.vllm.engines import (
     PauseMode,
     ServerControl,
 )
-from runtime.integrations.vllm.lifetime import tie_to_worker
+from runtime.integrations.vllm.lifetime import exit_if_engine_is_dead, tie_to_worker
 from runtime.integrations.vllm.messages import (
     AttachRank,
     InvalidateRank,
@@ -63,6 +62,7 @@ class VllmWeightReceiver:
 
     `pause_mode` says what becomes of the requests that run when an update begins. With "wait" they
     finish first. With "keep" they go on under the new weights, and with "abort" they end early.
+    The engine's first update waits even with "keep".
 
     - The trainer needs the class that the config's `architectures` names, which for Qwen3.5 is not
       that of `AutoModelForCausalLM`. Or it publishes tensors under the names of the model's files.
@@ -143,60 +143,70 @@ class VllmWeightReceiver:
 
     def _update(self, control: EngineControl, min_version: int | None, waiter: UpdateWaiter) -> int:
         # This is asked each time, since a server may have been restarted meanwhile.
-        job_id = context.get_identity().job_id
-        ranks = _ask_ranks(control, AttachRank(job_id, os.getpid(), self.name))
+        attach = AttachRank(context.get_identity().job_id, os.getpid(), self.name)
+        asked_at = time.monotonic()
+        with exit_if_engine_is_dead():
+            ranks = _ask_ranks(control, attach)
         _raise_first_error(ranks)
-        if self._is_up_to_date(ranks, min_version):
-            self._version = ranks[0].version
-            assert self._version is not None
-            return self._version
+        waiter.extend_timeout(time.monotonic() - asked_at)
+        first = ranks[0]
+        request = UpdateRank(self.name, tuple(rank.worker for rank in ranks), min_version, None)
+
+        if first.has_receiver_per_rank:
+            # Only the update itself can tell all ranks alike whether something is new. Such an
+            # engine stands still anyway, so its caches can be cleared afterwards.
+            control.pause(self._pause_mode)
+            try:
+                return self._load(control, request, waiter.seconds_left)
+            finally:
+                if _ask_ranks(control, attach)[0].publication != first.publication:
+                    control.clear_caches()
+
+        if first.version is not None and self._is_up_to_date(ranks, min_version, waiter):
+            self._version = first.version
+            return first.version
 
         if self._pause_mode == "wait":
             # vLLM waits only for the requests that it has begun, and not for those that are on
             # their way or in its queue. They have been told the old version too.
             self._updates.readers.wait(waiter)
             self._updates.readers.warn_of_overtaken_reader()
-
-        replica = tuple(rank.worker for rank in ranks)
-        request = UpdateRank(self.name, replica, min_version, timeout=None)
         paused_at = time.monotonic()
-        with self._pause(control, ranks[0]):
+        with self._pause(control, first):
             # The time for the pause does not count, since running requests may finish first.
             waiter.extend_timeout(time.monotonic() - paused_at)
-            with waits.Wait(lambda: [describe_update_wait(self.name, replica)]):
-                return self._load_or_give_way(control, request, waiter)
+            return self._load_or_give_way(control, request, waiter)
+
+    def _is_up_to_date(
+        self, ranks: list[RankReport], min_version: int | None, waiter: UpdateWaiter
+    ) -> bool:
+        """Return whether an update would change nothing. The engine goes on generating."""
+        first = ranks[0]
+        if first.is_paused_by_receiver or not _is_at_least(first.version, min_version):
+            return False
+        if any(rank.publication != first.publication for rank in ranks):
+            return False
+        return waiter.ask_master(IsUpToDate(self.name, first.publication), waiter.seconds_left)
 
     def _load_or_give_way(
         self, control: EngineControl, request: UpdateRank, waiter: UpdateWaiter
     ) -> int:
-        """Load a version, and stop waiting for `min_version` if another request needs the engine.
+        """Load a version, but stop waiting for `min_version` if another request needs the engine.
 
         The trainers may need that request's result before they publish again.
         """
-        may_give_way = request.min_version is not None and not isinstance(control, LlmControl)
-        while may_give_way and waiter.seconds_left > _GIVE_WAY_INTERVAL_S:
-            with suppress(Timeout):
-                return self._load(control, replace(request, timeout=_GIVE_WAY_INTERVAL_S))
+        min_version = request.min_version
+        may_give_way = min_version is not None and not isinstance(control, LlmControl)
+        while may_give_way and not _is_at_least(self.newest, min_version):
             waiter.check_give_way()
-        timeout = None if waiter.seconds_left == math.inf else waiter.seconds_left
-        return self._load(control, replace(request, timeout=timeout))
-
-    def _is_up_to_date(self, ranks: list[RankReport], min_version: int | None) -> bool:
-        """Return whether an update would change nothing. The engine goes on generating."""
-        first = ranks[0]
-        is_up_to_date = (
-            first.version is not None
-            and (min_version is None or first.version >= min_version)
-            and not first.is_paused_by_receiver
-            and all(rank.publication == first.publication for rank in ranks)
-            and ask_sync(IsUpToDate(self.name, first.publication))
-        )
-        if not first.answers_alone:
-            return is_up_to_date
-        # A publish may come between the ranks' questions, and none can update without the others.
-        answers = [False] * torch.distributed.get_world_size()
-        torch.distributed.all_gather_object(answers, is_up_to_date)
-        return all(answers)
+            try:
+                return self._load(control, request, min(waiter.seconds_left, _GIVE_WAY_INTERVAL_S))
+            except Timeout as error:
+                if waiter.seconds_left == 0:
+                    lack = f"version {min_version} of the weights {self.name!r} has not come"
+                    waited_s = waiter.waited_s
+                    raise Timeout(f"timed out after {waited_s:.1f} s: {lack}", waited_s) from error
+        return self._load(control, request, waiter.seconds_left)
 
     @contextmanager
     def _pause(self, control: EngineControl, rank: RankReport) -> Iterator[None]:
@@ -218,10 +228,12 @@ class VllmWeightReceiver:
             control.resume()
             _ask_ranks(control, RecordPause(is_paused=False))
 
-    def _load(self, control: EngineControl, request: UpdateRank) -> int:
+    def _load(self, control: EngineControl, request: UpdateRank, limit_s: float) -> int:
         """Have the ranks of the paused engine update, and record what they have afterwards."""
         self._version = None
-        reports = _ask_ranks(control, request)
+        timeout = None if limit_s == math.inf else limit_s
+        with waits.Wait(lambda: [describe_update_wait(self.name, request.replica)]):
+            reports = _ask_ranks(control, replace(request, timeout=timeout))
 
         is_whole = all(report.is_whole for report in reports)
         if not is_whole or len({report.version for report in reports}) > 1:
@@ -232,7 +244,8 @@ class VllmWeightReceiver:
             control.set_version_label(str(self._version))
         _raise_first_error(reports)
         self._warn_of_ignored_tensors(reports)
-        assert self._version is not None
+        if self._version is None:
+            raise RuntimeFault(f"vLLM's ranks have different versions of the weights {self.name!r}")
         return self._version
 
     def _warn_of_ignored_tensors(self, reports: list[RankReport]) -> None:
@@ -256,6 +269,10 @@ def _raise_first_error(reports: list[RankReport]) -> None:
     for report in reports:
         if report.error is not None:
             raise decode_error(report.error)
+
+
+def _is_at_least(version: int | None, min_version: int | None) -> bool:
+    return version is not None and (min_version is None or version >= min_version)
 
 
 def _is_async_llm(engine: Any) -> bool:

@@ -80,7 +80,7 @@ class WorkerLink:
         return weights
 
     @property
-    def _answers_alone(self) -> bool:
+    def _has_receiver_per_rank(self) -> bool:
         """Return whether each worker of the role runs one rank, as with `external_launcher`."""
         rank_count: int = self._worker.vllm_config.parallel_config.world_size
         return self._is_in_receivers_process and rank_count > 1
@@ -95,7 +95,7 @@ class WorkerLink:
                 self._attach(request)
                 report.worker = context.get_identity().info.name
                 report.publication = self._weights.find_publication(request.name)
-                report.answers_alone = self._answers_alone
+                report.has_receiver_per_rank = self._has_receiver_per_rank
             case UpdateRank():
                 self._guard.check_awake()
                 self._update(request)
@@ -155,7 +155,7 @@ class WorkerLink:
 
     def _choose_replica(self, request: UpdateRank) -> tuple[str, ...]:
         """Return the names of all ranks of the engine."""
-        if self._answers_alone:
+        if self._has_receiver_per_rank:
             info = context.get_identity().info
             return tuple(format_actor_name(info.role, rank) for rank in range(info.world_size))
         return request.replica
@@ -171,7 +171,7 @@ class WorkerGuard:
     def __init__(self, worker: Any, weights: RankWeights) -> None:
         self.lora_entry: LoraEntry | None = None
         self._weights = weights
-        self._may_share_seed = _has_seed_of_first_engine(worker)
+        self._may_share_seed = _is_second_engine_with_default_seed(worker)
         self._transfer_engine = worker.weight_transfer_engine
         self._is_asleep: bool | None = None
         """None until this guard sees the weights fall asleep or wake."""
@@ -222,7 +222,7 @@ class WorkerGuard:
             self._is_asleep = False
 
 
-def _has_seed_of_first_engine(worker: Any) -> bool:
+def _is_second_engine_with_default_seed(worker: Any) -> bool:
     """Return whether this is the first rank of a role's second engine, and has the default seed."""
     # The first engine has that seed rightly, and one warning is enough for a role. With
     # `external_launcher` the second worker may be the second rank, which must have the same seed.

@@ -100,9 +100,10 @@ def find_pid(role):
 
 def run_through_faults(ranks):
     with launch(ranks) as launcher:
-        for role, step in (("trainer", 5), ("vllm", 9)):
+        for role, step, next_attempt in (("trainer", 5, 2), ("vllm", 9, 3)):
             wait_for_step(launcher, step)
             os.kill(find_pid(role), signal.SIGKILL)
+            wait_for_attempt(launcher, next_attempt)
         wait_for_step(launcher, 12)
         subprocess.run([*COMMAND, "restart", "trainer", "--job", JOB_NAME], check=True)
         wait_for_attempt(launcher, 4)

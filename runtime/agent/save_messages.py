@@ -19,6 +19,7 @@ from typing import Any
 
 from runtime.base.messages import Message, decode, encode
 from runtime.control.commits.messages import BeginSave, GetLastBegunStep, StepRequest, WaitForSaves
+from runtime.control.kv import GetKey, PutKey
 from runtime.errors import WireError
 from runtime.storage.store import StoreAddress
 
@@ -92,7 +93,7 @@ class SaveEnded(Message, tag="ended"):
     """True if the writer waits for the memory and the order of another save."""
 
 
-TrainerRequest = SaveOrder | StopHolding | GetLastBegunStep | WaitForSaves
+TrainerRequest = SaveOrder | StopHolding | GetLastBegunStep | WaitForSaves | GetKey | PutKey
 """What a trainer sends to its agent. The agent answers `WaitForSaves` by closing the connection."""
 
 SaveReport = SaveAccepted | WriterWarning | PartDurable | SaveEnded

@@ -49,6 +49,7 @@ from runtime.control.commits.messages import (
     ReportSaveFailed,
     WaitForSaves,
 )
+from runtime.control.kv import GetKey, PutKey
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import RuntimeFault, WireError
 from runtime.processes import descriptors
@@ -205,9 +206,9 @@ class Saves(aio.Service):
             await self._ask_control_plane(request, quiet=True)
             return
 
-        if isinstance(request, GetLastBegunStep):
-            last_step = await self._ask_control_plane(request, quiet=True)
-            _send_line(to_trainer, last_step)
+        if isinstance(request, GetLastBegunStep | GetKey | PutKey):
+            passed_on: ControlRequest[Any] = request
+            _send_line(to_trainer, await self._ask_control_plane(passed_on, quiet=True))
             return
 
         if isinstance(request, StopHolding):

@@ -6,7 +6,7 @@ Begin with `manager.py`, which has the public class.
                        commands (the command line), with export, safetensors_files and output
     both kinds         catalog lists and reads the steps, retention decides which stay, layout
                        names their files, and role_folders keeps two roles apart. agreement checks
-                       that the ranks find the same step
+                       that the ranks find the same step, in a gang through job_store
     bytes              series writes and reads them, through compress
     saving a state     snapshot lays it out, and lone_shards checks what one rank saves alone.
                        staging copies it into shared memory, which memory.py keeps. The writer

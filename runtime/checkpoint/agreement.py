@@ -1,8 +1,9 @@
 """Check that the ranks which train together find the same newest step on a path.
 
 On hosts without a shared disk, some would resume while others take the missing folder for a first
-run. The ranks are those of torch's default process group, and they compare through its store. So
-this also works without a job, and no rank waits for another unless they differ.
+run. The ranks of an elastic role compare through the job's key-value store, both before and after
+they have a process group. Other ranks are those of torch's default process group, and use its
+store, so this also works without a job. No rank waits for another unless they differ.
 
 The first rank that looks at a path leaves a *note* of what it has found, and keeps that up to date.
 Each other rank compares itself with the note once. A step that these ranks have saved themselves
@@ -19,10 +20,16 @@ from typing import Any, NamedTuple
 from runtime.base import ranks, waits
 from runtime.base.private_names import Feature
 from runtime.base.wait_records import OpenWait
-from runtime.calls import group_store
-from runtime.calls.identity import get_torch_distributed
+from runtime.calls import context, group_store
+from runtime.calls.identity import (
+    count_local_ranks,
+    get_torch_distributed,
+    is_process_group_as_launched,
+)
 from runtime.checkpoint.catalog import Catalog
-from runtime.errors import CheckpointError
+from runtime.checkpoint.identity import identify_saver
+from runtime.checkpoint.job_store import JobStore
+from runtime.errors import CheckpointError, WireError
 
 _COMPARING = Feature(
     "comparing the checkpoints that the ranks find",
@@ -33,6 +40,7 @@ _COMPARING = Feature(
 _PATIENCE_S = 30.0
 """How long the note may be out of date, as when its rank has downloaded a checkpoint since."""
 _POLL_INTERVAL_S = 0.5
+_STORE_ERRORS = (RuntimeError, OSError, WireError)
 
 _own_notes: dict[str, str] = {}
 _settled_paths: set[str] = set()
@@ -60,7 +68,8 @@ def check_ranks_agree(catalog: Catalog, *, takes_newest: bool) -> None:
     store = None if path in _settled_paths else _find_store()
     if store is None:
         return
-    rank = get_torch_distributed().get_rank()
+    distributed = get_torch_distributed()
+    rank = identify_saver().rank if distributed is None else distributed.get_rank()
     deadline = time.monotonic() + _PATIENCE_S
     subject = f"another rank to find the same checkpoint in {path}"
 
@@ -71,8 +80,8 @@ def check_ranks_agree(catalog: Catalog, *, takes_newest: bool) -> None:
             try:
                 note = store.compare_set(_make_key(path), _own_notes.get(path, ""), own_note)
                 is_saved_by_these_ranks = store.check([_make_key(path, f"save of {own.step}")])
-            except RuntimeError:
-                return  # The rank that has served the store has ended.
+            except _STORE_ERRORS:
+                return  # The process that has served the store has ended.
 
             first = _NewestStep(*json.loads(note))
             if first == own:
@@ -93,17 +102,23 @@ def check_ranks_agree(catalog: Catalog, *, takes_newest: bool) -> None:
 
 
 def note_save(path: str, step: int) -> None:
-    """Tell the ranks that have not looked yet that they may find this step."""
+    """Tell the ranks that have not looked yet that they may find this step. This blocks."""
     store = _find_store()
     if store is not None:
         _settled_paths.add(path)
-        with suppress(RuntimeError):
+        with suppress(*_STORE_ERRORS):
             store.set(_make_key(path, f"save of {step}"), "begun")
 
 
 def _find_store() -> Any:
-    """Return the store of torch's default process group, if that may span several hosts."""
+    """Return the store of the ranks that train together, if they may span several hosts."""
     distributed = get_torch_distributed()
+    saver = identify_saver()
+    # A rank that can hold steps was started by an agent, which restarts a whole gang at once.
+    is_in_gang = saver.can_hold and context.get_identity().job.roles[saver.role].kind == "elastic"
+    has_other_group = distributed is not None and not is_process_group_as_launched()
+    if is_in_gang and saver.world > count_local_ranks() and not has_other_group:
+        return JobStore(saver)
     if distributed is None or distributed.get_world_size() <= ranks.get_local_world_size():
         return None
     return group_store.find_store(_COMPARING)

@@ -433,11 +433,11 @@ class CheckpointManager:
 
     def _prepare_write(self, data: Bytes, step: int) -> tuple[int, _WriteFunction]:
         """Copy `data` if it is mutable. Return its size, and the function that saves it."""
-        agreement.note_save(self._path, step)
         frozen = data if isinstance(data, bytes) else bytes(data)
         return len(frozen), partial(self._write_bytes, step, memoryview(frozen))
 
     def _write_bytes(self, step: int, data: memoryview) -> SaveResult:
+        agreement.note_save(self._path, step)
         self._warn_if_another_actor_saves_here()
         result = self._series.commit(step, data)
         return SaveResult(result.stored_bytes, len(result.expired))

@@ -369,7 +369,7 @@ class Stager:
         self.has_stopped_holding = True
         is_first_to_stop = True
         with suppress(OSError, WireError):
-            is_first_to_stop = _ask_agent(saver, StopHolding(saver.role, saver.peer), bool)
+            is_first_to_stop = ask_agent(saver, StopHolding(saver.role, saver.peer), bool)
         if is_first_to_stop:
             log.warning(
                 "held steps need two copies of the state, and are skipped from now on, so a "
@@ -441,7 +441,7 @@ def fetch_last_begun_step(path: str) -> int | None:
     if not saver.agent_socket:
         return None
     try:
-        step: int | None = _ask_agent(saver, GetLastBegunStep(path, saver.role), int | None)
+        step: int | None = ask_agent(saver, GetLastBegunStep(path, saver.role), int | None)
     except (OSError, WireError) as error:
         raise CheckpointError(f"{path}: cannot ask its agent for the last save: {error}") from error
     return step
@@ -469,7 +469,7 @@ def _identify_joint_saver(alone: bool) -> SaverIdentity:
     return saver
 
 
-def _ask_agent(saver: SaverIdentity, request: TrainerRequest, answer_type: object) -> Any:
+def ask_agent(saver: SaverIdentity, request: TrainerRequest, answer_type: object) -> Any:
     """Send a request to this host's agent, and return the answer. Raise `OSError`, `WireError`."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(None)

@@ -1,5 +1,6 @@
 """Ranks on several hosts find the same newest step, or one of them raises."""
 
+import asyncio
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -7,7 +8,13 @@ import pytest
 import torch.distributed as dist
 
 from runtime import CheckpointError, CheckpointManager
+from runtime.agent.saves import Saves
+from runtime.calls import context
 from runtime.checkpoint import agreement
+from runtime.checkpoint.identity import identify_saver
+from runtime.checkpoint.job_store import JobStore
+from runtime.control.kv import KvRequest, KvStore
+from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 
 
 @pytest.fixture
@@ -83,3 +90,74 @@ def test_a_step_may_be_downloaded_between_two_looks(become, tmp_path):
     leave_step(tmp_path / "shared", 10)
     for rank in (0, 1):
         assert become(rank, "shared").load_latest_sync() == b"weights"
+
+
+@pytest.fixture
+async def join_gang(monkeypatch, tmp_path):
+    """Give a function like `become`, for ranks of a role whose agent runs on the test's loop."""
+    keys = KvStore()
+    memories = {}
+
+    async def ask(request, timeout=None, *, quiet=False):
+        if isinstance(request, KvRequest):
+            return keys.handle(request, None, now=0)[0].value
+
+    def join_gang(rank, disk, attempt=0, kind="elastic"):
+        spec = SimpleNamespace(
+            job=JobSpec("job", {"train": RoleSpec("train", kind, Entry("script", "t.py"))}),
+            info=ActorInfo(f"train-{rank}", "train", rank, world_size=2),
+            peer=f"train-{rank}.{attempt:08x}",
+            address=f"ipc://{tmp_path}/worker",
+            is_adopted=False,
+        )
+        monkeypatch.setattr(context, "get_identity", lambda: spec)
+        fresh = {"_own_notes": {}, "_settled_paths": set()}
+        for name, value in memories.setdefault(spec.peer, fresh).items():
+            monkeypatch.setattr(agreement, name, value)
+        return CheckpointManager(tmp_path / disk)
+
+    monkeypatch.setattr(agreement, "_PATIENCE_S", 0)
+    monkeypatch.setattr(agreement, "_make_key", lambda path, subject="note": subject)
+    leave_step(tmp_path / "new", 20)
+    leave_step(tmp_path / "old", 10)
+    async with Saves(str(tmp_path), ask, print):
+        yield join_gang
+
+
+@pytest.mark.may_block
+@pytest.mark.parametrize("has_group", [False, True])
+async def test_a_gang_compares_before_it_has_a_process_group(join_gang, monkeypatch, has_group):
+    await join_gang(0, "new").load_latest()
+    if has_group:
+        distributed = SimpleNamespace(get_rank=lambda: 1)
+        monkeypatch.setattr(agreement, "get_torch_distributed", lambda: distributed)
+        monkeypatch.setattr(agreement, "is_process_group_as_launched", lambda: True)
+    with pytest.raises(CheckpointError, match="rank 0 finds step 20, but rank 1 finds step 10"):
+        await join_gang(1, "old").load_latest()
+
+
+@pytest.mark.may_block
+async def test_only_the_notes_and_saves_of_this_attempt_count(join_gang):
+    first = join_gang(0, "new")
+    await first.load_latest()
+    await first.save_async(b"later", 30)
+    await first.wait()
+    assert await join_gang(1, "new").load_latest() == b"later"
+
+    assert await join_gang(0, "old", attempt=1).load_latest() == b"weights"
+    with pytest.raises(CheckpointError, match="rank 0 finds step 10, but rank 1 finds step 30"):
+        await join_gang(1, "new", attempt=1).load_latest()
+
+
+@pytest.mark.may_block
+async def test_the_workers_of_a_simple_role_may_differ(join_gang):
+    for rank, disk in enumerate(["new", "old"]):
+        assert await join_gang(rank, disk, kind="simple").load_latest() == b"weights"
+
+
+@pytest.mark.may_block
+async def test_of_ranks_that_look_at_once_one_leaves_its_note(join_gang):
+    join_gang(0, "new")
+    store = JobStore(identify_saver())
+    looks = [asyncio.to_thread(store.compare_set, "note", "", note) for note in "abcdef"]
+    assert len(set(await asyncio.gather(*looks))) == 1

@@ -26,7 +26,7 @@ from runtime.cluster.columns import (
     take_rows,
     truncate,
 )
-from runtime.cluster.token_budget import read_token_budget
+from runtime.cluster.token_budget import read_token_budget, refuse_to_cut_off_tokens
 from runtime.errors import MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
@@ -220,7 +220,7 @@ class BatchedDataDict(dict[str, Any]):
         self, global_batches: list[range], shards: int, settings: Mapping[str, Any], is_packed: bool
     ) -> tuple[list[Self], list[int]]:
         """Return shards whose micro-batches fit a budget of tokens, and the order of their rows."""
-        lengths, max_tokens, keeps_order = read_token_budget(
+        lengths, max_tokens, keeps_order, is_largest_first = read_token_budget(
             self, self.size, settings, is_packed=is_packed
         )
         # Each shard gets one plan of micro-batches for each global batch.
@@ -231,6 +231,8 @@ class BatchedDataDict(dict[str, Any]):
             else:
                 plans = packing.plan_padded(rows, lengths, shards, max_tokens)
             for shard, plan in enumerate(plans):
+                if is_largest_first:
+                    packing.sort_largest_first(plan, lengths)
                 plans_by_shard[shard].append(plan)
 
         shard_batches = []
@@ -285,6 +287,7 @@ class BatchedDataDict(dict[str, Any]):
         """Iterate over the micro-batches of dynamic batching.
 
         In each, the tensors that are as wide as that of `input_key` are cut to its longest row.
+        Raise `MisuseError` if an `attention_mask` shows that this would cut off tokens.
         """
         if self._input_key is None:
             raise MisuseError(
@@ -296,6 +299,8 @@ class BatchedDataDict(dict[str, Any]):
         for micro_batch, length in zip(micro_batches, self._list_all_lengths(), strict=True):
             if len(input_shape) > sequence_dim:
                 input_width = input_shape[sequence_dim]
+                if sequence_dim == 1:
+                    refuse_to_cut_off_tokens(micro_batch.get("attention_mask"), length, input_width)
                 for key, column in micro_batch.items():
                     micro_batch[key] = truncate(column, sequence_dim, length, input_width)
             yield micro_batch

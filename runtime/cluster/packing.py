@@ -85,8 +85,13 @@ def plan_packed(
     micro_batches = _split_until_count(micro_batches, count)
     if not in_order:
         # Micro-batches of similar size then run at the same time.
-        micro_batches.sort(key=lambda batch_rows: -sum(lengths[row] for row in batch_rows))
+        sort_largest_first(micro_batches, lengths)
     return [micro_batches[shard::shards] for shard in range(shards)]
+
+
+def sort_largest_first(micro_batches: MicroBatches, lengths: Sequence[int]) -> None:
+    """Sort micro-batches in place, so that the one with the most tokens comes first."""
+    micro_batches.sort(key=lambda rows: -sum(lengths[row] for row in rows))
 
 
 def round_up(number: int, unit: int) -> int:

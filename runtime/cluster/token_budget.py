@@ -29,6 +29,7 @@ _ALL_SETTINGS = (
     _LENGTH_ROUND_SETTING,
     _PAD_MULTIPLE_SETTING,
     _INPUT_KEY_SETTING,
+    "microbatch_order",
     "algorithm",
 )
 _PACKING_ALGORITHMS = (
@@ -51,6 +52,8 @@ class TokenBudget(NamedTuple):
     """The most tokens that a micro-batch may have."""
     keeps_order: bool
     """Whether packing must keep the order of the rows."""
+    is_largest_first: bool
+    """Whether each shard's micro-batches must descend in their number of tokens."""
 
 
 def read_token_budget(
@@ -62,6 +65,9 @@ def read_token_budget(
     algorithm = settings.get("algorithm", "best_fit_decreasing")
     if algorithm not in _PACKING_ALGORITHMS:
         raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_PACKING_ALGORITHMS)}")
+    order = settings.get("microbatch_order")
+    if order not in (None, "packer", "largest_first"):
+        raise MisuseError(f"microbatch_order={order!r}: allowed are packer, largest_first")
     unit_setting = _PAD_MULTIPLE_SETTING if is_packed else _LENGTH_ROUND_SETTING
     unit = check_int(unit_setting, settings.get(unit_setting, 1), 1)
     max_tokens = check_int(_MAX_TOKENS_KEY, settings[_MAX_TOKENS_KEY], 1)
@@ -80,7 +86,25 @@ def read_token_budget(
         batch[settings[_INPUT_KEY_SETTING]], exact_lengths
     ):
         _warn_of_left_padding(settings[_INPUT_KEY_SETTING])
-    return TokenBudget(lengths, max_tokens, keeps_order=algorithm == "concatenative")
+    return TokenBudget(
+        lengths,
+        max_tokens,
+        keeps_order=algorithm == "concatenative",
+        is_largest_first=order == "largest_first",
+    )
+
+
+def refuse_to_cut_off_tokens(attention_mask: Any, length: int, width: int) -> None:
+    """Raise `MisuseError` if a cut from `width` to `length` keeps padding and drops tokens."""
+    if getattr(attention_mask, "shape", ())[1:] != (width,) or is_pandas(attention_mask):
+        return
+    keeps_padding = (attention_mask[:, :length] == 0).any(1)
+    drops_tokens = (attention_mask[:, length:] > 0).any(1)
+    if (keeps_padding & drops_tokens).any():
+        raise MisuseError(
+            f"dynamic batching cuts these rows to {length} positions, but 'attention_mask' shows "
+            "tokens behind those: pad on the right"
+        )
 
 
 def _refuse_misspelt_settings(names: Iterable[str]) -> None:

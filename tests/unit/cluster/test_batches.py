@@ -189,6 +189,42 @@ def test_rows_that_are_padded_on_the_left_are_warned_of(caplog):
     assert [record.args for record in caplog.records] == [("left",)]
 
 
+def cut_into_micro_batches(mask, lengths, **settings):
+    batch = BatchedDataDict(ids=mask * 0, attention_mask=mask, lengths=lengths)
+    limits = {"max_tokens_per_microbatch": 4, "input_key": "ids", "input_lengths_key": "lengths"}
+    (shard,), _ = batch.shard_by_batch_size(1, dynamic_batching_args=limits | settings)
+    return list(shard.make_microbatch_iterator_with_dynamic_shapes())
+
+
+@pytest.mark.parametrize("convert", [torch.tensor, np.array])
+def test_left_padding_is_refused_only_where_tokens_would_be_cut_off(convert):
+    left = convert([[0, 0, 1, 1], [0, 1, 1, 1]])
+    with pytest.raises(MisuseError, match="pad on the right"):
+        cut_into_micro_batches(left, [2, 3])
+    whole = cut_into_micro_batches(left, [2, 3], sequence_length_round=4)
+    assert [each["attention_mask"].sum() for each in whole] == [2, 3]
+
+    # These masks are padded on the right: one is additive, and the other hides nothing.
+    for row in ([0, 0, -9, -9], [1, 1, 1, 1]):
+        (micro_batch,) = cut_into_micro_batches(convert([row]), [2])
+        assert micro_batch["attention_mask"].tolist() == [row[:2]]
+
+
+def test_microbatch_order_is_honoured_or_refused():
+    batch = BatchedDataDict(lengths=torch.tensor([5, 6, 7, 8]))
+    limits = {"max_tokens_per_microbatch": 8, "input_lengths_key": "lengths"}
+
+    def pack(order):
+        settings = limits | {"algorithm": "concatenative", "microbatch_order": order}
+        shards, rows = batch.shard_by_batch_size(2, sequence_packing_args=settings)
+        return [shard.micro_batch_lengths for shard in shards], rows
+
+    assert pack("packer") == pack(None) == ([[[5, 7]], [[6, 8]]], [0, 2, 1, 3])
+    assert pack("largest_first") == ([[[7, 5]], [[8, 6]]], [2, 0, 3, 1])
+    with pytest.raises(MisuseError, match="allowed are packer, largest_first"):
+        pack("smallest_first")
+
+
 def test_repeated_objects_are_copies():
     twice = BatchedDataDict(info=np.array([{"turns": []}, [1, 2]], object)).repeat_interleave(2)
     twice["info"][0]["turns"].append("more")

@@ -45,6 +45,7 @@ from runtime.diagnosis.look_packing import pack_look
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.planning import list_actors
+from runtime.plan.role_files import prepare_own_files
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import STUCK_S, run_on_disk
@@ -186,14 +187,13 @@ class AdminServer(aio.Service):
 
     async def _prepare_own_files(self, role: str) -> Any:
         """Prepare a role's files on this host, and return the encoded `HostFiles`."""
-        from runtime.plan.role_files import prepare_own_files  # Few jobs need it.
-
         try:
             hashes = await run_on_disk(prepare_own_files, self._assignment, role)
         except MisuseError as error:
             return encode(messages.HostFiles(problem=str(error)))
         except OSError as error:
             return encode(messages.HostFiles(problem=f"cannot read its files: {error.strerror}"))
+        self._supervisor.edited_files.intended_hashes[role] = hashes
         await self._supervisor.starter.end_outdated_zygotes()
         return encode(messages.HostFiles(hashes))
 

@@ -3,8 +3,8 @@
 A role's *own files* are its entry, and what that imports from the project's folders or from the
 entry's package. They are found by reading their source. Nothing is imported.
 
-`preloads.py` follows imports too, but by patterns: it runs at each launch and may guess. A file
-that is taken in here by mistake could refuse a restart, so this uses the syntax tree.
+`preloads.py` follows imports too, but by patterns: each launch waits for it, and it may guess. A
+file that is taken in here by mistake could refuse a restart, so this uses the syntax tree.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ _BINARY_SUFFIXES = (".pyc", ".pyz", ".so", ".zip")
 """The endings of the scripts and modules that are no source text."""
 
 
-def prepare_own_files(assignment: Assignment, role_name: str) -> dict[str, str]:
+def prepare_own_files(
+    assignment: Assignment, role_name: str, *, only_reads: bool = False
+) -> dict[str, str]:
     """Compile a role's own files on this host, and remove their cached bytecode. This blocks.
 
     Return the hash of each file by its path. Raise `MisuseError` if the role's new workers would
-    run old code, or could not be loaded.
+    run old code, or could not be loaded. `only_reads` leaves the bytecode and the preloads alone.
     """
     role = _get_role_that_loads_files(assignment, role_name)
     workdir = os.path.join(assignment.workdir, role.workdir or "")
@@ -41,7 +43,7 @@ def prepare_own_files(assignment: Assignment, role_name: str) -> dict[str, str]:
     entry_files = _find_entry_files(role, workdir, folders)
 
     # The list of preloads stays that of the launch.
-    if role.name in assignment.derived_preloads:
+    if role.name in assignment.derived_preloads and not only_reads:
         _refuse_outdated_preload(role, EntrySources(entry_files, folders[0], folders[1:]))
 
     hashes = {}
@@ -59,7 +61,8 @@ def prepare_own_files(assignment: Assignment, role_name: str) -> dict[str, str]:
         if path.endswith(_BINARY_SUFFIXES) or not is_user_file(path, role.entry.target):
             continue
 
-        _remove_bytecode(path)
+        if not only_reads:
+            _remove_bytecode(path)
         try:
             tree = _compile_source(source, path)
         except SyntaxError as error:

@@ -22,7 +22,8 @@ Begin with `manager.py`, which has the public class.
                        namesakes finds pipeline stages that could be taken for each other
 
 For both directions, `tensors.py` finds what is stored of a tensor, and `quantized_state.py` takes
-the tensor subclasses of an optimizer apart and puts them together.
+the tensor subclasses of an optimizer apart and puts them together. `stale_copies.py` notices a
+copy that stands in a state in place of what is being trained.
 """
 
 from typing import TYPE_CHECKING

@@ -30,7 +30,7 @@ from runtime.base.serial import SerialExecutor
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context, peer_loop
 from runtime.calls.identity import get_torch_distributed
-from runtime.checkpoint import agreement, background_saves, compress, lone_shards
+from runtime.checkpoint import agreement, background_saves, compress, lone_shards, stale_copies
 from runtime.checkpoint.catalog import Catalog, RestoredStep
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
@@ -210,6 +210,8 @@ class CheckpointManager:
             return make_held_handle(step)
 
         snapshot = Snapshot(state)
+        if step > 0 and isinstance(state, Mapping):
+            stale_copies.warn_of_early_optimizer_dicts(state)
         is_alone = alone or saver.world == 1
         partial_tensor = snapshot.first_partial_tensor
         if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from runtime.base.local_shards import LocalShard, identify_memory, is_tensor, is_torch_instance
-from runtime.checkpoint import objects, optimizers, positions, quantized_state
+from runtime.checkpoint import objects, optimizers, positions, quantized_state, stale_copies
 from runtime.checkpoint.devices import LiveValue, ObjectLoadPlan
 from runtime.checkpoint.filling import Finish, TensorFiller
 from runtime.checkpoint.index import (
@@ -95,6 +95,7 @@ class StateRestorer:
     def fetch(self) -> None:
         """Read the bytes of all tensors and arrays that have been planned."""
         with self._convert_misfit_errors():
+            stale_copies.refuse_gathered_parameters(self._target_tensors)
             while self._postponed_optimizer_plans:
                 self._postponed_optimizer_plans.pop(0)()
             self._target_tensors.clear()

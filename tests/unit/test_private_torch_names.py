@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.nn.utils import parametrize
 from torch.utils.data import DataLoader, dataloader
 
+from runtime import CheckpointError, CheckpointManager
 from runtime.base import fsdp_groups, local_shards
 from runtime.checkpoint import objects, optimizers, snapshot
 from runtime.cluster import collectives
@@ -22,6 +23,7 @@ from runtime.weights import fsdp, modules
 from runtime.weights.gloo_backend import GlooBackend
 from runtime.worker.watcher import flight_recorder
 from tests.support.changed_names import collect_off_warnings, expect_off
+from tests.unit.checkpoint.test_writer import save
 
 # torch's own warnings differ between its versions.
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -195,3 +197,14 @@ def test_weights_of_fsdp2_are_refused_without_a_name(sharded_model, name):
             patch.setattr(parameter, "__class__", type("FSDPParam", (), {}))
         with expect_refusal(name):
             modules.list_weights(weights, writable=True)
+
+
+def test_a_restore_into_the_gathered_copies_of_fsdp2_is_refused(sharded_model, tmp_path):
+    shards = dict(sharded_model.named_parameters())
+    checkpoints = CheckpointManager(tmp_path)
+    assert not save(tmp_path, shards)
+    with torch.no_grad():
+        sharded_model(torch.ones(2))
+    with pytest.raises(CheckpointError, match=r"\['weight'\] is FSDP2's gathered copy"):
+        checkpoints.restore(dict(sharded_model.named_parameters()))
+    assert checkpoints.restore(shards) is shards

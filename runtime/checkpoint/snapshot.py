@@ -27,6 +27,7 @@ from runtime.base.local_shards import (
     LocalShard,
     ShardFinder,
     identify_memory,
+    is_storage_freed,
     is_tensor,
     is_torch_instance,
 )
@@ -265,6 +266,13 @@ class Snapshot:
                 return node | {"subclass": type(value).__name__, "context": context}
             warns = not self._is_in_optimizer
             shard = self._shard_finder.find(value, format_path(path), "save", warns=warns)
+            # Copying from memory that is gone would crash the process.
+            if shard.local.numel() and is_storage_freed(shard.local):
+                raise MisuseError(
+                    f"{format_path(path)} has no memory: it is offloaded, or a gathered copy that "
+                    "FSDP2 has freed. Load it back, or collect the parameters before the first "
+                    "forward pass"
+                )
         return self._encode_leaf("tensor", name_dtype(shard.local.dtype), shard, path)
 
     def _encode_key(self, key: Any, path: Path) -> Any:

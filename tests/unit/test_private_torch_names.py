@@ -17,7 +17,7 @@ from runtime.base import fsdp_groups, local_shards
 from runtime.checkpoint import objects, optimizers, snapshot
 from runtime.cluster import collectives
 from runtime.datasets import offload
-from runtime.errors import RuntimeFault
+from runtime.errors import MisuseError, RuntimeFault
 from runtime.integrations import data_workers
 from runtime.weights import fsdp, modules
 from runtime.weights.gloo_backend import GlooBackend
@@ -208,3 +208,12 @@ def test_a_restore_into_the_gathered_copies_of_fsdp2_is_refused(sharded_model, t
     with pytest.raises(CheckpointError, match=r"\['weight'\] is FSDP2's gathered copy"):
         checkpoints.restore(dict(sharded_model.named_parameters()))
     assert checkpoints.restore(shards) is shards
+
+
+def test_a_save_of_the_copies_that_fsdp2_has_freed_is_refused(sharded_model):
+    with torch.no_grad():
+        sharded_model(torch.ones(2))
+    gathered = dict(sharded_model.named_parameters())
+    sharded_model.reshard()
+    with pytest.raises(MisuseError, match=r"\['weight'\] has no memory"):
+        snapshot.Snapshot(gathered)

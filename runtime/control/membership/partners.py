@@ -21,7 +21,7 @@ def stop_partners_of_restarting_roles(job: JobState) -> set[str]:
     """
     linked_roles = [role for role in job.roles.values() if role.together_with]
     for role in linked_roles:
-        if _needs_partners_to_save(job, role):
+        if _is_driver_still_saving(job, role):
             continue
         if role.restarting and not role.restart_begun_by and _may_start_again(job, role):
             role.restart_begun_by = role.name
@@ -46,7 +46,7 @@ def _list_partners(job: JobState, role: Role) -> list[Role]:
     return [partner for partner in partners if partner.added == role.added]
 
 
-def _needs_partners_to_save(job: JobState, role: Role) -> bool:
+def _is_driver_still_saving(job: JobState, role: Role) -> bool:
     """Return whether a healthy driver is still finishing its step, which its partners serve."""
     is_served = role.driver and not any(partner.driver for partner in _list_partners(job, role))
     return is_served and role.renewing and role.has_processes

@@ -122,9 +122,14 @@ class Trainer:
 
         step = self.state["step"]
         reward = statistics.mean(sample.reward for sample in samples)
-        gap = statistics.mean(gaps or [0.0])
-        self.worker.report(step=step, reward=reward, log_prob_gap=gap)
-        self.log(f"step {step}/{self.config.steps}: reward {reward:.2f}, log-prob gap {gap:.1e}")
+        line = f"step {step}/{self.config.steps}: reward {reward:.2f}"
+        if gaps:
+            gap = statistics.mean(gaps)
+            self.worker.report(step=step, reward=reward, log_prob_gap=gap)
+            self.log(f"{line}, log-prob gap {gap:.1e}")
+        else:
+            self.worker.report(step=step, reward=reward)
+            self.log(f"{line}, no sample has an advantage")
 
     def publish_and_evaluate(self) -> None:
         """Offer the weights to the generators. Now and then, score their greedy answers."""

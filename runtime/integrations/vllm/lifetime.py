@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-from weakref import WeakMethod, WeakSet
+from weakref import WeakSet, ref
 
 from runtime.base.threads import start_daemon
 from runtime.worker.identity import current_worker
@@ -23,8 +23,8 @@ def tie_to_worker(engine: Any) -> None:
     if manager is None or manager in _watched_managers:
         return
     _watched_managers.add(manager)
-    # An `LLM` has no such method itself. The reference is weak, so that `del llm` frees the GPU.
-    atexit.register(_shut_down, WeakMethod(getattr(engine, "shutdown", client.shutdown)))
+    # An `LLM` has no `shutdown` itself. The reference is weak, so that `del llm` frees the GPU.
+    atexit.register(_shut_down, ref(engine if hasattr(engine, "shutdown") else client))
     start_daemon("runtime-vllm-watch", _watch_engine, manager)
 
 
@@ -42,10 +42,15 @@ def exit_if_engine_is_dead() -> Iterator[None]:
         raise
 
 
-def _shut_down(reference: WeakMethod[Any]) -> None:
-    shutdown = reference()
-    if shutdown is not None:
-        shutdown()
+def _shut_down(reference: ref[Any]) -> None:
+    engine = reference()
+    if engine is None:
+        return
+    # This task of an `AsyncLLM` runs on another thread, and would log the end as a crash.
+    task = getattr(engine, "output_handler", None)
+    if task is not None and not task.get_loop().is_closed():
+        task.get_loop().call_soon_threadsafe(task.cancel)
+    engine.shutdown()
 
 
 def _watch_engine(manager: Any) -> None:

@@ -58,17 +58,19 @@ class _NewestStep(NamedTuple):
         return f"rank {self.rank} finds {found}"
 
 
-def check_ranks_agree(catalog: Catalog, *, takes_newest: bool) -> None:
+def check_ranks_agree(catalog: Catalog, *, takes_newest: bool, may_be_bytes: bool = False) -> None:
     """Raise `CheckpointError` if another rank finds another newest step than this one.
 
     A program that does not take the newest step may choose one that all ranks have. Then it is an
     error only that one rank finds steps and another none.
     """
+    distributed = get_torch_distributed()
+    if may_be_bytes and distributed is None:
+        return  # Ranks that do not train together may save their bytes each at its own pace.
     path = catalog.path
     store = None if path in _settled_paths else _find_store()
     if store is None:
         return
-    distributed = get_torch_distributed()
     rank = identify_saver().rank if distributed is None else distributed.get_rank()
     deadline = time.monotonic() + _PATIENCE_S
     subject = f"another rank to find the same checkpoint in {path}"

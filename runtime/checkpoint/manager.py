@@ -514,7 +514,7 @@ class CheckpointManager:
     # Reading
 
     def _load_bytes(self, step: int | None) -> bytes:
-        agreement.check_ranks_agree(self._catalog, takes_newest=step is None)
+        agreement.check_ranks_agree(self._catalog, takes_newest=step is None, may_be_bytes=True)
         if step == 0:
             self._catalog.warn_of_later_steps()
         data = self._catalog.load(step)
@@ -531,7 +531,7 @@ class CheckpointManager:
 
     def _list_steps(self) -> list[int]:
         wait_for_earlier_saves(self._path)
-        agreement.check_ranks_agree(self._catalog, takes_newest=False)
+        agreement.check_ranks_agree(self._catalog, takes_newest=False, may_be_bytes=True)
         return self._catalog.list_steps()
 
     def _wait_for_state_saves(self) -> None:

@@ -124,35 +124,41 @@ async def join_gang(monkeypatch, tmp_path):
         yield join_gang
 
 
+async def compare(checkpoints):
+    """Do what `restore` does first."""
+    await asyncio.to_thread(agreement.check_ranks_agree, checkpoints._catalog, takes_newest=True)
+
+
 @pytest.mark.may_block
 @pytest.mark.parametrize("has_group", [False, True])
 async def test_a_gang_compares_before_it_has_a_process_group(join_gang, monkeypatch, has_group):
-    await join_gang(0, "new").load_latest()
+    await compare(join_gang(0, "new"))
     if has_group:
         distributed = SimpleNamespace(get_rank=lambda: 1)
         monkeypatch.setattr(agreement, "get_torch_distributed", lambda: distributed)
         monkeypatch.setattr(agreement, "is_process_group_as_launched", lambda: True)
     with pytest.raises(CheckpointError, match="rank 0 finds step 20, but rank 1 finds step 10"):
-        await join_gang(1, "old").load_latest()
+        await compare(join_gang(1, "old"))
 
 
 @pytest.mark.may_block
 async def test_only_the_notes_and_saves_of_this_attempt_count(join_gang):
     first = join_gang(0, "new")
-    await first.load_latest()
+    await compare(first)
     await first.save_async(b"later", 30)
     await first.wait()
-    assert await join_gang(1, "new").load_latest() == b"later"
+    await compare(join_gang(1, "new"))
 
-    assert await join_gang(0, "old", attempt=1).load_latest() == b"weights"
+    await compare(join_gang(0, "old", attempt=1))
     with pytest.raises(CheckpointError, match="rank 0 finds step 10, but rank 1 finds step 30"):
-        await join_gang(1, "new", attempt=1).load_latest()
+        await compare(join_gang(1, "new", attempt=1))
 
 
 @pytest.mark.may_block
-async def test_the_workers_of_a_simple_role_may_differ(join_gang):
+async def test_workers_that_do_not_train_together_may_differ(join_gang):
     for rank, disk in enumerate(["new", "old"]):
-        assert await join_gang(rank, disk, kind="simple").load_latest() == b"weights"
+        await compare(join_gang(rank, disk, kind="simple"))
+        assert await join_gang(rank, disk).load_latest() == b"weights"
 
 
 @pytest.mark.may_block

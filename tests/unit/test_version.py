@@ -21,7 +21,7 @@ LISTING = Path(__file__).with_name("protocol.txt")
 UNDECLARED = ["job/__init__.py", "plan/assignment.py", "plan/worker_spec.py", "wire/messages.py"]
 """The classes of these files travel too: as pickles, or as the records of a call."""
 
-NOT_IMPORTED = {"integrations", "import-path", "startup-hook", "lora"}
+NOT_IMPORTED = {"integrations", "import-path", "startup-hook", "adapters", "lora"}
 """These need other libraries or another import path, but for their `messages.py`."""
 
 

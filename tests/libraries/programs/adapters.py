@@ -6,7 +6,6 @@ This runs in the job of `architectures.py`. Each of its two ranks is a sender, a
 import itertools
 import logging
 import sys
-import tempfile
 from contextlib import contextmanager
 from unittest import TestCase
 
@@ -340,12 +339,12 @@ def check_quantized_bases():
 
     # A merged adapter has changed only the weights that are quantized.
     merged = make_trainer().merge_and_unload()
-    with tempfile.TemporaryDirectory() as folder:
-        merged.save_pretrained(folder)
-        config = transformers.TorchAoConfig(Int8WeightOnlyConfig())
-        trainer = make_trainer(type(merged).from_pretrained(folder, quantization_config=config))
-        assert_refused(trainer, make_engine(), OTHER_BASE)
-        send(trainer, make_engine(merged))
+    merged.save_pretrained("merged")
+    dist.barrier()  # Only rank 0 writes.
+    config = transformers.TorchAoConfig(Int8WeightOnlyConfig())
+    trainer = make_trainer(type(merged).from_pretrained("merged", quantization_config=config))
+    assert_refused(trainer, make_engine(), OTHER_BASE)
+    send(trainer, make_engine(merged))
 
 
 def check_bfloat16_keeps_a_young_adapter():

@@ -100,7 +100,7 @@ class AdapterChecks(Checks):
         self.check_many_versions("merged")
         self.expect_error("after a whole model", self.rollout.call("update", "policy"), "files")
         self.kill_engine()
-        self.check_restarted_engine()
+        self.check_restarted_engine(kind)
 
     def check_many_versions(self, name):
         gaps = []

@@ -219,7 +219,7 @@ class Checks:
         self.check_sleep()
         self.check_unfit_weights()
         self.check_mixed_weights_are_not_used()
-        self.check_restarted_engine()
+        self.check_restarted_engine(kind)
 
     def train(self, version):
         self.trainer.call("step", version).result()
@@ -304,7 +304,11 @@ class Checks:
         self.expect_error("half-way", self.rollout.call("update", "without-v"))
         self.expect_error("a request after that", self.rollout.call("answer"))
 
-    def check_restarted_engine(self):
+    def check_restarted_engine(self, kind):
+        if kind == "server":
+            while (error := self.rollout.call("answer").exception()) and "503" not in str(error):
+                time.sleep(1)
+            self.expect_error("the restarted server", self.rollout.call("answer"), "503")
         while self.rollout.call("update", "policy").exception() is not None:
             time.sleep(1)
         self.expect_same_answer("the restarted engine")

@@ -19,7 +19,11 @@ In each of vLLM's worker processes:
     reloading.py        Gives the tensors to vLLM's loader, and finds parameters that it has missed.
     lora_entry.py       Gives vLLM an adapter that has travelled alone.
 
-Only `plugin.py` and the last three import vLLM.
+In the front end of a server:
+
+    restarted_server.py  Refuses requests between a restart and the next update.
+
+Only `plugin.py` and the last four import vLLM.
 """
 
 from typing import TYPE_CHECKING

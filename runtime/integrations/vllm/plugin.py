@@ -5,6 +5,8 @@ That happens wherever both packages are installed, so this module imports as lit
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from typing import Any
 
 from runtime.integrations.vllm.names import BACKEND, WORKER_METHOD
@@ -24,6 +26,15 @@ def register() -> None:
     WeightTransferEngineFactory.register_engine(
         BACKEND, "runtime.integrations.vllm.transfer_engine", "PeerRuntimeTransferEngine"
     )
+
+    is_server = "RUNTIME_PORT" in os.environ
+    was_restarted = os.environ.get("RUNTIME_INCARNATION", "0") != "0"
+    if is_server and was_restarted:
+        # A vLLM that the plug-in does not know must start all the same.
+        with suppress(ImportError):
+            from runtime.integrations.vllm.restarted_server import refuse_requests_until_updated
+
+            refuse_requests_until_updated()
 
 
 def answer_request(worker: Any, request: str) -> str:

@@ -72,6 +72,9 @@ class VllmWeightReceiver:
     - vLLM's processes attach to the job as `driver-N`, and `memory_limit` does not count them.
       Under torchrun they cannot attach, so use `distributed_executor_backend="external_launcher"`.
     - A KV connector must be able to reset its cache, or it keeps what old weights have computed.
+    - `data_parallel_size` above 1 and `enable_eplb` are refused, and so are quantized files. For
+      FP8, start from the trainer's files with `quantization="fp8"`.
+    - `VLLM_PLUGINS`, if it is set, must include `peer_runtime`.
     - A draft model for speculative decoding is not updated.
     - A rank needs room for two copies of a layer's fused experts.
     - gpt-oss needs direct reloading, which is the default from vLLM 0.35 on. From that version on,

@@ -21,7 +21,7 @@ from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnv, read_submitted
 from runtime.base import ray_path
 from runtime.base.start_variables import VariableChanges
-from runtime.calls import context, future
+from runtime.calls import context
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
 from runtime.plan.devices import MASK_VARIABLE
@@ -103,10 +103,6 @@ class RaySession:
             os.environ[HOST_ADDRESS_VARIABLE] = host_address
             keep_variables_here([HOST_ADDRESS_VARIABLE])
             cleanup.callback(os.environ.pop, HOST_ADDRESS_VARIABLE, None)
-
-        # A Ray program waits for each step of its training, and would be warned each time.
-        future.WARNS_OF_LONG_WAITS = False
-        cleanup.callback(setattr, future, "WARNS_OF_LONG_WAITS", True)
 
     @property
     def address_info(self) -> dict[str, str]:

@@ -3,6 +3,9 @@
 Giving up the wait, as `result(timeout)` does, leaves the call running. Only `cancel`, or cancelling
 a task that awaits the future, gives up the call. `submit` creates these futures and settles them.
 `references` passes them to other processes.
+
+A long wait gives no warning, since a call may rightly take minutes. It is registered, and the
+verdict names it if the job stands still.
 """
 
 from __future__ import annotations
@@ -26,19 +29,13 @@ from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.peer_loop import build_refusal
-from runtime.errors import Closed, RuntimeFault, Timeout, join_names
+from runtime.errors import Closed, RuntimeFault, Timeout
 from runtime.wire import carried
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 U = TypeVar("U")
-
-WARNS_OF_LONG_WAITS = True
-"""Whether this process warns when it has waited long for a future. `why` lists the wait anyway."""
-
-_MAX_CALLS_IN_MESSAGE = 4
-"""The subject of a wait names at most this many calls."""
 
 
 class SharedAwaitable(Coroutine[Any, Any, T]):
@@ -303,12 +300,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             handler.begin_wait(self._calls)
         wait = waits.Wait(self._list_awaited)
         try:
-            if timeout is not None and timeout <= waits.WARN_AFTER_S:
-                is_done = self._done_within(timeout)
-            else:
-                is_done = self._done_within(waits.WARN_AFTER_S) or self._warn_and_keep_waiting(
-                    wait, timeout
-                )
+            is_done = self._done_within(timeout)
         finally:
             wait.end()
             if handler is not None:
@@ -316,15 +308,6 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         if not is_done:
             waited_s = time.monotonic() - started_at
             raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited_s)
-
-    def _warn_and_keep_waiting(self, wait: waits.Wait, timeout: float | None) -> bool:
-        """Warn that a blocking wait has become long, and wait for the rest of `timeout`.
-
-        Return whether the future is done.
-        """
-        seconds_left = None if timeout is None else timeout - waits.WARN_AFTER_S
-        self._warn_of_long_wait(wait)
-        return self._done_within(seconds_left)
 
     def _create_wakeup_future(self) -> asyncio.Future[None]:
         """Return a future of the running loop that is done when this one is."""
@@ -340,7 +323,6 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
 
         def wake_from_any_thread(_: Any) -> None:
             wait.end()
-            self._mailbox.wait_warnings.due_times.pop(warn, None)
             if loop is self._mailbox.loop and self._mailbox.is_loop_thread():
                 wake()
                 return
@@ -350,27 +332,10 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
                 logger.debug("the loop that awaited %s is closed", self._describe())
 
         wait = waits.Wait(self._list_awaited, is_task=True)
-        warn = partial(self._warn_of_long_await, wait, loop)
-        self._mailbox.wait_warnings.add(warn, waits.WARN_AFTER_S)
         if handler is not None:
             handler.begin_wait(self._calls)
         self.add_done_callback(wake_from_any_thread)
         return wakeup
-
-    def _warn_of_long_await(self, wait: waits.Wait, loop: asyncio.AbstractEventLoop) -> None:
-        if not loop.is_closed():  # A closed loop's tasks wait for nothing.
-            self._warn_of_long_wait(wait)
-
-    def _warn_of_long_wait(self, wait: waits.Wait) -> None:
-        if WARNS_OF_LONG_WAITS:
-            wait.warn(self._describe_awaited_calls(), self._describe())
-
-    def _describe_awaited_calls(self) -> str:
-        """Describe the awaited calls without their progress, so equal waits get the same text."""
-        names = sorted({repr(call) for call in list(self._calls)})
-        if not names:
-            return self._describe()
-        return f"the result of {join_names(names, _MAX_CALLS_IN_MESSAGE)}"
 
 
 def shield(future: Future[Any]) -> Future[None]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import operator
 import os
 import threading
 import weakref
@@ -17,7 +16,6 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, cast
 
-from runtime.calls.timers import OverdueWatch
 from runtime.errors import Closed, MisuseError
 
 logger = logging.getLogger(__name__)
@@ -54,8 +52,6 @@ class Mailbox:
         Context().run(loop.add_reader, self._eventfd, self._on_wakeup)
         self.is_delivering = False
         """True while the loop runs work that was posted."""
-        self.wait_warnings = OverdueWatch[Callable[[], None]](loop, operator.call)
-        """For each open `await` of a `Future`, the function that warns if it takes long."""
 
     def is_loop_thread(self) -> bool:
         """Return whether the calling thread is the loop's own."""

@@ -12,9 +12,6 @@ ANNOUNCEMENT = "runtime: `ray` is not Ray here, but peer-runtime "
 PROGRAM = """
     import os, subprocess, sys, time
     import ray
-    from runtime.base import waits
-
-    waits.WARN_AFTER_S = 0.01  # The start of an actor takes longer.
 
     CHILD = "import ray; ray.init(); print(ray.get(ray.get_actor('clock', 'home').tell.remote()))"
 
@@ -60,7 +57,6 @@ def test_a_program_runs_once_with_our_ray_although_another_is_installed(
     assert job.wait(120) == 0, job.describe()
     assert job.err.startswith(ANNOUNCEMENT), job.describe()
     assert job.err.count(ANNOUNCEMENT) == 1, job.describe()
-    assert "still waiting after 0.01 s: the result" not in job.err, job.describe()
     assert [line.partition("] ")[2] for line in job.out.splitlines()] == [
         "rank None arguments ['--lr', '3']",
         "the child was told noon",

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from runtime.base import waits
 from runtime.calls import backpressure
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
@@ -88,24 +85,15 @@ async def test_a_large_call_reaches_small_ones_that_wait_for_it(size: int) -> No
             assert await generating == "prompt"
 
 
-async def test_waiting_for_room_ends_with_its_time_and_says_for_whom(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(waits, "WARN_AFTER_S", 0.05)
-    # A stall before the wait must not use up the timeout, or nothing would be logged.
-    monkeypatch.setattr(backpressure, "time", SimpleNamespace(monotonic=lambda: 0.0))
+async def test_waiting_for_room_ends_with_its_time_and_says_for_whom() -> None:
     async with world(a=1, b=1) as job:
         receiver = Receiver()
         a = await job.start("a-0")
         _ = await job.start("b-0", take=receiver.take)
         for number in range(20):
             a.caller.call("b-0", "take", codec.encode_arguments((number, bytes(MIB))), nobody)
-        with (
-            caplog.at_level(logging.WARNING),
-            pytest.raises(Timeout, match=r"within 0\.2 s: no room for 5 bytes: b-0 behind"),
-        ):
+        with pytest.raises(Timeout, match=r"within 0\.2 s: no room for 5 bytes: b-0 behind"):
             await asyncio.to_thread(a.wait_for_window, ["b-0"], 5, 0.2)
-        assert caplog.text.count("room for 5 bytes") == 1
         for _ in range(20):
             receiver.turns.release()
         await asyncio.to_thread(a.wait_for_window, ["b-0"], 5, 10)

@@ -160,36 +160,17 @@ async def test_what_a_callback_raises_ends_nothing_else(
     assert caplog.text.count("a callback of") == 3
 
 
-async def test_a_long_wait_says_once_what_it_waits_for(
-    job: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(waits, "WARN_AFTER_S", 0.02)
-    future = RoleGroup("w").call("hang")
-    with pytest.raises(Timeout):
-        await blocking(future.result, 0.1)
-    said = [r for r in caplog.records if "still waiting after 0.02 s" in r.getMessage()]
-    assert len(said) == 1
-    assert "hang() of role w: no answer yet from w-0" in said[0].getMessage()
-    assert waits.find_oldest_wait() is None
-    future.cancel()
-
-
 @pytest.mark.looptime
-async def test_a_long_await_says_once_what_it_waits_for(
+async def test_a_long_call_is_a_registered_wait_and_gives_no_warning(
     job: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    future = RoleGroup("w").call("hang")
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(25):
-            await future
-    (said,) = [r.getMessage() for r in caplog.records if "still waiting" in r.getMessage()]
-    assert said.startswith("still waiting after 10 s: the result of hang() of role w: ")
-    assert "no answer yet from w-0" in said
+    waiting = asyncio.ensure_future(RoleGroup("w").call("hang"))
+    await asyncio.sleep(25)
+    assert waits.find_oldest_wait().kind == "call"
+    assert not caplog.messages
+    waiting.cancel()
+    await asyncio.wait([waiting])
     assert waits.find_oldest_wait() is None
-    caplog.clear()
-    assert await RoleGroup("w").call("who") == [0, 1, 2]
-    await asyncio.sleep(11)
-    assert "waiting for" not in caplog.text
 
 
 async def test_a_future_can_be_changed(job: World) -> None:

@@ -150,12 +150,9 @@ def submit(job: JobSpec, name: str | None, blocking: bool, **options: Any) -> in
     with run:
         code = run.wait()
     if code and program.discards_result():
-        logger.error(
-            "job %s has failed with exit code %d, and the program goes on as if it had not: "
-            "write sys.exit(job.submit()), or check what submit() returns",
-            run.job_id,
-            code,
-        )
+        # Otherwise a scheduler would record success, and start the jobs that depend on this one.
+        program.watch_exit()
+        program.fail_at_exit(f"job {run.job_id} has ended with exit code {code}")
     return code
 
 

@@ -35,8 +35,8 @@ _SUSPENDABLE_CODE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.
 _RESULT_USE = Feature(
     "seeing what a program does with a result",
     PYTHON,
-    "an ignored exit code of submit() gets no warning, and `group = WorkerGroup(...)` does not "
-    "free the GPUs of the variable's last group first",
+    "an ignored exit code of submit() does not fail the program, and "
+    "`group = WorkerGroup(...)` does not free the GPUs of the variable's last group first",
 )
 _NORMAL_END = Feature(
     "recognising a program's normal end",

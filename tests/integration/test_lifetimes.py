@@ -265,13 +265,16 @@ def test_a_launched_program_fails_its_job_if_its_end_cuts_off_a_call(run, tmp_pa
     assert (tmp_path / "saved").exists()
 
 
-def test_a_failed_job_whose_exit_code_is_dropped_is_pointed_out(run):
-    said = run("""
+def test_a_failed_job_whose_exit_code_is_dropped_fails_the_program(run):
+    program = """
     job = runtime.JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build()
     assert job.submit() == 3
     job.submit()
-    """)
-    assert said.count("write sys.exit(job.submit())") == 1
+    print("the program goes on")
+    """
+    said = run(program, 1)
+    assert "the program goes on" in said
+    assert said.count("has ended with exit code 3") == 1
 
 
 def test_descriptors_do_not_pile_up_over_jobs_even_with_the_collector_off(run):

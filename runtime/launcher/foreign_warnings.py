@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import re
+import signal
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 from runtime.base.logs import warn_once
 from runtime.base.textfile import read_text
@@ -17,6 +19,7 @@ from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
 from runtime.launcher.options import LaunchOptions
 from runtime.plan.plan import Facts
 from runtime.plan.sources import find_module_files
+from runtime.processes import spawn
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +33,7 @@ _SEVERAL_WORKERS_PATTERN = r"distributed_type\W+MULTI_\w+"
 def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     for name in options.ignored_flags:
         warn_once(log, f"{name} has no effect here: {REASON_BY_IGNORED_FLAG[name]}")
+    _warn_of_shell_that_keeps_signals(os.getppid())
     if options.entry is None or options.has_job:
         return
     if options.as_deepspeed:
@@ -53,6 +57,26 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
             "arguments. --no-local-rank ends this warning",
         )
     _warn_of_unread_default_config(options, options.entry, facts)
+
+
+def _warn_of_shell_that_keeps_signals(parent_pid: int) -> None:
+    """Warn if a scheduler's signals end at the shell that has started this process."""
+    try:
+        command = Path(f"/proc/{parent_pid}/cmdline").read_text(errors="replace").split("\0")
+    except OSError:
+        return
+    is_shell = os.path.basename(command[0]) in ("sh", "bash", "dash", "zsh")
+    is_batch_script = any(word.endswith("/slurm_script") for word in command)
+    if not is_shell or os.isatty(0) or not (is_batch_script or parent_pid == 1):
+        return
+    # A script with a trap may pass the signal on.
+    numbers = (signal.SIGTERM, *spawn.WARNING_SIGNALS)
+    if all(spawn.has_signal_handler(parent_pid, number) is False for number in numbers):
+        warn_once(
+            log,
+            "the shell that has started this job does not pass on the scheduler's signals, so the "
+            "workers may get no time to save: write `exec` before the command, or set a `trap`",
+        )
 
 
 def _warn_of_unread_deepspeed_files(options: LaunchOptions, facts: Facts) -> None:

@@ -23,7 +23,7 @@ The agent and other agents:
 The workers of this host:
     supervisor.py           starts and stops workers, and reports their exits
     starting.py             turns a desired worker into a process
-    edited_files.py         names the files that have changed when a worker is restarted
+    edited_files.py         names the files that differ after a restart, or between hosts
     supervised.py           one running worker
     exits.py                collects evidence about a worker's death
     time_limits.py          kills a worker whose handler runs longer than its `kill_after`

@@ -75,12 +75,14 @@ class HostHistory(aio.Service):
         self._endpoint = endpoint
         self._session = session
         self._event_log = event_log
-        self._announcer = NonFiniteAnnouncer(
-            endpoint, session.control.get_master, lambda text: send_event(MessageEvent(text))
-        )
+
+        def show(text: str) -> None:
+            send_event(MessageEvent(text))
+
+        self._announcer = NonFiniteAnnouncer(endpoint, session.control.get_master, show)
         self._files = _locate_own_files(assignment)
         self._reports = ReportRecorder(
-            event_log, self._announcer, keeps_curves=bool(self._files.curves)
+            event_log, self._announcer, show, keeps_curves=bool(self._files.curves)
         )
         self._ledger = TimeLedger()
         self._parts = AsyncExitStack()

@@ -164,7 +164,7 @@ class Supervisor(aio.Service):
         self._history = outlets.history
         self._send_event = outlets.send_event
         self._offer_held_steps = offer_held_steps
-        self.edited_files = EditedFiles(assignment, self._warn_user)
+        self.edited_files = EditedFiles(assignment, control.ask, self._warn_user)
         self._port_chooser = PortChooser(assignment.port_range)
         self._server_ports = ServerPorts(self._port_chooser)
         self._worker_factory = WorkerFactory(
@@ -343,7 +343,9 @@ class Supervisor(aio.Service):
         oom_kills = count_oom_kills()
         self._server_ports.forget_removed_roles(layout.roles)
         if not role.added:
-            self.spawn(self.edited_files.check(role_name), f"files of {role_name}")
+            is_launch = workers[0].incarnation == 0
+            checking = self.edited_files.check(role_name, is_launch=is_launch)
+            self.spawn(checking, f"files of {role_name}")
         try:
             await self._leftovers.make_room([worker.name for worker in workers], layout.roles)
             assignment = await self._worker_factory.fetch_assignment(role.added, role_name)

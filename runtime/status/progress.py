@@ -3,8 +3,9 @@
 The worker overwrites the file, which lies beside its socket, and the agent reads it when it needs
 to. So reporting progress sends no message, and what was reported outlives the worker.
 
-The file begins with the *record*: the last step, and the state of each metric. Then each metric has
-a *ring* with its last points, from which the agent makes curves (`metric_history.py`).
+The file begins with the *record*: the first and the last step, and the state of each metric. Then
+each metric has a *ring* with its last points, from which the agent makes curves
+(`metric_history.py`).
 """
 
 from __future__ import annotations
@@ -78,6 +79,8 @@ class ProgressFile:
         """The ring of each metric, by its shortened name."""
         self._adding_metric = threading.RLock()
 
+        self._first_step: int | None = None
+
         # These are the parts of the record. The first two have the metrics in the same order.
         self._metrics: dict[str, float] = {}
         self._counts: list[int] = []
@@ -90,6 +93,8 @@ class ProgressFile:
         """Store the step, and update the given metrics. Skip values that are not single numbers."""
         if step is not None:
             step = min(step, _MAX_STEP)
+        if self._first_step is None:
+            self._first_step = step
         for name, value in metrics.items():
             ring = self._rings.get(name)
             if ring is None and self._is_beyond_limit(name):
@@ -103,6 +108,7 @@ class ProgressFile:
                 self._add_point(ring, step, number)
 
         progress = {
+            "first_step": self._first_step,
             "step": step,
             "metrics": dict(self._metrics),
             "counts": self._counts,
@@ -156,6 +162,7 @@ class ProgressReader:
         self._path = _get_progress_file_path(spec)
         self._read_counts: dict[str, int] = {}
         self._non_finite_metrics: set[str] = set()
+        self.first_step: int | None = None
         self.step: int | None = None
         """The worker's step at the last reading."""
 
@@ -170,6 +177,7 @@ class ProgressReader:
             record = _load_record(file.fileno())
             if not record:
                 return points, []
+            self.first_step = record["first_step"]
             self.step = record["step"]
             names = list(record["metrics"])
 

@@ -53,6 +53,7 @@ class WeightReceiver:
 
     The receiver may need fewer names than are offered. float64, float32, float16 and bfloat16 are
     converted to each other. For float8 or integers, use `load` and quantize there.
+    Non-persistent buffers, such as Llama's `inv_freq`, are not sent.
     """
 
     def __init__(
@@ -132,6 +133,9 @@ class WeightReceiver:
         Calls may overlap. Those that come during an update share the next one, or take turns if the
         replica has several ranks. New weights are written only when each `@rpc` handler that has
         called this has returned, or has called it again. The same holds for each of its tasks.
+        They do not wait for a plain generator between its items. And until two calls have
+        overlapped, they wait only 5 s for a handler that may be stuck at a lock of your own.
+        A warning says when either happens.
 
         `timeout` limits the wait for a version, for those handlers and for the other ranks, and
         raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from runtime.calls.sharing import put as put
     from runtime.calls.stub import remote as remote
     from runtime.checkpoint import CheckpointManager as CheckpointManager
+    from runtime.checkpoint import RandomState as RandomState
     from runtime.checkpoint import RecoveryInfo as RecoveryInfo
     from runtime.checkpoint import SaveHandle as SaveHandle
     from runtime.checkpoint import latest_checkpoint as latest_checkpoint
@@ -205,6 +206,7 @@ _EXPORTS = LazyExports(
         "runtime.calls.stub": ["remote"],
         "runtime.checkpoint": [
             "CheckpointManager",
+            "RandomState",
             "RecoveryInfo",
             "SaveHandle",
             "latest_checkpoint",

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from runtime import CheckpointCorrupt, CheckpointManager
+from runtime import CheckpointCorrupt, CheckpointManager, RandomState
 
 
 class Checkpoints:
@@ -29,7 +29,7 @@ class Checkpoints:
 
     def save(self, step: int) -> None:
         """Copy the state in memory and return. It is written while training continues."""
-        state = {**self.objects, "seed": self.seed, "random": torch.get_rng_state()}
+        state = {**self.objects, "seed": self.seed, "random": RandomState()}
         self.manager.save(state, step)
 
     def restore(self, steps: int) -> int | None:
@@ -53,7 +53,10 @@ class Checkpoints:
                 f"the checkpoint has seed {state['seed']} and step {step}: "
                 f"it cannot be gone on from with seed {self.seed} to step {steps}"
             )
-        torch.set_rng_state(state["random"])
+        if torch.is_tensor(state["random"]):  # Older checkpoints have only torch's generator.
+            torch.set_rng_state(state["random"])
+        else:
+            RandomState().load_state_dict(state["random"])
         return step
 
     def find_newest_step(self) -> int | None:

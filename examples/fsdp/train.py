@@ -59,8 +59,7 @@ def main() -> None:
         loss.backward()
         optimizer.step()
         state["step"] = step
-        stop = torch.tensor(int(worker.should_stop))
-        dist.all_reduce(stop)  # all ranks must save the same step
+        stop = worker.agree_to_stop()
         if step % 25 == 0 or step == options.steps or stop:
             checkpoints.save(state, step, metadata={"loss": loss})
             print_on_rank_0(f"step {step}: loss {loss:.3f}")

@@ -477,7 +477,14 @@ class Supervisor(aio.Service):
         }
         if limit_s in options and name in self._processes:
             option = options[limit_s]
-            self._warn_user(f"{name} has not stopped within {limit_s:g} s ({option}) and is killed")
+            warning = f"{name} has not stopped within {limit_s:g} s ({option}) and is killed"
+            spec = self._processes[name].spec
+            if spec.info.world_size > 1 and spec.job.roles[spec.info.role].kind == "elastic":
+                warning += (
+                    ". Raise that limit if a step and a save take longer. If the ranks read "
+                    "should_stop, they may wait in different steps: call agree_to_stop() instead"
+                )
+            self._warn_user(warning)
         self._kill_worker(name)
 
     def _kill_worker(self, name: str) -> None:

@@ -3,7 +3,8 @@
 Begin with `manager.py`, which has the public class.
 
     for users          manager; dcp (for torch.distributed.checkpoint); latest (the job's newest);
-                       commands (the command line), with export, safetensors_files and output
+                       commands (the command line), with export, safetensors_files and output;
+                       random_state (the generators, as an object for a state)
     both kinds         catalog lists and reads the steps, retention decides which stay, layout
                        names their files, and role_folders keeps two roles apart. agreement checks
                        that the ranks find the same step, in a gang through job_store
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from runtime.checkpoint.latest import notify_checkpoint as notify_checkpoint
     from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
     from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
+    from runtime.checkpoint.random_state import RandomState as RandomState
     from runtime.checkpoint.staging import SaveHandle as SaveHandle
     from runtime.storage.backends import LocalBackend as LocalBackend
     from runtime.storage.backends import S3Backend as S3Backend
@@ -53,6 +55,7 @@ _EXPORTS = LazyExports(
             "notify_checkpoint_async",
         ],
         "runtime.checkpoint.manager": ["CheckpointManager"],
+        "runtime.checkpoint.random_state": ["RandomState"],
         "runtime.checkpoint.staging": ["SaveHandle"],
         "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
     },

@@ -13,12 +13,10 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
-import random
 import tempfile
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from accelerate.optimizer import AcceleratedOptimizer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -28,6 +26,7 @@ from transformers.trainer_callback import ExportableState
 from runtime.base import private_names
 from runtime.base.local_shards import is_sharded
 from runtime.checkpoint.manager import CheckpointManager
+from runtime.checkpoint.random_state import read_generators, restore_generators
 from runtime.errors import CheckpointError, MisuseError, join_names
 from runtime.integrations.trainer_resume import (
     count_steps_per_generation,
@@ -204,7 +203,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
 
     def _pass_between_steps(self, event: str, step: int) -> None:
         if self._notes.get("event") == event:
-            _restore_generators(self._notes["generators"], self._trainer.args)
+            restore_generators(self._notes["generators"], _list_accelerators(self._trainer.args))
             self._notes = {}
         if self._interval and step % self._interval == 0 and step > self._last_step:
             self._hold(event, step)
@@ -225,7 +224,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         objects["notes"] = {
             "format": _NOTES_FORMAT,
             "event": event,
-            "generators": _read_generators(trainer.args),
+            "generators": read_generators(_list_accelerators(trainer.args)),
             "trainer_state": _encode_trainer_state(trainer),
             "data": describe_data(trainer),
             "shard_count": self._count_shards(tensors),
@@ -368,25 +367,3 @@ def _list_accelerators(args: TrainingArguments) -> list[torch.device]:
         # A single process may have spread its model or its batches over all GPUs.
         return [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
     return [] if args.device.type == "cpu" else [args.device]
-
-
-def _read_generators(args: TrainingArguments) -> dict[str, Any]:
-    devices = _list_accelerators(args)
-    return {
-        "rank": args.process_index,
-        "python": random.getstate(),
-        "numpy": np.random.get_state(),
-        "torch": torch.get_rng_state(),
-        "devices": [torch.get_device_module(each).get_rng_state(each) for each in devices],
-    }
-
-
-def _restore_generators(saved: dict[str, Any], args: TrainingArguments) -> None:
-    # A new rank has read rank 0's states, and would draw the same numbers.
-    if saved["rank"] != args.process_index:
-        return
-    random.setstate(saved["python"])
-    np.random.set_state(saved["numpy"])
-    torch.set_rng_state(saved["torch"])
-    for device, state in zip(_list_accelerators(args), saved["devices"], strict=False):
-        torch.get_device_module(device).set_rng_state(state, device)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from runtime.base import start_variables
 from runtime.base.checks import check_int
 from runtime.calls import context, time_limit
+from runtime.calls.identity import get_torch_distributed
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo, JobInfo
 from runtime.processes.jobdir import locate_stop_note
@@ -85,10 +86,36 @@ class Worker:
         is expected to end by itself. A worker that never does gets `SystemExit(143)` instead.
 
         In a worker that serves the drivers, it becomes true only when they have returned, or their
-        time is up.
+        time is up. Ranks that train together call `agree_to_stop` instead.
         """
         self._stop_request.mark_watched()
         return self._stop_request.is_requested
+
+    def agree_to_stop(self) -> bool:
+        """Return whether `should_stop` is true in any rank. All ranks get the same answer.
+
+        Ranks learn of a stop at different moments, and one that stopped alone would leave the
+        others waiting. So all ranks of torch's default process group call this once in each step.
+        It is one all-reduce, on the CPU if the group has gloo, and otherwise on the current GPU.
+        Raises `MisuseError` if there are several ranks and no process group.
+        """
+        distributed = get_torch_distributed()
+        if distributed is None:
+            if self._spec.info.world_size > 1:
+                raise MisuseError(
+                    "agree_to_stop() needs a process group: call init_process_group() first. "
+                    "Workers that do not wait for each other can read should_stop"
+                )
+            return self.should_stop
+
+        import torch
+
+        # The config is a text such as "cpu:gloo,cuda:nccl".
+        backends = distributed.get_backend_config()
+        device = "cpu" if "cpu:" in backends else backends.partition(":")[0]
+        votes = torch.tensor(int(self.should_stop), device=device)
+        distributed.all_reduce(votes)
+        return bool(votes.item())
 
     @property
     def stop_event(self) -> threading.Event:

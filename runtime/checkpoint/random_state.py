@@ -1,0 +1,66 @@
+"""Read and restore the global random generators of one rank."""
+
+from __future__ import annotations
+
+import random
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from runtime.base import gpu
+from runtime.calls.identity import identify_rank
+
+
+class RandomState:
+    """The global random generators of Python, numpy, torch and the current GPU.
+
+    Put it into a checkpoint's state, as in `{"model": model, "random": RandomState()}`, and a
+    resumed run draws the same numbers as an uninterrupted one. A rank that is new after a resume
+    on more ranks is seeded anew, so that it draws no other rank's numbers.
+    """
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the present states of this rank's generators."""
+        return read_generators(["cuda"] if gpu.is_cuda_started() else [])
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Set this rank's generators to what `state_dict` has returned."""
+        import torch
+
+        restore_generators(state, ["cuda"] if torch.cuda.is_available() else [])
+
+
+def read_generators(devices: Sequence[Any]) -> dict[str, Any]:
+    """Return the states of the generators on the CPU and on `devices`."""
+    import torch
+
+    # `torch.load` refuses numpy's arrays, unless it may run any pickle.
+    algorithm, keys, *position = np.random.get_state()
+    return {
+        "rank": identify_rank().rank,
+        "python": random.getstate(),
+        "numpy": (algorithm, np.asarray(keys).tolist(), *position),
+        "torch": torch.get_rng_state(),
+        "devices": [torch.get_device_module(each).get_rng_state(each) for each in devices],
+    }
+
+
+def restore_generators(saved: dict[str, Any], devices: Sequence[Any]) -> None:
+    """Restore what `read_generators` has returned. If another rank has saved it, seed anew."""
+    import torch
+
+    rank = identify_rank().rank
+    if saved["rank"] != rank:
+        # The script's own seed will not do: it may be that with which another rank has begun.
+        seed = zlib.crc32(saved["torch"].numpy().tobytes(), rank)
+        random.seed(seed)
+        np.random.seed(seed)
+        torch.manual_seed(seed)
+        return
+    random.setstate(saved["python"])
+    np.random.set_state(saved["numpy"])
+    torch.set_rng_state(saved["torch"])
+    for device, state in zip(devices, saved["devices"], strict=False):
+        torch.get_device_module(device).set_rng_state(state, device)

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from runtime import config
 from runtime.base.aio import background
+from runtime.base.logs import warn_once
 from runtime.base.loop_thread import LoopThread
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.calls.directory import PeerAddress
@@ -22,7 +23,7 @@ from runtime.control.messages import Heartbeat
 from runtime.control.state_machine import ControlRequest
 from runtime.coordinator import access
 from runtime.coordinator.messages import GreetCoordinator, LeaveCoordinator
-from runtime.errors import ConfigError, PeerLostError, RuntimeFault
+from runtime.errors import ConfigError, MisuseError, PeerLostError, RuntimeFault
 from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
@@ -99,7 +100,11 @@ class CoordinatorConnection:
             return
         try:
             await self._client.ask(Heartbeat(dict(self._progress)), self._timeout_s, quiet=True)
-        except RuntimeFault:
+        except RuntimeFault as error:
+            # The coordinator cannot tell a restart from a second worker with the same id. Only the
+            # process that was replaced knows that it is still alive.
+            if isinstance(error, MisuseError):
+                warn_once(logger, f"this process is alive, but the coordinator says: {error}")
             # Fail the requests that wait now. Later ones get a new chance.
             self._heartbeat_failed.set()
             self._heartbeat_failed = asyncio.Event()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from runtime import config
 from runtime.base.checks import check_int, encode_metadata
+from runtime.base.logs import warn_once
 from runtime.base.version import VERSION
 from runtime.calls import context
 from runtime.calls.identity import identify_rank
@@ -22,6 +24,8 @@ from runtime.coordinator.links import ControlLink, CoordinatorLink, JobLink, sha
 from runtime.coordinator.messages import GreetCoordinator, ListRanks, RegisteredRank, RegisterWorker
 from runtime.errors import MisuseError
 from runtime.worker.identity import current_worker
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -73,7 +77,8 @@ class TrainingOrchestrator:
     ) -> str:
         """Take this worker's rank, or a free one, and return the worker's id.
 
-        A process that has registered with the same id is replaced. The arguments are only recorded.
+        A process that has registered with the same id is replaced, and warns if it is still alive.
+        The arguments are only recorded.
         """
         link = self._link
         if isinstance(link, CoordinatorLink):
@@ -86,6 +91,12 @@ class TrainingOrchestrator:
             link.rank = registration.rank
             link.world_size = registration.world_size
             share_link(link)
+        elif (self.rank, self.world_size) != (link.rank, link.world_size):
+            warn_once(
+                log,
+                f"rank={self.rank}, world_size={self.world_size} have no effect in a job, where "
+                f"this worker is rank {link.rank} of {link.world_size}: leave them out",
+            )
         self.rank = link.rank
         self.world_size = link.world_size
         self._is_registered = True
@@ -109,6 +120,12 @@ class TrainingOrchestrator:
             values = {} if epoch is None else {"epoch": epoch}
             current_worker().report(step, **values)
             return
+        if not self._is_registered:
+            warn_once(
+                log,
+                f"{self.worker_id} has sent a heartbeat, but is not registered, so nobody sees it: "
+                "await register_worker() first",
+            )
         arguments = {"step": step, "epoch": epoch, "state": state}
         changes = {key: value for key, value in arguments.items() if value is not None}
         earlier = link.progress.get(self.worker_id, {})

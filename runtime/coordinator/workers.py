@@ -111,7 +111,10 @@ class WorkerRegistry(StateMachine):
         )
         effects.append(self._update_rank_record(running))
         if previous_peer is not None and replaces_process:
-            cause = f"another process has registered as {request.worker_id}"
+            cause = (
+                f"another process has registered as {request.worker_id}; "
+                "give each worker an id of its own"
+            )
             effects.append(Emit(ProcessLost(previous_peer, cause)))
         if not self._list_unregistered_ranks():
             effects.append(Changed(_ALL_REGISTERED_TOPIC))

@@ -101,3 +101,27 @@ async def test_the_latest_checkpoint_is_the_last_one_told_and_outlives_the_run()
         _, of_next_run = await run.register_all(2)
         latest = await of_next_run.latest_checkpoint()
     assert latest[:5] == (100, "/checkpoints/100", 7, {"loss": 0.5}, "worker-0")
+
+
+async def test_a_heartbeat_before_the_registration_is_warned_of_once(caplog):
+    async with coordinator() as run:
+        punctual, early = run.make_worker("punctual"), run.make_worker("early")
+        await punctual.register_worker()
+        await punctual.heartbeat(step=1)
+        await early.heartbeat(step=1)
+        await early.heartbeat(step=2)
+    [warning] = caplog.messages
+    assert "early has sent a heartbeat, but is not registered" in warning
+
+
+async def test_a_living_worker_whose_id_is_taken_says_so(caplog, monkeypatch):
+    monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS", "20")
+    async with coordinator() as run, asyncio.timeout(30):
+        first, second = run.make_worker("twin"), run.make_worker("twin")
+        await first.register_worker()
+        await second.register_worker()
+        await second.wait_barrier("alone")
+        while not caplog.messages:  # noqa: ASYNC110 - the heartbeat's thread writes the log
+            await asyncio.sleep(0.01)
+    [warning] = caplog.messages
+    assert "registered as twin; give each worker an id of its own" in warning

@@ -11,7 +11,7 @@ from typing import Any
 
 from runtime.job import Entry
 from runtime.plan.by_value import Pickler
-from runtime.plan.code import modules
+from runtime.plan.code import modules, torch_settings
 
 _MAX_PICKLE_MIB = 64
 """The size limit of a pickled entry or config."""
@@ -27,7 +27,10 @@ def make_entry(function: Callable[..., Any]) -> Entry:
     target = f"{module}:{name}"
     if modules.is_importable(function):
         return Entry("object", target)
-    return Entry("object", target, code=pickle_for_workers(function))
+    settings = torch_settings.find_changed()
+    with_settings = modules.Deferred(torch_settings.apply_and_return, settings, function)
+    # Code that comes without settings must not make its workers import torch.
+    return Entry("object", target, code=pickle_for_workers(with_settings if settings else function))
 
 
 def pickle_for_workers(value: Any) -> bytes:

@@ -8,6 +8,7 @@ sample comes again only after all others of its source have come.
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,13 +16,17 @@ from numbers import Real
 from typing import Any
 
 from runtime.base.checks import check_int
+from runtime.base.logs import warn_once
 from runtime.calls.identity import identify_rank
 from runtime.datasets.blend_order import WEIGHT_RESOLUTION, BlendOrder
+from runtime.datasets.cursors import OrderedCursor
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
 from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError, join_names
+
+log = logging.getLogger(__name__)
 
 
 def blend(
@@ -223,5 +228,13 @@ def unwrap_dataset(dataset: ShardedDataset, where: str, advice: str) -> SampleSo
     if extras:
         raise MisuseError(
             f"{source.name!r} has {extras[0]}, but {where} a dataset may have only .map(). {advice}"
+        )
+    cursor = dataset._progress.cursor
+    assert isinstance(cursor, OrderedCursor)
+    if cursor.drop_last or (cursor.is_group_explicit and cursor.world > 1):
+        warn_once(
+            log,
+            f"drop_last=, rank= and world_size= of {source.name!r} have no effect {where}, which "
+            "takes all its samples",
         )
     return _MappedSource(source, [function for _, function in dataset._stages])

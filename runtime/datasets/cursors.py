@@ -46,6 +46,8 @@ class Cursor:
     """Tracks how far one rank has read a dataset. Ordered and dynamic mode each have a subclass."""
 
     mode = ""
+    is_peeked = False
+    """True if a loop has taken a single item, and the cursor has not been set since."""
 
     def __init__(self, source: SampleSource, epoch: int) -> None:
         self.source = source
@@ -88,6 +90,7 @@ class Cursor:
         """Go to the beginning of an epoch."""
         self.epoch = epoch
         self.mark = None
+        self.is_peeked = False
         self.jump_count += 1
 
     def acknowledge(self, *, partly: bool = False) -> None:

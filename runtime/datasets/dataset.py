@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from torch.utils.data import IterableDataset, get_worker_info
 
 from runtime.base.checks import check_int
+from runtime.base.logs import warn_once
 from runtime.base.pickles import pickle_by_public_name
 from runtime.datasets.cursors import Cursor, ReadTask
 from runtime.datasets.file_source import FileSource
@@ -17,6 +19,8 @@ from runtime.datasets.progress import ReadProgress
 from runtime.datasets.registry import DatasetRegistry, look_up
 from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import MarkedItems, Stage, read_items
+
+log = logging.getLogger(__name__)
 
 
 @pickle_by_public_name
@@ -29,6 +33,9 @@ class ShardedDataset(IterableDataset[Any]):
     of the data-parallel group; for a map-style dataset also `shuffle` and `seed`.
     "dynamic": ranks lease the shards of files as they need them, and `batch_size` is one rank's.
     Its option is `alone`. `mix` says how many shards of files are shuffled together.
+
+    In ordered mode, only a `loader` gives all ranks equally many batches. The workers of a plain
+    `DataLoader` do not report what was consumed, so after a `break` they start again.
     """
 
     def __init__(
@@ -52,6 +59,10 @@ class ShardedDataset(IterableDataset[Any]):
         else:
             # A rank has only the shard that it has leased, so it can neither mix nor read ahead.
             source = FileSource(files.name, files.index, mix=1)
+        # A shuffled map-style dataset is mixed as a whole, and 16 is the default.
+        is_unmixed = isinstance(source, FileSource) and source.describe()["mix"] == 1
+        if is_unmixed and mix not in (1, 16):
+            warn_once(log, f"mix={mix} needs ordered mode and register(..., shuffle=True) to act")
 
         self._size = None if batch_size is None else check_int("batch_size", batch_size, 1)
         self._stages: tuple[Stage, ...] = ()

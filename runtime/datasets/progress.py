@@ -54,6 +54,9 @@ class ReadProgress:
     have copies. For them the cursor is mirrored in shared memory.
     """
 
+    _has_looped = False
+    """True once a loop has asked for a second item."""
+
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor
         self._open_loops = weakref.WeakSet[Any]()
@@ -209,6 +212,8 @@ class ReadProgress:
         self._stages = stages
         self._leave_exhausted_epoch()
         self._compare_source_across_ranks()
+        groups.check_model_parallelism(self._cursor)
+        follows_peek = self._cursor.is_peeked
         while True:
             self.move()
             cursor = self._cursor
@@ -218,8 +223,11 @@ class ReadProgress:
                 for mark, item in items:
                     cursor.mark = mark
                     cursor.in_step &= in_step
+                    cursor.is_peeked = not self._has_looped
                     yield item
                     cursor.acknowledge()
+                    if cursor.is_peeked:
+                        self._note_first_loop(follows_peek)
             if cursor.jump_count != jumps:
                 continue
             self._warn_of_empty_loop()
@@ -302,6 +310,21 @@ class ReadProgress:
         ):
             groups.check_agreement(cursor, self._unchecked_source_number)
             self._unchecked_source_number = None
+
+    def _note_first_loop(self, follows_peek: bool) -> None:
+        """Record that a loop has come back for a second item, and warn if it has missed the first.
+
+        Only now is a peek told from a program that takes each batch with `next(iter(loader))`.
+        """
+        self._has_looped = True
+        self._cursor.is_peeked = False
+        if follows_peek:
+            log.warning(
+                "this loop over %r lacks what was taken before it, as by next(iter(loader)), since "
+                "a loop continues where the last one stopped. After a peek, call "
+                "loader.dataset.reset(), and only then restore a checkpoint",
+                self.source.name,
+            )
 
     def _warn_of_empty_loop(self) -> None:
         """Warn if a loop was empty because it resumed at the very end of an epoch.

@@ -187,3 +187,30 @@ def test_a_loader_can_be_pickled_for_a_spawned_rank():
 def test_the_sampler_gives_what_that_of_torchs_loader_of_a_stream_gives():
     torch_sampler = DataLoader(ShardedDataset(ALL)).sampler
     assert list(islice(loader(ALL).sampler, 3)) == list(islice(torch_sampler, 3))
+
+
+def test_a_loop_that_lacks_a_peeked_batch_warns_once(caplog):
+    batches = loader(ALL, 5, collate_fn=list)
+    next(iter(batches))
+    batches.set_epoch(0)
+    assert list(chain(*batches)) == ALL[5:]
+    assert list(chain(*batches)) == ALL
+    [warning] = caplog.messages
+    assert "call loader.dataset.reset()" in warning
+
+
+@pytest.mark.parametrize(
+    "begin",
+    [
+        lambda batches: (next(iter(batches)), batches.dataset.reset()),
+        lambda batches: (next(iter(batches)), batches.load_state_dict(batches.state_dict())),
+        lambda batches: (list(islice(batches, 3)), next(iter(batches))),
+        lambda batches: [next(iter(batches)) for _ in range(len(batches))],
+    ],
+    ids=["reset", "restored", "in parts", "one by one"],
+)
+def test_a_loop_that_lacks_nothing_is_quiet(begin, caplog):
+    batches = loader(ALL, 5, collate_fn=list)
+    begin(batches)
+    assert list(chain(*batches))[-1] == ALL[-1]
+    assert caplog.messages == []

@@ -1,0 +1,35 @@
+"""The ranks that share a dataset, as rank 2 of a process group whose other ranks do not run."""
+
+import sys
+
+import pytest
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.testing._internal.distributed.fake_pg import FakeStore
+
+from runtime.datasets import groups
+from runtime.datasets.cursors import OrderedCursor, ReaderGroup
+from runtime.datasets.map_source import MapSource
+
+
+@pytest.fixture
+def _process_group(monkeypatch):
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # torch replaces it.
+    dist.init_process_group("fake", store=FakeStore(), rank=2, world_size=4)
+    yield
+    dist.destroy_process_group()
+    groups._warn_of_model_parallel_mesh.cache_clear()
+
+
+@pytest.mark.usefixtures("_process_group")
+def test_ranks_that_need_one_batch_and_get_several_are_warned_once(caplog):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+    source = MapSource(range(8), seed=None)
+    data_parallel = ReaderGroup(mesh["dp"].get_local_rank(), 2, is_explicit=True)
+    groups.check_model_parallelism(OrderedCursor(source, 0, data_parallel, drop_last=False))
+    assert caplog.messages == []
+
+    for _ in range(2):
+        groups.check_model_parallelism(OrderedCursor(source, 0, ReaderGroup(2, 4), drop_last=False))
+    [warning] = caplog.messages
+    assert "rank= and world_size= of the data-parallel dimension" in warning

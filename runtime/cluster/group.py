@@ -90,7 +90,8 @@ class WorkerGroup:
       `cuda:LOCAL_RANK`, as under torchrun. accelerate and the `Trainer` of transformers need that.
 
     Its attributes are `name`, `world_size` and `dp_size` (the number of tied groups). A group that
-    is sent to a worker arrives there as a `RoleGroup`.
+    is sent to a worker arrives there as a `RoleGroup`. `async def` methods run on a thread of their
+    own, which has the grad mode that the constructor leaves, but not torch's default device.
 
     A tied worker sees its own GPU first, and then those of the workers that it is tied to. If the
     class has a static method `configure_worker(num_gpus, bundle_indices, num_gpus_per_node)`, that
@@ -349,7 +350,8 @@ class WorkerGroup:
         Workers that share a process group all restart, also if they are only out of step.
 
         Before that, calls to a single rank still reach one that is in no call, so that it can save
-        its state without a collective. Only the collectives of `torch.distributed` are counted. A
+        its state without a collective. Only the collectives of `torch.distributed` are counted, in
+        the program's calls to several ranks: not those in streams or in calls from other workers. A
         rank that waits in another library's looks slow, and gets 5 s to finish here.
         """
         return self._supervisor.restart()

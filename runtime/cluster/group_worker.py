@@ -19,6 +19,7 @@ from typing import Any
 
 from runtime.base import gpu, ranks
 from runtime.base.annotations import read_signature
+from runtime.base.imports import get_imported
 from runtime.base.messages import decode, encode
 from runtime.calls import context, user_loop
 from runtime.calls.method import peer_loop_rpc, runtime_rpc
@@ -97,12 +98,19 @@ class GroupWorker:
         args, kwargs = fetch_values(list(args), kwargs)
         own_gpu = gpu.get_selected()
         user_loop.restore_on_main_thread()
-        with _warn_of_variables_set_after_cuda_start():
-            instance = self._user_class(*args, **kwargs | self._configured_kwargs)
+        try:
+            with _warn_of_variables_set_after_cuda_start():
+                instance = self._user_class(*args, **kwargs | self._configured_kwargs)
+        except Exception as error:
+            _explain_missing_gpu("__init__", error)
+            raise
         after_call = report_memory if self._settings.monitor_memory else None
-        self._hosted_object = HostedObject(instance, after_call=after_call)
+        self._hosted_object = HostedObject(
+            instance, on_error=_explain_missing_gpu, after_call=after_call
+        )
         gpu.adopt_main_threads_choice()
         _warn_if_gpu_changed(own_gpu)
+        _copy_grad_mode_to_user_loop()
 
         names = list_public_methods(instance)
         for name in names:
@@ -206,6 +214,24 @@ def _select_gpu(device: str) -> None:
         gpu.select(visible_devices.index(device))
     else:
         gpu.select(int(os.environ["LOCAL_RANK"]) % count)
+
+
+def _explain_missing_gpu(method: str, error: BaseException) -> None:
+    """Add to CUDA's error for a device that does not exist which GPU a worker has."""
+    # torch has no class for this error, and before 2.9 no code.
+    if isinstance(error, RuntimeError) and "invalid device ordinal" in str(error):
+        error.add_note(
+            f'In a WorkerGroup, {method}() finds its GPU as "cuda", not as cuda:LOCAL_RANK. For '
+            "accelerate, Trainer and other code that was written for torchrun, give the group "
+            "rank_based_gpu_selection=True"
+        )
+
+
+def _copy_grad_mode_to_user_loop() -> None:
+    """Switch gradients off for `async def` methods if the constructor has, on its own thread."""
+    torch = get_imported("torch")
+    if torch is not None and not torch.is_grad_enabled():
+        user_loop.get().call_soon_threadsafe(torch.set_grad_enabled, False)
 
 
 def _warn_if_gpu_changed(own_gpu: int | None) -> None:

@@ -382,7 +382,11 @@ class GroupSupervisor:
             self._restarts_left += 1
             return
         log.warning(
-            "%s: rank %s is restarted; %d restarts are left", self.name, ranks, self._restarts_left
+            "%s: rank %s is restarted; %d restarts are left. Only the constructor has run again: "
+            "what later calls had loaded or trained is lost, unless the constructor restores it",
+            self.name,
+            ranks,
+            self._restarts_left,
         )
 
     def _watch_for_deaths(self, ranks: Sequence[int]) -> None:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from runtime.base.checks import check_int
+from runtime.base.logs import warn_once
 from runtime.cluster.columns import is_pandas
 from runtime.cluster.packing import round_up
 from runtime.errors import MisuseError
@@ -65,6 +66,12 @@ def read_token_budget(
     algorithm = settings.get("algorithm", "best_fit_decreasing")
     if algorithm not in _PACKING_ALGORITHMS:
         raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_PACKING_ALGORITHMS)}")
+    if is_packed and algorithm not in ("concatenative", "best_fit_decreasing"):
+        warn_once(
+            log,
+            f"algorithm={algorithm!r} packs as 'best_fit_decreasing' here, so other rows share a "
+            "micro-batch than in NeMo RL: write that name instead",
+        )
     order = settings.get("microbatch_order")
     if order not in (None, "packer", "largest_first"):
         raise MisuseError(f"microbatch_order={order!r}: allowed are packer, largest_first")

@@ -244,6 +244,24 @@ def test_a_process_group_compresses_gradients_and_restarts_as_one(run):
     """)
 
 
+def test_settings_of_torch_reach_async_methods_and_a_missing_gpu_is_explained(run):
+    run("""
+    import torch
+    torch.set_default_dtype(torch.bfloat16)
+    class Engine:
+        def __init__(self):
+            torch.set_grad_enabled(False)
+        async def describe(self):
+            return torch.ones(1).dtype, torch.is_grad_enabled()
+        def use_other_gpu(self):
+            raise RuntimeError("CUDA error: invalid device ordinal")
+    g = WorkerGroup(VirtualCluster([1]), Engine)
+    assert g.run_rank_0("describe") == (torch.bfloat16, False)
+    error = raises(WorkerFailureError, g.run_all_workers_single_data, "use_other_gpu").value
+    assert "rank_based_gpu_selection=True" in error.__cause__.remote_traceback
+    """)
+
+
 def test_the_example_learns(write, shell):
     # On all 7,695 questions, the warm-up alone would take a minute.
     program = """

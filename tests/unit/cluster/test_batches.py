@@ -311,3 +311,12 @@ def test_a_batch_is_joined_while_another_thread_imports_a_library(monkeypatch, l
     monkeypatch.setitem(sys.modules, library, half_imported)
     joined = BatchedDataDict.from_batches([{"x": [1]}, {"x": [2]}])
     assert joined["x"] == [1, 2]
+
+
+def test_an_algorithm_that_another_stands_in_for_is_warned_of_once(caplog):
+    batch = BatchedDataDict(lengths=torch.tensor([3, 2]))
+    limits = {"max_tokens_per_microbatch": 8, "input_lengths_key": "lengths"}
+    for algorithm in ("best_fit_decreasing", "first_fit_shuffle", "first_fit_shuffle"):
+        batch.shard_by_batch_size(1, sequence_packing_args=limits | {"algorithm": algorithm})
+    [warning] = caplog.messages
+    assert "'first_fit_shuffle' packs as 'best_fit_decreasing'" in warning

@@ -49,6 +49,12 @@ class RoleGroup(Sequence[RoleActor]):
 
     Indexing gives a `RoleActor`, and slicing gives a group. A method is given by name or as a
     function. Arguments that cannot be sent raise `MisuseError` before anything is sent.
+
+    Once a host is declared lost, its late calls are refused. But what a killed process on a healthy
+    host had sent still arrives, perhaps after the first calls of its replacement.
+
+    A future gives its owner the same object at each `result()`. Whoever is passed the future gets
+    that object as it is when it is first passed on.
     """
 
     _affinity: Affinity | None = None

@@ -362,7 +362,8 @@ class WorkerGroup:
         """Wait `timeout` seconds for running calls, and then end the workers.
 
         All workers run `cleanup_method` first. `force` kills them at once instead. Return False if
-        work was cut off, or if `cleanup_method` or a worker's last checkpoint has failed.
+        work was cut off, or if `cleanup_method` or a worker's last checkpoint has failed. A call
+        that never ends, such as a serving loop, counts as cut off unless its future is cancelled.
         """
         if not lifetimes.is_registered(self._supervisor):
             return True

@@ -177,7 +177,10 @@ def _end_dropped_group_if_idle(supervisor: GroupSupervisor) -> bool:
     if supervisor.owns_queues():  # Others reach a queue by its name.
         return True
     if not supervisor.was_called:  # It may have been meant to work in the background.
-        log.warning("the group %s is ended, since nothing refers to it any more", supervisor.name)
+        log.warning(
+            "the group %s is ended, since nothing refers to it any more: keep it in a variable",
+            supervisor.name,
+        )
     shut_down_implicitly([supervisor], force=supervisor.is_stranded)
     return True
 

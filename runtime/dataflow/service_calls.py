@@ -102,7 +102,7 @@ class ServiceManager:
                 text = f"{call.service}.{call.method}() has not answered within {timeout:g} s"
                 if not patient:
                     text += ", the wait for its turn or its restart included"
-                raise Timeout(text, timeout)
+                raise Timeout(f"{text}. To wait longer, give the call a timeout=", timeout)
         return unpack(answer.result())
 
 

@@ -114,7 +114,11 @@ class ShardedDataset(IterableDataset[Any]):
         self._progress.load(state)
 
     def reset(self) -> None:
-        """Go back to the beginning of epoch 0, as `load_state_dict` would."""
+        """Go back to the beginning of epoch 0, as `load_state_dict` would.
+
+        In dynamic mode the record of finished shards survives restarts, so a trainer that finds no
+        checkpoint calls this.
+        """
         self._progress.move(lambda cursor: cursor.reset())
 
     def close(self) -> None:

@@ -42,8 +42,9 @@ def loader(
 
     Its length is that of a whole epoch, also after a resume. A worker process that dies is
     replaced, until three have died at the same batch. Workers are seeded for each step from the
-    position and the seed of `generator`, or else torch's. Tensor-parallel ranks leave out torch's
-    seed, so that they augment their batch in the same way.
+    position and the seed of `generator`, or else torch's when the loader is made. With that seed
+    and the same number of ranks, a resume repeats their augmentations. Tensor-parallel ranks leave
+    out torch's seed, so that they augment their batch in the same way.
 
     Under accelerate, `dispatch_batches` and `even_batches` have no effect on it, and a gather after
     the loop needs equal shapes. Under Lightning's `limit_train_batches`, each epoch continues where

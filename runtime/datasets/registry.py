@@ -139,7 +139,8 @@ class DatasetRegistry:
 
         Every rank may call it. One of them reads the files, unless `total_samples` is given, and a
         bad row is a `DatasetError`. The same facts again change nothing; others make a new
-        version, but ranks that disagree are a `MisuseError`.
+        version, but ranks that disagree are a `MisuseError`. A file that is edited later is read on
+        with a warning if it keeps its size and number of samples, and else is a `DatasetError`.
 
         A folder gives its files with the format's extension, also in subfolders, except for names
         that begin with "." or "_". Splits follow from the names of files and folders as in

@@ -62,7 +62,10 @@ class QueueName:
             # An owner that reads from its own queue has chosen to leave the rest.
             if lost_count and not server.is_read_by_owner:
                 logger.warning(
-                    "%d items of queue %r are lost: nobody has got them", lost_count, self._name
+                    "%d items of queue %r are lost: nobody has got them. The job ends when all "
+                    "drivers have returned, so let a driver wait for the queue's readers",
+                    lost_count,
+                    self._name,
                 )
             raise
 

@@ -101,6 +101,10 @@ class DataQueue(Generic[T]):
     - If only the connection to the owner breaks, a `put` raises `PeerLostError`. Nobody knows then
       whether its items went in.
 
+    After a resume, items that came from undone weights are dropped if their producer has the
+    `WeightReceiver`, and the consumer has the `WeightSender` and passes `min_version`. Otherwise
+    that consumer warns of items that are ahead of it. The versions of `broadcast` are not checked.
+
     Only the owner's `size`, `max_bytes` and `lease_s` count. `size` bounds the number of items, and
     `max_bytes` (None: no bound) their encoded size. The bounds are exceeded by items that come
     back, and by those that a get needs to reach its `min_size`. A lease lasts `lease_s` seconds

@@ -12,6 +12,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from runtime.base import private_names
+from runtime.base.annotations import read_annotations
 
 _FSDP2_PACKAGES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
 """Where torch has `FSDPModule`. Version 2.5 has it only in the second."""
@@ -57,6 +58,19 @@ def list_groups(module: Any) -> list[Any]:
     for group in groups:
         require(group, "fsdp_params", "wait_for_unshard", "reshard")
     return groups
+
+
+def get_gathered_form(parameter: Any) -> Any:
+    """Return the gathered form of one of FSDP2's parameters, or None before the first gather."""
+    gathered = getattr(parameter, "_unsharded_param", None)
+    if gathered is None and not _declares_gathered_form(parameter.__class__):
+        require(parameter, "_unsharded_param")
+    return gathered
+
+
+@functools.cache
+def _declares_gathered_form(kind: type) -> bool:
+    return any("_unsharded_param" in read_annotations(base) for base in kind.__mro__)
 
 
 def _find_module_base() -> Any:

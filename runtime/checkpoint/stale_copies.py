@@ -21,8 +21,7 @@ def refuse_gathered_parameters(targets: Iterable[tuple[Path, Any]]) -> None:
     paths = {id(tensor): path for path, tensor in targets if is_torch_instance(tensor, "Parameter")}
     groups = fsdp_groups.iter_all_groups() if paths else ()
     for owner in (owner for group in groups for owner in group.fsdp_params):
-        # FSDP2 sets this attribute at the first gather.
-        gathered = getattr(owner, "_unsharded_param", None)
+        gathered = fsdp_groups.get_gathered_form(owner)
         if id(gathered) in paths:
             raise MisfitError(
                 f"{format_path(paths[id(gathered)])} is FSDP2's gathered copy of a parameter, so "

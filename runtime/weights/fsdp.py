@@ -8,7 +8,6 @@ could go on with its old ones.
 
 from __future__ import annotations
 
-import functools
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -16,7 +15,6 @@ from typing import Any
 import torch
 
 from runtime.base import fsdp_groups
-from runtime.base.annotations import read_annotations
 from runtime.base.local_shards import find_storage
 from runtime.errors import MisuseError
 
@@ -62,7 +60,7 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
 
     for group in groups:
         for parameter in group.fsdp_params:
-            gathered = find_storage(_get_gathered_form(parameter))
+            gathered = find_storage(fsdp_groups.get_gathered_form(parameter))
             if gathered in names_by_storage:
                 name = names_by_storage[gathered]
                 raise MisuseError(
@@ -72,19 +70,6 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
         shards = [parameter.sharded_param for parameter in group.fsdp_params]
         if any(find_storage(shard) in names_by_storage for shard in shards):
             _reshard_group(group)
-
-
-def _get_gathered_form(parameter: Any) -> Any:
-    """Return the gathered form of one of FSDP2's parameters, or None before the first gather."""
-    gathered = getattr(parameter, "_unsharded_param", None)
-    if gathered is None and not _declares_gathered_form(parameter.__class__):
-        fsdp_groups.require(parameter, "_unsharded_param")
-    return gathered
-
-
-@functools.cache
-def _declares_gathered_form(kind: type) -> bool:
-    return any("_unsharded_param" in read_annotations(base) for base in kind.__mro__)
 
 
 def _reshard_group(group: Any) -> None:

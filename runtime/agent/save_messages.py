@@ -55,6 +55,10 @@ class SaveOrder(Message, tag="save"):
     """The last bytes of the memory while it has this state. If set, the agent keeps the memory."""
     generation: int = 0
     """How often the trainer has saved a step that was not above its last one on this path."""
+    job: str = ""
+    """The job that has claimed the folder (`checkpoint/claims.py`), or "" outside of a job."""
+    notes: str = "{}"
+    """What the manifest is to say of how the script was set up, as JSON."""
 
 
 class StopHolding(Message, tag="stop holding"):

@@ -11,10 +11,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from runtime.base.logs import warn_once
 from runtime.checkpoint import manifests
 from runtime.checkpoint.layout import PARTS_FOLDER_NAME, name_manifest
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
+from runtime.checkpoint.settings import describe_changes, read_built_settings
 from runtime.errors import CheckpointCorrupt, CheckpointError
 
 log = logging.getLogger(__name__)
@@ -143,7 +145,7 @@ class Catalog:
             try:
                 manifest = self.read_manifest(step)
                 self.last_restored = RestoredStep(step, manifest.get("held", False))
-                return StateRestorer(store, manifest, rank, world).restore(target)
+                state = StateRestorer(store, manifest, rank, world).restore(target)
             except CheckpointCorrupt as error:
                 if step not in manifests.list_steps(store):
                     raise CheckpointError(
@@ -157,6 +159,18 @@ class Catalog:
                         "lets all ranks go on from the step before"
                     )
                 raise
+
+        notes = manifest.get("notes", {})
+        changes = describe_changes(notes.get("settings", {}), read_built_settings(state))
+        # The notes are those of one rank, and another pipeline stage has other optimizers.
+        if changes and notes["rank"] % world == rank:
+            warn_once(
+                log,
+                f"restore() has put back settings from {self.path} that the script now builds "
+                "differently. To apply the new ones, write after restore():\n    "
+                + "\n    ".join(changes),
+            )
+        return state
 
     def _verify_state(self, step: int) -> None:
         """Raise `CheckpointCorrupt` unless a state's bytes are intact and its tensors whole."""

@@ -1,6 +1,6 @@
 """Run the commands `peer-runtime ckpt ls`, `verify`, `export` and `rm`.
 
-Only the export of a state imports torch.
+`CheckpointManager.export` shares `export_step`. Only the export of a state imports torch.
 """
 
 from __future__ import annotations
@@ -148,48 +148,56 @@ def _remove_steps(catalog: Catalog, arguments: Namespace) -> int:
 
 
 def _export_step(catalog: Catalog, arguments: Namespace) -> int:
-    """Write the given step, or the newest, to a local file or folder."""
-    step = catalog.list_steps()[-1] if arguments.step is None else arguments.step
     out = arguments.out
-    if "://" in out:
-        raise MisuseError(f"{out}: export writes a local file")
-    if arguments.max_shard_size is not None and not _is_folder(out):
-        raise MisuseError(f"--max-shard-size is for a folder: end its name with a slash, {out}/")
-    try:
-        if step in catalog.list_state_steps():
-            _export_state(catalog, step, arguments)
-        else:
-            _export_bytes(catalog, step, arguments)
-    except OSError as error:
-        if error.errno is None:
-            raise  # There is no such step.
-        raise CheckpointError(f"cannot write {out}: {error.strerror}") from None
+    step = export_step(
+        catalog, out, arguments.step, arguments.key, arguments.dtype, arguments.max_shard_size
+    )
+    if not _is_folder(out) and not os.path.splitext(out)[1] and step in catalog.list_state_steps():
+        _print_output_line(
+            f"{out} is a file for torch.load; for a folder that from_pretrained reads, end the "
+            "name with a slash"
+        )
     _print_output_line(f"step {step} is in {out}")
     return 0
 
 
-def _export_state(catalog: Catalog, step: int, arguments: Namespace) -> None:
-    """Export a state in the form that the name of the output asks for."""
-    from runtime.checkpoint.export import Export  # This imports torch.
+def export_step(
+    catalog: Catalog,
+    out: str,
+    step: int | None,
+    key: str | None,
+    dtype: Any,
+    max_shard_bytes: int | None = None,
+) -> int:
+    """Write the given step, or the newest, in the form that the name `out` asks for. Return it."""
+    step = max(catalog.list_steps(), default=0) if step is None else step
+    if "://" in out:
+        raise MisuseError(f"{out}: export writes a local file")
+    if max_shard_bytes is not None and not _is_folder(out):
+        raise MisuseError(f"--max-shard-size is for a folder: end its name with a slash, {out}/")
+    try:
+        if step in catalog.list_state_steps():
+            from runtime.checkpoint.export import Export  # This imports torch.
 
-    export = Export(catalog, step, arguments.key, arguments.dtype)
-    if _is_folder(arguments.out):
-        export.write_folder(arguments.out, arguments.max_shard_size or _MAX_SHARD_BYTES)
-    elif _is_safetensors(arguments.out):
-        export.write_safetensors(arguments.out)
-    else:
-        export.write_torch_file(arguments.out)
-        if not os.path.splitext(arguments.out)[1]:
-            _print_output_line(
-                f"{arguments.out} is a file for torch.load; for a folder that from_pretrained "
-                "reads, end the name with a slash"
-            )
+            export = Export(catalog, step, key, dtype)
+            if _is_folder(out):
+                export.write_folder(out, max_shard_bytes or _MAX_SHARD_BYTES)
+            elif _is_safetensors(out):
+                export.write_safetensors(out)
+            else:
+                export.write_torch_file(out)
+        else:
+            _export_bytes(catalog, step, out, wants_tensors=bool(key or dtype))
+    except OSError as error:
+        if error.errno is None:
+            raise  # There is no such step.
+        raise CheckpointError(f"cannot write {out}: {error.strerror}") from None
+    return step
 
 
-def _export_bytes(catalog: Catalog, step: int, arguments: Namespace) -> None:
+def _export_bytes(catalog: Catalog, step: int, out: str, *, wants_tensors: bool) -> None:
     """Export a checkpoint of bytes as it is, and refuse the options for tensors."""
-    out = arguments.out
-    wants_tensors = arguments.key or arguments.dtype or _is_safetensors(out) or _is_folder(out)
+    wants_tensors = wants_tensors or _is_safetensors(out) or _is_folder(out)
     if wants_tensors and step in catalog.series.list_steps():
         raise MisuseError(
             f"step {step} was saved as bytes, which are exported as they are: "

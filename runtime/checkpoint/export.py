@@ -43,11 +43,11 @@ class KeySelection(NamedTuple):
 class Export:
     """Exports one step, or one entry of it, as a folder, a safetensors file or a file of torch."""
 
-    def __init__(self, catalog: Catalog, step: int, key: str | None, dtype: str | None) -> None:
+    def __init__(self, catalog: Catalog, step: int, key: str | None, dtype: Any) -> None:
         self._catalog = catalog
         self._action = f"export step {step}"
         self._manifest = catalog.read_manifest(step)
-        self._dtype: torch.dtype | None = getattr(torch, dtype) if dtype else None
+        self._dtype: torch.dtype | None = getattr(torch, dtype) if isinstance(dtype, str) else dtype
         with catalog.use_store(self._action) as store:
             self._step = SavedStep(store, self._manifest)
             self._selection = KeySelection(rank=0, path=())

@@ -12,7 +12,8 @@ A checkpoint of a state is a folder of parts and a manifest:
     checkpoint-<step>.<token>.parts/rank<k>.bin   the last of several has the step's summary
     checkpoint-<step>.manifest.json
 
-`role_folders.py` adds `.role` and `role=<role>/`. All other names belong to the user.
+`role_folders.py` adds `.role` and `role=<role>/`, and `claims.py` adds `.job`. All other names
+belong to the user.
 """
 
 from __future__ import annotations

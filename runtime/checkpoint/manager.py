@@ -9,6 +9,7 @@ saves before it. The failure of a background save is logged at once. It is raise
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import time
@@ -30,7 +31,15 @@ from runtime.base.serial import SerialExecutor
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context, peer_loop
 from runtime.calls.identity import get_torch_distributed
-from runtime.checkpoint import agreement, background_saves, compress, lone_shards, stale_copies
+from runtime.checkpoint import (
+    agreement,
+    background_saves,
+    claims,
+    commands,
+    compress,
+    lone_shards,
+    stale_copies,
+)
 from runtime.checkpoint.catalog import Catalog, RestoredStep
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
@@ -41,6 +50,7 @@ from runtime.checkpoint.identity import (
 )
 from runtime.checkpoint.role_folders import warn_of_folders_of_ranks
 from runtime.checkpoint.series import Series
+from runtime.checkpoint.settings import read_built_settings
 from runtime.checkpoint.staging import (
     SaveHandle,
     SaveOptions,
@@ -219,8 +229,14 @@ class CheckpointManager:
             lone_shards.refuse_or_warn(self._catalog, partial_tensor)
             self._has_checked_lone_shards = True
 
+        if is_alone or saver.rank == 0:
+            claims.claim_folder(self._store)
         options = SaveOptions(
-            self._address, self._find_roles(), self._keep_last_n, encode_metadata(metadata)
+            self._address,
+            self._find_roles(),
+            self._keep_last_n,
+            encode_metadata(metadata),
+            json.dumps({"rank": saver.rank, "settings": read_built_settings(state)}),
         )
         if not durable:
             with waits.Wait(_describe_copying):
@@ -289,6 +305,8 @@ class CheckpointManager:
                 f"restore() takes a state, not the path {state}: "
                 "CheckpointManager(folder) says where, and step= which"
             )
+        # Also a first run, which finds no checkpoint, has to know how its optimizers were built.
+        read_built_settings(state, is_new=True)
         self._wait_for_state_saves()
         step = _check_optional_step(step)
         agreement.check_ranks_agree(self._catalog, takes_newest=step is None)
@@ -301,6 +319,31 @@ class CheckpointManager:
         self._add_to_statistics(loads=1)
         return state
 
+    def export(
+        self,
+        target: str | os.PathLike[str],
+        *,
+        key: str | None = None,
+        step: int | None = None,
+        dtype: Any = None,
+    ) -> None:
+        """Write a saved state, or its entry `key`, with whole tensors, as `ckpt export` does.
+
+        `target` is a local file if it ends with ".safetensors", or with ".pt", ".pth" or ".bin" for
+        `torch.load`. Any other is a folder of weights for `from_pretrained`. `dtype`, such as
+        `torch.bfloat16`, converts floating-point tensors. `step` is by default the one that this
+        process has saved last, which must be durable, or else the highest.
+
+        Rank 0 waits for the saves in the background, and writes. Other ranks may call this too:
+        they write nothing, and do not wait for rank 0.
+        """
+        self.wait_sync()
+        if identify_saver().rank == 0:
+            step = self._stager.last_step if step is None else check_int("step", step, 0)
+            is_file = os.fspath(target).lower().endswith((".safetensors", ".pt", ".pth", ".bin"))
+            out = os.fspath(target) if is_file else os.path.join(target, "")
+            commands.export_step(self._catalog, out, step, key, dtype)
+
     def dcp_writer(self, step: int) -> Any:
         """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`.
 
@@ -310,6 +353,7 @@ class CheckpointManager:
 
         self._wait_for_state_saves()
         step = check_int("step", step, 0)
+        claims.claim_folder(self._store)
         agreement.note_save(self._path, step)
         return DcpWriter(self._address, step, self._keep_last_n, find_shared_folder_roles())
 
@@ -439,6 +483,7 @@ class CheckpointManager:
         return len(frozen), partial(self._write_bytes, step, memoryview(frozen))
 
     def _write_bytes(self, step: int, data: memoryview) -> SaveResult:
+        claims.claim_folder(self._store)
         agreement.note_save(self._path, step)
         self._warn_if_another_actor_saves_here()
         result = self._series.commit(step, data)
@@ -514,6 +559,7 @@ class CheckpointManager:
     # Reading
 
     def _load_bytes(self, step: int | None) -> bytes:
+        self._check_claim()
         agreement.check_ranks_agree(self._catalog, takes_newest=step is None, may_be_bytes=True)
         if step == 0:
             self._catalog.warn_of_later_steps()
@@ -538,6 +584,13 @@ class CheckpointManager:
         """Wait for this process's last `save`, and for those that dead trainers have left."""
         get_stager(self._path).wait()
         wait_for_earlier_saves(self._path)
+        self._check_claim()
+
+    def _check_claim(self) -> None:
+        """Raise if the job has lost the folder. In a restarted worker, renew the job's claim."""
+        job = claims.identify_job()
+        if claims.check_claim(self._store, job).get("job") == job and identify_saver().rank == 0:
+            claims.claim_folder(self._store)
 
     def _get_rank_and_world(self) -> tuple[int, int]:
         saver = identify_saver()

@@ -38,7 +38,7 @@ from runtime.base.aio import signal_first_done
 from runtime.base.futures import SafeFuture, wait_for_any
 from runtime.base.wait_records import OpenWait
 from runtime.calls.identity import count_local_ranks
-from runtime.checkpoint import background_saves
+from runtime.checkpoint import background_saves, claims
 from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT, wait_for_earlier_saves
 from runtime.checkpoint.identity import SaverIdentity, identify_saver
 from runtime.checkpoint.memory import StagingMemory
@@ -147,6 +147,7 @@ class SaveOptions(NamedTuple):
     roles: Roles | None
     keep_last_n: int | None
     metadata: str
+    notes: str
 
 
 class SaveResult(NamedTuple):
@@ -307,6 +308,8 @@ class Stager:
             roles=options.roles,
             keep_last_n=options.keep_last_n,
             metadata=options.metadata,
+            job=claims.identify_job(),
+            notes=options.notes,
             blobs=snapshot.blobs,
             steps_in_progress=[],
             env=dict(os.environ),

@@ -28,7 +28,7 @@ from runtime.agent.save_messages import (
     unpack_line,
 )
 from runtime.base.messages import AnswerT, find_answer_type
-from runtime.checkpoint import manifests
+from runtime.checkpoint import claims, manifests
 from runtime.checkpoint.blobs import make_room_for_table, seal, strip_table
 from runtime.checkpoint.index import INDEX
 from runtime.checkpoint.layout import name_part, name_parts_folder
@@ -216,6 +216,10 @@ class PartWriter:
 
     def _write_until_outcome(self, report: Callable[[PartDurable], object]) -> SaveOutcome:
         """Do each stage of the save, until the commit state machine answers with the outcome."""
+        if self._order.is_held:
+            from runtime.checkpoint.divergence import refuse_diverged_state  # This imports numpy.
+
+            refuse_diverged_state(self._memory, self._order.blobs)
         self._prepare_store()
         blobs = self._offer_blobs()
         # The commits divide the writing, so that a blob which several ranks have is written once.
@@ -297,7 +301,10 @@ class PartWriter:
             "ranks": draft.ranks,
             "blobs": draft.blobs,
             "folder": self._folder,
+            "notes": json.loads(self._order.notes),
         }
+        # The claim is in the folder that the program has named, above that of a role.
+        claims.check_claim(open_store(self._order.address), self._order.job)
         size, self._expired_count = manifests.commit(
             self._store, manifest, self._order.keep_last_n, is_held=self._order.is_held
         )

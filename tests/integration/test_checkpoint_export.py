@@ -2,7 +2,9 @@
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
+from runtime import CheckpointManager
 from runtime.cli import main
 
 TRAIN = """
@@ -45,7 +47,9 @@ for name, config in configs.items():
     if dist.get_rank() == 0:
         torch.save(whole, f"{name}.pt")
 
-runtime.CheckpointManager("saved").save({"app": models}, 1).committed.result()
+checkpoints = runtime.CheckpointManager("saved")
+checkpoints.save({"app": models}, 1)
+checkpoints.export("mixtral", key="app.mixtral", dtype=torch.bfloat16)
 dist.destroy_process_group()
 """
 
@@ -62,9 +66,9 @@ def test_from_pretrained_loads_a_tied_llama_and_a_mixtral(write, launch, tmp_pat
     assert job.wait(180) == 0, job.err
     monkeypatch.chdir(tmp_path)
 
+    options = ["--key", "app.llama", "--dtype", "bfloat16", "--max-shard-size", "4KB"]
+    assert main(["ckpt", "export", "saved", "llama", *options]) == 0
     for name in ("llama", "mixtral"):
-        options = ["--key", f"app.{name}", "--dtype", "bfloat16", "--max-shard-size", "4KB"]
-        assert main(["ckpt", "export", "saved", name, *options]) == 0
         model, problems = AutoModelForCausalLM.from_pretrained(
             name, dtype=torch.bfloat16, output_loading_info=True
         )
@@ -73,3 +77,17 @@ def test_from_pretrained_loads_a_tied_llama_and_a_mixtral(write, launch, tmp_pat
         torch.testing.assert_close(dict(model.state_dict()), trained, rtol=0, atol=0)
 
     assert "lm_head" not in (tmp_path / "llama/model.safetensors.index.json").read_text()
+
+
+def test_the_method_takes_the_last_save_and_no_older_step_in_its_place(tmp_path):
+    checkpoints = CheckpointManager(tmp_path / "saved")
+    checkpoints.save({"weight": torch.zeros(2)}, step=9)
+    checkpoints.save({"weight": torch.ones(2)}, step=2)
+    checkpoints.export(tmp_path / "model-1.5b")
+    assert load_file(tmp_path / "model-1.5b/model.safetensors")["weight"].all()
+
+    checkpoints.save({"weight": torch.ones(2)}, step=3, durable=False)
+    with pytest.raises(FileNotFoundError, match="no checkpoint of step 3"):
+        checkpoints.export(tmp_path / "model.pt")
+    checkpoints.export(tmp_path / "model.pt", step=9)
+    assert not torch.load(tmp_path / "model.pt")["weight"].any()

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from runtime import CheckpointError, CheckpointManager
 from runtime.agent.saves import Saves
 from runtime.calls import context
-from runtime.checkpoint import agreement
+from runtime.checkpoint import agreement, claims
 from runtime.checkpoint.identity import identify_saver
 from runtime.checkpoint.job_store import JobStore
 from runtime.control.kv import KvRequest, KvStore
@@ -111,6 +111,7 @@ async def join_gang(monkeypatch, tmp_path):
             is_adopted=False,
         )
         monkeypatch.setattr(context, "get_identity", lambda: spec)
+        monkeypatch.setattr(claims, "identify_job", lambda: "")
         fresh = {"_own_notes": {}, "_settled_paths": set()}
         for name, value in memories.setdefault(spec.peer, fresh).items():
             monkeypatch.setattr(agreement, name, value)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
 from runtime import CheckpointManager, MisuseError
 from runtime.agent.saves import Saves
@@ -291,3 +292,36 @@ def test_the_writer_of_a_held_step_reports_its_progress(tmp_path, monkeypatch):
 def test_memory_that_has_lost_its_mark_is_not_committed(tmp_path):
     assert "overwritten" in write(tmp_path, "held", is_held=True, mark="another mark")
     assert not list(tmp_path.glob("checkpoint*"))
+
+
+def make_training(dtype=torch.float32):
+    """Return a state after one step, with tensors that are meant to be non-finite."""
+    model = torch.nn.Linear(2, 2, dtype=dtype)
+    model.mask = torch.nn.Parameter(torch.tensor([0, -torch.inf], dtype=dtype))
+    model.register_buffer("unknown", torch.tensor([torch.nan, torch.inf]))
+    optimizer = torch.optim.AdamW(model.parameters())
+    model.weight.sum().backward()
+    optimizer.step()
+    return {"model": model, "optimizer": optimizer, "best": torch.tensor(torch.inf)}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.float64])
+@pytest.mark.parametrize("value", [torch.nan, -torch.nan, torch.inf])
+def test_a_held_step_that_has_diverged_on_one_rank_is_not_written(tmp_path, dtype, value):
+    good, diverged = make_training(dtype), make_training(dtype)
+    for state in (good, diverged):
+        state["optimizer"].state.clear()
+        state["model"].weight.data.copy_(torch.tensor([1, -1]).to(dtype) * torch.finfo(dtype).max)
+    assert not write(tmp_path, good, diverged, step=1, is_held=True)
+    diverged["model"].weight.data[1, 1] = value
+    error = write(tmp_path, good, diverged, step=2, is_held=True)
+    assert error.endswith("state['model']['weight'] has become NaN or infinite")
+    assert manifests.list_steps(FolderStore(tmp_path)) == [1]
+
+
+def test_moments_count_too_and_all_tensors_without_an_optimizer(tmp_path):
+    state = make_training()
+    state["optimizer"].state[state["model"].weight]["exp_avg_sq"][0, 0] = torch.inf
+    assert "['exp_avg_sq'] has become" in write(tmp_path, state, is_held=True)
+    assert "has become" in write(tmp_path, {"weight": torch.tensor(torch.nan)}, is_held=True)
+    assert not write(tmp_path, state), "a plain save is always written"

@@ -1,0 +1,78 @@
+"""A resume by a script that builds its optimizer or its scheduler differently."""
+
+from contextlib import suppress
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+
+from runtime import CheckpointManager
+from runtime.base.logs import warn_once
+from runtime.checkpoint import manager
+
+
+@pytest.fixture(autouse=True)
+def forget_other_tests(monkeypatch):
+    warn_once.cache_clear()
+    monkeypatch.setattr(manager, "_resumed_steps", {})
+
+
+def build(schedule=None, lr=0.25, decay=0.5, length=10):
+    model = torch.nn.Linear(2, 1)
+    groups = [{"params": [model.weight], "weight_decay": decay}, {"params": [model.bias]}]
+    optimizer = torch.optim.AdamW(groups, lr=lr)
+    state = {"model": model, "optimizer": optimizer}
+    if schedule == "cosine":
+        parts = [
+            lr_scheduler.LinearLR(optimizer),
+            lr_scheduler.CosineAnnealingLR(optimizer, length),
+        ]
+        state["schedule"] = lr_scheduler.SequentialLR(optimizer, parts, [2])
+    if schedule == "cycle":
+        state["schedule"] = lr_scheduler.OneCycleLR(optimizer, lr, total_steps=length)
+    return state
+
+
+def train(state):
+    for _ in range(3):
+        state["optimizer"].step()
+        if "schedule" in state:
+            state["schedule"].step()
+        else:
+            state["optimizer"].param_groups[0]["lr"] *= 0.5
+
+
+def run_first(path, state, *, restores=True):
+    checkpoints = CheckpointManager(path)
+    if restores:
+        with suppress(FileNotFoundError):
+            checkpoints.restore(state)
+    train(state)
+    checkpoints.save(state, 3).committed.result()
+    return checkpoints
+
+
+@pytest.mark.parametrize(
+    ("schedule", "restores"), [(None, True), (None, False), ("cosine", True), ("cycle", False)]
+)
+def test_an_unchanged_script_is_quiet(tmp_path, caplog, schedule, restores):
+    checkpoints = run_first(tmp_path, build(schedule), restores=restores)
+    state = checkpoints.restore(build(schedule))
+    train(state)
+    checkpoints.restore(state)
+    assert not caplog.messages
+
+
+def test_the_named_lines_apply_the_edits(tmp_path, caplog):
+    edits = {"lr": 0.125, "decay": 0.75, "length": 20}
+    state = run_first(tmp_path, build("cosine")).restore(build("cosine", **edits))
+    (warning,) = caplog.messages
+    lines = [line.strip() for line in warning.splitlines()[1:]]
+    assert "state['schedule']._schedulers[1].T_max = 20  # in place of 10" in lines
+    rate = state["optimizer"].param_groups[0]["lr"]
+
+    # The lines stay in the script, so they run again after each later resume.
+    for line in 2 * lines:
+        exec(line, {"state": state})
+    group = state["optimizer"].param_groups[0]
+    assert (group["lr"], group["initial_lr"], group["weight_decay"]) == (rate / 2, 0.125, 0.75)

@@ -9,6 +9,7 @@ import pytest
 from runtime.launcher.options import parse_options
 from tests.support.gpus import export_standin
 from tests.support.job import ROOT
+from tests.support.quiet import assert_quiet
 
 PATHS = [
     ROOT / "README.md",
@@ -75,6 +76,8 @@ def walk_page(page, write):
         elif kind in ("bash", "text"):
             yield Step(kind, code, count_needed_gpus(code))
     if program:
+        # Without a handler, a warning would look like any other line.
+        program = "import logging\nlogging.basicConfig()\n" + program
         command = f"{STARTERS.get(page, 'python')} {write('page.py', program)}"
         yield Step("python", command, count_needed_gpus(program))
 
@@ -100,6 +103,7 @@ def test_the_page_runs_as_printed(page, gpus, write, shell):
             assert_printed(step.text, output)
             continue
         output = shell(make_prelude(gpus) + step.text)
+        assert_quiet(output)
         if step.kind == "bash":
             assert ("Traceback" in output) == (page == "failures.md"), output
 

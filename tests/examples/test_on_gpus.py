@@ -13,6 +13,7 @@ import torch
 from tests.rl.job import SMALL, make_options
 from tests.support.gpus import export_standin
 from tests.support.job import ROOT
+from tests.support.quiet import assert_quiet
 
 EXAMPLES = ROOT / "examples"
 LAUNCH = "peer-runtime launch --preload torch._dynamo"
@@ -22,8 +23,14 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.fixture
 def run(shell, gpus):
-    """Return a function that runs a command on a machine with so many GPUs."""
-    return lambda command: shell(export_standin(gpus) + command, timeout=540)
+    """Return a function that runs a healthy command on a machine with so many GPUs."""
+
+    def run(command):
+        output = shell(export_standin(gpus) + command, timeout=540)
+        assert_quiet(output)
+        return output
+
+    return run
 
 
 def find_devices(output, role=""):
@@ -90,6 +97,7 @@ def test_fsdp_resumes_on_another_number_of_ranks(shell):
     for step, (ranks, gpus) in enumerate(machines, start=2):
         command = f"{LAUNCH} -n {ranks} {EXAMPLES}/fsdp/train.py --steps {step}"
         output = shell(export_standin(gpus) + command, timeout=540)
+        assert_quiet(output)
         assert_a_gpu_each_or_the_cpu(output, ranks, gpus)
         if fingerprint is not None:
             assert f"resumed step {step - 1} on {ranks} ranks: {fingerprint}" in output

@@ -19,6 +19,7 @@ import pytest
 
 from examples.sft.settings import FAST
 from tests.support.job import ROOT, Job
+from tests.support.quiet import assert_quiet
 
 Launch = Callable[..., Job]
 
@@ -99,6 +100,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Undisturbed:
         check=False,
     )
     assert done.returncode == 0, done.stderr
+    assert_quiet(done.stderr)
     assert not (cwd / "curve.csv").exists()
     return Undisturbed(cwd / "out", done.stdout, weights(cwd / "out"))
 

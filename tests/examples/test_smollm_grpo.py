@@ -19,6 +19,7 @@ from safetensors.numpy import load_file
 
 from tests.support.gpus import standin_env
 from tests.support.job import ROOT
+from tests.support.quiet import assert_quiet
 
 EXAMPLE = ROOT / "examples" / "smollm_grpo"
 PROGRAMS = Path(__file__).with_name("smollm_grpo_programs")
@@ -130,6 +131,7 @@ def test_the_generators_follow_an_adapter(start, tmp_path):
     on_policy = "config.max_staleness=0"
     job = start("config.steps=2", "config.lora=4", on_policy, "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
+    assert_quiet(job.err)
     assert len(list_gaps(job)) == 2
     assert max(list_gaps(job)) < 1e-4
     adapter = load_file(tmp_path / "out" / "adapter" / "adapter_model.safetensors")
@@ -139,6 +141,7 @@ def test_the_generators_follow_an_adapter(start, tmp_path):
 def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
     job = start("config.steps=2", gpus=4)
     assert job.wait(WAIT_S) == 0, job.describe()
+    assert_quiet(job.err)
     assert f"training {model} on cuda" in job.out
 
     one_gpu = [

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from safetensors.torch import save_file
+from vllm import envs
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.utils import is_pp_missing_parameter
 
@@ -50,6 +51,13 @@ class LoraEntry:
             raise MisuseError(
                 f"the senders publish an adapter of rank {rank}: start vLLM with enable_lora=True "
                 "and a max_lora_rank of at least that, or with --enable-lora and --max-lora-rank"
+            )
+        backend = self._worker.vllm_config.parallel_config.distributed_executor_backend
+        # That executor calls the model directly, so `apply` would never run.
+        if backend == "ray" and not getattr(envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True):
+            raise MisuseError(
+                "vLLM's older executor for Ray would run requests without the adapter: unset "
+                "VLLM_USE_RAY_V2_EXECUTOR_BACKEND, or publish with merge_lora=True"
             )
         load_format = self._worker.vllm_config.load_config.load_format
         has_lost_weights = self._worker.weight_transfer_engine.has_lost_weights()

@@ -4,10 +4,14 @@ import re
 
 # A launched process has the first format, and a program with `logging.basicConfig()` the second.
 WARNING = re.compile(r"(?:warning|error) runtime[\w.]*: .*|(?:WARNING|ERROR):runtime.*")
-# On a busy machine, a rank really may be ten seconds late for a barrier or a save.
-LATE_RANK = "still waiting after"
+CAUSED_BY_THE_MACHINE = re.compile(
+    # On a busy machine, a rank really may be ten seconds late for a barrier or a save.
+    "still waiting after"
+    # The stand-in GPU comes with the CPU build of torch, which has no NCCL.
+    r"|\+cpu has no function that dumps it for nccl"
+)
 
 
 def assert_quiet(output):
-    warnings = [text for text in WARNING.findall(output) if LATE_RANK not in text]
+    warnings = [text for text in WARNING.findall(output) if not CAUSED_BY_THE_MACHINE.search(text)]
     assert not warnings, output

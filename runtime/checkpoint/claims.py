@@ -13,9 +13,9 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import threading
 import time
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
@@ -26,6 +26,7 @@ from runtime.errors import CheckpointError
 from runtime.processes import proctable
 from runtime.processes.jobdir import locate_stop_note
 from runtime.storage.store import Store, put
+from runtime.worker.watcher.hidden_threads import HiddenThread
 
 _CLAIM_FILE = ".job"
 _HEARTBEAT_S = 1.5
@@ -68,7 +69,7 @@ def claim_folder(store: Store) -> None:
         _write_claim(store, job, claim)
     # Also after a failure, since held saves must not wait for the store again and again.
     _claimed.add((job, store.path))
-    threading.Thread(target=_renew_claim, args=(store, job), daemon=True).start()
+    HiddenThread(partial(_renew_claim, store, job))
 
 
 def check_claim(store: Store, job: str) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import pytest
 
 from runtime import CheckpointError
 from runtime.checkpoint import claims
+from runtime.checkpoint.claims import _renew_claim
 from runtime.processes.jobdir import locate_stop_note
 from runtime.storage.folder import FolderStore
 
@@ -106,3 +107,21 @@ def test_a_job_that_is_stopping_is_waited_for(store, become, monkeypatch):
     claims.claim_folder(store)
     assert not list(looks)
     assert read_claim(store)["job"] == claims.identify_job()
+
+
+def test_the_heartbeat_ends_at_another_job_s_claim_and_the_next_save_is_refused(
+    store, become, monkeypatch
+):
+    become("first")
+    claims.claim_folder(store)
+    heartbeats = {read_claim(store)["heartbeat"]}
+
+    def pause(_):
+        heartbeats.add(read_claim(store)["heartbeat"])
+        if len(heartbeats) == 3:
+            edit_claim(store, job="one that has begun at the same moment")
+
+    monkeypatch.setattr(claims, "time", SimpleNamespace(sleep=pause))
+    _renew_claim(store, claims.identify_job())
+    with pytest.raises(CheckpointError, match="at the same moment is running"):
+        claims.claim_folder(store)

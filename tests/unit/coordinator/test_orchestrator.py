@@ -9,6 +9,7 @@ import pytest
 
 from runtime import MisuseError, Timeout, TrainingOrchestrator
 from runtime.calls import identity
+from runtime.control import service
 from runtime.errors import BarrierBroken
 from tests.unit.coordinator.support import coordinator
 
@@ -116,6 +117,8 @@ async def test_a_heartbeat_before_the_registration_is_warned_of_once(caplog):
 
 async def test_a_living_worker_whose_id_is_taken_says_so(caplog, monkeypatch):
     monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS", "20")
+    # A heartbeat that is under way at the disconnection gets no answer, which delays the warning.
+    monkeypatch.setattr(service, "_DISCONNECT_DELAY_S", 60.0)
     async with coordinator() as run, asyncio.timeout(30):
         first, second = run.make_worker("twin"), run.make_worker("twin")
         await first.register_worker()

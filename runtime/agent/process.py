@@ -223,6 +223,8 @@ class _Agent:
             starter=self._starter,
             outlets=SupervisorOutlets(outputs, history, self._launcher.send_event),
             offer_held_steps=saves.offer_held_steps,
+            # Unlike `session.ask`, this raises a refusal, and keeps the host in the job.
+            try_to_ask=session.client.ask,
         )
         host_inspector = HostInspector(endpoint, supervisor, history.note_sample)
         job_inspector = JobInspector(endpoint, session.client, host_inspector)

@@ -48,6 +48,7 @@ from runtime.agent.supervised import SupervisedProcess
 from runtime.agent.time_limits import enforce_time_limits
 from runtime.base import aio, limits
 from runtime.base.messages import decode
+from runtime.control.client import Ask
 from runtime.control.failures import Death, sort_causes_first
 from runtime.control.membership.messages import (
     DesiredRole,
@@ -155,6 +156,7 @@ class Supervisor(aio.Service):
         starter: Starter,
         outlets: SupervisorOutlets,
         offer_held_steps: Callable[[str], Awaitable[None]],
+        try_to_ask: Ask,
     ) -> None:
         super().__init__("supervisor")
         self._assignment = assignment
@@ -164,7 +166,7 @@ class Supervisor(aio.Service):
         self._history = outlets.history
         self._send_event = outlets.send_event
         self._offer_held_steps = offer_held_steps
-        self.edited_files = EditedFiles(assignment, control.ask, self._warn_user)
+        self.edited_files = EditedFiles(assignment, try_to_ask, self._warn_user)
         self._port_chooser = PortChooser(assignment.port_range)
         self._server_ports = ServerPorts(self._port_chooser)
         self._worker_factory = WorkerFactory(

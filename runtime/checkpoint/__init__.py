@@ -23,7 +23,8 @@ Begin with `manager.py`, which has the public class.
                        plans its tensors: sources chooses their chunks, conversion and aliases
                        check them, reading copies them, and devices brings them to GPUs.
                        namesakes finds pipeline stages that could be taken for each other, and
-                       settings what the script builds differently now
+                       settings what the script builds differently now. draws notices a state
+                       that lacks the random generators
 
 For both directions, `tensors.py` finds what is stored of a tensor, and `quantized_state.py` takes
 the tensor subclasses of an optimizer apart and puts them together. `stale_copies.py` notices a

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from runtime.base.logs import warn_once
 from runtime.checkpoint import manifests
+from runtime.checkpoint.draws import warn_of_repeated_draws
 from runtime.checkpoint.layout import PARTS_FOLDER_NAME, name_manifest
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
@@ -145,7 +146,8 @@ class Catalog:
             try:
                 manifest = self.read_manifest(step)
                 self.last_restored = RestoredStep(step, manifest.get("held", False))
-                state = StateRestorer(store, manifest, rank, world).restore(target)
+                restorer = StateRestorer(store, manifest, rank, world)
+                state = restorer.restore(target)
             except CheckpointCorrupt as error:
                 if step not in manifests.list_steps(store):
                     raise CheckpointError(
@@ -170,6 +172,8 @@ class Catalog:
                 "differently. To apply the new ones, write after restore():\n    "
                 + "\n    ".join(changes),
             )
+        if notes.get("draws") and notes["rank"] % world == rank:
+            warn_of_repeated_draws(notes["draws"], state, restorer.tree, self.path)
         return state
 
     def _verify_state(self, step: int) -> None:

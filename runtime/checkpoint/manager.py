@@ -41,6 +41,7 @@ from runtime.checkpoint import (
     stale_copies,
 )
 from runtime.checkpoint.catalog import Catalog, RestoredStep
+from runtime.checkpoint.draws import describe_draws
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
     find_folder_roles,
@@ -236,7 +237,13 @@ class CheckpointManager:
             self._find_roles(),
             self._keep_last_n,
             encode_metadata(metadata),
-            json.dumps({"rank": saver.rank, "settings": read_built_settings(state)}),
+            json.dumps(
+                {
+                    "rank": saver.rank,
+                    "settings": read_built_settings(state),
+                    "draws": describe_draws(state, self._path),
+                }
+            ),
         )
         if not durable:
             with waits.Wait(_describe_copying):

@@ -1,4 +1,4 @@
-"""A resume by a script that builds its optimizer or its scheduler differently."""
+"""A resume by a script that has other settings, or whose state lacks the generators."""
 
 from contextlib import suppress
 
@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from runtime import CheckpointManager
+from runtime import CheckpointManager, RandomState
 from runtime.base.logs import warn_once
-from runtime.checkpoint import manager
+from runtime.checkpoint import draws, manager
 
 
 @pytest.fixture(autouse=True)
@@ -76,3 +76,26 @@ def test_the_named_lines_apply_the_edits(tmp_path, caplog):
         exec(line, {"state": state})
     group = state["optimizer"].param_groups[0]
     assert (group["lr"], group["initial_lr"], group["weight_decay"]) == (rate / 2, 0.125, 0.75)
+
+
+@pytest.mark.parametrize(
+    ("generator", "seeds", "warns"),
+    [
+        (lambda: None, (0, 0), True),
+        (RandomState, (0, 0), False),
+        (torch.get_rng_state, (0, 0), False),
+        (lambda: None, (1, 2), False),
+    ],
+)
+def test_draws_that_would_repeat_are_named(tmp_path, caplog, generator, seeds, warns):
+    checkpoints = CheckpointManager(tmp_path)
+    for step, seed in enumerate(seeds):
+        torch.manual_seed(seed)
+        torch.rand(step)
+        checkpoints.save({"other": generator(), "step": step}, step).committed.result()
+    draws._first_generators.clear()
+    torch.manual_seed(seeds[-1])
+    checkpoints.restore({"step": 0})
+    assert not caplog.messages, "an evaluation repeats nothing"
+    checkpoints.restore({"other": generator(), "step": 0})
+    assert ("runtime.RandomState()" in caplog.text) == warns

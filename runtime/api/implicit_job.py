@@ -6,6 +6,7 @@ starts a job, and the last one ends it.
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,14 +16,17 @@ from typing import Any
 from runtime.agent import peer_messages
 from runtime.api import run
 from runtime.base import program
+from runtime.base.logs import warn_once
 from runtime.base.messages import AnswerT, Request, decode_answer, encode
 from runtime.calls import context
 from runtime.calls.directory import PeerAddress
 from runtime.control.membership.records import JobNode
 from runtime.control.public import run_with_client
-from runtime.errors import MisuseError
+from runtime.errors import MisuseError, join_names
 from runtime.job import OpenJob
 from runtime.plan import by_value
+
+log = logging.getLogger(__name__)
 
 _AGENT_TIMEOUT_S = 10.0
 _BUILTIN_ENTRY_PREFIXES = ("runtime.cluster.", "runtime.dataflow.")
@@ -35,13 +39,15 @@ clusters: list[Any] = []
 """
 _started_run: run.Run | None = None
 """The job, if this module has started it."""
+_started_options: Mapping[str, Any] = {}
+"""The options with which this module has started its last job."""
 _open_use_blocks: set[object] = set()
 """One token for each open `with use(...)` block. The job is not ended while there is any."""
 
 
 def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
     """Start a job on `hosts`, unless this program is part of one. `options` are for `start`."""
-    global _started_run
+    global _started_run, _started_options
     spec = context.get_identity()
     if spec is None:
         if clusters:
@@ -50,10 +56,18 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
                 "one"
             )
         _started_run = run.start(OpenJob(program.find_name(), {}), hosts, **options)
+        _started_options = options
     elif spec.entry.target.startswith(_BUILTIN_ENTRY_PREFIXES):
         raise MisuseError(
             "a worker of a group or pipeline would start one itself; if its module does that, put "
             'it under `if __name__ == "__main__":`'
+        )
+    unused = [name for name, value in options.items() if _started_options.get(name) != value]
+    if unused:
+        warn_once(
+            log,
+            f"{join_names(unused)}: no effect, since this program has a job already. Give "
+            "such options to the launcher, or to the program's first cluster or pipeline",
         )
     by_value.enable(program=True)
 

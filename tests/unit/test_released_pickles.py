@@ -93,8 +93,8 @@ def test_every_public_class_that_can_be_stored_has_a_sample():
         if inspect.isclass(value) and value.__module__ != "runtime.errors"
     }
     sampled = {*samples.make_values(), "DataQueue", "RoleActor", "RoleGroup"}
-    # `datasets/test_pipeline.py` has the datasets, which need files.
-    assert names - sampled - RUNNING_THINGS == {"ShardedDataset"}
+    # `datasets/test_pipeline.py` has the datasets, which need files. A `RandomState` holds nothing.
+    assert names - sampled - RUNNING_THINGS == {"RandomState", "ShardedDataset"}
 
 
 class RecordingUnpickler(pickle.Unpickler):

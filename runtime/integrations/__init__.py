@@ -11,6 +11,7 @@ These serve the first two:
     lightning_checkpoints.py  Stores Lightning's checkpoints with `CheckpointManager`.
     stop_signal.py            Notices SIGTERM while a training loop runs.
     trainer_holding.py        Holds Trainer's steps in memory, and resumes from one.
+    trainer_order.py          Has a resumed Trainer read the samples in their old order.
     trainer_resume.py         Notices where a resumed Trainer differs from an uninterrupted one.
     trainer_tensors.py        Chooses the tensors that a held step contains.
     trainer_weights.py        Loads the weights that Trainer leaves out of its own checkpoints.

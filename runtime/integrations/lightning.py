@@ -7,18 +7,19 @@ calls `on_exception`. The callback keeps that way out. It only replaces how the 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import signal
-from typing import Any, NamedTuple
+from typing import Any
 
-import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch.utils.data import DataLoader
 
 from runtime.base import private_names
 from runtime.base.futures import is_main_thread
+from runtime.calls.identity import get_torch_distributed
+from runtime.checkpoint.random_state import RandomState
 from runtime.datasets.trainer import find_progress
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
@@ -40,6 +41,9 @@ log = logging.getLogger(__name__)
 _SHORT_EPOCH_KEY = "runtime_ends_short_epoch"
 """Marks a checkpoint from the last batch of an epoch that had fewer than Lightning expected."""
 
+_GENERATORS_KEY = "runtime_generators"
+"""The states of the random generators in a checkpoint, by rank."""
+
 _STOPPING = private_names.Feature(
     "saving on SIGTERM",
     "lightning",
@@ -47,21 +51,17 @@ _STOPPING = private_names.Feature(
 )
 
 
-class _Generators(NamedTuple):
-    """The seed of torch's generators, and their states on the CPU and on this rank's GPU."""
-
-    seed: int
-    states: list[torch.Tensor]
-
-
 class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     """Reports steps and metrics to the job, and saves and stops on SIGTERM.
 
-    When any rank is asked to stop, all ranks finish their optimizer step, or break off their
-    validation, and save `last.ckpt` in the folder of the trainer's `ModelCheckpoint`. Then
-    `trainer.fit()` raises `SystemExit(143)`. Resume with `ckpt_path="last"`. This also works under
-    plain python and torchrun. With `EarlyStopping` or a plateau scheduler, a validation is
-    finished first.
+    When any rank is asked to stop, all ranks finish their optimizer step and its validation, and
+    save `last.ckpt` in the folder of the trainer's `ModelCheckpoint`. A request during a validation
+    takes effect after the next step. Then `trainer.fit()` raises `SystemExit(143)`. Resume with
+    `ckpt_path="last"`. This also works under plain python and torchrun.
+
+    Each checkpoint gets the random generators of all ranks, and a resume goes on from them. It
+    draws other numbers than an uninterrupted run only if a plain `DataLoader` begins an epoch, or
+    a validation is left out, since both draw a seed.
 
     Lightning's own handler for SIGTERM is replaced during `fit`, but one of yours is still called.
     Checkpoints hold no metrics. So `EarlyStopping` needs `strict=False` if a resumed epoch can end
@@ -78,14 +78,9 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_training = False
         self._is_stopping = False
         self._has_warned_of_plateau = False
-        self._is_just_resumed = False
-        """True in rank 0 from a resume until the end of its first batch."""
-        self._generators_before_batch = _Generators(seed=0, states=[])
+        self._resumed_generators: dict[str, Any] | None = None
+        """This rank's generators, from when a checkpoint is read until the training starts."""
         self._step_before_batch = 0
-        self._has_just_stepped = False
-        """True after a batch that has ended an optimizer step, so that no gradients are pending."""
-        self._common_batches_left = 0
-        """How many more batches of the present validation all ranks have."""
         self._reported_metrics: dict[str, Any] = {}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -117,10 +112,12 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             self._stop_signal.watch()
         if trainer.is_global_zero:
             warn_of_unshielded_workers(trainer.train_dataloader)
-        self._is_just_resumed = trainer.ckpt_path is not None and trainer.is_global_zero
+            _warn_of_repeated_samples(trainer)
+        # Before this, the program may draw what must be as at its first start, such as a split.
+        if self._resumed_generators is not None:
+            RandomState().load_state_dict(self._resumed_generators)
         self._is_training = True
         self._is_stopping = False
-        self._has_just_stepped = False
         _begin_new_epoch_after_resume(trainer)
         report_progress(trainer.global_step)
 
@@ -151,6 +148,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_training = False
         self._is_stopping = False
         self._reported_metrics = {}
+        self._resumed_generators = None
         self._phase.end()
         self._stop_signal.unwatch()
 
@@ -164,22 +162,18 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         self._phase.end()
         self._step_before_batch = trainer.global_step
-        if self._is_just_resumed:
-            self._generators_before_batch = _read_generators(trainer)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
-        if self._is_just_resumed:
-            self._is_just_resumed = False
-            _warn_of_random_draws(self._generators_before_batch, _read_generators(trainer))
-        self._has_just_stepped = trainer.global_step != self._step_before_batch
-        if not self._has_just_stepped:
-            return
+        if trainer.global_step == self._step_before_batch:
+            return  # Gradients are pending, which no checkpoint holds.
         report_progress(trainer.global_step)
         # Reading a metric waits for the GPU, so do it only as often as the loggers.
         interval = trainer.log_every_n_steps
         if interval and trainer.global_step % interval == 0:
             self._report_metrics(trainer)
-        if self._agree_to_stop(trainer):
+        has_arrived = self._stop_signal.has_arrived
+        self._is_stopping = trainer.strategy.reduce_boolean_decision(has_arrived, all=False)
+        if self._is_stopping:
             # Lightning now raises, once the other callbacks and the module are done with the batch.
             trainer._signal_connector.received_sigterm = True
 
@@ -190,12 +184,6 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         are_logged = all(name in trainer.callback_metrics for name in monitored_names)
         if monitored_names and are_logged and hasattr(trainer.fit_loop, "_restarting"):
             trainer.fit_loop._restarting = False
-
-    def _agree_to_stop(self, trainer: Trainer) -> bool:
-        """Return whether to stop here. All ranks call this together, and get the same answer."""
-        has_arrived = self._stop_signal.has_arrived
-        self._is_stopping = trainer.strategy.reduce_boolean_decision(has_arrived, all=False)
-        return self._is_stopping
 
     def _report_metrics(self, trainer: Trainer) -> None:
         """Report what has been logged since the last time. Lightning also keeps older values."""
@@ -211,25 +199,11 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     # -- evaluating ---------------------------------------------------------------------------
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        # Lightning does not make up for a validation, so one that steers the training must finish.
-        may_break_off = not _is_steered_by_metrics(trainer)
         if self._is_stopping:
-            if may_break_off:
-                # The validation would come before the save, and could use up the time that is left.
-                raise SIGTERMException
-            # With this flag set, Lightning itself would break off after the first batch.
+            # With this flag set, Lightning would break off after the first batch. It does not make
+            # up for a validation, and a callback may have put other weights into the model for it.
             trainer._signal_connector.received_sigterm = False
         self._phase.begin(EVALUATION)
-        self._common_batches_left = 0
-        if self._is_training and self._has_just_stepped and may_break_off:
-            self._common_batches_left = _count_common_validation_batches(trainer)
-
-    def on_validation_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
-        if self._common_batches_left == 0:
-            return
-        self._common_batches_left -= 1
-        if self._agree_to_stop(trainer):
-            raise SIGTERMException
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not trainer.sanity_checking:
@@ -255,6 +229,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         # No event follows a save, so the next batch ends this phase. After `fit` there is none.
         if self._is_training:
             self._phase.begin(SAVING)
+            checkpoint[_GENERATORS_KEY] = _gather_generators(trainer)
             if _is_at_end_of_short_epoch(trainer):
                 checkpoint[_SHORT_EPOCH_KEY] = True
 
@@ -262,6 +237,10 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         is_fitting = trainer.state.fn == "fit"
+        generators = checkpoint.get(_GENERATORS_KEY)
+        if generators:
+            # A new rank gets another rank's, from which `RandomState` makes a seed of its own.
+            self._resumed_generators = generators[trainer.global_rank % len(generators)]
         if checkpoint.get(_SHORT_EPOCH_KEY) and is_fitting and trainer.is_global_zero:
             log.warning(
                 "the data ended at this checkpoint before Lightning's epoch did, so the resumed "
@@ -288,12 +267,6 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             log.warning("stopped at step %d, and saved %s", trainer.global_step, path)
         # No rank may end before that: a launcher would end the others with it.
         trainer.strategy.barrier()
-
-
-def _is_steered_by_metrics(trainer: Trainer) -> bool:
-    """Return whether metrics decide on the learning rate, or on the end of the training."""
-    may_stop_early = any(isinstance(each, EarlyStopping) for each in trainer.callbacks)
-    return may_stop_early or bool(_list_plateau_metrics(trainer))
 
 
 def _list_plateau_metrics(trainer: Trainer) -> list[str | None]:
@@ -325,24 +298,32 @@ def _warn_of_missed_plateau_steps(trainer: Trainer, module: LightningModule) -> 
     return False
 
 
-def _read_generators(trainer: Trainer) -> _Generators:
-    states = [torch.get_rng_state()]
-    device = trainer.strategy.root_device
-    if device.type == "cuda":
-        states.append(torch.cuda.get_rng_state(device))
-    return _Generators(torch.initial_seed(), states)
-
-
-def _warn_of_random_draws(before: _Generators, after: _Generators) -> None:
-    """Warn if a resumed batch has drawn random numbers without seeding the generators first."""
-    has_drawn = not all(map(torch.equal, before.states, after.states))
-    if has_drawn and before.seed == after.seed:
+def _warn_of_repeated_samples(trainer: Trainer) -> None:
+    """Warn if the training resumes within an epoch, with a loader that has no saved position."""
+    loader = trainer.train_dataloader
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    read_count = batches.current.ready
+    is_within_epoch = 0 < read_count < trainer.num_training_batches and not batches.is_last_batch
+    if trainer.ckpt_path is None or not is_within_epoch or not isinstance(loader, DataLoader):
+        return
+    parts = (loader, loader.dataset, loader.sampler, loader.batch_sampler)
+    if not any(hasattr(part, "load_state_dict") for part in parts):
         log.warning(
-            "the training draws random numbers, as for dropout, and Lightning does not save the "
-            "generators. Unless your program does, the resumed run draws other numbers than an "
-            "uninterrupted one: call torch.manual_seed() in the module's on_train_batch_start, "
-            "with a number made of the epoch, the batch and the rank"
+            "the training resumes after %d batches of an epoch, but a plain DataLoader begins that "
+            "epoch anew, so samples are repeated or left out. runtime.data.loader(dataset, ...) "
+            "goes on at the next sample",
+            read_count,
         )
+
+
+def _gather_generators(trainer: Trainer) -> list[dict[str, Any]]:
+    """Return the generators of all ranks, since only rank 0 writes the checkpoint."""
+    own = RandomState().state_dict()
+    generators = [own] * trainer.world_size
+    distributed = get_torch_distributed()
+    if trainer.world_size > 1 and distributed is not None:
+        distributed.all_gather_object(generators, own)
+    return generators
 
 
 def _is_at_end_of_short_epoch(trainer: Trainer) -> bool:
@@ -408,14 +389,3 @@ def _begin_new_epoch_after_resume(trainer: Trainer) -> None:
     epochs = trainer.fit_loop.epoch_progress.current
     if trainer.fit_loop.restarted_mid_epoch and epochs.started == epochs.processed:
         trainer.fit_loop.reset_restart_stage()
-
-
-def _count_common_validation_batches(trainer: Trainer) -> int:
-    """Return how many validation batches every rank has, or 0 if that is unknown.
-
-    The ranks may have different numbers of them, and can meet only in those that all have.
-    """
-    batches = sum(trainer.num_val_batches)
-    known_batches = 0 if math.isinf(batches) else batches
-    own_count = torch.tensor(known_batches, device=trainer.strategy.root_device)
-    return int(trainer.strategy.all_gather(own_count).min())

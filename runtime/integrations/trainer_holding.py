@@ -28,6 +28,7 @@ from runtime.base.local_shards import is_sharded
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.checkpoint.random_state import read_generators, restore_generators
 from runtime.errors import CheckpointError, MisuseError, join_names
+from runtime.integrations.trainer_order import EpochGenerators
 from runtime.integrations.trainer_resume import (
     count_steps_per_generation,
     describe_data,
@@ -77,6 +78,13 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         """The plain data of the step to resume from, until its generators are restored."""
         self.has_restored = False
         """Whether the present training has begun at a held step."""
+        self._epoch_generators = EpochGenerators()
+
+    @property
+    def restored_epoch_generators(self) -> dict[str, Any] | None:
+        """Return the generators with which the epoch began, if the resume is within one."""
+        is_within_epoch = self._notes["event"] == "on_step_begin"
+        return self._notes.get("epoch_generators") if is_within_epoch else None
 
     # Resuming
 
@@ -137,6 +145,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         if trainer.is_world_process_zero():
             log.warning("resuming from %s", label)
             warn_of_other_data(label, self._notes["data"], trainer)
+            _warn_of_saving_callbacks(label, trainer)
 
     def _refuse_other_model(self, label: str, tensors: dict[str, Any]) -> None:
         """Raise `MisuseError` unless the held tensors complete the model that has been built."""
@@ -165,7 +174,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
 
     # Holding
 
-    def hold_every(self, interval: int) -> None:
+    def hold_every(self, interval: int, epoch_generators: EpochGenerators) -> None:
         """Hold each step of the present training that is a multiple of `interval`."""
         trainer = self._trainer
         steps_per_generation = count_steps_per_generation(trainer.args)
@@ -190,6 +199,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             }
             self._fingerprints = take_fingerprints(frozen)
         self._interval = interval
+        self._epoch_generators = epoch_generators
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
@@ -225,6 +235,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             "format": _NOTES_FORMAT,
             "event": event,
             "generators": read_generators(_list_accelerators(trainer.args)),
+            "epoch_generators": self._epoch_generators.present,
             "trainer_state": _encode_trainer_state(trainer),
             "data": describe_data(trainer),
             "shard_count": self._count_shards(tensors),
@@ -282,7 +293,7 @@ def install_holder(trainer: Any) -> StepHolder:
     return holder
 
 
-def start_holding(trainer: Any, interval: int) -> None:
+def start_holding(trainer: Any, interval: int, epoch_generators: EpochGenerators) -> None:
     """Begin to hold steps. Refuse now, and not after a failure, if they would be of no use."""
     _refuse_what_cannot_be_held(trainer)
     holder = find_holder(trainer)
@@ -292,7 +303,7 @@ def start_holding(trainer: Any, interval: int) -> None:
             "trainer.train(resume_from_checkpoint=find_last_checkpoint(trainer)), with the Trainer "
             "itself and not its folder"
         )
-    holder.hold_every(interval)
+    holder.hold_every(interval, epoch_generators)
 
 
 def _refuse_what_cannot_be_held(trainer: Any) -> None:
@@ -359,6 +370,23 @@ def _restore_callbacks(trainer: Any) -> None:
         for callback, state in zip(callbacks, states, strict=False):
             for attribute, value in state.get("attributes", {}).items():
                 setattr(callback, attribute, value)
+
+
+def _warn_of_saving_callbacks(label: str, trainer: Any) -> None:
+    """Name the callbacks that may add files to Trainer's checkpoints, which a held step lacks."""
+    # Those of transformers only upload a checkpoint.
+    names = [
+        type(callback).__name__
+        for callback in trainer.callback_handler.callbacks
+        if not callback.on_save.__module__.startswith(("transformers.", "runtime.integrations."))
+    ]
+    if names:
+        log.warning(
+            "%s lacks whatever %s saves in on_save. If the training needs that, keep it in the "
+            "callback's ExportableState, or leave out hold_steps",
+            label,
+            join_names(names, 3),
+        )
 
 
 def _list_accelerators(args: TrainingArguments) -> list[torch.device]:

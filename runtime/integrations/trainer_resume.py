@@ -68,25 +68,34 @@ def warn_of_changed_arguments(trainer: Any) -> None:
             trainer.state.max_steps,
         )
         return
-    _warn_of_ignored_learning_rate(trainer)
+    _warn_of_ignored_settings(trainer)
     _warn_of_shifted_data(trainer)
 
 
-def _warn_of_ignored_learning_rate(trainer: Any) -> None:
-    """Warn if the checkpoint has replaced the learning rate that the script asks for."""
-    optimizer = trainer.optimizer
-    given_rate = trainer.args.learning_rate
+def _warn_of_ignored_settings(trainer: Any) -> None:
+    """Name each setting of the optimizer that the script asks for and the checkpoint replaces."""
+    args = trainer.args
     # A checkpoint replaces an optimizer's groups, but not the defaults that it was built with.
-    if getattr(optimizer, "defaults", {}).get("lr") != given_rate:
-        return
-    saved_rates = [group["initial_lr"] for group in optimizer.param_groups if "initial_lr" in group]
-    if saved_rates and given_rate not in saved_rates:
-        log.warning(
-            "learning_rate=%g has no effect, since the resumed optimizer keeps its %g. For another "
-            "rate, load the weights and begin a new run in another output_dir",
-            given_rate,
-            saved_rates[0],
-        )
+    defaults = getattr(trainer.optimizer, "defaults", {})
+    if defaults.get("lr") != args.learning_rate:
+        return  # The script has built the optimizer from something else.
+    # Each is an argument, its key in the groups, and the value that the optimizer was built with.
+    settings = [
+        ("learning_rate", "initial_lr", args.learning_rate),
+        ("weight_decay", "weight_decay", args.weight_decay or None),
+        ("(adam_beta1, adam_beta2)", "betas", defaults.get("betas")),
+        ("adam_epsilon", "eps", defaults.get("eps")),
+    ]
+    for argument, key, given in settings:
+        saved = [group[key] for group in trainer.optimizer.param_groups if key in group]
+        if saved and given is not None and given not in saved:
+            log.warning(
+                "%s=%s has no effect, since the resumed optimizer keeps its %s. For another "
+                "value, load the weights and begin a new run in another output_dir",
+                argument,
+                given,
+                saved[0],
+            )
 
 
 def _warn_of_shifted_data(trainer: Any) -> None:
@@ -100,17 +109,6 @@ def _warn_of_shifted_data(trainer: Any) -> None:
     epochs, steps = divmod(trainer.state.global_step, steps_per_epoch)
     resumed_at = epochs + steps * batches_per_step / len(loader)
     warn_if_epochs_differ(trainer, "train_dataset", resumed_at, len(loader))
-
-
-def set_epoch_of_sampler(trainer: Any) -> None:
-    """Have the resumed epoch shuffled as it was before.
-
-    transformers 5.0 sets the epoch only after it has wrapped the sampler to skip batches. That does
-    not reach the sampler, which then repeats the order of the first epoch.
-    """
-    loader = trainer.callback_handler.train_dataloader
-    if find_progress(loader) is None and hasattr(loader, "set_epoch"):
-        loader.set_epoch(int(trainer.state.epoch or 0))
 
 
 def describe_data(trainer: Any) -> Any:

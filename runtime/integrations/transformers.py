@@ -6,6 +6,7 @@ Trainer keeps writing and reading its own checkpoints. After each optimizer step
 
 from __future__ import annotations
 
+import functools
 import json
 import logging
 import os
@@ -16,31 +17,22 @@ from typing import Any
 
 import torch
 from accelerate.utils import reduce
-from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import (
-    EarlyStoppingCallback,
-    Trainer,
-    TrainerCallback,
-    TrainerControl,
-    TrainerState,
-    TrainingArguments,
-)
+from torch.distributed.fsdp import StateDictType
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, SaveStrategy
 
-from runtime.base import private_names
-from runtime.base.annotations import read_signature
 from runtime.base.checks import check_int
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
 from runtime.integrations.stop_signal import StopSignalListener
 from runtime.integrations.trainer_holding import find_holder, install_holder, start_holding
+from runtime.integrations.trainer_order import EpochGenerators, replay_finished_epochs
 from runtime.integrations.trainer_resume import (
     RANDOM_STATE_FILES,
     check_ranks_begin_at_same_step,
     drop_gradients_of_extra_step,
     save_data_description,
-    set_epoch_of_sampler,
     warn_if_model_only,
     warn_of_changed_arguments,
     warn_of_inexact_resume,
@@ -69,21 +61,17 @@ _FINISHING = "finishing"
 
 _CHECKPOINT_NAME = re.compile(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)")
 
-_SAVING_AT_ONCE = private_names.Feature(
-    "stopping during an evaluation",
-    "transformers",
-    "after SIGTERM, Trainer finishes the evaluation and one more step before it saves",
-)
-
 
 class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
-    """Reports steps and metrics to the job, and saves and stops on SIGTERM. List it last.
+    """Reports steps and metrics to the job, and saves and stops on SIGTERM.
 
-    When any rank is asked to stop, all ranks finish their optimizer step, or break off their
-    evaluation, and save a checkpoint. Then `trainer.train()` raises `SystemExit(143)`. This also
-    works under plain python and torchrun. With `EarlyStoppingCallback` or a plateau scheduler, an
-    evaluation is finished first. If the request comes in the last step, `train()` returns as usual.
+    When any rank is asked to stop, all ranks finish their optimizer step and its evaluation, and
+    save a checkpoint. Then `trainer.train()` raises `SystemExit(143)`. This also works under plain
+    python and torchrun. If the request comes in the last step, `train()` returns as usual.
     `hyperparameter_search` is ended without a save.
+
+    A resume keeps the order of the samples. Random numbers that a dataset or a collator draws may
+    differ from those of an uninterrupted run.
 
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
 
@@ -101,15 +89,10 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self._may_stop = False
         """True between two optimizer steps of a training that is not at its end."""
         self._awaits_evaluation = False
-        """True while a stop is put off for an evaluation that steers the training."""
-        self._owes_evaluation = False
-        """True from when an evaluation is due until it is finished."""
-        self._is_steered_by_metrics = False
+        """True while a stop is put off for an evaluation that is due."""
         self._was_finished = False
         """True after a resume from the last step. Within an epoch, Trainer then runs one more."""
-        self._resumable_step = 0
-        """The step from which a new start would go on."""
-        self._can_save_at_once = _check_private_save()
+        self._epoch_generators = EpochGenerators()
         shield_data_workers()  # An evaluation before the training may start some that persist.
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -133,19 +116,22 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         check_ranks_begin_at_same_step(args, state)
         self._catch_up_if_added_later(args, state)
         trainer = find_caller(Trainer)
+        self._move_to_end(trainer)
         if self._hold_steps is not None:
-            start_holding(trainer, self._hold_steps)
+            start_holding(trainer, self._hold_steps, self._epoch_generators)
+        self._epoch_generators.saved = None
         if state.global_step > 0:
-            set_epoch_of_sampler(trainer)
+            replay_finished_epochs(trainer)
             warn_of_changed_arguments(trainer)
             holder = find_holder(trainer)
             if holder is None or not holder.has_restored:
                 warn_of_inexact_resume(trainer)
+                self._epoch_generators.load(find_resumed_checkpoint(args, state), args)
+            else:
+                self._epoch_generators.saved = holder.restored_epoch_generators
         self._was_finished = 0 < state.max_steps <= state.global_step
-        self._is_steered_by_metrics = _is_steered_by_metrics(trainer)
         if state.is_world_process_zero:
             warn_of_unshielded_workers(event.get("train_dataloader"))
-        self._resumable_step = state.global_step
         self._allow_stop(args, state, control)
         # A search is not resumed from a checkpoint, so SIGTERM keeps ending it at once.
         if not state.is_hyper_param_search:
@@ -153,6 +139,11 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         report_progress(state.global_step)
         if args.eval_on_start:
             self._phase.begin(EVALUATION)
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._epoch_generators.begin_epoch(state)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
@@ -174,11 +165,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
             control.should_save = False
         report_progress(state.global_step)
         self._allow_stop(args, state, control)
-        if self._agree_to_stop(args):
-            # An evaluation would come before the save, and could use up the time that is left.
-            control.should_evaluate = False
-            control.should_save = True
-            args.save_only_model = False
+        self._save_if_stopping(args, control)
         self._begin_next_phase(control)
 
     def on_epoch_end(
@@ -198,25 +185,14 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
         self._phase.begin(EVALUATION)
-        self._owes_evaluation = True
-        if self._awaits_evaluation:
-            return
-        # Trainer gathers the results of each batch, so all ranks come here equally often.
-        if self._can_exit_now(state) and self._agree_to_stop(args):
-            self._save_now_and_exit(args, state)
 
     def on_evaluate(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        self._owes_evaluation = False
         if self._awaits_evaluation:  # This stays set, since more datasets may follow.
-            self._may_stop = True
-            if self._agree_to_stop(args):
-                # Trainer steps a plateau scheduler before it saves, and `on_save` then exits.
-                control.should_save = True
-                args.save_only_model = False
-        if control.should_training_stop:  # Early stopping decides in this event.
-            self._may_stop = False
+            # Early stopping decides in this event.
+            self._may_stop = not control.should_training_stop
+            self._save_if_stopping(args, control)
         if args.save_strategy == "best" and _is_within_training():
             # Trainer decides only after this call whether it saves.
             self._phase.begin(SAVING)
@@ -226,7 +202,6 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     def on_predict(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        self._owes_evaluation = False
         self._begin_next_phase(control)
 
     def on_save(
@@ -237,28 +212,36 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         is_reporting = state.is_world_process_zero and not state.is_hyper_param_search
         if is_reporting:
             save_data_description(checkpoint, trainer)
+        self._epoch_generators.save(checkpoint, args)
         # The ranks meet in any case: the checkpoint is whole only when all have written.
         is_asked_to_stop = _is_true_in_any_rank(self._stop_signal.has_arrived, args)
         if not args.save_only_model:
-            self._resumable_step = state.global_step
             holder = find_holder(trainer)
             # An earlier callback may have moved the checkpoint away.
             if holder is not None and checkpoint.is_dir():
                 holder.drop_steps_before(state.global_step)
         if is_reporting:
             report_checkpoint(state.global_step, os.path.abspath(checkpoint))
-        if control.should_training_stop:  # A restored early stopping is listed after this callback.
-            self._may_stop = False
-        if is_asked_to_stop and self._may_stop and self._can_exit_now(state):
-            self._save_now_and_exit(args, state)
+        # After a save of only the model, the next step's end saves the rest.
+        is_resumable = not args.save_only_model and not control.should_training_stop
+        if is_asked_to_stop and self._may_stop and is_resumable:
+            self._exit(args, state)
         self._begin_next_phase(control)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        if state.is_world_process_zero:
-            _warn_if_save_model_writes_nothing(find_caller(Trainer))
+        trainer = find_caller(Trainer)
+        if trainer.is_fsdp_enabled:
+            trainer.save_model = functools.partial(_save_whole_model, trainer)
         self._leave_training()
+
+    def _move_to_end(self, trainer: Any) -> None:
+        """Act after all other callbacks, so that they have saved their part before a stop."""
+        handler = trainer.callback_handler
+        others = [callback for callback in handler.callbacks if callback is not self]
+        # This must be a new list, since Trainer is in a loop over the present one.
+        handler.callbacks = [*others, self]
 
     def _catch_up_if_added_later(self, args: TrainingArguments, state: TrainerState) -> None:
         """Do what the loader of weights has missed, since `add_callback` causes no event."""
@@ -288,19 +271,22 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     def _allow_stop(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl
     ) -> None:
-        """Allow a stop from here on, or after an evaluation that is due and steers the training."""
+        """Allow a stop from here on, or after an evaluation that is due."""
         # A training that is over returns as usual, and a trial of a search is not resumed.
         is_resumable = not control.should_training_stop and not state.is_hyper_param_search
         # Trainer does not make up for an evaluation. It asks for an epoch's only after the step.
         is_epoch_over = float(state.epoch or 0).is_integer()
         is_due = control.should_evaluate or (args.eval_strategy == "epoch" and is_epoch_over)
-        self._owes_evaluation = is_due
-        self._awaits_evaluation = is_resumable and is_due and self._is_steered_by_metrics
+        self._awaits_evaluation = is_resumable and is_due
         self._may_stop = is_resumable and not self._awaits_evaluation
 
-    def _agree_to_stop(self, args: TrainingArguments) -> bool:
-        """Return whether to stop here. All ranks call this together, and get the same answer."""
-        return self._may_stop and _is_true_in_any_rank(self._stop_signal.has_arrived, args)
+    def _save_if_stopping(self, args: TrainingArguments, control: TrainerControl) -> None:
+        """Have Trainer save if any rank is asked to stop. All ranks call this together."""
+        if self._may_stop and _is_true_in_any_rank(self._stop_signal.has_arrived, args):
+            control.should_save = True
+            args.save_only_model = False
+            if args.save_strategy == SaveStrategy.BEST:
+                args.save_strategy = SaveStrategy.STEPS  # Or else only a better step is saved.
 
     def _begin_next_phase(self, control: TrainerControl) -> None:
         """Declare what Trainer does next, since it has no event for the beginning of that."""
@@ -313,29 +299,10 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         else:
             self._phase.end()
 
-    def _can_exit_now(self, state: TrainerState) -> bool:
-        """Return whether this step is saved or can be. If not, the next step's end saves."""
-        return self._can_save_at_once or state.global_step == self._resumable_step
-
-    def _save_now_and_exit(self, args: TrainingArguments, state: TrainerState) -> None:
-        """Save this step unless that is done, and end the program."""
-        if state.global_step != self._resumable_step:
-            # `control` cannot break off an evaluation, so this saves as Trainer itself would.
-            trainer = find_caller(Trainer)
-            self._phase.begin(SAVING)
-            args.save_only_model = False
-            trainer._save_checkpoint(trainer.model_wrapped, trial=None)
-            # This also calls our own `on_save`, which comes back here and exits.
-            trainer.callback_handler.on_save(args, state, trainer.control)
-
+    def _exit(self, args: TrainingArguments, state: TrainerState) -> None:
+        """End the program, whose present step is saved."""
         if state.is_world_process_zero:
             log.warning("stopped at step %d of %d", state.global_step, state.max_steps)
-            if self._owes_evaluation and state.global_step > 0:
-                log.warning(
-                    "the evaluation of this step is left out, and a resume does not make up for "
-                    "it. So the resumed run may draw other random numbers than an uninterrupted "
-                    "one, as for dropout, and this step cannot become the best one"
-                )
         # No rank may end before rank 0 has told the job: a launcher would end the others with it.
         _is_true_in_any_rank(True, args)
         self._leave_training()
@@ -392,36 +359,19 @@ def _find_last_whole_checkpoint(output_dir: Path) -> tuple[int, Path | None]:
     return 0, None
 
 
-def _is_steered_by_metrics(trainer: Any) -> bool:
-    """Return whether evaluations decide on the learning rate, or on the end of the training."""
-    callbacks = trainer.callback_handler.callbacks
-    may_stop_early = any(isinstance(each, EarlyStoppingCallback) for each in callbacks)
-    # Not every version of transformers has `GreedyLR`, so it is known by its name.
-    is_greedy = type(trainer.lr_scheduler).__name__ == "GreedyLR"
-    return may_stop_early or is_greedy or isinstance(trainer.lr_scheduler, ReduceLROnPlateau)
+def _save_whole_model(trainer: Any, *args: Any, **options: Any) -> None:
+    """Call `save_model`, which under FSDP writes nothing unless the plug-in asks for whole tensors.
 
-
-def _warn_if_save_model_writes_nothing(trainer: Any) -> None:
-    """Warn of the setting of FSDP with which `save_model` returns without a file or a word."""
-    if not trainer.is_fsdp_enabled:
-        return
-    if "SHARDED_STATE_DICT" in str(trainer.accelerator.state.fsdp_plugin.state_dict_type):
-        log.warning(
-            "with SHARDED_STATE_DICT, trainer.save_model() writes nothing. Before it, call "
-            'trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")'
-        )
-
-
-def _check_private_save() -> bool:
-    """Return whether Trainer has the private method that saves, with the known parameters."""
-    if not _SAVING_AT_ONCE.finds(Trainer, "_save_checkpoint"):
-        return False
+    The plug-in keeps its type for all else, such as the checkpoints of another training.
+    """
+    plugin = trainer.accelerator.state.fsdp_plugin
+    configured_type = plugin.state_dict_type
+    if not trainer.is_in_train:
+        plugin.state_dict_type = StateDictType.FULL_STATE_DICT
     try:
-        read_signature(Trainer._save_checkpoint).bind("self", "model", trial=None)
-    except TypeError:
-        _SAVING_AT_ONCE.say_off("has other parameters for Trainer._save_checkpoint")
-        return False
-    return True
+        type(trainer).save_model(trainer, *args, **options)
+    finally:
+        plugin.state_dict_type = configured_type
 
 
 def _is_whole(checkpoint: Path) -> bool:

@@ -1,8 +1,6 @@
 """Take private names away from accelerate, transformers, Lightning, OmegaConf and tensordict."""
 
 import io
-import os
-import signal
 import sys
 from pathlib import Path
 
@@ -86,39 +84,9 @@ class TrainerModel(torch.nn.Linear):
         return {"loss": super().forward(x).sum()}
 
 
-class SignalInEvaluation(transformers.TrainerCallback):
-    def on_prediction_step(self, *_, **__):
-        os.kill(os.getpid(), signal.SIGTERM)
-
-
 def check_transformers(patch):
-    with collect_off_warnings(transformers_integration) as warnings:
-        transformers_integration.RuntimeTrainerCallback()
-    assert warnings == []
-
-    class RenamingTrainer(transformers.Trainer):
-        _save_checkpoint = transformers.Trainer._save_checkpoint
-
-    patch.delattr(transformers.Trainer, "_save_checkpoint")
-    arguments = transformers.TrainingArguments(
-        str(FOLDER / "trainer"),
-        max_steps=9,
-        eval_strategy="steps",
-        eval_steps=2,
-        use_cpu=True,
-        report_to=[],
-    )
-    trainer = RenamingTrainer(
-        TrainerModel(1, 1), arguments, train_dataset=SAMPLES, eval_dataset=SAMPLES
-    )
-    trainer.add_callback(SignalInEvaluation())
-    with expect_off("_save_checkpoint", transformers_integration):
-        trainer.add_callback(transformers_integration.RuntimeTrainerCallback())
-        with pytest.raises(SystemExit, match="143"):
-            trainer.train()
-    saved = transformers_integration.find_last_checkpoint(arguments.output_dir)
-    assert Path(saved).name == "checkpoint-3"
-
+    arguments = transformers.TrainingArguments(str(FOLDER / "trainer"), use_cpu=True, report_to=[])
+    trainer = transformers.Trainer(TrainerModel(1, 1), arguments, train_dataset=SAMPLES)
     patch.delattr(transformers.Trainer, "_load_from_checkpoint")
     trainer.add_callback(transformers_integration.RuntimeTrainerCallback(hold_steps=1))
     with expect_refusal("transformers", "_load_from_checkpoint"):

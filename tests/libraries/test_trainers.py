@@ -35,7 +35,7 @@ STOPS = [
     "trainer_stops.check_experts",
     "trainer_stops.check_warnings",
     "lightning_stops.check_stops",
-    "lightning_stops.check_repeated_stops_when_metrics_steer",
+    "lightning_stops.check_repeated_stops_with_plateau",
     "lightning_stops.check_sharded_model",
 ]
 CALLBACKS = ["callbacks.check_trainer", "callbacks.check_lightning"]
@@ -87,7 +87,7 @@ def wait_for_phase(job, shell, phase):
     return workers[0]
 
 
-def preempt_last_task(launch, shell, folder, tasks, step):
+def preempt_last_task(launch, shell, folder, tasks, step, saved_step):
     """Launch the tasks, and stop the job in an evaluation. Return the metrics that it showed."""
     request = folder / tasks[-1] / "pause"
     request.parent.mkdir()
@@ -100,7 +100,7 @@ def preempt_last_task(launch, shell, folder, tasks, step):
     request.unlink()
 
     assert job.wait(LAUNCH_TIMEOUT_S) == 143, job.describe()
-    assert f"committed step {step} in" in job.err, job.describe()
+    assert f"committed step {saved_step} in" in job.err, job.describe()
     assert "Traceback" not in job.err, job.describe()
     assert not (folder / tasks[-1] / "result.json").exists(), "the program went on"
     return shown["metrics"]
@@ -117,11 +117,11 @@ def test_the_weights_are_those_of_torchrun_also_after_a_preemption(
     expected = read_result(under_torchrun, task)
     assert len(set(expected.values())) == 5
 
-    metrics = preempt_last_task(launch, shell, tmp_path, [TRL], step=4)
+    metrics = preempt_last_task(launch, shell, tmp_path, [TRL], step=4, saved_step=4)
     assert metrics["loss"] > 0
     assert not {"sample", "histogram", "nothing", "step"} & metrics.keys()
 
-    metrics = preempt_last_task(launch, shell, tmp_path, [TRL, LIGHTNING], step=6)
+    metrics = preempt_last_task(launch, shell, tmp_path, [TRL, LIGHTNING], step=6, saved_step=7)
     assert read_result(tmp_path, TRL) == {"steps": [5, 6, 7], "weights": expected["sft"]}
     saved_files = {path.name for path in (tmp_path / TRL / "adapter").glob("*.safetensors")}
     assert saved_files == {"adapter_model.safetensors"}
@@ -130,7 +130,7 @@ def test_the_weights_are_those_of_torchrun_also_after_a_preemption(
     # Here each rank imports the libraries itself, as without options.
     run(shell, "peer-runtime launch -n 2", LIGHTNING, EACH_LIBRARY)
     resumed = read_result(tmp_path, LIGHTNING)
-    assert resumed == {"steps": [7, 8, 9], "weights": expected["lightning"]}
+    assert resumed == {"steps": [8, 9], "weights": expected["lightning"]}
     assert read_result(tmp_path, EACH_LIBRARY) == expected
 
 

@@ -15,7 +15,7 @@ from runtime.integrations.lightning import RuntimeLightningCallback
 from runtime.integrations.transformers import RuntimeTrainerCallback
 
 PHASE_TIMEOUT_S = 60
-OLD_TRAINER_ATTRIBUTES = ["_phase", "_stop_signal", "_may_stop", "_resumable_step"]
+OLD_TRAINER_ATTRIBUTES = ["_phase", "_stop_signal", "_may_stop"]
 OLD_LIGHTNING_ATTRIBUTES = [
     "_phase",
     "_stop_signal",
@@ -23,8 +23,6 @@ OLD_LIGHTNING_ATTRIBUTES = [
     "_is_training",
     "_is_stopping",
     "_step_before_batch",
-    "_has_just_stepped",
-    "_common_batches_left",
     "_reported_metrics",
 ]
 ONE_EVALUATION = [("begin", "evaluation", PHASE_TIMEOUT_S), ("end", "evaluation")]

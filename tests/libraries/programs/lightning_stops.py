@@ -8,10 +8,10 @@ import lightning
 import pytest
 import tiny
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.fsdp import fully_shard
-from with_lightning import Regression, fit, make_trainer
+from with_lightning import ROWS, Regression, fit, make_trainer
 
 import runtime
 from runtime.integrations.lightning import RuntimeCheckpointIO, RuntimeLightningCallback
@@ -55,11 +55,6 @@ class RegressionWithDropout(Regression):
         return super().compute_loss(torch.dropout(numbers.float(), 0.5, self.training))
 
 
-class SeededRegressionWithDropout(RegressionWithDropout):
-    def on_train_batch_start(self, batch, batch_idx):
-        torch.manual_seed(hash((self.current_epoch, batch_idx, self.global_rank)))
-
-
 def make_stoppable_trainer(folder, *callbacks, save_last=True, **options):
     saving = ModelCheckpoint(folder, monitor="val_loss", save_top_k=2, save_last=save_last)
     return make_trainer(callbacks=[*callbacks, saving, RuntimeLightningCallback()], **options)
@@ -97,7 +92,7 @@ def check_resume(name, event, step, saved_step, plugins=None, **options):
     assert later_steps <= losses.by_step.keys(), name
 
 
-def check_repeated_stops_when_metrics_steer():
+def check_repeated_stops_with_plateau():
     """Stop at the ends of two epochs in a row, and then within an epoch."""
 
     def make(folder, *callbacks):
@@ -113,25 +108,29 @@ def check_repeated_stops_when_metrics_steer():
     assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
 
 
-def check_dropout():
-    """Check that a resume is warned of, and that it is exact if one follows the warning."""
+def check_dropout_and_averaged_weights():
+    """Stop in a validation, for which Lightning puts the average into the model."""
 
     def make(folder, *callbacks):
-        return make_stoppable_trainer(folder, *callbacks, max_epochs=1)
+        return make_stoppable_trainer(folder, *callbacks, WeightAveraging(), max_epochs=2)
 
-    stop(make("dropout", SignalAt("on_train_batch_start", 0)), RegressionWithDropout())
-    with tiny.expect_warning("does not save the generators", rank=0):
-        fit(make("dropout"), RegressionWithDropout(), ckpt_path="last")
-
-    expected = fit(make("seeded-whole"), SeededRegressionWithDropout())
-    stop(make("seeded", SignalAt("on_train_batch_start", 0)), SeededRegressionWithDropout())
+    expected = fit(make("dropout-whole"), RegressionWithDropout())
+    stop(make("dropout", SignalAt("on_validation_batch_start", 3)), RegressionWithDropout())
     with TestCase().assertNoLogs(tiny.LOGGER):
-        resumed = fit(make("seeded"), SeededRegressionWithDropout(), ckpt_path="last")
+        resumed = fit(make("dropout"), RegressionWithDropout(), ckpt_path="last")
     assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
 
 
 def check_warnings():
-    check_dropout()
+    def fit_with_plain_loader(*callbacks):
+        trainer = make_stoppable_trainer("plain", *callbacks, max_epochs=1)
+        loader = torch.utils.data.DataLoader(range(ROWS), batch_size=2)
+        trainer.fit(Regression(), loader, loader, ckpt_path="last")
+
+    with tiny.expect_warning("plain DataLoader", rank=None), pytest.raises(SystemExit):
+        fit_with_plain_loader(SignalAt("on_train_batch_start", 0))
+    with tiny.expect_warning("after 2 batches of an epoch, but a plain DataLoader", rank=0):
+        fit_with_plain_loader()
 
     # The loader has six batches, so the second epoch gets only two.
     short = {"limit_train_batches": 4}
@@ -151,16 +150,17 @@ def check_stops():
     for name, limit in limits.items():
         check_resume(f"{name}-accumulating", "on_train_batch_start", 3, saved_step=4, **limit)
         check_resume(f"{name}-epoch-end", "on_train_batch_start", 2, saved_step=3, **limit)
-        check_resume(f"{name}-validating", "on_validation_batch_start", 3, saved_step=3, **limit)
+        check_resume(f"{name}-validating", "on_validation_batch_start", 3, saved_step=4, **limit)
         check_resume(f"{name}-saving", "on_save_checkpoint", 3, saved_step=4, **limit)
         no_validation = limit | {"limit_val_batches": 0, "save_last": False}
         check_resume(f"{name}-no-validation", "on_train_batch_start", 2, 3, **no_validation)
     check_resume("last-step", "on_train_batch_start", 8, saved_step=9)
-    check_resume("within-epoch", "on_validation_batch_start", 2, 2, val_check_interval=2)
+    check_resume("within-epoch", "on_train_batch_start", 1, 2, val_check_interval=2)
     # This validation comes between two batches of one step, whose gradients no checkpoint holds.
     check_resume("within-step", "on_validation_batch_start", 1, 2, val_check_interval=3)
     ours = {"plugins": [RuntimeCheckpointIO()], "save_last": "link"}
     check_resume("our-format", "on_train_batch_start", 4, saved_step=5, **ours)
+    check_dropout_and_averaged_weights()
     check_warnings()
 
     with pytest.raises(runtime.MisuseError, match="add ModelCheckpoint"):

@@ -17,7 +17,13 @@ import torch
 import torch.distributed as dist
 from peft import get_peft_model
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
-from with_transformers import make_grpo_trainer, make_lora_config, make_sft_trainer, make_trainer
+from with_transformers import (
+    make_grpo_trainer,
+    make_lora_config,
+    make_sft_trainer,
+    make_shuffling_trainer,
+    make_trainer,
+)
 
 import runtime
 from runtime.integrations.transformers import RuntimeTrainerCallback, find_last_checkpoint
@@ -119,7 +125,7 @@ ON_CPUS = {
     "plain": Training(make_plain, 1, IN_EVALUATIONS),
     # Trainer's own steps outdate the held ones, at first one in memory and then a written one.
     "saving": Training(
-        functools.partial(make_trainer, save_strategy="steps", save_steps=3),
+        functools.partial(make_shuffling_trainer, save_strategy="steps", save_steps=3),
         2,
         [Failure("on_substep_end", 3, 3), Failure("on_substep_end", 4, 4)],
     ),
@@ -268,6 +274,13 @@ def check_refusals():
 
     with expect_refusal("ReadingMore, which has its own _load_optimizer_and_scheduler"):
         train(ReadingMore(tiny.make_model(), trainer.args, train_dataset=trainer.train_dataset))
+
+    class Average(TrainerCallback):
+        def on_save(self, args, state, control, **_):
+            pass
+
+    with tiny.expect_warning("lacks whatever Average saves in on_save", rank=0):
+        train(make_trainer("plain", callbacks=[Average()], max_steps=6))
 
     class ChangeFrozen(TrainerCallback):
         def on_step_end(self, args, state, control, model, **_):

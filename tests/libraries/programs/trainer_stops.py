@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, EarlyStoppingCallback, TrainerCallback
-from with_transformers import make_grpo_trainer, make_trainer
+from with_transformers import make_grpo_trainer, make_shuffling_trainer, make_trainer
 
 import runtime
 from runtime.integrations.transformers import RuntimeTrainerCallback, find_last_checkpoint
@@ -56,6 +56,11 @@ class HashWeights(TrainerCallback):
         self.at_end = tiny.hash_weights(model)
 
 
+class NoteSaves(TrainerCallback):
+    def on_save(self, args, state, control, **_):
+        self.step = state.global_step
+
+
 def train(trainer, *callbacks):
     for callback in (*callbacks, RuntimeTrainerCallback()):
         trainer.add_callback(callback)
@@ -96,8 +101,10 @@ def check_resume_of_finished_training():
     assert os.listdir("finished") == ["checkpoint-2"]
 
     # It goes on with more steps, and says which other changes Trainer mishandles.
-    with tiny.expect_warning("learning_rate=0.5 has no effect", rank=0):
-        train(make_trainer("finished", **settings | {"max_steps": 4, "learning_rate": 0.5}))
+    edited = {"max_steps": 4, "learning_rate": 0.5, "weight_decay": 0.1, "adam_beta2": 0.9}
+    with tiny.expect_warning("learning_rate=0.5 has no effect", rank=0) as warnings:
+        train(make_trainer("finished", **settings | edited))
+    assert sum("has no effect" in line for line in warnings) == (3 if tiny.RANK == 0 else 0)
     with TestCase().assertNoLogs("runtime", logging.WARNING):
         train(make_trainer("finished", **settings | {"max_steps": 5}))
     halved = {"max_steps": 6, "per_device_train_batch_size": 1}
@@ -108,28 +115,35 @@ def check_resume_of_finished_training():
 def check_stops():
     check_resume("accumulating", "on_substep_end", 1, saved_step=2)
     check_resume("epoch-end", "on_step_begin", 2, saved_step=3)
-    with tiny.expect_warning("evaluation of this step is left out", rank=0):
-        check_resume("evaluating", "on_prediction_step", 4, saved_step=4, **ONLY_THE_BEST)
-    with tiny.expect_warning("evaluation of this step is left out", rank=None):
-        check_resume("saving", "on_save", 4, saved_step=4, **EACH_SECOND_STEP)
+    check_resume("evaluating", "on_prediction_step", 4, saved_step=4, **ONLY_THE_BEST)
+    check_resume("saving", "on_save", 4, saved_step=4, **EACH_SECOND_STEP)
     check_resume("best", "on_step_begin", 4, saved_step=5, **ONLY_THE_BEST)
-    check_resume("model-only", "on_save", 2, saved_step=2, save_only_model=True, **EACH_SECOND_STEP)
+    check_resume("model-only", "on_save", 2, saved_step=3, save_only_model=True, **EACH_SECOND_STEP)
     check_resume("workers", "on_step_begin", 3, saved_step=4, dataloader_num_workers=1)
-    check_resume("grpo", "on_step_begin", 1, saved_step=2, make=make_grpo_trainer)
+    # These stop in the second epoch. Their samplers have no `set_epoch`.
+    check_resume("grpo", "on_step_begin", 2, saved_step=3, make=make_grpo_trainer)
+    check_resume("shuffled", "on_step_begin", 3, saved_step=4, make=make_shuffling_trainer)
     by_steps = PLATEAU | {"eval_strategy": "steps", "eval_steps": 2}
     check_resume("plateau", "on_step_begin", 3, 4, make_trainer_with_two_evaluations, **by_steps)
     check_resume("plateau-epoch", "on_step_begin", 5, 6, eval_strategy="epoch", **PLATEAU)
     check_resume_of_finished_training()
 
-    # The evaluation that is due at the step of the stop is left out.
-    save_if_best = {"save_strategy": "best", "metric_for_best_model": "loss"}
-    trainer = make_trainer("due", **EACH_SECOND_STEP | save_if_best)
-    with tiny.expect_warning("may draw other random numbers", rank=0):
-        assert stop(trainer, "on_step_begin", 1) == "checkpoint-2"
-    assert not any("eval_loss" in line for line in trainer.state.log_history)
+    # The evaluation that is due is finished, and its step is saved though it is not the best.
+    save_if_best = {"save_strategy": "best", "eval_strategy": "steps", "eval_steps": 1}
+    highest_loss = {"metric_for_best_model": "loss", "greater_is_better": True}
+    trainer = make_trainer("due", **save_if_best | highest_loss)
+    assert stop(trainer, "on_step_begin", 1) == "checkpoint-2"
+    assert "eval_loss" in trainer.state.log_history[-1]
 
-    # Before the first step there is nothing to save.
-    assert stop(make_trainer("start", eval_on_start=True), "on_prediction_step", 0) is None
+    trainer = make_trainer("start", eval_on_start=True)
+    assert stop(trainer, "on_prediction_step", 0) == "checkpoint-1"
+
+    # A callback that is listed later still takes part in the last save.
+    saves = NoteSaves()
+    callbacks = [RuntimeTrainerCallback(), SignalAt("on_step_begin", 0), saves]
+    with pytest.raises(SystemExit):
+        make_trainer("listed-first", callbacks=callbacks).train()
+    assert saves.step == 1
 
     # A training that reaches its last step is finished, and returns.
     trainer = make_trainer("end", **EACH_SECOND_STEP)
@@ -293,9 +307,4 @@ def check_experts_with_fsdp():
     check_save_model(*check_experts_resume("full", fsdp=True, fsdp_config={"version": 2}))
 
     sharded = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}
-    with tiny.expect_warning("save_model() writes nothing", rank=0):
-        trainer, expected = check_experts_resume("sharded", fsdp=True, fsdp_config=sharded)
-    trainer.save_model("nothing")
-    assert not Path("nothing").exists(), "transformers saves now, so delete the warning"
-    trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")
-    check_save_model(trainer, expected)
+    check_save_model(*check_experts_resume("sharded", fsdp=True, fsdp_config=sharded))

@@ -13,8 +13,6 @@ ROWS = 12 * RANKS
 
 
 class Regression(lightning.LightningModule):
-    """A model without dropout, since Lightning does not save the random generators."""
-
     def __init__(self, learning_rate=0.05):
         super().__init__()
         self.save_hyperparameters()

@@ -10,6 +10,8 @@ from trl import GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
 # On two ranks, an epoch has three optimizer steps of two batches each.
 ROWS = 24
+# On two ranks, GRPO needs two steps for these.
+PROMPTS = 4
 SETTINGS = {
     "max_steps": 7,
     "per_device_train_batch_size": 2,
@@ -50,6 +52,22 @@ def make_trainer(folder, make_model=tiny.make_model, callbacks=None, **settings)
     )
 
 
+class GlobalShuffle(torch.utils.data.Sampler):
+    """Shuffles with torch's global generator, as `group_by_length` does in a single process."""
+
+    def __len__(self):
+        return ROWS
+
+    def __iter__(self):
+        return iter(torch.randperm(ROWS).tolist())
+
+
+def make_shuffling_trainer(folder, **settings):
+    trainer = make_trainer(folder, **settings)
+    trainer._get_train_sampler = lambda *_: GlobalShuffle()
+    return trainer
+
+
 def make_lora_config():
     return LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True, task_type="CAUSAL_LM")
 
@@ -76,7 +94,7 @@ def make_grpo_trainer(folder, **settings):
         tiny.make_model(),
         reward_length,
         GRPOConfig(folder, num_generations=4, max_completion_length=3, **settings),
-        train_dataset=Dataset.from_dict({"prompt": tiny.make_texts(ROWS)}),
+        train_dataset=Dataset.from_dict({"prompt": tiny.make_texts(PROMPTS)}),
         processing_class=tiny.make_tokenizer(padding_side="left"),
         peft_config=make_lora_config(),
     )

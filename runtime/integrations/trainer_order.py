@@ -1,0 +1,76 @@
+"""Have a resumed `Trainer` read the samples in the order of an uninterrupted one.
+
+Trainer begins the resumed epoch anew and skips its first batches. So the sampler must shuffle as it
+did before. It may do that by the epoch's number, with a generator of its own, or with a global one.
+"""
+
+from __future__ import annotations
+
+import zipfile
+from collections import deque
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+from transformers import TrainerState, TrainingArguments
+from transformers.trainer_utils import has_length
+
+from runtime.checkpoint.random_state import read_generators, restore_generators
+from runtime.datasets.trainer import find_progress
+
+
+def replay_finished_epochs(trainer: Any) -> None:
+    """Take the sampler through the finished epochs, without loading a sample.
+
+    That advances a generator of its own, as TRL's `RepeatSampler` has.
+    """
+    loader = trainer.callback_handler.train_dataloader
+    if find_progress(loader) is not None:
+        return  # A loader of ours finds its place by itself.
+    finished_epochs = int(trainer.state.epoch or 0)
+    if isinstance(loader, DataLoader) and has_length(loader):
+        sampler = loader.batch_sampler or loader.sampler
+        generators = read_generators([])
+        for _ in range(finished_epochs):
+            # The limit lets a sampler come to its end, unless it has none.
+            deque(islice(sampler, len(loader) + 1), maxlen=0)
+        restore_generators(generators, [])
+    # transformers 5.0 sets the epoch only after it has wrapped the sampler to skip batches.
+    if hasattr(loader, "set_epoch"):
+        loader.set_epoch(finished_epochs)
+
+
+class EpochGenerators:
+    """The global generators as they were when the epoch began, for a sampler that uses them."""
+
+    def __init__(self) -> None:
+        self.present: dict[str, Any] | None = None
+        self.saved: dict[str, Any] | None = None
+        """Those of the checkpoint that was resumed from, until its epoch begins again."""
+
+    def begin_epoch(self, state: TrainerState) -> None:
+        """Note the generators. If the epoch is a resumed one, first set them back to its start."""
+        is_within_epoch = not float(state.epoch or 0).is_integer()
+        if self.saved is not None and is_within_epoch:
+            # Those of the resumed step are restored once the first batch has been read.
+            restore_generators(self.saved, [])
+        self.saved = None
+        self.present = read_generators([])
+
+    def save(self, checkpoint: Path, args: TrainingArguments) -> None:
+        # Another callback may have moved the checkpoint away.
+        with suppress(FileNotFoundError), _locate_file(checkpoint, args).open("wb") as file:
+            torch.save(self.present, file)
+
+    def load(self, checkpoint: Path, args: TrainingArguments) -> None:
+        path = _locate_file(checkpoint, args)
+        # An older release has written no such file, and a killed rank may have written half of it.
+        if zipfile.is_zipfile(path):
+            self.saved = torch.load(path, weights_only=True)
+
+
+def _locate_file(checkpoint: Path, args: TrainingArguments) -> Path:
+    return checkpoint / f"runtime_epoch_{args.process_index}.pth"

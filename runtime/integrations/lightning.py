@@ -20,6 +20,7 @@ from runtime.base import private_names
 from runtime.base.futures import is_main_thread
 from runtime.calls.identity import get_torch_distributed
 from runtime.checkpoint.random_state import RandomState
+from runtime.checkpoint.settings import describe_changes, read_settings
 from runtime.datasets.trainer import find_progress
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
@@ -43,6 +44,9 @@ _SHORT_EPOCH_KEY = "runtime_ends_short_epoch"
 
 _GENERATORS_KEY = "runtime_generators"
 """The states of the random generators in a checkpoint, by rank."""
+
+_SETTINGS_KEY = "runtime_settings"
+"""How the script that saved a checkpoint had built its optimizers and schedulers."""
 
 _STOPPING = private_names.Feature(
     "saving on SIGTERM",
@@ -80,6 +84,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._has_warned_of_plateau = False
         self._resumed_generators: dict[str, Any] | None = None
         """This rank's generators, from when a checkpoint is read until the training starts."""
+        self._built_settings: dict[str, str] = {}
+        self._resumed_settings: dict[str, str] = {}
         self._step_before_batch = 0
         self._reported_metrics: dict[str, Any] = {}
 
@@ -99,6 +105,15 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             self._handler_before_lightning = signal.getsignal(signal.SIGTERM)
             self._handles_sigterm = _STOPPING.finds(trainer, "_signal_connector.received_sigterm")
 
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # The optimizers exist now, and no checkpoint has replaced their settings yet.
+        self._built_settings = {}
+        for number, optimizer in enumerate(trainer.optimizers):
+            self._built_settings |= read_settings(optimizer, f"trainer.optimizers[{number}]")
+        for number, config in enumerate(trainer.lr_scheduler_configs):
+            name = f"trainer.lr_scheduler_configs[{number}].scheduler"
+            self._built_settings |= read_settings(config.scheduler, name)
+
     def on_sanity_check_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._remove_lightnings_handler()
 
@@ -113,6 +128,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         if trainer.is_global_zero:
             warn_of_unshielded_workers(trainer.train_dataloader)
             _warn_of_repeated_samples(trainer)
+            _warn_of_ignored_settings(self._resumed_settings, self._built_settings)
         # Before this, the program may draw what must be as at its first start, such as a split.
         if self._resumed_generators is not None:
             RandomState().load_state_dict(self._resumed_generators)
@@ -149,6 +165,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_stopping = False
         self._reported_metrics = {}
         self._resumed_generators = None
+        self._resumed_settings = {}
         self._phase.end()
         self._stop_signal.unwatch()
 
@@ -229,6 +246,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         # No event follows a save, so the next batch ends this phase. After `fit` there is none.
         if self._is_training:
             self._phase.begin(SAVING)
+            checkpoint[_SETTINGS_KEY] = self._built_settings
             checkpoint[_GENERATORS_KEY] = _gather_generators(trainer)
             if _is_at_end_of_short_epoch(trainer):
                 checkpoint[_SHORT_EPOCH_KEY] = True
@@ -237,6 +255,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         is_fitting = trainer.state.fn == "fit"
+        self._resumed_settings = checkpoint.get(_SETTINGS_KEY, {})
         generators = checkpoint.get(_GENERATORS_KEY)
         if generators:
             # A new rank gets another rank's, from which `RandomState` makes a seed of its own.
@@ -296,6 +315,16 @@ def _warn_of_missed_plateau_steps(trainer: Trainer, module: LightningModule) -> 
             )
             return True
     return False
+
+
+def _warn_of_ignored_settings(saved: dict[str, str], built: dict[str, str]) -> None:
+    changes = describe_changes(saved, built)
+    if changes:
+        log.warning(
+            "the checkpoint has put back settings that the script now builds differently. To "
+            "apply them, write this in on_train_start:\n    %s",
+            "\n    ".join(changes),
+        )
 
 
 def _warn_of_repeated_samples(trainer: Trainer) -> None:

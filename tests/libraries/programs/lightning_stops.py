@@ -122,15 +122,17 @@ def check_dropout_and_averaged_weights():
 
 
 def check_warnings():
-    def fit_with_plain_loader(*callbacks):
+    def fit_with_plain_loader(*callbacks, learning_rate=0.05):
         trainer = make_stoppable_trainer("plain", *callbacks, max_epochs=1)
         loader = torch.utils.data.DataLoader(range(ROWS), batch_size=2)
-        trainer.fit(Regression(), loader, loader, ckpt_path="last")
+        trainer.fit(Regression(learning_rate), loader, loader, ckpt_path="last")
 
     with tiny.expect_warning("plain DataLoader", rank=None), pytest.raises(SystemExit):
         fit_with_plain_loader(SignalAt("on_train_batch_start", 0))
-    with tiny.expect_warning("after 2 batches of an epoch, but a plain DataLoader", rank=0):
-        fit_with_plain_loader()
+    with tiny.expect_warning("after 2 batches of an epoch, but a plain", rank=0) as warnings:
+        fit_with_plain_loader(learning_rate=0.5)
+    names_edit = any("['initial_lr'] = 0.5" in line for line in warnings)
+    assert names_edit == (tiny.RANK == 0)
 
     # The loader has six batches, so the second epoch gets only two.
     short = {"limit_train_batches": 4}

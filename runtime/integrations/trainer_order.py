@@ -51,19 +51,21 @@ class EpochGenerators:
         self.saved: dict[str, Any] | None = None
         """Those of the checkpoint that was resumed from, until its epoch begins again."""
 
-    def begin_epoch(self, state: TrainerState) -> None:
+    def begin_epoch(self) -> None:
         """Note the generators. If the epoch is a resumed one, first set them back to its start."""
-        is_within_epoch = not float(state.epoch or 0).is_integer()
-        if self.saved is not None and is_within_epoch:
+        if self.saved is not None:
             # Those of the resumed step are restored once the first batch has been read.
             restore_generators(self.saved, [])
         self.saved = None
         self.present = read_generators([])
 
-    def save(self, checkpoint: Path, args: TrainingArguments) -> None:
+    def save(self, checkpoint: Path, args: TrainingArguments, state: TrainerState) -> None:
+        """Add the generators of the epoch in which a resume from `checkpoint` begins."""
+        is_epoch_over = float(state.epoch or 0).is_integer()
+        generators = read_generators([]) if is_epoch_over else self.present
         # Another callback may have moved the checkpoint away.
         with suppress(FileNotFoundError), _locate_file(checkpoint, args).open("wb") as file:
-            torch.save(self.present, file)
+            torch.save(generators, file)
 
     def load(self, checkpoint: Path, args: TrainingArguments) -> None:
         path = _locate_file(checkpoint, args)

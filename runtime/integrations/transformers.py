@@ -143,7 +143,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        self._epoch_generators.begin_epoch(state)
+        self._epoch_generators.begin_epoch()
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
@@ -212,7 +212,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         is_reporting = state.is_world_process_zero and not state.is_hyper_param_search
         if is_reporting:
             save_data_description(checkpoint, trainer)
-        self._epoch_generators.save(checkpoint, args)
+        self._epoch_generators.save(checkpoint, args, state)
         # The ranks meet in any case: the checkpoint is whole only when all have written.
         is_asked_to_stop = _is_true_in_any_rank(self._stop_signal.has_arrived, args)
         if not args.save_only_model:

@@ -21,7 +21,7 @@ class Pauses(lightning.Callback):
             pausing.pause_until_signalled()
 
     def on_save_checkpoint(self, trainer, *_):
-        if trainer.global_step == 6:
+        if trainer.global_step == 7:
             pausing.pause_until_released()
 
 

@@ -151,8 +151,8 @@ class ServerWatch:
             if waited_s >= notice_after_s:
                 notice_after_s = 2 * waited_s
                 self._outlets.warn(
-                    f"{self._name} is not ready after {format_duration(waited_s)} "
-                    f"({result.problem}); it is to listen on ${IP_VARIABLE} and ${PORT_VARIABLE}"
+                    f"{self._name} is still starting after {format_duration(waited_s)}; the job "
+                    f"waits for it at ${IP_VARIABLE}:${PORT_VARIABLE} ({result.problem})"
                 )
             await asyncio.sleep(interval_s)
             interval_s = min(1.2 * interval_s, self._timing.start_interval_s)

@@ -94,7 +94,7 @@ async def test_a_server_is_reported_when_ready_and_killed_after_four_failures_in
         )
         await ServerWatch(spec, outlets, ProbeTiming(0, 0, 60, 0)).run()
     assert reports == [(False, "503"), (True, "")]
-    assert warnings[0].startswith("llm-0 is not ready after")
+    assert warnings[0].startswith("llm-0 is still starting after")
     url = f"http://127.0.0.1:{port}/health"
     assert kills == [("its health check failed 4 times", f"{url}: status 500")]
 

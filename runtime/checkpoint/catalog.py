@@ -47,6 +47,8 @@ class Catalog:
         self.path = path
         self.use_store = series.use_store
         self.last_restored: RestoredStep | None = None
+        self.restored_settings: dict[str, str] = {}
+        """The settings of optimizers and schedulers that the last restore has put back."""
 
     def list_steps(self) -> list[int]:
         """Return the steps that were saved as states or as bytes, in ascending order."""
@@ -163,7 +165,8 @@ class Catalog:
                 raise
 
         notes = manifest.get("notes", {})
-        changes = describe_changes(notes.get("settings", {}), read_built_settings(state))
+        self.restored_settings = notes.get("settings", {})
+        changes = describe_changes(self.restored_settings, read_built_settings(state))
         # The notes are those of one rank, and another pipeline stage has other optimizers.
         if changes and notes["rank"] % world == rank:
             warn_once(

@@ -10,14 +10,13 @@ claim names it among the earlier jobs, and it can then neither save nor restore 
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import time
 from contextlib import suppress
-from functools import partial
 from hashlib import sha256
-from typing import Any
+
+import msgspec
 
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
@@ -32,9 +31,27 @@ _CLAIM_FILE = ".job"
 _HEARTBEAT_S = 1.5
 _WATCHED_HEARTBEATS = 5
 """For how many heartbeats a claim must stay the same until its job counts as ended."""
+_MAX_RENEWED_CLAIMS = 8
+"""A sweep saves in one folder after the other, and only its last ones are in use."""
 
-_claimed: set[tuple[str, str]] = set()
-"""The job and the path of each claim that this process renews."""
+
+class Claim(msgspec.Struct):
+    """The content of the file. `docs/contributing/checkpoint-format.md` describes the fields."""
+
+    job: str
+    earlier_jobs: list[str]
+    place: str
+    agent: proctable.ProcessInfo | None
+    is_stopping: bool
+    heartbeat: str
+
+
+_renewed: dict[tuple[str, str], Store] = {}
+"""By job and path, the folders whose claims this process renews, with the last used at the end."""
+_heartbeat_threads: dict[int, HiddenThread] = {}
+"""By pid, since a forked child has none."""
+_sightings: dict[str, tuple[Claim, float]] = {}
+"""By path, the claim that this process has read last, and when it first read that."""
 
 
 def identify_job() -> str:
@@ -51,78 +68,124 @@ def identify_job() -> str:
 def claim_folder(store: Store) -> None:
     """Take a folder for this job's saves. Raise `CheckpointError` if a living job has it."""
     job = identify_job()
-    if not job or (job, store.path) in _claimed:
+    if not job:
         return
-    with (
-        waits.Wait(lambda: [OpenWait("checkpoint", f"the claim of {store.path}")]),
-        suppress(OSError),  # The save reports a store that fails.
-    ):
-        claim = check_claim(store, job)
-        while claim.get("job", job) != job and _is_owner_running(store, claim):
-            claim = check_claim(store, job)
-            if claim.get("job", job) != job and not claim["is_stopping"]:
-                raise CheckpointError(
-                    f"the job {claim['job']} is running, and saves in {store.path}: stop it, or "
-                    "give each job its own folder"
-                )
-        store.create()
-        _write_claim(store, job, claim)
-    # Also after a failure, since held saves must not wait for the store again and again.
-    _claimed.add((job, store.path))
-    HiddenThread(partial(_renew_claim, store, job))
+    if _renewed.pop((job, store.path), None) is None:
+        wait = waits.Wait(lambda: [OpenWait("checkpoint", f"the claim of {store.path}")])
+        # The save reports a store that fails, and held saves must not wait for it again and again.
+        with wait, suppress(OSError):
+            last_claim = _wait_for_owners_end(store, job)
+            store.create()
+            _write_claim(store, job, last_claim)
+
+    _renewed[job, store.path] = store
+    for key in list(_renewed)[:-_MAX_RENEWED_CLAIMS]:
+        _renewed.pop(key, None)
+    if os.getpid() not in _heartbeat_threads:
+        _heartbeat_threads[os.getpid()] = HiddenThread(_keep_renewing)
 
 
-def check_claim(store: Store, job: str) -> dict[str, Any]:
-    """Return the folder's claim, or {}. Raise `CheckpointError` if `job` has lost the folder."""
-    claim = _read_claim(store) if job else {}
-    if job in claim.get("earlier_jobs", ()):
-        raise CheckpointError(
-            f"the job {claim['job']} has taken {store.path} over from this one, so the steps there "
-            "may be of another training: give each job its own folder"
-        )
-    return claim
+def check_claim(store: Store, job: str, *, is_saving: bool = False) -> bool:
+    """Return whether `job` has the folder. Raise `CheckpointError` if it has lost it."""
+    try:
+        claim = _read_claim(store) if job else None
+    except OSError:
+        return False  # The save or the restore reports a store that fails.
+    if claim is None or claim.job == job:
+        return claim is not None
+    # Of two jobs that have claimed a new folder at the same moment, neither is an earlier one.
+    if is_saving or job in claim.earlier_jobs:
+        raise _build_takeover_error(store, claim)
+    return False
 
 
-def _is_owner_running(store: Store, claim: dict[str, Any]) -> bool:
+def _wait_for_owners_end(store: Store, job: str) -> Claim | None:
+    """Return the folder's claim once no other job has it. Raise if one goes on running."""
+    is_watched = False
+    while True:
+        claim = _read_claim(store)
+        if claim is None or claim.job == job:
+            return claim
+        if job in claim.earlier_jobs:
+            raise _build_takeover_error(store, claim)
+        if is_watched and not claim.is_stopping:
+            raise CheckpointError(
+                f"the job {claim.job} is running, and saves in {store.path}: stop it, or give each "
+                "job its own folder"
+            )
+        if not _is_owner_running(store, claim):
+            return claim
+        is_watched = True
+
+
+def _is_owner_running(store: Store, claim: Claim) -> bool:
     """Watch a claim's job for some seconds, in which one that has just been killed is gone."""
-    is_here = claim["place"] == _describe_place(store)
-    for _ in range(_WATCHED_HEARTBEATS):
-        if is_here and not proctable.is_alive(proctable.ProcessInfo(*claim["agent"])):
-            return False
+    if claim.agent is not None and claim.place == _describe_place(store):
+        for _ in range(_WATCHED_HEARTBEATS):
+            if not proctable.is_alive(claim.agent):
+                return False
+            time.sleep(_HEARTBEAT_S)
+        return True
+
+    # The watch has usually begun with a restore, so the first save need not wait for all of it.
+    _, first_seen_at = _sightings[store.path]
+    watched_s = time.monotonic() - first_seen_at
+    time.sleep(max(0.0, _WATCHED_HEARTBEATS * _HEARTBEAT_S - watched_s))
+    return _read_claim(store) not in (claim, None)
+
+
+def _keep_renewing() -> None:
+    while True:
         time.sleep(_HEARTBEAT_S)
-    return is_here or _read_claim(store) != claim
+        _renew_claims()
 
 
-def _renew_claim(store: Store, job: str) -> None:
-    """Renew a claim until this job ends, or another has the folder. The next save then raises."""
-    while (claim := _read_claim(store)).get("job", job) == job == identify_job():
-        if claim:
-            with suppress(OSError):
+def _renew_claims() -> None:
+    """Renew this process's claims. If one is gone, the next save takes the folder anew."""
+    for (job, path), store in list(_renewed.items()):
+        with suppress(OSError):
+            claim = _read_claim(store) if job == identify_job() else None
+            if claim is not None and claim.job == job:
                 _write_claim(store, job, claim)
-        time.sleep(_HEARTBEAT_S)
-    _claimed.discard((job, store.path))
+            else:
+                _renewed.pop((job, path), None)
 
 
-def _write_claim(store: Store, job: str, last: dict[str, Any]) -> None:
+def _write_claim(store: Store, job: str, last_claim: Claim | None) -> None:
     spec = context.get_identity()
-    agent = proctable.read_process(spec.agent_pid)
-    claim = {
-        "job": job,
-        "earlier_jobs": sorted({*last.get("earlier_jobs", ()), last.get("job", job)} - {job}),
-        "place": _describe_place(store) if agent else "",
-        "agent": agent,
-        "is_stopping": os.path.islink(locate_stop_note(spec.address)),
-        "heartbeat": secrets.token_hex(4),
-    }
-    put(store, _CLAIM_FILE, [json.dumps(claim).encode()])
+    if spec is None:
+        return  # The job has ended just now.
+    owners = [*last_claim.earlier_jobs, last_claim.job] if last_claim else []
+    claim = Claim(
+        job=job,
+        earlier_jobs=[owner for owner in owners if owner != job],
+        place=_describe_place(store),
+        agent=proctable.read_process(spec.agent_pid),
+        is_stopping=os.path.islink(locate_stop_note(spec.address)),
+        heartbeat=secrets.token_hex(4),
+    )
+    put(store, _CLAIM_FILE, [msgspec.json.encode(claim)])
 
 
-def _read_claim(store: Store) -> dict[str, Any]:
-    with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(store.read(_CLAIM_FILE)))
-    return {}
+def _read_claim(store: Store) -> Claim | None:
+    """Return the folder's claim, or None if it has none. Raise `OSError` if that is unknown."""
+    try:
+        claim = msgspec.json.decode(store.read(_CLAIM_FILE), type=Claim)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
+    last_seen, _ = _sightings.get(store.path, (None, 0.0))
+    if claim != last_seen:
+        _sightings[store.path] = (claim, time.monotonic())
+    return claim
 
 
 def _describe_place(store: Store) -> str:
     """Return a text that is equal where the pids are the same, and the folder is no copy."""
     return f"{os.uname().nodename} {os.readlink('/proc/self/ns/pid')} {store.path}"
+
+
+def _build_takeover_error(store: Store, claim: Claim) -> CheckpointError:
+    return CheckpointError(
+        f"the job {claim.job} has taken {store.path} over from this one, so the steps there may be "
+        "of another training: give each job its own folder"
+    )

@@ -30,7 +30,7 @@ def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int
     """Raise `CheckpointError` if a trained tensor has NaN or +inf. Masks are made of -inf.
 
     The parameters and the state of an optimizer are trained. Other tensors may be meant to be
-    non-finite, so they count only in a state that has no optimizer to tell them apart.
+    non-finite. If the state has no optimizer to tell them apart, NaN counts in all but scalars.
     """
     start, size = blobs[INDEX]
     nodes = dict(walk(json.loads(bytes(strip_table(memory[start : start + size])))))
@@ -39,15 +39,17 @@ def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int
 
     for path, node in nodes.items():
         is_in_optimizer = any(path[: len(optimizer)] == optimizer for optimizer in optimizers)
-        is_trained = not optimizers or is_in_optimizer or name_tensor(path) in parameters
-        if is_trained and node.get("tensor", {}).get("dtype") in _BITS_OF_INFINITIES:
-            width, positive, negative = _BITS_OF_INFINITIES[node["tensor"]["dtype"]]
-            for chunk in node["tensor"]["chunks"]:
-                start = blobs[chunk["blob"]][0] + chunk["at"]
-                bits = np.frombuffer(memory, f"u{width}", math.prod(chunk["shape"]), start)
-                # The bits of a NaN are above those of the infinity with the same sign.
-                if (
-                    bits.view(f"i{width}").max(initial=0) >= positive
-                    or bits.max(initial=0) > negative
-                ):
-                    raise CheckpointError(f"{format_path(path)} has become NaN or infinite")
+        is_trained = is_in_optimizer or name_tensor(path) in parameters
+        tensor = node.get("tensor", {})
+        may_be_trained = not optimizers and bool(tensor.get("shape"))
+        if tensor.get("dtype") not in _BITS_OF_INFINITIES or not (is_trained or may_be_trained):
+            continue
+        width, positive, negative = _BITS_OF_INFINITIES[tensor["dtype"]]
+        highest_positive = positive - 1 if is_trained else positive
+        for chunk in tensor["chunks"]:
+            start = blobs[chunk["blob"]][0] + chunk["at"]
+            bits = np.frombuffer(memory, f"u{width}", math.prod(chunk["shape"]), start)
+            # The bits of a NaN are above those of the infinity with the same sign.
+            has_positive = bits.view(f"i{width}").max(initial=0) > highest_positive
+            if has_positive or bits.max(initial=0) > negative:
+                raise CheckpointError(f"{format_path(path)} has become NaN or infinite")

@@ -51,7 +51,7 @@ from runtime.checkpoint.identity import (
 )
 from runtime.checkpoint.role_folders import warn_of_folders_of_ranks
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.settings import read_built_settings
+from runtime.checkpoint.settings import read_built_settings, read_settings_in_effect
 from runtime.checkpoint.staging import (
     SaveHandle,
     SaveOptions,
@@ -232,18 +232,17 @@ class CheckpointManager:
 
         if is_alone or saver.rank == 0:
             claims.claim_folder(self._store)
+        notes = {
+            "rank": saver.rank,
+            "settings": read_settings_in_effect(state, self._catalog.restored_settings),
+            "draws": describe_draws(state, self._path),
+        }
         options = SaveOptions(
             self._address,
             self._find_roles(),
             self._keep_last_n,
             encode_metadata(metadata),
-            json.dumps(
-                {
-                    "rank": saver.rank,
-                    "settings": read_built_settings(state),
-                    "draws": describe_draws(state, self._path),
-                }
-            ),
+            json.dumps(notes),
         )
         if not durable:
             with waits.Wait(_describe_copying):
@@ -360,7 +359,8 @@ class CheckpointManager:
 
         self._wait_for_state_saves()
         step = check_int("step", step, 0)
-        claims.claim_folder(self._store)
+        if identify_saver().rank == 0:
+            claims.claim_folder(self._store)
         agreement.note_save(self._path, step)
         return DcpWriter(self._address, step, self._keep_last_n, find_shared_folder_roles())
 
@@ -595,8 +595,8 @@ class CheckpointManager:
 
     def _check_claim(self) -> None:
         """Raise if the job has lost the folder. In a restarted worker, renew the job's claim."""
-        job = claims.identify_job()
-        if claims.check_claim(self._store, job).get("job") == job and identify_saver().rank == 0:
+        is_owner = claims.check_claim(self._store, claims.identify_job())
+        if is_owner and identify_saver().rank == 0:
             claims.claim_folder(self._store)
 
     def _get_rank_and_world(self) -> tuple[int, int]:

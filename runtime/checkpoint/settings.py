@@ -25,14 +25,7 @@ def read_settings(owner: Any, name: str, *, is_new: bool = True) -> dict[str, st
     changed is left out.
     """
     if is_torch_instance(owner, "Optimizer"):
-        values = {
-            f"{name}.param_groups[{number}][{key!r}]": value
-            for number, group in enumerate(getattr(owner, "param_groups", ()))
-            for key, value in group.items()
-            # A scheduler keeps the rate that the optimizer was built with as "initial_lr".
-            if key not in ("params", "param_names") and not (key == "lr" and "initial_lr" in group)
-            if is_new or key == "initial_lr" or value is getattr(owner, "defaults", {}).get(key)
-        }
+        values = _read_param_groups(owner, name, is_new)
     else:
         # A scheduler's other attributes say how far it has come.
         keys = {*read_signature(type(owner)).parameters, "base_lrs"} - {"last_epoch"}
@@ -51,11 +44,27 @@ def read_settings(owner: Any, name: str, *, is_new: bool = True) -> dict[str, st
 def read_built_settings(state: Any, *, is_new: bool = False) -> dict[str, str]:
     """Return the settings that the entries of a state had when this function first saw them."""
     settings: dict[str, str] = {}
-    for key, owner in state.items() if isinstance(state, Mapping) else ():
-        if is_torch_instance(owner, "Optimizer") or is_torch_instance(owner, "LRScheduler"):
-            if owner not in _built_settings:
-                _built_settings[owner] = read_settings(owner, f"state[{key!r}]", is_new=is_new)
-            settings |= _built_settings[owner]
+    for name, owner in _find_owners(state).items():
+        if owner not in _built_settings:
+            _built_settings[owner] = read_settings(owner, name, is_new=is_new)
+        settings |= _built_settings[owner]
+    return settings
+
+
+def read_settings_in_effect(state: Any, restored: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings that a checkpoint of `state` records."""
+    return keep_ignored_settings(read_built_settings(state), restored, _find_owners(state))
+
+
+def keep_ignored_settings(
+    built: Mapping[str, str], restored: Mapping[str, str], owners: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return `built` without the edits that a restore has undone, so that the next names them."""
+    settings = dict(built)
+    if describe_changes(restored, built):
+        for owner_name, owner in owners.items():
+            present = read_settings(owner, owner_name)
+            settings |= {name: text for name, text in present.items() if restored.get(name) == text}
     return settings
 
 
@@ -69,3 +78,26 @@ def describe_changes(saved: Mapping[str, str], built: Mapping[str, str]) -> list
             scaling = f"{rate} *= {text} / {name}; " if rate != name else ""
             lines.append(f"{scaling}{name} = {text}  # in place of {saved[name]}")
     return lines
+
+
+def _find_owners(state: Any) -> dict[str, Any]:
+    """Return the optimizers and schedulers at the top of a state, by their expressions."""
+    entries = state.items() if isinstance(state, Mapping) else ()
+    return {
+        f"state[{key!r}]": entry
+        for key, entry in entries
+        if is_torch_instance(entry, "Optimizer") or is_torch_instance(entry, "LRScheduler")
+    }
+
+
+def _read_param_groups(optimizer: Any, name: str, is_new: bool) -> dict[str, Any]:
+    values = {}
+    defaults = getattr(optimizer, "defaults", {})
+    for number, group in enumerate(getattr(optimizer, "param_groups", ())):
+        for key, value in group.items():
+            # A scheduler changes "lr", and keeps the rate of the beginning as "initial_lr".
+            is_scheduled = key == "lr" and "initial_lr" in group
+            is_as_built = is_new or key == "initial_lr" or value is defaults.get(key)
+            if is_as_built and not is_scheduled and key not in ("params", "param_names"):
+                values[f"{name}.param_groups[{number}][{key!r}]"] = value
+    return values

@@ -304,7 +304,7 @@ class PartWriter:
             "notes": json.loads(self._order.notes),
         }
         # The claim is in the folder that the program has named, above that of a role.
-        claims.check_claim(open_store(self._order.address), self._order.job)
+        claims.check_claim(open_store(self._order.address), self._order.job, is_saving=True)
         size, self._expired_count = manifests.commit(
             self._store, manifest, self._order.keep_last_n, is_held=self._order.is_held
         )

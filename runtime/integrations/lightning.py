@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 import os
 import signal
-from typing import Any
+from typing import Any, NamedTuple
 
+import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -20,7 +21,7 @@ from runtime.base import private_names
 from runtime.base.futures import is_main_thread
 from runtime.calls.identity import get_torch_distributed
 from runtime.checkpoint.random_state import RandomState
-from runtime.checkpoint.settings import describe_changes, read_settings
+from runtime.checkpoint.settings import describe_changes, keep_ignored_settings, read_settings
 from runtime.datasets.trainer import find_progress
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
@@ -55,6 +56,13 @@ _STOPPING = private_names.Feature(
 )
 
 
+class _Generators(NamedTuple):
+    """The seed of torch's generators, and their states on the CPU and on this rank's GPU."""
+
+    seed: int
+    states: list[torch.Tensor]
+
+
 class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     """Reports steps and metrics to the job, and saves and stops on SIGTERM.
 
@@ -63,9 +71,9 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     takes effect after the next step. Then `trainer.fit()` raises `SystemExit(143)`. Resume with
     `ckpt_path="last"`. This also works under plain python and torchrun.
 
-    Each checkpoint gets the random generators of all ranks, and a resume goes on from them. It
-    draws other numbers than an uninterrupted run only if a plain `DataLoader` begins an epoch, or
-    a validation is left out, since both draw a seed.
+    Lightning saves no random generators. With `save_generators=True`, each checkpoint gets those of
+    all ranks, and a resume goes on from them. It then draws other numbers than an uninterrupted run
+    only if a plain `DataLoader` begins an epoch, or a validation is left out: both draw a seed.
 
     Lightning's own handler for SIGTERM is replaced during `fit`, but one of yours is still called.
     Checkpoints hold no metrics. So `EarlyStopping` needs `strict=False` if a resumed epoch can end
@@ -74,7 +82,10 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
     """
 
-    def __init__(self, *, phase_timeout: float | None = None) -> None:
+    def __init__(
+        self, *, phase_timeout: float | None = None, save_generators: bool = False
+    ) -> None:
+        self._saves_generators = save_generators
         self._phase = CurrentPhase(phase_timeout)
         self._stop_signal = StopSignalListener()
         self._handler_before_lightning: Any = None
@@ -84,6 +95,9 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._has_warned_of_plateau = False
         self._resumed_generators: dict[str, Any] | None = None
         """This rank's generators, from when a checkpoint is read until the training starts."""
+        self._is_just_resumed = False
+        """True in rank 0 from a resume without generators until the end of its first batch."""
+        self._generators_before_batch = _Generators(seed=0, states=[])
         self._built_settings: dict[str, str] = {}
         self._resumed_settings: dict[str, str] = {}
         self._step_before_batch = 0
@@ -108,11 +122,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # The optimizers exist now, and no checkpoint has replaced their settings yet.
         self._built_settings = {}
-        for number, optimizer in enumerate(trainer.optimizers):
-            self._built_settings |= read_settings(optimizer, f"trainer.optimizers[{number}]")
-        for number, config in enumerate(trainer.lr_scheduler_configs):
-            name = f"trainer.lr_scheduler_configs[{number}].scheduler"
-            self._built_settings |= read_settings(config.scheduler, name)
+        for name, owner in _find_optimizers_and_schedulers(trainer).items():
+            self._built_settings |= read_settings(owner, name)
 
     def on_sanity_check_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._remove_lightnings_handler()
@@ -132,6 +143,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         # Before this, the program may draw what must be as at its first start, such as a split.
         if self._resumed_generators is not None:
             RandomState().load_state_dict(self._resumed_generators)
+        else:
+            self._is_just_resumed = trainer.ckpt_path is not None and trainer.is_global_zero
         self._is_training = True
         self._is_stopping = False
         _begin_new_epoch_after_resume(trainer)
@@ -179,8 +192,13 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         self._phase.end()
         self._step_before_batch = trainer.global_step
+        if self._is_just_resumed:
+            self._generators_before_batch = _read_generators(trainer)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        if self._is_just_resumed:
+            self._is_just_resumed = False
+            _warn_of_random_draws(self._generators_before_batch, _read_generators(trainer))
         if trainer.global_step == self._step_before_batch:
             return  # Gradients are pending, which no checkpoint holds.
         report_progress(trainer.global_step)
@@ -246,8 +264,11 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         # No event follows a save, so the next batch ends this phase. After `fit` there is none.
         if self._is_training:
             self._phase.begin(SAVING)
-            checkpoint[_SETTINGS_KEY] = self._built_settings
-            checkpoint[_GENERATORS_KEY] = _gather_generators(trainer)
+            owners = _find_optimizers_and_schedulers(trainer)
+            settings = keep_ignored_settings(self._built_settings, self._resumed_settings, owners)
+            checkpoint[_SETTINGS_KEY] = settings
+            if self._saves_generators:
+                checkpoint[_GENERATORS_KEY] = _gather_generators(trainer)
             if _is_at_end_of_short_epoch(trainer):
                 checkpoint[_SHORT_EPOCH_KEY] = True
 
@@ -257,7 +278,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         is_fitting = trainer.state.fn == "fit"
         self._resumed_settings = checkpoint.get(_SETTINGS_KEY, {})
         generators = checkpoint.get(_GENERATORS_KEY)
-        if generators:
+        if generators and self._saves_generators:
             # A new rank gets another rank's, from which `RandomState` makes a seed of its own.
             self._resumed_generators = generators[trainer.global_rank % len(generators)]
         if checkpoint.get(_SHORT_EPOCH_KEY) and is_fitting and trainer.is_global_zero:
@@ -315,6 +336,35 @@ def _warn_of_missed_plateau_steps(trainer: Trainer, module: LightningModule) -> 
             )
             return True
     return False
+
+
+def _read_generators(trainer: Trainer) -> _Generators:
+    states = [torch.get_rng_state()]
+    device = trainer.strategy.root_device
+    if device.type == "cuda":
+        states.append(torch.cuda.get_rng_state(device))
+    return _Generators(torch.initial_seed(), states)
+
+
+def _warn_of_random_draws(before: _Generators, after: _Generators) -> None:
+    """Warn if a resumed batch has drawn random numbers without seeding the generators first."""
+    has_drawn = not all(map(torch.equal, before.states, after.states))
+    if has_drawn and before.seed == after.seed:
+        log.warning(
+            "the training draws random numbers, as for dropout, and Lightning does not save the "
+            "generators. Unless your program does, the resumed run draws other numbers than an "
+            "uninterrupted one: write RuntimeLightningCallback(save_generators=True)"
+        )
+
+
+def _find_optimizers_and_schedulers(trainer: Trainer) -> dict[str, Any]:
+    """Return them by the expressions with which a module reaches them."""
+    owners: dict[str, Any] = {}
+    for number, optimizer in enumerate(trainer.optimizers):
+        owners[f"trainer.optimizers[{number}]"] = optimizer
+    for number, config in enumerate(trainer.lr_scheduler_configs):
+        owners[f"trainer.lr_scheduler_configs[{number}].scheduler"] = config.scheduler
+    return owners
 
 
 def _warn_of_ignored_settings(saved: dict[str, str], built: dict[str, str]) -> None:

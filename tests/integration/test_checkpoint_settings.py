@@ -78,6 +78,26 @@ def test_the_named_lines_apply_the_edits(tmp_path, caplog):
     assert (group["lr"], group["initial_lr"], group["weight_decay"]) == (rate / 2, 0.125, 0.75)
 
 
+def test_an_edit_is_named_until_it_is_applied(tmp_path, caplog):
+    run_first(tmp_path, build())
+    for step, (lr, is_applied, is_named) in enumerate(
+        [(0.5, False, True), (0.25, False, False), (0.5, False, True), (0.5, True, True)], start=100
+    ):
+        warn_once.cache_clear()
+        caplog.clear()
+        checkpoints = CheckpointManager(tmp_path)
+        state = checkpoints.restore(build(lr=lr))
+        assert ("in place of 0.25" in caplog.text) == is_named
+        if is_applied:
+            for group in state["optimizer"].param_groups:
+                group["lr"] = lr
+        checkpoints.save(state, step).committed.result()
+    caplog.clear()
+    warn_once.cache_clear()
+    CheckpointManager(tmp_path).restore(build(lr=0.5))
+    assert "in place of" not in caplog.text
+
+
 @pytest.mark.parametrize(
     ("generator", "seeds", "warns"),
     [

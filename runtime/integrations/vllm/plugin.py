@@ -6,7 +6,6 @@ That happens wherever both packages are installed, so this module imports as lit
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from typing import Any
 
 from runtime.integrations.vllm.names import BACKEND, WORKER_METHOD
@@ -30,11 +29,18 @@ def register() -> None:
     is_server = "RUNTIME_PORT" in os.environ
     was_restarted = os.environ.get("RUNTIME_INCARNATION", "0") != "0"
     if is_server and was_restarted:
-        # A vLLM that the plug-in does not know must start all the same.
-        with suppress(ImportError):
-            from runtime.integrations.vllm.restarted_server import refuse_requests_until_updated
+        _guard_restarted_server()
 
-            refuse_requests_until_updated()
+
+def _guard_restarted_server() -> None:
+    from runtime.base.private_names import Feature
+
+    loss = "until its next update, this server answers with the weights of the model's files"
+    guard = Feature("the guard of a restarted server", "vllm", loss)
+    if guard.finds("vllm.exceptions", "GracefulHTTPError"):
+        from runtime.integrations.vllm.restarted_server import refuse_requests_until_updated
+
+        refuse_requests_until_updated()
 
 
 def answer_request(worker: Any, request: str) -> str:

@@ -55,9 +55,10 @@ class RegressionWithDropout(Regression):
         return super().compute_loss(torch.dropout(numbers.float(), 0.5, self.training))
 
 
-def make_stoppable_trainer(folder, *callbacks, save_last=True, **options):
+def make_stoppable_trainer(folder, *callbacks, save_last=True, save_generators=False, **options):
     saving = ModelCheckpoint(folder, monitor="val_loss", save_top_k=2, save_last=save_last)
-    return make_trainer(callbacks=[*callbacks, saving, RuntimeLightningCallback()], **options)
+    ours = RuntimeLightningCallback(save_generators=save_generators)
+    return make_trainer(callbacks=[*callbacks, saving, ours], **options)
 
 
 def stop(trainer, module=None):
@@ -111,14 +112,20 @@ def check_repeated_stops_with_plateau():
 def check_dropout_and_averaged_weights():
     """Stop in a validation, for which Lightning puts the average into the model."""
 
-    def make(folder, *callbacks):
-        return make_stoppable_trainer(folder, *callbacks, WeightAveraging(), max_epochs=2)
+    def make(folder, *callbacks, save_generators=True):
+        return make_stoppable_trainer(
+            folder, *callbacks, WeightAveraging(), save_generators=save_generators, max_epochs=2
+        )
 
     expected = fit(make("dropout-whole"), RegressionWithDropout())
     stop(make("dropout", SignalAt("on_validation_batch_start", 3)), RegressionWithDropout())
     with TestCase().assertNoLogs(tiny.LOGGER):
         resumed = fit(make("dropout"), RegressionWithDropout(), ckpt_path="last")
     assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
+
+    stop(make("unasked", SignalAt("on_validation_batch_start", 3)), RegressionWithDropout())
+    with tiny.expect_warning("save_generators=True", rank=0):
+        fit(make("unasked", save_generators=False), RegressionWithDropout(), ckpt_path="last")
 
 
 def check_warnings():

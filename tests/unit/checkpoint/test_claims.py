@@ -8,7 +8,6 @@ import pytest
 
 from runtime import CheckpointError
 from runtime.checkpoint import claims
-from runtime.checkpoint.claims import _renew_claim
 from runtime.processes.jobdir import locate_stop_note
 from runtime.storage.folder import FolderStore
 
@@ -25,8 +24,8 @@ def become(tmp_path, monkeypatch):
     """Provide a function that makes this process a worker of a job. All jobs have one id."""
     process = SimpleNamespace(spec=None)
     monkeypatch.setattr(claims, "context", SimpleNamespace(get_identity=lambda: process.spec))
-    monkeypatch.setattr(claims, "_renew_claim", lambda *_: None)
-    monkeypatch.setattr(claims, "_claimed", set())
+    monkeypatch.setattr(claims, "_heartbeat_threads", {os.getpid(): None})
+    monkeypatch.setattr(claims, "_renewed", {})
     monkeypatch.setattr(claims, "_HEARTBEAT_S", 0.001)
 
     def become_worker(job):
@@ -39,10 +38,14 @@ def become(tmp_path, monkeypatch):
             address=f"ipc://{tmp_path}/{job}/0",
             agent_pid=os.getpid(),
         )
-        claims._claimed.clear()
+        claims._renewed.clear()
         return process.spec
 
     return become_worker
+
+
+def replace_sleep(monkeypatch, sleep, now=0.0):
+    monkeypatch.setattr(claims, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: now))
 
 
 def read_claim(store):
@@ -57,7 +60,7 @@ def test_a_living_job_keeps_its_folder_also_between_two_workers(store, become):
     become("first")
     claims.claim_folder(store)
     become("second")
-    assert claims.check_claim(store, claims.identify_job()), "any job may read"
+    assert not claims.check_claim(store, claims.identify_job())  # Any job may read.
     with pytest.raises(CheckpointError, match="is running, and saves in"):
         claims.claim_folder(store)
     become("first")
@@ -72,7 +75,7 @@ def test_a_dead_job_of_this_host_is_not_waited_for(store, become, monkeypatch):
     agent = claims.proctable.ProcessInfo(*read_claim(store)["agent"])
     edit_claim(store, agent=agent._replace(started=agent.started - 1))
     become("second")
-    monkeypatch.setattr(claims, "time", None)
+    replace_sleep(monkeypatch, None)
     claims.claim_folder(store)
     assert read_claim(store)["job"] == claims.identify_job()
 
@@ -82,8 +85,7 @@ def test_a_job_of_another_host_keeps_its_folder_by_its_heartbeat(store, become, 
     claims.claim_folder(store)
     edit_claim(store, place="another host")
     become("second")
-    beating = SimpleNamespace(sleep=lambda _: edit_claim(store, heartbeat=os.urandom(8).hex()))
-    monkeypatch.setattr(claims, "time", beating)
+    replace_sleep(monkeypatch, lambda _: edit_claim(store, heartbeat=os.urandom(8).hex()))
     with pytest.raises(CheckpointError, match="is running"):
         claims.claim_folder(store)
 
@@ -109,19 +111,58 @@ def test_a_job_that_is_stopping_is_waited_for(store, become, monkeypatch):
     assert read_claim(store)["job"] == claims.identify_job()
 
 
-def test_the_heartbeat_ends_at_another_job_s_claim_and_the_next_save_is_refused(
-    store, become, monkeypatch
-):
+def test_the_time_since_a_restore_counts_towards_the_watch(store, become, monkeypatch):
     become("first")
     claims.claim_folder(store)
-    heartbeats = {read_claim(store)["heartbeat"]}
+    edit_claim(store, place="another host")
+    become("second")
+    pauses = []
+    replace_sleep(monkeypatch, pauses.append, now=100.0)
+    claims.check_claim(store, claims.identify_job())
+    replace_sleep(monkeypatch, pauses.append, now=101.0)
+    claims.claim_folder(store)
+    assert pauses == [0.0]
+    assert read_claim(store)["job"] == claims.identify_job()
 
-    def pause(_):
-        heartbeats.add(read_claim(store)["heartbeat"])
-        if len(heartbeats) == 3:
-            edit_claim(store, job="one that has begun at the same moment")
 
-    monkeypatch.setattr(claims, "time", SimpleNamespace(sleep=pause))
-    _renew_claim(store, claims.identify_job())
+def test_of_two_jobs_that_begin_together_only_one_commits(store, become):
+    become("first")
+    claims.claim_folder(store)
+    heartbeat = read_claim(store)["heartbeat"]
+    claims._renew_claims()
+    assert read_claim(store)["heartbeat"] != heartbeat
+
+    edit_claim(store, job="one that has begun at the same moment")
+    with pytest.raises(CheckpointError, match="at the same moment has taken"):
+        claims.check_claim(store, claims.identify_job(), is_saving=True)
+    claims._renew_claims()
     with pytest.raises(CheckpointError, match="at the same moment is running"):
         claims.claim_folder(store)
+
+
+def test_a_claim_that_cannot_be_read_is_not_replaced(store, become, monkeypatch):
+    become("first")
+    claims.claim_folder(store)
+    claim = read_claim(store)
+
+    def fail(name):
+        raise TimeoutError
+
+    become("second")
+    with monkeypatch.context() as failing:
+        failing.setattr(store, "read", fail)
+        claims.claim_folder(store)
+    assert read_claim(store) == claim
+
+
+def test_a_cleared_folder_is_claimed_anew_and_a_sweep_renews_only_its_last_ones(store, become):
+    become("first")
+    claims.claim_folder(store)
+    store.remove(".job")
+    claims._renew_claims()
+    claims.claim_folder(store)
+    assert read_claim(store)["job"] == claims.identify_job()
+
+    for number in range(20):
+        claims.claim_folder(store.open_subfolder(str(number)))
+    assert len(claims._renewed) == claims._MAX_RENEWED_CLAIMS

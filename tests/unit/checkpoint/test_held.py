@@ -319,9 +319,11 @@ def test_a_held_step_that_has_diverged_on_one_rank_is_not_written(tmp_path, dtyp
     assert manifests.list_steps(FolderStore(tmp_path)) == [1]
 
 
-def test_moments_count_too_and_all_tensors_without_an_optimizer(tmp_path):
+def test_moments_count_too_and_without_an_optimizer_all_that_may_be_weights(tmp_path):
     state = make_training()
     state["optimizer"].state[state["model"].weight]["exp_avg_sq"][0, 0] = torch.inf
     assert "['exp_avg_sq'] has become" in write(tmp_path, state, is_held=True)
-    assert "has become" in write(tmp_path, {"weight": torch.tensor(torch.nan)}, is_held=True)
+    assert "has become" in write(tmp_path, {"weight": torch.tensor([torch.nan])}, is_held=True)
+    bounds = {"best": torch.tensor(torch.nan), "lowest": torch.tensor([torch.inf])}
+    assert not write(tmp_path / "bounds", bounds, is_held=True)
     assert not write(tmp_path, state), "a plain save is always written"

@@ -172,8 +172,7 @@ class Catalog:
             warn_once(
                 log,
                 f"restore() has put back settings from {self.path} that the script now builds "
-                "differently. To apply the new ones, write after restore():\n    "
-                + "\n    ".join(changes),
+                f"differently. To apply the new ones, write after restore(): {changes}",
             )
         if notes.get("draws") and notes["rank"] % world == rank:
             warn_of_repeated_draws(notes["draws"], state, restorer.tree, self.path)

@@ -345,10 +345,20 @@ class CheckpointManager:
         """
         self.wait_sync()
         if identify_saver().rank == 0:
-            step = self._stager.last_step if step is None else check_int("step", step, 0)
+            step = self._find_last_written_step() if step is None else check_int("step", step, 0)
             is_file = os.fspath(target).lower().endswith((".safetensors", ".pt", ".pth", ".bin"))
             out = os.fspath(target) if is_file else os.path.join(target, "")
             commands.export_step(self._catalog, out, step, key, dtype)
+
+    def _find_last_written_step(self) -> int | None:
+        """Return the step of this process's last save, if any. Raise if that is not written."""
+        step = self._stager.last_step
+        if step is not None and step not in self._catalog.list_state_steps():
+            raise FileNotFoundError(
+                f"no checkpoint of step {step} is written in {self._path}. If you have only held "
+                "it, save it without durable=False before export(), or choose another with step="
+            )
+        return step
 
     def dcp_writer(self, step: int) -> Any:
         """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`.

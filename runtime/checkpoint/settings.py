@@ -68,16 +68,23 @@ def keep_ignored_settings(
     return settings
 
 
-def describe_changes(saved: Mapping[str, str], built: Mapping[str, str]) -> list[str]:
-    """Return a line of Python for each setting that is built differently, which applies it."""
-    lines = []
-    for name, text in built.items():
-        if saved.get(name, text) != text:
-            # Many schedulers compute each rate from the one before.
+def describe_changes(saved: Mapping[str, str], built: Mapping[str, str]) -> str:
+    """Return a line of Python that applies the settings which are built differently, or "".
+
+    It is a single line, since a log record is.
+    """
+    changed = [name for name, text in built.items() if saved.get(name, text) != text]
+    if not changed:
+        return ""
+    statements = []
+    for name in changed:
+        # Many schedulers compute each rate from the one before.
+        if name.endswith("['initial_lr']"):
             rate = name.replace("['initial_lr']", "['lr']")
-            scaling = f"{rate} *= {text} / {name}; " if rate != name else ""
-            lines.append(f"{scaling}{name} = {text}  # in place of {saved[name]}")
-    return lines
+            statements.append(f"{rate} *= {built[name]} / {name}")
+        statements.append(f"{name} = {built[name]}")
+    old_values = ", ".join(saved[name] for name in changed)
+    return f"{'; '.join(statements)}  # in place of {old_values}"
 
 
 def _find_owners(state: Any) -> dict[str, Any]:

@@ -372,8 +372,8 @@ def _warn_of_ignored_settings(saved: dict[str, str], built: dict[str, str]) -> N
     if changes:
         log.warning(
             "the checkpoint has put back settings that the script now builds differently. To "
-            "apply them, write this in on_train_start:\n    %s",
-            "\n    ".join(changes),
+            "apply them, write this in on_train_start: %s",
+            changes,
         )
 
 

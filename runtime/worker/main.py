@@ -68,6 +68,19 @@ def _report_role_only_serves_calls(node_thread: NodeThread) -> None:
     node_thread.run(node_thread.node.control.ask(ReportServing()))
 
 
+def _advise_if_rank_is_missing(error: BaseException | None) -> None:
+    """Name the likely cause if a collective has failed in a program that handles its stop."""
+    if not isinstance(error, RuntimeError):
+        return
+    from runtime.control.failures import is_rank_missing_in
+
+    if is_rank_missing_in(str(error)):
+        logger.warning(
+            "another rank has stopped while this one was in a step. Ranks that read should_stop "
+            "can stop in different steps: call agree_to_stop() instead"
+        )
+
+
 class _WorkerLifecycle:
     """Loads the script, function or class of a worker, runs it, and cleans up after it."""
 
@@ -269,6 +282,8 @@ class _WorkerLifecycle:
         else:
             exit_code = program.convert_error_to_exit_code(error)
         self._report_error_once(error)
+        if self._stop_request.is_requested and self._stop_request.is_watched_by_program:
+            _advise_if_rank_is_missing(error)
         has_obeyed_stop = error is None and self._stop_request.is_requested
         if not has_obeyed_stop and not error_report.is_reportable(error):
             self._exit_note.write(SystemExit() if error is None else error, exit_code)

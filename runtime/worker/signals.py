@@ -73,7 +73,7 @@ class StopRequest:
         self._grace_s = grace_s
         self._stop_note_path = note_path
         self._estimated_deadline: float | None = None
-        self._is_watched_by_program = False
+        self.is_watched_by_program = False
         self._has_handler_run = False
         self._has_resent_signal = False
         self._stop_note_wait_lock = threading.Lock()
@@ -119,12 +119,12 @@ class StopRequest:
         as a request to stop.
         """
         if (
-            not self._is_watched_by_program
+            not self.is_watched_by_program
             and _is_main_thread()
             and self._is_sigterm_handler_installed()
         ):
             self._take_over_sigusr1()
-        self._is_watched_by_program = True
+        self.is_watched_by_program = True
 
     def redirect_to(self, callback: Callable[[], None]) -> None:
         """Call `callback` at a request from now on, instead of raising in the main thread.
@@ -170,7 +170,7 @@ class StopRequest:
         self._record_stop_request()
         if self._stop_callback is not None:
             self._stop_callback()
-        elif is_first and not self._is_watched_by_program:
+        elif is_first and not self.is_watched_by_program:
             # pdb would catch a KeyboardInterrupt, and prompt again.
             is_interrupt = self._is_from_ctrl_c() and not _is_in_pdb(frame)
             exit_class = _CtrlC if is_interrupt else SystemExit
@@ -234,7 +234,7 @@ class StopRequest:
             return
 
         self._record_stop_request()
-        if self._is_watched_by_program or self._stop_callback is not None or is_exit_delayed():
+        if self.is_watched_by_program or self._stop_callback is not None or is_exit_delayed():
             return
         if self._is_from_ctrl_c():
             # A script that saves on KeyboardInterrupt may be in the middle of a long backward pass.

@@ -87,7 +87,7 @@ def test_the_method_takes_the_last_save_and_no_older_step_in_its_place(tmp_path)
     assert load_file(tmp_path / "model-1.5b/model.safetensors")["weight"].all()
 
     checkpoints.save({"weight": torch.ones(2)}, step=3, durable=False)
-    with pytest.raises(FileNotFoundError, match="no checkpoint of step 3"):
+    with pytest.raises(FileNotFoundError, match=r"step 3 .* without durable=False"):
         checkpoints.export(tmp_path / "model.pt")
     checkpoints.export(tmp_path / "model.pt", step=9)
     assert not torch.load(tmp_path / "model.pt")["weight"].any()

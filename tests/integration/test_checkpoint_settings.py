@@ -63,16 +63,16 @@ def test_an_unchanged_script_is_quiet(tmp_path, caplog, schedule, restores):
     assert not caplog.messages
 
 
-def test_the_named_lines_apply_the_edits(tmp_path, caplog):
+def test_the_named_line_applies_the_edits(tmp_path, caplog):
     edits = {"lr": 0.125, "decay": 0.75, "length": 20}
     state = run_first(tmp_path, build("cosine")).restore(build("cosine", **edits))
     (warning,) = caplog.messages
-    lines = [line.strip() for line in warning.splitlines()[1:]]
-    assert "state['schedule']._schedulers[1].T_max = 20  # in place of 10" in lines
+    _, _, line = warning.partition("after restore(): ")
+    assert "state['schedule']._schedulers[1].T_max = 20" in line
     rate = state["optimizer"].param_groups[0]["lr"]
 
-    # The lines stay in the script, so they run again after each later resume.
-    for line in 2 * lines:
+    # The line stays in the script, so it runs again after each later resume.
+    for _ in range(2):
         exec(line, {"state": state})
     group = state["optimizer"].param_groups[0]
     assert (group["lr"], group["initial_lr"], group["weight_decay"]) == (rate / 2, 0.125, 0.75)

@@ -144,3 +144,23 @@ def test_a_failed_save_is_told_though_a_stop_ended_the_program(write, launch, en
         job.signal(signal.SIGTERM)
     assert job.wait() == code, job.describe()
     assert words in job.err, job.describe()
+
+
+def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell):
+    program = """
+        import os, time
+        import torch, torch.distributed as dist
+        import runtime
+
+        worker = runtime.current_worker()
+        assert not worker.should_stop
+        dist.init_process_group("gloo")
+        dist.barrier()
+        os.kill(os.getpid(), 15)
+        while not worker.should_stop:
+            time.sleep(0.01)
+        if dist.get_rank() == 1:
+            dist.all_reduce(torch.ones(1))
+        """
+    output = shell(f"peer-runtime launch -n 2 {write('train.py', program)} || true")
+    assert "call agree_to_stop() instead" in output

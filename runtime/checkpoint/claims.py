@@ -35,8 +35,9 @@ _MAX_RENEWED_CLAIMS = 8
 """A sweep saves in one folder after the other, and only its last ones are in use."""
 
 
+# docs/contributing/checkpoint-format.md describes the fields.
 class Claim(msgspec.Struct):
-    """The content of the file. `docs/contributing/checkpoint-format.md` describes the fields."""
+    """The content of the file."""
 
     job: str
     earlier_jobs: list[str]

@@ -103,6 +103,25 @@ def check_ranks_agree(catalog: Catalog, *, takes_newest: bool, may_be_bytes: boo
             time.sleep(_POLL_INTERVAL_S)
 
 
+def follow_first_rank(catalog: Catalog) -> int | None:
+    """Return the newest step as the first rank of one host found it, or None if that is unknown.
+
+    Another job may save while the ranks arrive here one after the other. This serves only their
+    first restore, since not every rank need take part in the later ones.
+    """
+    is_on_one_host = _find_store() is None and identify_saver().world > 1
+    store = group_store.find_store(_COMPARING) if is_on_one_host else None
+    if store is None or catalog.path in _settled_paths:
+        return None
+    _settled_paths.add(catalog.path)
+    steps = catalog.list_state_steps()
+    key = _make_key(catalog.path, "first restore")
+    with suppress(*_STORE_ERRORS):
+        first_step = int(store.compare_set(key, "", str(max(steps, default=-1))))
+        return first_step if first_step in steps else None
+    return None
+
+
 def note_save(path: str, step: int) -> None:
     """Tell the ranks that have not looked yet that they may find this step. This blocks."""
     store = _find_store()

@@ -166,14 +166,11 @@ class Catalog:
 
         notes = manifest.get("notes", {})
         self.restored_settings = notes.get("settings", {})
-        changes = describe_changes(self.restored_settings, read_built_settings(state))
+        built_settings = read_built_settings(state)
+        changes = describe_changes(self.restored_settings, built_settings, place="after restore()")
         # The notes are those of one rank, and another pipeline stage has other optimizers.
         if changes and notes["rank"] % world == rank:
-            warn_once(
-                log,
-                f"restore() has put back settings from {self.path} that the script now builds "
-                f"differently. To apply the new ones, write after restore(): {changes}",
-            )
+            warn_once(log, f"the checkpoint in {self.path} has put back {changes}")
         if notes.get("draws") and notes["rank"] % world == rank:
             warn_of_repeated_draws(notes["draws"], state, restorer.tree, self.path)
         return state

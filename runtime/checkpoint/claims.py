@@ -21,6 +21,7 @@ import msgspec
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context
+from runtime.checkpoint import manifests
 from runtime.errors import CheckpointError
 from runtime.processes import proctable
 from runtime.processes.jobdir import locate_stop_note
@@ -53,6 +54,8 @@ _heartbeat_threads: dict[int, HiddenThread] = {}
 """By pid, since a forked child has none."""
 _sightings: dict[str, tuple[Claim, float]] = {}
 """By path, the claim that this process has read last, and when it first read that."""
+_found_steps: dict[str, int] = {}
+"""By path, the newest step that a restore has found while another job had the folder."""
 
 
 def identify_job() -> str:
@@ -72,10 +75,10 @@ def claim_folder(store: Store) -> None:
     if not job:
         return
     if _renewed.pop((job, store.path), None) is None:
-        wait = waits.Wait(lambda: [OpenWait("checkpoint", f"the claim of {store.path}")])
         # The save reports a store that fails, and held saves must not wait for it again and again.
-        with wait, suppress(OSError):
+        with _register_wait(store), suppress(OSError):
             last_claim = _wait_for_owners_end(store, job)
+            _refuse_outdated_restore(store, job, last_claim)
             store.create()
             _write_claim(store, job, last_claim)
 
@@ -98,6 +101,43 @@ def check_claim(store: Store, job: str, *, is_saving: bool = False) -> bool:
     if is_saving or job in claim.earlier_jobs:
         raise _build_takeover_error(store, claim)
     return False
+
+
+def prepare_to_restore(store: Store) -> bool:
+    """Wait for another job that is stopping, since its last step is still to come.
+
+    Return whether another job has the folder.
+    """
+    job = identify_job()
+    with suppress(OSError), _register_wait(store):
+        claim = _read_claim(store) if job else None
+        if claim is None or claim.job == job:
+            return False
+        while claim and claim.job != job and claim.is_stopping and _is_owner_running(store, claim):
+            claim = _read_claim(store)
+        _found_steps[store.path] = _find_newest_step(store)
+        return True
+    return False
+
+
+def _refuse_outdated_restore(store: Store, job: str, last_claim: Claim | None) -> None:
+    """Raise if the folder's last owner has saved on since this job's restore."""
+    if last_claim is None or last_claim.job == job or store.path not in _found_steps:
+        return
+    newest_step = _find_newest_step(store)
+    if newest_step > _found_steps[store.path]:
+        raise CheckpointError(
+            f"the job {last_claim.job} has saved step {newest_step} in {store.path} since this job "
+            "restored from there: start again to go on from that step, or use another folder"
+        )
+
+
+def _find_newest_step(store: Store) -> int:
+    return max(manifests.list_steps(store), default=-1)
+
+
+def _register_wait(store: Store) -> waits.Wait:
+    return waits.Wait(lambda: [OpenWait("checkpoint", f"the claim of {store.path}")])
 
 
 def _wait_for_owners_end(store: Store, job: str) -> Claim | None:

@@ -24,13 +24,14 @@ _BITS_OF_INFINITIES = {
     "float64": ("8", 0x7FF0 << 48, 0xFFF0 << 48),
 }
 """The size of a value, and the bits of +inf and -inf. Bits also serve where numpy has no dtype."""
+_RUNNING_STATISTICS = ("running_mean", "running_var")
 
 
 def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int]]) -> None:
     """Raise `CheckpointError` if a trained tensor has NaN or +inf. Masks are made of -inf.
 
-    The parameters and the state of an optimizer are trained. Other tensors may be meant to be
-    non-finite. If the state has no optimizer to tell them apart, NaN counts in all but scalars.
+    An optimizer's parameters and state are trained, as are BatchNorm's statistics. Other tensors
+    may be meant to be non-finite. If the state has no optimizer, NaN counts in all but scalars.
     """
     start, size = blobs[INDEX]
     nodes = dict(walk(json.loads(bytes(strip_table(memory[start : start + size])))))
@@ -39,7 +40,8 @@ def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int
 
     for path, node in nodes.items():
         is_in_optimizer = any(path[: len(optimizer)] == optimizer for optimizer in optimizers)
-        is_trained = is_in_optimizer or name_tensor(path) in parameters
+        name = name_tensor(path)
+        is_trained = is_in_optimizer or name in parameters or name.endswith(_RUNNING_STATISTICS)
         tensor = node.get("tensor", {})
         may_be_trained = not optimizers and bool(tensor.get("shape"))
         if tensor.get("dtype") not in _BITS_OF_INFINITIES or not (is_trained or may_be_trained):

@@ -14,20 +14,27 @@ from runtime.base.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-_first_generators: dict[tuple[str, int], list[bytes]] = {}
-"""By path and seed, the states of torch's generators at this process's first save."""
+_MAX_LOADER_SEEDS = 8
+"""How many seeds between two saves are put down to `DataLoader`s, which draw one in any case."""
+_GENERATOR_IN_INDEX = re.compile(r'(?i)rng|random|"shape": \[5056\]')
+"""A saved generator shows by its usual names, or by the size of the state of torch's."""
+
+_last_generators: dict[tuple[str, int], list[Any]] = {}
+"""By path and seed, the states of torch's generators at this process's last save."""
 
 
 def describe_draws(state: Any, path: str) -> list[int] | None:
-    """Return the seed and the state's length, if torch has drawn numbers since an earlier save."""
+    """Return the seed and the state's length, if torch has drawn numbers since the last save."""
     torch = get_imported("torch")
     if torch is None or not isinstance(state, Mapping):
         return None
     modules = [torch, torch.cuda] if gpu.is_cuda_started() else [torch]
-    states = [module.get_rng_state().numpy().tobytes() for module in modules]
+    generators = [module.get_rng_state() for module in modules]
     # A loop that sets a new seed for each step does not depend on earlier draws.
-    first_states = _first_generators.setdefault((path, torch.initial_seed()), states)
-    return None if states == first_states else [torch.initial_seed(), len(state)]
+    seed = torch.initial_seed()
+    earlier = _last_generators.get((path, seed), generators)
+    _last_generators[path, seed] = generators
+    return [seed, len(state)] if _has_drawn(torch, earlier, generators) else None
 
 
 def warn_of_repeated_draws(draws: list[int] | None, state: Any, index: Any, path: str) -> None:
@@ -38,9 +45,8 @@ def warn_of_repeated_draws(draws: list[int] | None, state: Any, index: Any, path
         torch is not None
         and isinstance(state, Mapping)
         and draws == [torch.initial_seed(), len(state)]
-        and (path, torch.initial_seed()) not in _first_generators
-        # A generator shows by its usual names, or by the size of the state of torch's.
-        and not re.search(r'(?i)rng|random|"shape": \[5056\]', json.dumps(index))
+        and (path, torch.initial_seed()) not in _last_generators
+        and not _GENERATOR_IN_INDEX.search(json.dumps(index))
     ):
         warn_once(
             log,
@@ -48,3 +54,15 @@ def warn_of_repeated_draws(draws: list[int] | None, state: Any, index: Any, path
             'the numbers of its first steps come again: add "random": runtime.RandomState() '
             "to the state",
         )
+
+
+def _has_drawn(torch: Any, before: list[Any], after: list[Any]) -> bool:
+    """Return whether more than seeds lie between two states of the CPU's and GPU's generators."""
+    if not all(map(torch.equal, before[1:], after[1:])):
+        return True
+    replay = torch.Generator().set_state(before[0])
+    for _ in range(_MAX_LOADER_SEEDS):
+        if torch.equal(replay.get_state(), after[0]):
+            return False
+        torch.empty((), dtype=torch.int64, device="cpu").random_(generator=replay)
+    return True

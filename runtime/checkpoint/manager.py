@@ -315,10 +315,13 @@ class CheckpointManager:
         read_built_settings(state, is_new=True)
         self._wait_for_state_saves()
         step = _check_optional_step(step)
+        chosen_step = step
+        if step is None and claims.prepare_to_restore(self._store):
+            chosen_step = agreement.follow_first_rank(self._catalog)
         agreement.check_ranks_agree(self._catalog, takes_newest=step is None)
         rank, world = self._get_rank_and_world()
         with waits.Wait(lambda: [OpenWait("other", "the restore of a checkpoint")]):
-            state = self._catalog.restore(state, step, rank, world)
+            state = self._catalog.restore(state, chosen_step, rank, world)
         if step is None:
             _warn_if_paths_resume_apart(self._catalog)
         self._warn_if_rank_is_unknown()

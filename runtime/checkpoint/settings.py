@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from itertools import takewhile
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from runtime.base.annotations import read_signature
 from runtime.base.local_shards import is_torch_instance
+
+_DERIVED_SETTINGS = ("base_lrs", "min_lrs", "schedule_phases")
+"""The attributes in which torch's schedulers keep an argument that has another name."""
 
 _built_settings = WeakKeyDictionary[Any, dict[str, str]]()
 """The settings that each object had when it was first seen."""
@@ -28,7 +32,7 @@ def read_settings(owner: Any, name: str, *, is_new: bool = True) -> dict[str, st
         values = _read_param_groups(owner, name, is_new)
     else:
         # A scheduler's other attributes say how far it has come.
-        keys = {*read_signature(type(owner)).parameters, "base_lrs"} - {"last_epoch"}
+        keys = {*read_signature(type(owner)).parameters, *_DERIVED_SETTINGS} - {"last_epoch"}
         values = {
             f"{name}.{key}": value for key, value in vars(owner).items() if key.lstrip("_") in keys
         }
@@ -61,40 +65,62 @@ def keep_ignored_settings(
 ) -> dict[str, str]:
     """Return `built` without the edits that a restore has undone, so that the next names them."""
     settings = dict(built)
-    if describe_changes(restored, built):
+    if _list_changed(restored, built):
         for owner_name, owner in owners.items():
             present = read_settings(owner, owner_name)
             settings |= {name: text for name, text in present.items() if restored.get(name) == text}
     return settings
 
 
-def describe_changes(saved: Mapping[str, str], built: Mapping[str, str]) -> str:
-    """Return a line of Python that applies the settings which are built differently, or "".
+def describe_changes(saved: Mapping[str, str], built: Mapping[str, str], place: str) -> str:
+    """Return which settings are built differently, and how to apply them at `place`, or "".
 
-    It is a single line, since a log record is.
+    The Python text is a single line, since a log record is.
     """
-    changed = [name for name, text in built.items() if saved.get(name, text) != text]
+    changed = _list_changed(saved, built)
     if not changed:
         return ""
+    subject = "settings that the script now builds differently"
+
+    # A scheduler derives other attributes from its settings, and each rate from the one before.
+    # So assignments serve only for another height of its curve, not for another shape.
+    if not all(".param_groups[" in name or name.endswith(".base_lrs") for name in changed):
+        edits = ", ".join(f"{name} is {saved[name]} and not {built[name]}" for name in changed)
+        return (
+            f"{subject}: {edits}. To apply them, do this {place}: give each of the optimizer's "
+            "param_groups its new settings, with the first rate as both 'lr' and 'initial_lr', "
+            "build the scheduler anew, and call its step() as often as the training has so far"
+        )
+
     statements = []
     for name in changed:
-        # Many schedulers compute each rate from the one before.
         if name.endswith("['initial_lr']"):
             rate = name.replace("['initial_lr']", "['lr']")
             statements.append(f"{rate} *= {built[name]} / {name}")
         statements.append(f"{name} = {built[name]}")
     old_values = ", ".join(saved[name] for name in changed)
-    return f"{'; '.join(statements)}  # in place of {old_values}"
+    line = f"{'; '.join(statements)}  # in place of {old_values}"
+    return f"{subject}. To apply them, write {place}: {line}"
+
+
+def _list_changed(saved: Mapping[str, str], built: Mapping[str, str]) -> list[str]:
+    return [name for name, text in built.items() if saved.get(name, text) != text]
 
 
 def _find_owners(state: Any) -> dict[str, Any]:
-    """Return the optimizers and schedulers at the top of a state, by their expressions."""
-    entries = state.items() if isinstance(state, Mapping) else ()
-    return {
-        f"state[{key!r}]": entry
-        for key, entry in entries
-        if is_torch_instance(entry, "Optimizer") or is_torch_instance(entry, "LRScheduler")
-    }
+    """Return the optimizers and schedulers among a state's entries, by their expressions."""
+    owners = {}
+    for key, entry in state.items() if isinstance(state, Mapping) else ():
+        if _has_settings(entry):
+            owners[f"state[{key!r}]"] = entry
+        elif isinstance(entry, list | tuple):
+            for number, item in enumerate(takewhile(_has_settings, entry)):
+                owners[f"state[{key!r}][{number}]"] = item
+    return owners
+
+
+def _has_settings(entry: Any) -> bool:
+    return is_torch_instance(entry, "Optimizer") or is_torch_instance(entry, "LRScheduler")
 
 
 def _read_param_groups(optimizer: Any, name: str, is_new: bool) -> dict[str, Any]:

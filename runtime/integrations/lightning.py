@@ -94,7 +94,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_stopping = False
         self._has_warned_of_plateau = False
         self._resumed_generators: dict[str, Any] | None = None
-        """This rank's generators, from when a checkpoint is read until the training starts."""
+        """This rank's generators, from when a checkpoint is read until the first batch."""
         self._is_just_resumed = False
         """True in rank 0 from a resume without generators until the end of its first batch."""
         self._generators_before_batch = _Generators(seed=0, states=[])
@@ -189,9 +189,15 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         if is_resumed and trainer.is_global_zero and not self._has_warned_of_plateau:
             self._has_warned_of_plateau = _warn_of_missed_plateau_steps(trainer, pl_module)
 
-    def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
+    ) -> None:
         self._phase.end()
         self._step_before_batch = trainer.global_step
+        generators, self._resumed_generators = self._resumed_generators, None
+        if generators is not None and batch_idx == 0 and trainer.enable_validation:
+            # After a resume at an epoch's end, Lightning has drawn its validation's seed once more.
+            RandomState().load_state_dict(generators)
         if self._is_just_resumed:
             self._generators_before_batch = _read_generators(trainer)
 
@@ -368,13 +374,9 @@ def _find_optimizers_and_schedulers(trainer: Trainer) -> dict[str, Any]:
 
 
 def _warn_of_ignored_settings(saved: dict[str, str], built: dict[str, str]) -> None:
-    changes = describe_changes(saved, built)
+    changes = describe_changes(saved, built, place="in on_train_start")
     if changes:
-        log.warning(
-            "the checkpoint has put back settings that the script now builds differently. To "
-            "apply them, write this in on_train_start: %s",
-            changes,
-        )
+        log.warning("the checkpoint has put back %s", changes)
 
 
 def _warn_of_repeated_samples(trainer: Trainer) -> None:

@@ -64,11 +64,10 @@ def test_an_unchanged_script_is_quiet(tmp_path, caplog, schedule, restores):
 
 
 def test_the_named_line_applies_the_edits(tmp_path, caplog):
-    edits = {"lr": 0.125, "decay": 0.75, "length": 20}
+    edits = {"lr": 0.125, "decay": 0.75}
     state = run_first(tmp_path, build("cosine")).restore(build("cosine", **edits))
     (warning,) = caplog.messages
     _, _, line = warning.partition("after restore(): ")
-    assert "state['schedule']._schedulers[1].T_max = 20" in line
     rate = state["optimizer"].param_groups[0]["lr"]
 
     # The line stays in the script, so it runs again after each later resume.
@@ -76,6 +75,36 @@ def test_the_named_line_applies_the_edits(tmp_path, caplog):
         exec(line, {"state": state})
     group = state["optimizer"].param_groups[0]
     assert (group["lr"], group["initial_lr"], group["weight_decay"]) == (rate / 2, 0.125, 0.75)
+
+
+def test_another_shape_of_schedule_is_applied_by_building_it_anew(tmp_path, caplog):
+    state = run_first(tmp_path, build("cycle")).restore(build("cycle", length=20))
+    (warning,) = caplog.messages
+    assert "state['schedule'].total_steps is 10 and not 20" in warning
+    assert "build the scheduler anew" in warning
+
+    state["schedule"] = lr_scheduler.OneCycleLR(state["optimizer"], 0.25, total_steps=20)
+    train(state)
+    uninterrupted = build("cycle", length=20)
+    train(uninterrupted)
+    assert state["schedule"].get_last_lr() == uninterrupted["schedule"].get_last_lr()
+
+
+def test_optimizers_in_a_list_are_compared(tmp_path, caplog):
+    checkpoints = CheckpointManager(tmp_path)
+    checkpoints.save({"optimizers": [build()["optimizer"]]}, 0).committed.result()
+    checkpoints.restore({"optimizers": [build(lr=0.125)["optimizer"]]})
+    assert "state['optimizers'][0].param_groups[0]['lr'] = 0.125" in caplog.text
+
+
+def test_the_seeds_of_a_data_loader_are_no_draws(tmp_path, caplog):
+    checkpoints = CheckpointManager(tmp_path)
+    for epoch in range(10):
+        list(torch.utils.data.DataLoader(range(4)))
+        checkpoints.save({"epoch": epoch}, epoch).committed.result()
+    draws._last_generators.clear()
+    checkpoints.restore({"epoch": 0})
+    assert not caplog.messages
 
 
 def test_an_edit_is_named_until_it_is_applied(tmp_path, caplog):
@@ -111,9 +140,9 @@ def test_draws_that_would_repeat_are_named(tmp_path, caplog, generator, seeds, w
     checkpoints = CheckpointManager(tmp_path)
     for step, seed in enumerate(seeds):
         torch.manual_seed(seed)
-        torch.rand(step)
+        torch.rand(100 * step)
         checkpoints.save({"other": generator(), "step": step}, step).committed.result()
-    draws._first_generators.clear()
+    draws._last_generators.clear()
     torch.manual_seed(seeds[-1])
     checkpoints.restore({"step": 0})
     assert not caplog.messages, "an evaluation repeats nothing"

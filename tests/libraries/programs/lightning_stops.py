@@ -128,6 +128,23 @@ def check_dropout_and_averaged_weights():
         fit(make("unasked", save_generators=False), RegressionWithDropout(), ckpt_path="last")
 
 
+def check_dropout_after_a_stop_at_an_epochs_end():
+    """Validate with a plain DataLoader, which draws a seed whenever Lightning resets it."""
+
+    def fit_with_dropout(folder, *callbacks):
+        trainer = make_stoppable_trainer(folder, *callbacks, save_generators=True, max_epochs=2)
+        module = RegressionWithDropout()
+        training = runtime.data.loader(range(ROWS), batch_size=2)
+        validation = torch.utils.data.DataLoader(range(4), batch_size=2)
+        trainer.fit(module, training, validation, ckpt_path="last")
+        return tiny.hash_weights(module)
+
+    expected = fit_with_dropout("seeds-whole")
+    with pytest.raises(SystemExit):
+        fit_with_dropout("seeds", SignalAt("on_train_batch_start", 2))
+    assert fit_with_dropout("seeds") == expected
+
+
 def check_warnings():
     def fit_with_plain_loader(*callbacks, learning_rate=0.05):
         trainer = make_stoppable_trainer("plain", *callbacks, max_epochs=1)
@@ -170,6 +187,7 @@ def check_stops():
     ours = {"plugins": [RuntimeCheckpointIO()], "save_last": "link"}
     check_resume("our-format", "on_train_batch_start", 4, saved_step=5, **ours)
     check_dropout_and_averaged_weights()
+    check_dropout_after_a_stop_at_an_epochs_end()
     check_warnings()
 
     with pytest.raises(runtime.MisuseError, match="add ModelCheckpoint"):

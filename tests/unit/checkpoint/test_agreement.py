@@ -79,6 +79,20 @@ def test_the_save_of_a_first_run_does_not_excuse_an_older_step(become, tmp_path)
         become(0, "first").load_latest_sync()
 
 
+def test_ranks_of_one_host_take_one_step_beside_a_job_that_saves(become, monkeypatch):
+    store = dist.HashStore()
+    monkeypatch.setattr(agreement, "_find_store", lambda: None)
+    monkeypatch.setattr(agreement.group_store, "find_store", lambda _: store)
+    monkeypatch.setattr(agreement, "identify_saver", lambda: SimpleNamespace(world=2))
+    steps = [5]
+    catalog = SimpleNamespace(path="shared", list_state_steps=lambda: steps)
+    for rank in (0, 1):
+        become(rank, "shared")
+        assert agreement.follow_first_rank(catalog) == 5
+        steps.append(6 + rank)
+    assert agreement.follow_first_rank(catalog) is None
+
+
 def test_a_step_may_be_saved_between_two_looks(become):
     assert become(0, "shared").list_checkpoints_sync() == []
     become(0, "shared").save_sync(b"weights", 0)

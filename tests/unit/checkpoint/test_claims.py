@@ -8,6 +8,7 @@ import pytest
 
 from runtime import CheckpointError
 from runtime.checkpoint import claims
+from runtime.checkpoint.layout import name_manifest
 from runtime.processes.jobdir import locate_stop_note
 from runtime.storage.folder import FolderStore
 
@@ -26,6 +27,7 @@ def become(tmp_path, monkeypatch):
     monkeypatch.setattr(claims, "context", SimpleNamespace(get_identity=lambda: process.spec))
     monkeypatch.setattr(claims, "_heartbeat_threads", {os.getpid(): None})
     monkeypatch.setattr(claims, "_renewed", {})
+    monkeypatch.setattr(claims, "_found_steps", {})
     monkeypatch.setattr(claims, "_HEARTBEAT_S", 0.001)
 
     def become_worker(job):
@@ -108,6 +110,33 @@ def test_a_job_that_is_stopping_is_waited_for(store, become, monkeypatch):
     monkeypatch.setattr(claims.proctable, "is_alive", lambda _: next(looks))
     claims.claim_folder(store)
     assert not list(looks)
+    assert read_claim(store)["job"] == claims.identify_job()
+
+
+def test_a_restore_waits_for_the_last_step_of_a_stopping_job(store, become, monkeypatch):
+    os.symlink("0 0", locate_stop_note(become("first").address))
+    claims.claim_folder(store)
+    become("second")
+    looks = iter([True, False, False])
+    monkeypatch.setattr(claims.proctable, "is_alive", lambda _: next(looks))
+    replace_sleep(monkeypatch, lambda _: claims.put(store, name_manifest(8), [b"{}"]))
+    assert claims.prepare_to_restore(store)
+    claims.claim_folder(store)
+    assert read_claim(store)["job"] == claims.identify_job()
+
+
+def test_a_job_does_not_save_below_steps_that_came_after_its_restore(store, become, monkeypatch):
+    become("first")
+    claims.claim_folder(store)
+    become("second")
+    claims.prepare_to_restore(store)
+    claims.put(store, name_manifest(8), [b"{}"])
+    monkeypatch.setattr(claims.proctable, "is_alive", lambda _: False)
+    with pytest.raises(CheckpointError, match=r"has saved step 8 in .* since this job restored"):
+        claims.claim_folder(store)
+
+    claims.prepare_to_restore(store)
+    claims.claim_folder(store)
     assert read_claim(store)["job"] == claims.identify_job()
 
 

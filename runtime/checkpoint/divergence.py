@@ -40,8 +40,8 @@ def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int
 
     for path, node in nodes.items():
         is_in_optimizer = any(path[: len(optimizer)] == optimizer for optimizer in optimizers)
-        name = name_tensor(path)
-        is_trained = is_in_optimizer or name in parameters or name.endswith(_RUNNING_STATISTICS)
+        is_statistic = bool(path) and path[-1] in _RUNNING_STATISTICS
+        is_trained = is_in_optimizer or is_statistic or name_tensor(path) in parameters
         tensor = node.get("tensor", {})
         may_be_trained = not optimizers and bool(tensor.get("shape"))
         if tensor.get("dtype") not in _BITS_OF_INFINITIES or not (is_trained or may_be_trained):

@@ -205,7 +205,11 @@ class CheckpointManager:
         With `durable=False` the copy is only held in memory, and this waits for no other save. When
         the ranks have ended, for any reason, the newest step that all of them hold is written. If
         `[checkpoint] interval_steps` is set, a save whose step reaches or passes a multiple of it
-        is durable all the same. All ranks must pass the same `durable`.
+        is durable all the same. All ranks must pass the same `durable`. Holding needs workers of
+        `peer-runtime launch` that restart together, and host memory for two copies of the state.
+
+        Pipeline stages and groups of experts need distinct names for their tensors: for an export,
+        those of the whole model. On another number of ranks, each stage must keep its layers.
         """
         from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
 
@@ -292,6 +296,7 @@ class CheckpointManager:
         `load_state_dict()`, and other values are replaced. An object's tensors arrive on the
         devices of those that its `state_dict()` shows, or else on the CPU.
 
+        Optimizers and schedulers get their saved settings, and a warning says how to apply an edit.
         Values are converted to the dtype of their target, with a warning if they are rounded.
         Subclasses of containers come back as plain ones. A checkpoint that does not fit is refused
         before anything changes. Only damaged bytes, or an error in an object's own
@@ -345,6 +350,9 @@ class CheckpointManager:
 
         Rank 0 waits for the saves in the background, and writes. Other ranks may call this too:
         they write nothing, and do not wait for rank 0.
+
+        The weights keep the names of the model's `state_dict()`, in which transformers fuses the
+        experts of a mixture. For those of the original files, load them and call `save_pretrained`.
         """
         self.wait_sync()
         if identify_saver().rank == 0:

@@ -79,6 +79,7 @@ class WorkerGroup:
 
     It starts a worker on each free bundle of the cluster, or `workers_per_node` of them, and
     returns when all are constructed. A worker that raises or dies gives a `WorkerFailureError`.
+    Until a dead worker is restarted, further calls run only in the other ranks, and raise too.
 
     - `bundle_indices_list`, as `[(node, [bundle, ...]), ...]`, makes *tied* workers, which get the
       same data.

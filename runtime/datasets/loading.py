@@ -48,7 +48,7 @@ def loader(
 
     Under accelerate, `dispatch_batches` and `even_batches` have no effect on it, and a gather after
     the loop needs equal shapes. Under Lightning's `limit_train_batches`, each epoch continues where
-    the previous one stopped.
+    the previous one stopped. Its `predict` needs a plain `DataLoader` over a `ShardedDataset`.
     """
     for name in ("sampler", "batch_sampler"):
         if options.pop(name, None) is not None:

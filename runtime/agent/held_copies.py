@@ -70,6 +70,10 @@ class HeldCopies:
         """Return whether a process holds anything."""
         return peer in self._holders
 
+    def list_peers(self) -> list[str]:
+        """Return the processes that hold anything."""
+        return list(self._holders)
+
     def keep(self, order: SaveOrder, memory_fd: int) -> bool:
         """Keep the memory of a save. Return False if that is of no use. Raise `OSError`."""
         peer = order.trainer_peer

@@ -273,7 +273,10 @@ class _Agent:
         welcome = partial(make_welcome, assignment, session.control, {})
         if assignment.endpoint is None:
             inviting = rendezvous.keep_inviting_first_node(
-                assignment, endpoint, welcome, lambda: session.is_master
+                assignment,
+                endpoint,
+                welcome,
+                lambda: session.is_master and not session.is_job_ending,
             )
             return aio.background(inviting, "invitations")
 
@@ -281,7 +284,9 @@ class _Agent:
             if assignment.node_rank == 0 and assignment.rendezvous is not None:
                 self._launcher.send_event(messages.InvitedEvent(invited_to))
 
-        return rendezvous.RendezvousServer(assignment, endpoint, welcome, pass_invitation_on)
+        return rendezvous.RendezvousServer(
+            assignment, endpoint, welcome, pass_invitation_on, lambda: session.is_job_ending
+        )
 
     async def _wait_for_master_address(self) -> PeerAddress | None:
         """Return the address of the job's master, or None if the launcher ends the job first."""
@@ -312,7 +317,7 @@ class _Agent:
             loop.add_signal_handler(number, supervisor.handle_scheduler_signal, number)
 
         async with saves:
-            supervisor.spawn(session.run(supervisor), "desired state")
+            supervisor.spawn(session.run(supervisor, saves), "desired state")
             supervisor.serve(self._handle_launcher_commands(session, saves, outputs), "launcher")
             supervisor.serve(_handle_sigterm(session, assignment.host, terminated), "SIGTERM")
             supervisor.serve(self._open_files.run(), "open files")

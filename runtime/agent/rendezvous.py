@@ -153,7 +153,7 @@ class RendezvousServer(aio.Service):
     """Listens for nodes, and hands each the result of `make_welcome`.
 
     `on_invitation` gets the endpoint of each `Invitation`. Starting the server raises `ConfigError`
-    if the port is taken.
+    if the port is taken. A job that is ending hangs up on nodes, so they wait for the next job.
     """
 
     def __init__(
@@ -162,9 +162,11 @@ class RendezvousServer(aio.Service):
         endpoint: Endpoint,
         make_welcome: Callable[[], Payload],
         on_invitation: Callable[[tuple[str, int]], object] = lambda endpoint: None,
+        is_job_ending: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__("rendezvous")
         self._on_invitation = on_invitation
+        self._is_job_ending = is_job_ending
         self._assignment = assignment
         self._endpoint = endpoint
         self._make_welcome = make_welcome
@@ -198,7 +200,7 @@ class RendezvousServer(aio.Service):
     def _accept_connection(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        if self.running and len(self._tasks) < _MAX_CONNECTIONS:
+        if self.running and len(self._tasks) < _MAX_CONNECTIONS and not self._is_job_ending():
             self.spawn(self._serve_joining_node(reader, writer), "node")
         else:
             writer.close()  # A node tries again.
@@ -275,9 +277,9 @@ async def keep_inviting_first_node(
     assignment: Assignment,
     endpoint: Endpoint,
     make_welcome: Callable[[], Payload],
-    is_master: Callable[[], bool],
+    may_invite: Callable[[], bool],
 ) -> None:
-    """While this agent is the master, invite whoever gathers another job at our rendezvous."""
+    """While `may_invite` holds, invite whoever gathers another job at our rendezvous."""
     assert assignment.rendezvous is not None
     assert assignment.security is not None
     key = assignment.rendezvous_key
@@ -287,7 +289,7 @@ async def keep_inviting_first_node(
     own_assignment = replace(assignment, endpoint=(assignment.address, own_port))
     while True:
         await asyncio.sleep(_INVITATION_INTERVAL_S)
-        if not is_master():
+        if not may_invite():
             continue
         # Usually nobody is there. Anybody else may be, too, and may send anything.
         with suppress(OSError, RuntimeFault, ValueError):

@@ -76,8 +76,18 @@ class Saves(aio.Service):
         self._send_event = send_event
         self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
-        self._drain_abandoned = asyncio.Event()
+        self._drain_abandoned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._held_copies = HeldCopies()
+
+    @property
+    def has_unwritten_steps(self) -> bool:
+        """Return whether this host holds a step, or is writing one."""
+        return bool(self._held_copies.list_peers() or self._tasks)
+
+    async def offer_all_held_steps(self) -> None:
+        """Offer the steps of all processes of this host, which must have ended."""
+        for peer in self._held_copies.list_peers():
+            await self.offer_held_steps(peer)
 
     async def offer_held_steps(self, peer: str) -> None:
         """Tell the master which steps a process has left in memory, now that it has ended."""
@@ -110,12 +120,9 @@ class Saves(aio.Service):
             if own_saves:
                 await asyncio.wait(own_saves)
             if of_all:
-                await self._ask_control_plane(WaitForSaves(), quiet=True)
+                await self._tell_master(WaitForSaves())
 
-        ends = {
-            self.spawn(wait_for_saves(), "drain"),
-            self.spawn(self._drain_abandoned.wait(), "abandoned"),
-        }
+        ends = {self.spawn(wait_for_saves(), "drain"), self._drain_abandoned}
 
         async def ends_within(seconds: float) -> bool:
             done, _ = await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -123,7 +130,7 @@ class Saves(aio.Service):
 
         if await ends_within(min(_ANNOUNCE_DRAIN_AFTER_S, limit_s)):
             return
-        # Only the agent that waits for all hosts reports, so that the user sees each line once.
+        # Only an agent that waits for all hosts reports, so that the user sees each line once.
         if of_all:
             text = f"a checkpoint is still being written: waiting up to {limit_s:g} s"
             self._send_event(DrainingEvent(text, limit_s))
@@ -153,7 +160,8 @@ class Saves(aio.Service):
 
     def abandon(self) -> None:
         """Make `drain` return at once, now and from now on."""
-        self._drain_abandoned.set()
+        if not self._drain_abandoned.done():
+            self._drain_abandoned.set_result(None)
 
     async def _on_start(self) -> None:
         await self._idle_writers.start()

@@ -24,6 +24,7 @@ from runtime.agent.messages import (
     LeaveCommand,
     StopCommand,
 )
+from runtime.agent.saves import Saves
 from runtime.base.aio import Service, wait_at_most
 from runtime.base.messages import AnswerT, decode, encode, get_tag
 from runtime.calls.directory import PeerAddress
@@ -177,9 +178,14 @@ class AgentSession(Service):
         self.control = ControlAccess(lambda: self.client.address, self.ask, home)
 
         self._supervisor: SupervisorLike
+        self._saves: Saves | None = None
+        self._writing_before_leaving = asyncio.Lock()
+        """The agent and its launcher may both get the signal, and neither may cut this short."""
         self._node = assignment.node_rank
         """This host's number in the job. It is -1 until a joining host has been given one."""
         self._job_is_stopping = False
+        self.is_job_ending = False
+        """Whether the job stops, fails or finishes, and so takes no more hosts."""
         self._got_desired_state = asyncio.Event()
         self._master_moved = asyncio.Event()
         self._may_report_exits = asyncio.Event()
@@ -322,8 +328,12 @@ class AgentSession(Service):
             never: asyncio.Future[AnswerT] = asyncio.get_running_loop().create_future()
             return await never
 
-    async def run(self, supervisor: SupervisorLike) -> None:
-        """Begin the job or register with it, and then give `supervisor` each desired state."""
+    async def run(self, supervisor: SupervisorLike, saves: Saves | None = None) -> None:
+        """Begin the job or register with it, and then give `supervisor` each desired state.
+
+        If this host leaves with notice, `saves` writes its part of the held steps first.
+        """
+        self._saves = saves
         self._supervisor = supervisor
         self._service.steps = supervisor.read_steps
         self.spawn(self._leave_when_cut_off(), "cut off")
@@ -366,6 +376,7 @@ class AgentSession(Service):
                 continue  # Only the heartbeats decide when the control plane counts as lost.
             version = desired.version
             self._supervisor.apply(desired)
+            self.is_job_ending = desired.is_ending
             self._job_is_stopping = desired.code is not None
             if self._job_is_stopping:
                 self._may_report_exits.set()
@@ -405,7 +416,7 @@ class AgentSession(Service):
             case StopCommand() | KillCommand() if (
                 self._has_joined_after_launch and not self._is_sole_voter
             ):
-                self.spawn(self._withdraw_joined_host(command), "withdraw")
+                self.spawn(self._withdraw_host(command), "withdraw")
             case StopCommand():
                 stop = StopJob(command.reason, command.code, command.grace_s)
                 # A program's own `stop` has the code of SIGTERM too, but no grace period.
@@ -450,15 +461,15 @@ class AgentSession(Service):
             return  # The workers keep the time that this stop gives them.
         if self._is_sole_voter:
             await self._end_job(reason)
+        elif self._saves is not None and self._saves.has_unwritten_steps:
+            await self._withdraw_host(StopCommand(reason, HOST_LOST, _LEAVE_GRACE_S))
         else:
             await self._stop_and_report_host_lost(reason, head_start_s)
 
     # -- leaving ----------------------------------------------------------------------------------
 
-    async def _withdraw_joined_host(self, command: StopCommand | KillCommand) -> None:
-        """Stop the workers of a host that joined after the launch, and take it out of the job. The
-        job goes on.
-        """
+    async def _withdraw_host(self, command: StopCommand | KillCommand) -> None:
+        """Stop this host's workers, write what they hold, and leave the job, which goes on."""
         announced_grace_s = self._assignment.shutdown_timeout_s
         grace_s = 0.0
         if isinstance(command, StopCommand):
@@ -476,6 +487,7 @@ class AgentSession(Service):
             "leaving",
         )
         await self._supervisor.leave(grace_s)
+        await self._write_held_steps(command.reason)
         self._reason_for_leaving = (
             command.reason
         )  # From now on a refusal by the master is expected.
@@ -486,6 +498,19 @@ class AgentSession(Service):
         await self._end_job_on_this_host(
             f"is left by this host, {command.reason}", code=command.code
         )
+
+    async def _write_held_steps(self, cause: str) -> None:
+        """Write this host's part of held steps and open saves, after its workers have ended."""
+        async with self._writing_before_leaving:
+            if self._saves is None or not self._saves.has_unwritten_steps:
+                return
+            await self._saves.offer_all_held_steps()
+            # A step is chosen when all ranks have ended, and some end only at the loss of ours.
+            await self._try_to_report_to_master(ReportHostGone(self._node, cause, is_writing=True))
+            with suppress(Closed):  # The job may have ended at that loss.
+                await self._saves.drain(
+                    self._assignment.drain_timeout_s, of_all=True, may_extend=True
+                )
 
     async def _end_job(self, reason: str) -> None:
         """Ask the job to stop, kill it after a grace period, and then end this host's own part.

@@ -85,6 +85,9 @@ _PIPE_CLOSE_TIMEOUT_S = 1.0
 _LAST_LINES_TIMEOUT_S = 0.1
 """How long to wait for a worker's pipes to close when a caller has asked for its last lines."""
 
+_EXIT_AFTER_KILL_S = 1.0
+"""How long a leaving host waits for killed workers. Their held steps must not change any more."""
+
 _SHELL_CHILDREN_POLL_INTERVAL_S = 0.02
 _REAP_AND_MEMORY_CHECK_INTERVAL_S = 1.0
 
@@ -426,7 +429,7 @@ class Supervisor(aio.Service):
             others = everybody - drivers
         for name in others:
             self._ask_to_stop(name, deadline - loop.time(), limit_s=grace_s)
-        await self._wait_for_exits(everybody, deadline - loop.time())
+        await self._wait_for_exits(everybody, deadline + _EXIT_AFTER_KILL_S - loop.time())
 
     def kill_with_cause(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
         """Kill a worker, and report that as its failure.

@@ -31,6 +31,8 @@ TIMED_OUT = 124
 STOPPED = 143
 """The exit code of a job that was stopped from outside. A shell gives it for SIGTERM."""
 
+HOST_UNREACHABLE = "host unreachable"
+"""The cause of death of a worker whose host has stopped sending heartbeats."""
 HUNG = "hung"
 """The cause of death of a worker that has kept the others waiting for too long."""
 

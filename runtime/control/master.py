@@ -17,6 +17,7 @@ from runtime.base.messages import encode
 from runtime.base.wait_records import OpenWait
 from runtime.calls.directory import get_actor_name
 from runtime.control.events import AgentJoined, MemberChanged, ProcessLost
+from runtime.control.failures import HOST_UNREACHABLE
 from runtime.control.messages import (
     MASTER,
     Command,
@@ -117,7 +118,7 @@ class Master:
             if last_contact_at + self._heartbeat_timeout <= now
         ]
         for agent in silent_agents:
-            effects += self.handle_loss(agent, "host unreachable", now)
+            effects += self.handle_loss(agent, HOST_UNREACHABLE, now)
         return effects
 
     def get_deadline(self) -> float | None:

@@ -3,13 +3,16 @@
 import fcntl
 import os
 import signal
+import socket
 import subprocess
 import sys
+import time
 from textwrap import dedent
 
 import pytest
 
 from runtime import CheckpointManager
+from runtime.processes.ports import PortChooser
 from tests.integration.test_cli import Terminal
 
 HEAD = """
@@ -130,6 +133,38 @@ def test_the_write_outlasts_the_drain_timeout_unless_a_scheduler_stops(write, la
         assert "wrote step 2 from memory" in job.err, job.describe()
     else:
         assert "the job has ended before step 2 was written" in job.err, job.describe()
+
+
+def test_an_evicted_node_writes_its_part_and_no_node_joins_the_stopping_job(write, launch):
+    program = """
+    train(2, durable=False)
+    print("held", flush=True)
+    # The first rank does not end by itself, as when it waits in a collective.
+    runtime.current_worker().should_stop
+    while not (me.rank and runtime.current_worker().should_stop) and not os.path.exists("end"):
+        time.sleep(0.05)
+    """
+    script = write("t.py", HEAD + dedent(program))
+    port = PortChooser(None).choose()
+    options = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--drain-timeout=100"]
+    first, second = (launch(*options, f"--node-rank={rank}", "t.py") for rank in (0, 1))
+    first.wait_for_text("held")
+    second.wait_for_text("held")
+
+    second.signal(signal.SIGTERM)
+    second.wait_for_text("still being written")
+    first.signal(signal.SIGTERM)
+    while read_job_offer(port):
+        time.sleep(0.05)
+    script.with_name("end").touch()
+    assert (first.wait(90), second.wait(90)) == (143, 143), first.describe()
+    assert "wrote step 2 from memory" in first.err, first.describe()
+
+
+def read_job_offer(port):
+    """Return the line with which the rendezvous greets a node. It is empty if that hangs up."""
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        return connection.recv(4096)
 
 
 def test_the_command_stop_waits_for_the_write_beyond_its_time_limit(write, launch):

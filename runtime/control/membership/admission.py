@@ -162,9 +162,10 @@ def _add_node(job: JobState, node: JobNode) -> int:
     if job.stage not in ("new", "running"):
         raise MisuseError(f"the job is {job.stage}")
 
-    # A host with the --node-rank of another one is its replacement.
+    # A host with the --node-rank of another one is its replacement. Kubernetes starts it while
+    # an evicted pod still saves, and that pod reports by itself when it is gone.
     for number, other in enumerate(job.nodes):
-        if node.order is not None and node.order == other.order:
+        if node.order is not None and node.order == other.order and not other.is_leaving:
             cause = f"{node.name} has come with its --node-rank {node.order}"
             host_loss.lose_host(job, number, cause)
 

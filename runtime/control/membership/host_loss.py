@@ -16,13 +16,26 @@ def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> Non
     host.
     """
     node = job.nodes[number]
+    was_agent_heard = node.is_agent_heard
+    lose_workers(job, number, cause, verb)
+    if was_agent_heard:
+        node.is_leaving = False
+        job.mark_stage_changed()
+        job.drop_possessions(node.agent)
+        job.emit(ProcessLost(node.agent, cause))
+
+
+def lose_workers(job: JobState, number: int, cause: str, verb: str = "lost") -> None:
+    """Let the job go on without a node's workers. Its agent is still heard."""
+    node = job.nodes[number]
     if node.state == "lost":
         return
     node.state = "lost"
     node.cause = cause
     job.mark_stage_changed()
-    if job.stage in ("new", "running"):
+    if job.stage != "ended":
         job.notify_user(f"host {node.name} is {verb}: {cause}")
+    if job.stage in ("new", "running"):
         job.mark_hosts_changed()
 
     reservations.give_up_lost_bundles(job, number)
@@ -36,9 +49,6 @@ def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> Non
     if node.has_launcher:
         reason = f"host {node.name}, where the job was launched, was lost: {cause}"
         job_end.stop_job(job, reason, HOST_LOST, grace_s=restart.RESTART_GRACE_S)
-    if node.agent:
-        job.drop_possessions(node.agent)
-        job.emit(ProcessLost(node.agent, cause))
 
 
 def _declare_actor_lost(job: JobState, actor: Actor, cause: str) -> None:
@@ -67,6 +77,7 @@ def stop_gangs_of_leaving_host(job: JobState, number: int, grace_s: float | None
     """Restart the gangs that have ranks on a leaving host, so that all their ranks can save
     first.
     """
+    job.nodes[number].is_leaving = True
     if job.stage != "running":
         return
     for role in job.roles.values():

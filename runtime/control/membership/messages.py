@@ -172,6 +172,8 @@ class DesiredState(Payload):
     """Only the first host that is not lost gets all failures. `WaitForEnd` has them, too."""
     stands_by: bool = False
     """Whether the host is idle, and would take over the workers of a lost one."""
+    is_ending: bool = False
+    """Whether the job has begun to end, for whatever reason."""
 
 
 class AttachedIdentity(Payload):
@@ -306,6 +308,8 @@ class ReportHostGone(BaseMembershipRequest[None], tag="gone"):
     cause: str = ""
     failures: list[Death] = field(default_factory=list)
     """After the job's end, the failures on this host with their stderr tails and log folders."""
+    is_writing: bool = False
+    """Whether the agent stays to write its part of a checkpoint. It reports again after that."""
 
 
 class OfferPort(BaseMembershipRequest[None], tag="port"):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TypeVar, assert_never
 
-from runtime.control.failures import find_root_cause, sort_causes_first
+from runtime.control.failures import HOST_UNREACHABLE, find_root_cause, sort_causes_first
 from runtime.control.membership import (
     hangs,
     last_saves,
@@ -125,7 +125,10 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
     stands_by = job.is_standing_by(node)
     layout = _pack_layout(job) if is_any_to_run or stands_by else None
     end = _build_job_end_for_node(job, node) if job.stage == "ended" else None
-    return DesiredState(version, roles, layout, job.code, job.draining is not None, end, stands_by)
+    is_ending = job.stage not in ("new", "running")
+    return DesiredState(
+        version, roles, layout, job.code, job.draining is not None, end, stands_by, is_ending
+    )
 
 
 def _runs_as_desired(actor: Actor) -> bool:
@@ -357,7 +360,7 @@ def _wait_for_drivers(job: JobState) -> Later | None:
 
 def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     """Return how the job has ended, once it has. With `alone`, wait for the other agents to go."""
-    awaits_agents = alone and sum(node.state == "up" for node in job.nodes) > 1
+    awaits_agents = alone and sum(node.is_agent_heard for node in job.nodes) > 1
     if job.stage != "ended" or awaits_agents:
         return Later(STAGE_TOPIC, "waiting for the job's end")
     end = add_final_reports(_build_job_end(job), job.final_reports)
@@ -382,14 +385,16 @@ def _build_job_end_for_node(job: JobState, number: int) -> PackedEnd:
 
 def _build_job_end(job: JobState) -> JobEnd:
     """Return the exit code of a job that has ended, and the failures that have led to its end."""
-    # Failures count only in a job that has neither finished nor been stopped from outside.
-    failures = []
-    if job.code is None:
-        failures = [death for death in job.failures if not death.recovered]
+    failures = [death for death in job.failures if not death.recovered]
+    has_silent_host = any(death.cause == HOST_UNREACHABLE for death in failures)
+    # Failures count only in a job that has neither finished nor been stopped from outside. But
+    # Kubernetes stops a job within seconds of a pod's death, long before that host is missed.
+    if job.code is not None and not (has_silent_host and job.is_stopped_by_scheduler):
+        failures = []
     server_roles = [role.name for role in job.roles.values() if role.is_server]
     first = find_root_cause(failures, job.failures, server_roles)
     return JobEnd(
-        code=job.code if first is None else first.exit_code,
+        code=job.code if first is None else job.code or first.exit_code,
         reason=job.reason,
         first=first,
         others=[death for death in sort_causes_first(failures) if death is not first],

@@ -46,6 +46,8 @@ class JobNode(HostDescription, omit_defaults=False):
     """The host's IP address. It is empty in a job that stays on one host."""
     cause: str = ""
     """Why the host was lost."""
+    is_leaving: bool = False
+    """Whether its agent has given notice, and is still heard, even if the state is "lost"."""
     replaces: int = -1
     """The number of the node whose workers this one has taken over, or -1."""
     version: int = 0
@@ -61,6 +63,11 @@ class JobNode(HostDescription, omit_defaults=False):
     def joined(self) -> bool:
         """Return whether the host has joined by itself, and was not named at the launch."""
         return bool(self.record)
+
+    @property
+    def is_agent_heard(self) -> bool:
+        """Return whether the master still takes the requests of this host's agent."""
+        return self.state == "up" or self.is_leaving
 
 
 class ErrorSignature(NamedTuple):

@@ -101,6 +101,8 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         # The job has finished, or is stopped from outside. Nothing changes its exit code.
         if death.has_lost_a_save:
             last_saves.record_failed_save(job, role.name, death.summary)
+        if death.lost:
+            job.failures.append(death)  # It may have caused the stop.
         return
     elif not was_to_run:
         is_dismissed = job.stage == "running" and not actor.start_pending

@@ -201,6 +201,9 @@ class Membership(StateMachine):
                 self._announce_master(call.client)
             case messages.ReportHostLeaving():
                 host_loss.stop_gangs_of_leaving_host(job, request.node, request.grace_s)
+            case messages.ReportHostGone(is_writing=True):
+                job.nodes[request.node].is_leaving = True
+                host_loss.lose_workers(job, request.node, request.cause)
             case messages.ReportHostGone():
                 host_loss.lose_host(job, request.node, request.cause)
                 job.final_reports += request.failures

@@ -2,8 +2,10 @@
 
 import pytest
 
+from runtime.control.events import ProcessLost
 from runtime.control.membership import placement
-from runtime.control.state_machine import CallId
+from runtime.control.membership.messages import ReportHostGone
+from runtime.control.state_machine import CallId, Emit
 from runtime.errors import Closed, PeerLostError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
@@ -146,6 +148,43 @@ def test_a_host_that_leaves_gives_its_whole_gang_time_to_save():
     rig = Rig(spread("t", most=0, nnodes=(1, 2)))
     assert rig.tell(op="leaving", node=1)[0]["grace_s"] == 10
     assert (rig.loses(1), ops(rig.exits("t-0", **WELL)), rig.where()) == ([], ["start"], "t-0@h0")
+
+
+def test_the_replacement_of_a_leaving_host_does_not_cut_its_save_short():
+    rig = Rig(spread("t"), nodes=[{"order": 0}, {"order": 1}], join_timeout_s=600)
+    rig.tell(op="leaving", node=1)
+    rig.joins("new", order=1)
+    assert rig.exits("t-0", **WELL) == [], "the old host's rank is still saving"
+
+    def list_lost_processes(**report):
+        effects = rig.machine.handle(ReportHostGone(1, "evicted", **report), CallId("a", 0), 0)
+        events = [effect.event for effect in effects if isinstance(effect, Emit)]
+        return [event.peer for event in events if isinstance(event, ProcessLost)]
+
+    assert list_lost_processes(is_writing=True) == [rig.peers["t-1"]]
+    assert rig.where() == "t-0@h0 t-1@new"
+    assert list_lost_processes() == ["agent-1"]
+    assert list_lost_processes() == []
+
+
+@pytest.mark.parametrize("is_missed_first", [True, False])
+def test_a_killed_host_is_the_first_failure_of_a_job_that_a_scheduler_then_stops(is_missed_first):
+    rig = Rig(spread("t"), join_timeout_s=600)
+    if is_missed_first:
+        rig.loses(1)
+    rig.tell(op="stop", reason="stopped by SIGTERM", code=143, is_launcher_signalled=True)
+    rig.loses(1)
+    end = end_of(rig.exits("t-0", **STOPPED))
+    assert (end["code"], end["first"]["host"]) == (143, "h1")
+    assert rig.said[0] == "host h1 is lost: host unreachable"
+
+
+def test_a_host_that_gets_the_schedulers_signal_early_is_no_failure():
+    rig = Rig(spread("t"), join_timeout_s=600)
+    rig.tell(op="leaving", node=1)
+    rig.tell(op="gone", node=1, cause="stopped by SIGTERM")
+    rig.tell(op="stop", reason="stopped by SIGTERM", code=143, is_launcher_signalled=True)
+    assert end_of(rig.exits("t-0", **STOPPED))["first"] is None
 
 
 def test_a_driver_that_returns_meanwhile_does_not_hide_the_failure_of_a_gang():

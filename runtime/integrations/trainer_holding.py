@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
+import os
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,7 @@ from runtime.integrations.trainer_tensors import (
     take_fingerprints,
 )
 from runtime.integrations.trainer_weights import find_resumed_checkpoint
+from runtime.storage.folder import FolderStore
 
 log = logging.getLogger(__name__)
 
@@ -304,6 +306,11 @@ def start_holding(trainer: Any, interval: int, epoch_generators: EpochGenerators
             "itself and not its folder"
         )
     holder.hold_every(interval, epoch_generators)
+
+
+def open_held_folder(output_dir: str | os.PathLike[str]) -> FolderStore:
+    """Return the folder of the held steps. Its claim stands for all of `output_dir`."""
+    return FolderStore(os.path.abspath(os.path.join(output_dir, _FOLDER_NAME)))
 
 
 def _refuse_what_cannot_be_held(trainer: Any) -> None:

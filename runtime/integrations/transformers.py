@@ -23,10 +23,16 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, SaveStrategy
 
 from runtime.base.checks import check_int
+from runtime.checkpoint import claims
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
 from runtime.integrations.stop_signal import StopSignalListener
-from runtime.integrations.trainer_holding import find_holder, install_holder, start_holding
+from runtime.integrations.trainer_holding import (
+    find_holder,
+    install_holder,
+    open_held_folder,
+    start_holding,
+)
 from runtime.integrations.trainer_order import EpochGenerators, replay_finished_epochs
 from runtime.integrations.trainer_resume import (
     RANDOM_STATE_FILES,
@@ -195,7 +201,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
             self._save_if_stopping(args, control)
         if args.save_strategy == "best" and _is_within_training():
             # Trainer decides only after this call whether it saves.
-            self._phase.begin(SAVING)
+            self._begin_saving()
         else:
             self._begin_next_phase(control)
 
@@ -293,11 +299,18 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         if control.should_evaluate:
             self._phase.begin(EVALUATION)
         elif control.should_save:
-            self._phase.begin(SAVING)
+            self._begin_saving()
         elif control.should_training_stop and _is_within_training():
             self._phase.begin(_FINISHING)
         else:
             self._phase.end()
+
+    def _begin_saving(self) -> None:
+        """Declare the phase. Raise `CheckpointError` if another running job saves in the folder."""
+        self._phase.begin(SAVING)
+        trainer = find_caller(Trainer)
+        if trainer.is_world_process_zero() and not trainer.state.is_hyper_param_search:
+            claims.claim_folder(open_held_folder(trainer.args.output_dir))
 
     def _exit(self, args: TrainingArguments, state: TrainerState) -> None:
         """End the program, whose present step is saved."""
@@ -330,6 +343,7 @@ def find_last_checkpoint(output_dir: Trainer | str | os.PathLike[str]) -> str | 
     if isinstance(output_dir, Trainer):
         holder = install_holder(output_dir)
         output_dir = output_dir.args.output_dir
+    claims.prepare_to_restore(open_held_folder(output_dir))
     step, folder = _find_last_whole_checkpoint(Path(output_dir))
 
     if holder is not None:

@@ -123,6 +123,7 @@ def test_the_weights_are_those_of_torchrun_also_after_a_preemption(
 
     metrics = preempt_last_task(launch, shell, tmp_path, [TRL, LIGHTNING], step=6, saved_step=7)
     assert read_result(tmp_path, TRL) == {"steps": [5, 6, 7], "weights": expected["sft"]}
+    assert list((tmp_path / TRL).glob("*/_held/.job")), "the job has not claimed its output_dir"
     saved_files = {path.name for path in (tmp_path / TRL / "adapter").glob("*.safetensors")}
     assert saved_files == {"adapter_model.safetensors"}
     assert metrics["val_loss"] > 0

@@ -20,9 +20,17 @@ from typing import Any, NamedTuple
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint import retention
 from runtime.checkpoint.blobs import CHECKSUMS, FORMAT, make_room_for_table, seal
-from runtime.checkpoint.layout import MANIFEST_NAME, PARTS_FOLDER_NAME, name_manifest, name_part
+from runtime.checkpoint.layout import (
+    MANIFEST_NAME,
+    PARTS_FOLDER_NAME,
+    name_manifest,
+    name_part,
+    name_parts_folder,
+)
 from runtime.checkpoint.saved import SavedStep
+from runtime.control.commits.messages import BeginSave
 from runtime.errors import CheckpointCorrupt, CheckpointError
+from runtime.storage.caches import wait_until_visible
 from runtime.storage.store import Store, map_small_reads, put
 
 log = logging.getLogger(__name__)
@@ -96,6 +104,7 @@ def commit(
     A step that `is_held` comes from the memory of ranks that have ended. It may be the state that
     made them crash, so it neither replaces a written step nor counts toward `keep_last_n`.
     """
+    wait_until_visible(store.path, partial(_check_parts, store, manifest), CheckpointError)
     step = manifest["step"]
     heads = _read_heads(store)
     generations = {other: head.generation for other, head in heads.items() if not head.is_held}
@@ -188,10 +197,23 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
                 return
         raise CheckpointError(
             f"{parts.path}/{name} was written, but cannot be seen from here. All hosts need the "
-            "same file system or S3, and no other job may save on this path"
+            "same file system or S3, a mount may cache its listings for a minute at most (rclone: "
+            "--dir-cache-time), and no other job may save on this path"
         )
 
     list(map_on_threads(check, sizes, _MAX_CONCURRENT_REQUESTS))
+
+
+def check_step_is_visible(store: Store, save: BeginSave) -> None:
+    """Raise `FileNotFoundError` if this host does not yet see what another rank has committed.
+
+    The step may have expired since, which takes a later one, and removes its folder of parts.
+    """
+    if all(step < save.step for step in list_steps(store)):
+        raise FileNotFoundError(name_manifest(save.step))
+    parts = store.open_subfolder(name_parts_folder(save.step, save.token))
+    if parts.exists():
+        parts.stat(name_part(save.world))  # The summary is the last part that was written.
 
 
 class _ManifestHead(NamedTuple):

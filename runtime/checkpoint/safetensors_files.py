@@ -35,6 +35,7 @@ _DTYPE_NAMES = {
 }
 _SINGLE_SHARD_FILE_NAME = "model.safetensors"
 _INDEX_FILE_NAME = "model.safetensors.index.json"
+_REPLACED_SUFFIX = ".replaced"
 _WEIGHT_FILE_PATTERN = re.compile(
     r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json"
 )
@@ -82,7 +83,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
     shards = _split_into_shards(tensors, max_shard_bytes)
     os.makedirs(folder, exist_ok=True)
     # No file gets its name before all are written, so a failure leaves the old weights whole.
-    with ExitStack() as written:
+    with ExitStack() as undo, ExitStack() as written:
 
         def create(name: str) -> IO[bytes]:
             return written.enter_context(replace_atomically(os.path.join(folder, name)))
@@ -97,8 +98,17 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
             close_durably(file)
 
         # from_pretrained would prefer an old single file to the index, and mix old and new shards.
-        for name in filter(_WEIGHT_FILE_PATTERN.fullmatch, os.listdir(folder)):
-            os.unlink(os.path.join(folder, name))
+        # So the old files step aside first, and come back if the new ones cannot get their names.
+        old_names = filter(_WEIGHT_FILE_PATTERN.fullmatch, os.listdir(folder))
+        old_paths = [os.path.join(folder, name) for name in old_names]
+        for path in old_paths:
+            os.replace(path, path + _REPLACED_SUFFIX)
+            undo.callback(os.replace, path + _REPLACED_SUFFIX, path)
+        written.close()
+        undo.pop_all()
+
+    for path in old_paths:
+        os.unlink(path + _REPLACED_SUFFIX)
 
 
 def _split_into_shards(

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, cast
 
 from runtime.agent.save_messages import (
@@ -56,6 +57,7 @@ from runtime.control.commits.state_machine import Commits
 from runtime.control.state_machine import CallId, Reply
 from runtime.errors import CheckpointError, WireError
 from runtime.processes import descriptors
+from runtime.storage.caches import wait_until_visible
 from runtime.storage.paths import open_store
 from runtime.storage.store import Store
 
@@ -247,7 +249,12 @@ class PartWriter:
         answer = self._ask_commits(ReportWritten(self._token, self._rank))
         if isinstance(answer, WriteManifest):
             return self._commit_step(answer.manifest)
-        return self._ask_commits(GetSaveOutcome(self._token, self._rank))
+        outcome = self._ask_commits(GetSaveOutcome(self._token, self._rank))
+        if not outcome.error:
+            # Another rank has committed the step, and a restore on this host is to find it.
+            look = partial(manifests.check_step_is_visible, self._store, self._order.begin)
+            wait_until_visible(self._store.path, look, FileNotFoundError)
+        return outcome
 
     def _yield_and_report_progress(self, share: list[memoryview]) -> Iterator[memoryview]:
         """Yield the bytes to write in pieces, and tell the master now and then that they go out.

@@ -40,7 +40,15 @@ class FileSystem:
         os.fsync(fd)
 
     def rename(self, source: str, target: str) -> None:
-        os.rename(source, target)
+        try:
+            os.rename(source, target)
+        except OSError as error:
+            if error.errno in (errno.ENOSYS, errno.ENOTSUP):
+                error.strerror = (
+                    "this mount cannot rename files; if it is a bucket, write 's3://bucket/prefix' "
+                    "in place of the folder"
+                )
+            raise
 
     def unlink(self, path: str) -> None:
         os.unlink(path)

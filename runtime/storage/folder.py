@@ -17,9 +17,11 @@ import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from stat import S_ISREG
 
 from runtime.processes import lease
+from runtime.storage.caches import refresh, wait_until_visible
 from runtime.storage.files import FileSystem
 from runtime.storage.locks import lock_folder, try_lock
 from runtime.storage.store import WRITE_BYTES, StagedFile, Stat, is_old
@@ -48,7 +50,7 @@ class FolderStore:
         return FolderStore(self._join_path(name), self._files, self._lease_path)
 
     def exists(self) -> bool:
-        return os.path.isdir(self.path)
+        return os.path.isdir(refresh(self.path))
 
     def create(self) -> None:
         missing = []
@@ -58,20 +60,21 @@ class FolderStore:
             path = os.path.dirname(path)
         # A new folder is durable only once its parent is synced.
         for path in reversed(missing):
-            os.makedirs(path, exist_ok=True)
+            # This fails if another host has made it, and this one still remembers it as missing.
+            make_folder = partial(os.makedirs, refresh(path), exist_ok=True)
+            wait_until_visible(os.path.dirname(path), make_folder, FileExistsError)
+            make_folder()
             self._files.sync_directory(os.path.dirname(path))
 
     def list_files(self) -> list[str]:
-        try:
-            with os.scandir(self.path) as entries:
-                names = [entry.name for entry in entries if entry.is_file()]
-        except FileNotFoundError:
-            return []
-        return sorted(name for name in names if not TEMPORARY_NAME.fullmatch(name))
+        with suppress(FileNotFoundError), os.scandir(refresh(self.path)) as entries:
+            names = [entry.name for entry in entries if entry.is_file()]
+            return sorted(name for name in names if not TEMPORARY_NAME.fullmatch(name))
+        return []
 
     def list_files_recursively(self, prefix: str) -> list[str]:
         paths = []
-        for folder, _, names in os.walk(self.path):
+        for folder, _, names in os.walk(refresh(self.path)):
             for name in names:
                 path = os.path.relpath(os.path.join(folder, name), self.path)
                 if path.startswith(prefix) and not TEMPORARY_NAME.fullmatch(name):
@@ -79,12 +82,12 @@ class FolderStore:
         return sorted(paths)
 
     def list_folders(self) -> list[str]:
-        with suppress(FileNotFoundError), os.scandir(self.path) as entries:
+        with suppress(FileNotFoundError), os.scandir(refresh(self.path)) as entries:
             return sorted(entry.name for entry in entries if entry.is_dir())
         return []
 
     def stat(self, name: str) -> Stat:
-        path = self._join_path(name)
+        path = refresh(self._join_path(name))
         with suppress(NotADirectoryError):
             status = os.stat(path)
             if S_ISREG(status.st_mode):
@@ -93,18 +96,16 @@ class FolderStore:
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if not start and size is None:
-            return self._files.read(self._join_path(name))
-        with open(self._join_path(name), "rb") as file:
+            return self._files.read(refresh(self._join_path(name)))
+        with open(refresh(self._join_path(name)), "rb") as file:
             file_size = os.fstat(file.fileno()).st_size
             file.seek(start)
             # `read` allocates all that it is asked for, however short the file is.
             remaining = max(0, file_size - start)
-            if size is None:
-                return file.read(remaining)
-            return file.read(min(size, remaining))
+            return file.read(remaining if size is None else min(size, remaining))
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
-        with open(self._join_path(name), "rb") as file:
+        with open(refresh(self._join_path(name)), "rb") as file:
             file.seek(start)
             return file.readinto(into)
 
@@ -210,6 +211,8 @@ class FolderStore:
                     self._files.start_writeback(fd, flushed, offset - flushed)
                     flushed = offset
         self._files.fsync(fd)
+        # A mounted bucket uploads a file when a descriptor of it is closed. The lock stays.
+        os.close(os.dup(fd))
         return offset
 
     def _remove_if_abandoned(self, path: str, now_s: float) -> bool:

@@ -1,5 +1,7 @@
 """`ckpt export` in its three forms. The safetensors library reads what it writes."""
 
+import errno
+import itertools
 import json
 import os
 import weakref
@@ -192,7 +194,29 @@ def test_an_export_is_on_the_disk_before_the_old_one_goes(out, monkeypatch):
         record(name)
     export(out)
     assert calls[0] == "fsync"
+    if out == "out/":
+        assert calls.pop() == "unlink"
     assert calls[-2:] == ["replace", "fsync"]
+    assert "unlink" not in calls
+
+
+@pytest.mark.parametrize("failing_rename", range(8))
+def test_an_export_whose_rename_fails_leaves_the_old_model(failing_rename, monkeypatch):
+    save_ranks({f"w{number}": torch.rand(200) for number in range(3)})
+    export("model/", "--max-shard-size", "1KB")
+    before = {file: file.read_bytes() for file in Path("model").iterdir()}
+    renames = itertools.count()
+    replace = os.replace
+
+    def replace_or_fail(source, target):
+        if next(renames) == failing_rename:
+            raise OSError(errno.EIO, "the disk has failed")
+        replace(source, target)
+
+    save_ranks({f"w{number}": torch.rand(200) for number in range(3)})
+    monkeypatch.setattr(os, "replace", replace_or_fail)
+    assert run_export("model/", "--max-shard-size", "1KB")
+    assert {file: file.read_bytes() for file in Path("model").iterdir()} == before
 
 
 def test_bytes_are_exported_as_they_are(caplog):

@@ -74,6 +74,11 @@ class StorageConfig:
     """The address of an S3 server other than that of AWS."""
     timeout_s: int = 60
     """How long S3 may be silent during one request."""
+    upload_args: str = ""
+    """What a bucket's policy demands of each upload, in the names of boto3's `put_object`.
+
+    An example is "ServerSideEncryption=aws:kms,SSEKMSKeyId=KEY,ACL=bucket-owner-full-control".
+    """
 
 
 @dataclass(frozen=True)
@@ -196,6 +201,7 @@ _ALLOWED_VALUES_BY_SECTION: dict[str, dict[str, type | tuple[str, ...]]] = {
         "region": str,
         "endpoint_url": str,
         "timeout_s": int,
+        "upload_args": str,
     },
     "weights": {"stall_timeout_s": int, "backend": ("auto", "gloo")},
 }

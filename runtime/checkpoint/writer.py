@@ -104,7 +104,9 @@ def _write_save(order: SaveOrder, memory_fd: int, parent: _ParentConnection) -> 
     memory = memoryview(mmap.mmap(memory_fd, 0))
     os.close(memory_fd)
     ask = parent.ask if order.has_agent else _LocalCommits(order.begin).ask
-    return PartWriter(order, memory, ask, open_store(order.address)).run(parent.send)
+    # A held step has only this one write, so even a first request waits for an outage to end.
+    store = open_store(order.address._replace(has_answered=order.is_held))
+    return PartWriter(order, memory, ask, store).run(parent.send)
 
 
 def make_summary_blobs(stored_index: memoryview) -> dict[str, memoryview]:

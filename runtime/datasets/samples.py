@@ -27,6 +27,7 @@ from runtime.datasets.cache.parts import (
 )
 from runtime.datasets.index import Index
 from runtime.errors import DatasetError
+from runtime.storage.paths import is_url
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +125,7 @@ class SampleReader:
 
     def __init__(self, index: Index) -> None:
         self._index = index
-        self._is_remote = index.files[0].startswith("s3://")
+        self._is_remote = is_url(index.files[0])
         self._cache = Cache()
         self._layouts: dict[int, _FileLayout] = {}
         self._ready_parts: list[_ReadyPart] = []

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import glob
-import io
 import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import cache
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
 from runtime import config
 from runtime.datasets.braces import expand_braces
 from runtime.errors import DatasetError
-from runtime.storage.paths import resolve_address
+from runtime.storage.folder import FolderStore
+from runtime.storage.paths import OTHER_ADDRESS_ADVICE, is_url, resolve_address
 from runtime.storage.s3 import S3Store
-from runtime.storage.store import StoreAddress
+from runtime.storage.store import Store
 
 _MAX_SEPARATE_S3_LISTINGS = 8
 """If a brace pattern expands to more S3 paths than this, one listing of the bucket serves all."""
@@ -36,13 +36,13 @@ def list_files(path: str) -> list[Listing]:
     """List a file, a folder or a pattern. A brace pattern gives a listing for each member."""
     with _convert_os_errors(path):
         # A name that has braces in it means itself, if it exists.
-        literal = _list_bucket(path) if _is_url(path) else _list_disk(path)
+        literal = _list_bucket(path) if is_url(path) else _list_disk(path)
         if literal.sizes:
             return [literal]
         members = expand_braces(path)
         if members == [path]:
             return [literal]
-        if not _is_url(path):
+        if not is_url(path):
             return [_list_disk(member) for member in members]
         keys = None
         shared = _cut_at_wildcards(path.partition("{")[0])
@@ -50,10 +50,6 @@ def list_files(path: str) -> list[Listing]:
             bucket, prefix = _split_url(shared)
             keys = bucket.list_sizes(prefix)
         return [_list_bucket(member, keys) for member in members]
-
-
-def _is_url(path: str) -> bool:
-    return re.match(r"\w+:/", path) is not None
 
 
 def _cut_at_wildcards(pattern: str) -> str:
@@ -91,9 +87,7 @@ def _read_size(path: str) -> int:
 def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
     """List a path on S3. `keys` is a listing that includes it, if there is one already."""
     if not url.lower().startswith("s3"):
-        raise DatasetError(
-            f"{url}: write the path of local or mounted files, or s3://bucket/prefix", url
-        )
+        raise DatasetError(f"{url} {OTHER_ADDRESS_ADVICE}", url)
     bucket, key = _split_url(url)
     fixed = _cut_at_wildcards(key)
     if keys is None:
@@ -133,44 +127,13 @@ def _split_url(url: str) -> tuple[S3Store, str]:
     return _open_bucket(address), key
 
 
-@cache
-def _open_bucket(address: StoreAddress) -> S3Store:
-    return S3Store(address)
+_open_bucket = cache(S3Store)
+"""Returns this process's one store for a bucket, so that its connections are used again."""
 
 
-class _S3File(io.RawIOBase):
-    """An object on S3, as a file. Each read is one request."""
-
-    def __init__(self, url: str) -> None:
-        self._bucket, self._key = _split_url(url)
-        self._position = 0
-        self._size = self._bucket.stat(self._key).size
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = 0) -> int:
-        self._position = offset + (0, self._position, self._size)[whence]
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        if self._position >= self._size:
-            return 0
-        data = self._bucket.read(self._key, self._position, len(buffer))
-        buffer[: len(data)] = data
-        self._position += len(data)
-        return len(data)
-
-
-class _BufferedS3File(io.BufferedReader):
-    """A buffered object on S3 whose every read goes through the buffer."""
-
-    def read1(self, size: int = -1) -> bytes:
-        """Read through the buffer. Otherwise text would take one request for each 8 KiB."""
-        return self.read(size)
+def _locate(path: str) -> tuple[Store, str]:
+    """Return the store that has a file, and the file's name in it."""
+    return _split_url(path) if is_url(path) else (FolderStore(""), path)
 
 
 @contextmanager
@@ -179,7 +142,8 @@ def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
 
     Each request to S3 asks for at least `ahead` bytes.
     """
-    with _convert_os_errors(path), _open_binary(path, ahead) as file:
+    store, name = _locate(path)
+    with _convert_os_errors(path), store.open(name, ahead) as file:
         if file.seek(0, os.SEEK_END) != size:
             raise DatasetError(
                 f"{path} has changed since it was registered; register the dataset again", path
@@ -188,22 +152,11 @@ def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
         yield file
 
 
-def _open_binary(path: str, ahead: int) -> IO[bytes]:
-    if path.startswith("s3://"):
-        return _BufferedS3File(_S3File(path), ahead)
-    return open(path, "rb")
-
-
 def read_stamp(path: str) -> tuple[int | str, ...]:
     """Return a file's size, followed by values that change whenever it is written."""
-    try:
-        if path.startswith("s3://"):
-            bucket, key = _split_url(path)
-            return bucket.read_stamp(key)
-        status = os.stat(path)
-    except OSError as error:
-        raise make_dataset_error(error, path) from error
-    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    store, name = _locate(path)
+    with _convert_os_errors(path):
+        return store.read_stamp(name)
 
 
 @contextmanager

@@ -57,6 +57,8 @@ def parse_text(text: str) -> str:
 
 def parse_path(text: str) -> str:
     """Parse a path and expand a leading `~`, which few shells do after a `=`."""
+    if re.match(r"\w+://", text):
+        raise ValueError("must be a local or mounted path, and not an address")
     return os.path.expanduser(parse_text(text))
 
 

@@ -122,9 +122,9 @@ class S3Backend(StorageBackend):
 
     Arguments that are left out come from the settings in `[storage]`, and then from boto3.
 
-    A throttled request is retried for 10 minutes, and any other failing one has five attempts,
-    unless `AWS_MAX_ATTEMPTS` is set. A server may lack `Content-MD5` and conditional requests.
-    Each save of a checkpoint makes one small request for every step that is kept.
+    A request is retried for 10 minutes while the server is busy or down, unless it has never
+    answered or `AWS_MAX_ATTEMPTS` is set. A server may lack `Content-MD5` and conditional
+    requests. Each save of a checkpoint makes one small request for every step that is kept.
     """
 
     def __init__(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import io
 import logging
 import os
 import re
@@ -53,18 +54,16 @@ class FolderStore:
         return os.path.isdir(refresh(self.path))
 
     def create(self) -> None:
-        missing = []
-        path = self.path
-        while not os.path.isdir(path):
-            missing.append(path)
-            path = os.path.dirname(path)
+        if self.exists():
+            return
+        parent = FolderStore(os.path.dirname(self.path), self._files)
+        parent.create()
+        # This fails if another host has made the folder, and this one remembers it as missing.
+        make_folder = partial(os.makedirs, self.path, exist_ok=True)
+        wait_until_visible(parent.path, make_folder, FileExistsError)
+        make_folder()
         # A new folder is durable only once its parent is synced.
-        for path in reversed(missing):
-            # This fails if another host has made it, and this one still remembers it as missing.
-            make_folder = partial(os.makedirs, refresh(path), exist_ok=True)
-            wait_until_visible(os.path.dirname(path), make_folder, FileExistsError)
-            make_folder()
-            self._files.sync_directory(os.path.dirname(path))
+        parent.sync()
 
     def list_files(self) -> list[str]:
         with suppress(FileNotFoundError), os.scandir(refresh(self.path)) as entries:
@@ -94,10 +93,17 @@ class FolderStore:
                 return Stat(status.st_size, status.st_mtime)
         raise FileNotFoundError(errno.ENOENT, "no such file", path)
 
+    def read_stamp(self, name: str) -> tuple[int, int, int]:
+        status = os.stat(refresh(self._join_path(name)))
+        return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+    def open(self, name: str, ahead: int = 0) -> io.BufferedReader:
+        return open(refresh(self._join_path(name)), "rb")
+
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if not start and size is None:
             return self._files.read(refresh(self._join_path(name)))
-        with open(refresh(self._join_path(name)), "rb") as file:
+        with self.open(name) as file:
             file_size = os.fstat(file.fileno()).st_size
             file.seek(start)
             # `read` allocates all that it is asked for, however short the file is.
@@ -105,7 +111,7 @@ class FolderStore:
             return file.read(remaining if size is None else min(size, remaining))
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
-        with open(refresh(self._join_path(name)), "rb") as file:
+        with self.open(name) as file:
             file.seek(start)
             return file.readinto(into)
 
@@ -176,11 +182,8 @@ class FolderStore:
         """Remove the temporary files of dead writers, and return their names."""
         # The folder's last change tells the time by the clock that has stamped its files.
         now_s = os.stat(self.path).st_mtime
-        removed = []
-        for name in filter(TEMPORARY_NAME.fullmatch, os.listdir(self.path)):
-            if self._remove_if_abandoned(self._join_path(name), now_s):
-                removed.append(name)
-        return removed
+        names = filter(TEMPORARY_NAME.fullmatch, os.listdir(self.path))
+        return [name for name in names if self._remove_if_abandoned(self._join_path(name), now_s)]
 
     def _join_path(self, name: str) -> str:
         return os.path.join(self.path, name)

@@ -12,12 +12,23 @@ from runtime.storage.folder import FolderStore
 from runtime.storage.s3 import S3Store
 from runtime.storage.store import Store, StoreAddress
 
-# One slash is enough in these two, since `Path("gs://bucket")` has lost the other.
-_ANY_URL_PATTERN = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")
+OTHER_ADDRESS_ADVICE = (
+    "is an address: write the path of a folder, local or mounted, or 's3://bucket/prefix'. That "
+    "reaches any store that speaks S3, and Google's with HMAC keys and "
+    "AWS_ENDPOINT_URL=https://storage.googleapis.com. Mount Azure's with BlobFuse, and fetch from "
+    "the Hugging Face hub with `hf download`"
+)
+
+# One slash is enough, since `Path("s3://bucket")` has lost the other.
 _S3_URL_PATTERN = re.compile(r"s3a?:/+(.*)", re.IGNORECASE | re.DOTALL)
 
 _BUCKET_NAME_PATTERN = re.compile(r"[\w.-]+", re.ASCII)
 _SERIES_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+
+
+def is_url(path: str) -> bool:
+    """Return whether a path is an address, such as "s3://bucket" or `Path("gs://bucket")`."""
+    return re.match(r"[A-Za-z][A-Za-z0-9+.-]*:/", path) is not None
 
 
 def open_store(address: StoreAddress, files: FileSystem | None = None) -> Store:
@@ -46,7 +57,7 @@ def resolve_address(
     s3_url = _S3_URL_PATTERN.fullmatch(text.strip())
     if s3_url:
         bucket_and_prefix = s3_url[1]
-    elif backend.lower() == "local" or _ANY_URL_PATTERN.match(text):
+    elif backend.lower() == "local" or is_url(text):
         # `resolve_folder` refuses the URLs of other kinds of storage.
         if path is None and not text:
             raise MisuseError("give a storage_path, or set path in [storage] of runtime.toml")
@@ -63,7 +74,13 @@ def resolve_address(
     endpoint_url = endpoint_url or settings.endpoint_url
     if endpoint_url and "://" not in endpoint_url:
         raise MisuseError(f"endpoint_url={endpoint_url!r}: begin it with https:// or http://")
-    return StoreAddress(url, region or settings.region, endpoint_url, settings.timeout_s)
+    return StoreAddress(
+        url,
+        region or settings.region,
+        endpoint_url,
+        settings.timeout_s,
+        upload_args=settings.upload_args,
+    )
 
 
 def _make_s3_url(bucket_and_prefix: str) -> str:
@@ -86,12 +103,8 @@ def resolve_folder(path: str | os.PathLike[str], below: str = "") -> str:
     would get a name that nobody meant, such as "gs:" or "$SCRATCH".
     """
     text = os.fspath(path)
-    if _ANY_URL_PATTERN.match(text):
-        raise MisuseError(
-            f"storage_path={text!r} is an address: write the path of a folder, local or mounted, "
-            "such as '/data/checkpoints', or 's3://bucket/prefix', with endpoint_url= for any "
-            "store that speaks S3"
-        )
+    if is_url(text):
+        raise MisuseError(f"storage_path={text!r} {OTHER_ADDRESS_ADVICE}")
     expanded = os.path.expandvars(os.path.expanduser(text))
     if expanded.startswith("~"):
         raise MisuseError(f"storage_path={text!r}: this home is not known; write the whole path")

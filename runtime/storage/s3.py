@@ -7,6 +7,7 @@ completing that. There are no locks.
 from __future__ import annotations
 
 import errno
+import io
 import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,7 +15,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import IO, Any
 
 from runtime.base.serial import map_on_threads
 from runtime.storage.s3_client import S3Client
@@ -106,6 +107,9 @@ class S3Store:
             self.exists()
             raise OSError(error.errno, error.strerror, f"{self.path}/{name}") from None
 
+    def open(self, name: str, ahead: int) -> IO[bytes]:
+        return _BufferedObject(_RawObject(self, name), ahead)
+
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         # The first answer tells the object's size and version.
         first_size = 2 * PART_BYTES
@@ -153,18 +157,20 @@ class S3Store:
             size_hint = sum(map(len, parts))
         bodies = cut_into_parts(parts, choose_part_size(size_hint))
         mark = secrets.token_hex(8)
-        metadata = {"upload": mark}
+        pairs = (pair.partition("=") for pair in self._address.upload_args.split(",") if pair)
+        arguments: dict[str, Any] = {key.strip(): value.strip() for key, _, value in pairs}
+        arguments["Metadata"] = {"upload": mark}
 
         # An object of one part needs no multipart upload: publishing it is its only request.
         first_bodies = list(islice(bodies, 2))
         if len(first_bodies) < 2:
             body = b"".join(first_bodies)
-            put_object = partial(self._client.upload, "put_object", body, Metadata=metadata)
+            put_object = partial(self._client.upload, "put_object", body, **arguments)
             yield StagedFile(_Upload(mark, put_object), len(body))
             return
 
         key = self._prefix + name
-        created = self._client.request("create_multipart_upload", Key=key, Metadata=metadata)
+        created = self._client.request("create_multipart_upload", Key=key, **arguments)
         upload_id = created["UploadId"]
         sent: list[dict[str, Any]] = []
         complete = partial(
@@ -306,6 +312,38 @@ class S3Store:
             for upload in page.get("Uploads", ())
             if upload["Key"].startswith(self._prefix)
         }
+
+
+class _RawObject(io.RawIOBase):
+    """An object on S3, as a file. Each read is one request."""
+
+    def __init__(self, store: S3Store, name: str) -> None:
+        self._read_into = partial(store.read_into, name)
+        self._position = 0
+        self._size = store.stat(name).size
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        count = self._read_into(self._position, buffer) if self._position < self._size else 0
+        self._position += count
+        return count
+
+
+class _BufferedObject(io.BufferedReader):
+    """A buffered object on S3 whose every read goes through the buffer."""
+
+    def read1(self, size: int = -1) -> bytes:
+        """Read through the buffer. Otherwise text would take one request for each 8 KiB."""
+        return self.read(size)
 
 
 def _send_if_unchanged(send: Callable[..., object], condition: dict[str, str]) -> None:

@@ -1,7 +1,8 @@
 """Make requests to one S3 bucket. This is the only module that imports boto3, at the first request.
 
-boto3 finds the credentials and repeats a failed request a few times, within seconds. A server that
-throttles may do so for minutes, so those requests are repeated here, by time.
+boto3 finds the credentials and repeats a failed request a few times, within seconds. An outage or
+throttling may last for minutes, so such requests are repeated here, by time. Only a server that has
+never answered is given up sooner, since its address is probably wrong.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import hashlib
 import logging
 import os
 import random
+import re
 import threading
 import time
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -22,14 +25,19 @@ from runtime.storage.store import StoreAddress
 
 log = logging.getLogger(__name__)
 
-THROTTLE_LIMIT_S = 600.0
-"""How long a request is repeated while the server asks to slow down."""
+OUTAGE_LIMIT_S = 600.0
+"""How long a request is repeated while the server is busy or down."""
 
 _MAX_REQUEST_ATTEMPTS = 5
 _MAX_POOL_CONNECTIONS = 32
 _LONGEST_PAUSE_S = 20.0
 _WARN_EVERY_S = 30.0
-_THROTTLING_STATUSES = (429, 503)
+_OUTAGE_STATUSES = {429, *range(500, 600)} - {501, 505, 507}
+"""Waiting is no use if the server lacks a feature, or is full."""
+_CREDENTIALS_ADVICE = (
+    "; each host needs credentials, unless it only reads a public bucket. "
+    "`launch -x NAME` passes a variable to other hosts"
+)
 _ERRNO_BY_CODE = {
     **dict.fromkeys(("NoSuchKey", "NoSuchUpload", "404"), errno.ENOENT),
     **dict.fromkeys(("AccessDenied", "403"), errno.EACCES),
@@ -42,6 +50,9 @@ _ERRNO_BY_CODE = {
 
 _jitter_random = random.SystemRandom()
 """A generator of its own: ranks often seed `random` alike, and their draws must not change."""
+
+_servers_that_answered: set[str] = set()
+"""The URLs of the servers that have answered this process."""
 
 
 class S3Client:
@@ -64,18 +75,17 @@ class S3Client:
         from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
         try:
-            return self._retry_while_throttled(operation, arguments)
+            return self._retry_during_outage(operation, arguments)
         except ClientError as error:
             details = error.response.get("Error", {})
             code = details.get("Code")
             error_number = _ERRNO_BY_CODE.get(code, errno.EIO)
-            failure = OSError(error_number, f"{code}: {details.get('Message')} ({operation})")
-        except NoCredentialsError:
+            advice = _CREDENTIALS_ADVICE if error_number == errno.EACCES else ""
             failure = OSError(
-                errno.EIO,
-                "no AWS credentials are found here; "
-                "`launch -x NAME` passes a variable to other hosts",
+                error_number, f"{code}: {details.get('Message')} ({operation}){advice}"
             )
+        except NoCredentialsError:
+            failure = OSError(errno.EIO, f"no AWS credentials are found here{_CREDENTIALS_ADVICE}")
         except (BotoCoreError, ValueError) as error:
             failure = OSError(errno.EIO, str(error))
         if failure.errno in (errno.EIO, errno.EACCES):
@@ -105,40 +115,43 @@ class S3Client:
         # boto3 does not repeat a request whose body breaks off.
         for _ in range(_MAX_REQUEST_ATTEMPTS):
             answer = self.request("get_object", **arguments)
-            try:
+            with suppress(BotoCoreError):
                 return answer["Body"].read(), answer
-            except BotoCoreError as error:
-                reason = str(error)
-        raise OSError(errno.EIO, reason)
+        raise OSError(errno.EIO, "the connection breaks again and again during a download")
 
-    def _retry_while_throttled(self, operation: str, arguments: dict[str, Any]) -> Any:
-        """Make a request, and repeat it with growing pauses while the server asks to slow down."""
-        from botocore.exceptions import ClientError
+    def _retry_during_outage(self, operation: str, arguments: dict[str, Any]) -> Any:
+        """Make a request, and repeat it with growing pauses while the server is busy or down."""
+        from botocore.exceptions import ClientError, ConnectionError, HTTPClientError
 
         # Whoever sets the number of attempts gets that number.
-        limit_s = 0.0 if "AWS_MAX_ATTEMPTS" in os.environ else THROTTLE_LIMIT_S
+        limit_s = 0.0 if "AWS_MAX_ATTEMPTS" in os.environ else OUTAGE_LIMIT_S
         deadline = time.monotonic() + limit_s
         pause_s = 1.0
         while True:
+            client = self._connect()
             try:
-                return getattr(self._connect(), operation)(Bucket=self._bucket, **arguments)
-            except ClientError as error:
-                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-                if status not in _THROTTLING_STATUSES or time.monotonic() >= deadline:
+                return getattr(client, operation)(Bucket=self._bucket, **arguments)
+            except (ClientError, ConnectionError, HTTPClientError) as error:
+                if not self._is_outage(client, error) or time.monotonic() >= deadline:
                     raise
-            self._warn_of_throttling(status, deadline)
+                self._warn_of_outage(str(error), deadline)
             time.sleep(_jitter_random.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
-    def _warn_of_throttling(self, status: int, deadline: float) -> None:
+    def _is_outage(self, client: Any, error: Exception) -> bool:
+        if answer := getattr(error, "response", None):
+            return answer.get("ResponseMetadata", {}).get("HTTPStatusCode") in _OUTAGE_STATUSES
+        return self._address.has_answered or client.meta.endpoint_url in _servers_that_answered
+
+    def _warn_of_outage(self, reason: str, deadline: float) -> None:
         now = time.monotonic()
         if now >= self._next_warning_time:
             self._next_warning_time = now + _WARN_EVERY_S
             log.warning(
-                "%s: the server is busy (HTTP %d); trying again for up to %.0f s",
+                "%s: the server is busy or down; trying again for up to %.0f s. %s",
                 self._address.path,
-                status,
                 deadline - now,
+                reason,
             )
 
     def _connect(self) -> Any:
@@ -182,7 +195,18 @@ def _make_boto_client(address: StoreAddress) -> Any:
     )
     # boto3 emits this before each attempt, so also when it repeats a request that a freeze broke.
     client.meta.events.register("before-send.s3", partial(_wait_for_lease, address.lease_path))
+    if session.get_credentials() is None:
+        client.meta.events.register_first("choose-signer.s3", _leave_reads_unsigned)
+    url = client.meta.endpoint_url
+    client.meta.events.register("after-call.s3", lambda **_: _servers_that_answered.add(url))
     return client
+
+
+def _leave_reads_unsigned(event_name: str, **_: Any) -> Any:
+    """Choose no signature for a read, so that a public bucket needs no credentials."""
+    from botocore import UNSIGNED
+
+    return UNSIGNED if re.search(r"\.(Get|Head|List)", event_name) else None
 
 
 def _wait_for_lease(lease_path: str, request: Any, **_: Any) -> None:

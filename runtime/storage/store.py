@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import IO, Any, NamedTuple, Protocol, TypeVar
 
 from runtime.base.serial import map_on_threads
 
@@ -36,6 +36,10 @@ class StoreAddress(NamedTuple):
     """The timeout of one request, for S3 only."""
     lease_path: str = ""
     """The file with this host's lease (`processes/lease.py`), or "" outside of a job."""
+    upload_args: str = ""
+    """Further arguments of each upload, as in the section `[storage]`, for S3 only."""
+    has_answered: bool = False
+    """Whether the server is known to exist, so that its silence is an outage, for S3 only."""
 
 
 class StagedFile(NamedTuple):
@@ -85,6 +89,12 @@ class Store(Protocol):
 
     def stat(self, name: str) -> Stat:
         """Return the size of a file and the time of its last change."""
+
+    def read_stamp(self, name: str) -> tuple[int | str, ...]:
+        """Return a file's size, followed by values that change whenever it is written."""
+
+    def open(self, name: str, ahead: int) -> IO[bytes]:
+        """Open a file for reading. A request to an object store asks for at least `ahead` bytes."""
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Read up to `size` bytes of a file from byte `start` on. None reads to the end."""

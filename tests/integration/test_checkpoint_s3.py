@@ -95,15 +95,16 @@ def clock(monkeypatch):
     return clock
 
 
-@pytest.mark.parametrize("status", [429, 503])
-async def test_throttling_for_minutes_is_waited_out(s3, clock, caplog, status):
+@pytest.mark.parametrize("status", [429, 502, 503, "cut"])
+async def test_an_outage_of_minutes_is_waited_out(s3, clock, caplog, status):
     def end_after_five_minutes():
         if clock.now > 300:
             s3.fail("")
 
     clock.on_sleep = end_after_five_minutes
-    s3.fail(f"PUT * {status}")
     backend = S3Backend(s3.bucket)
+    assert await backend.list() == []
+    s3.fail(f"PUT * {status}")
     await backend.write("x", b"weights")
     assert await backend.read("x") == b"weights"
     assert 2 <= caplog.text.count("the server is busy") <= 11
@@ -114,6 +115,19 @@ async def test_throttling_that_does_not_end_is_raised(s3, clock):
     with pytest.raises(CheckpointError, match="SlowDown"):
         await S3Backend(s3.bucket).write("x", b"weights")
     assert 600 <= clock.now < 660
+
+
+def test_only_a_server_that_is_known_to_exist_is_waited_for(s3, clock, monkeypatch):
+    monkeypatch.setattr(s3_client, "_servers_that_answered", set())
+    s3.fail("GET * cut")
+    address = StoreAddress(s3.url)
+    with pytest.raises(OSError, match="onnection"):
+        module.S3Store(address).list_files()
+    assert clock.now < 60
+
+    with pytest.raises(OSError, match="onnection"):
+        module.S3Store(address._replace(has_answered=True)).list_files()
+    assert clock.now > 600
 
 
 def test_states_are_saved_and_expire_in_a_directory_bucket(s3):

@@ -212,7 +212,9 @@ class _CacheFolder:
         with io.BufferedRandom(raw, _BUFFER_BYTES) as file, self._open_scratch_file() as scratch:
             writer = EntryWriter(file, scratch)
             build(writer)
-            writer.finish()
+            # This reads back what was written, which some mounts refuse.
+            with self.convert_os_errors():
+                writer.finish()
 
     def _open_scratch_file(self) -> IO[bytes]:
         with self.convert_os_errors(), tempfile.TemporaryFile(dir=self.path) as nameless:

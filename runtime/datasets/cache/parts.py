@@ -23,6 +23,7 @@ from runtime.datasets.cache import entries
 from runtime.datasets.cache.entries import EntryWriter
 from runtime.datasets.formats import parquet, tables
 from runtime.errors import DatasetError
+from runtime.storage.paths import is_url
 
 BLOCK_BYTES = 8 << 20
 
@@ -56,7 +57,7 @@ class FileVersion:
 
     @property
     def is_remote(self) -> bool:
-        return self.path.startswith("s3://")
+        return is_url(self.path)
 
     def open(self, ahead: int = 8192) -> AbstractContextManager[IO[bytes]]:
         return storage.open_file(self.path, self.size, ahead)

@@ -30,6 +30,7 @@ ERROR_CODES = {
     "403": "AccessDenied",
     "429": "TooManyRequests",
     "501": "NotImplemented",
+    "502": "BadGateway",
     "503": "SlowDown",
 }
 

@@ -114,7 +114,7 @@ def _add_job_arguments(
         "--job" if is_job_an_option else "job",
         nargs=None if is_job_an_option else "?",
         metavar="JOB",
-        help="the job's name, its id, or the beginning of its id "
+        help="the job's name, its id, the beginning of its id, or its log folder "
         f"(default: the {default_job} one that runs)",
     )
     parser.add_argument(

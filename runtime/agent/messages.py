@@ -129,8 +129,6 @@ class RegisterCommand(AgentCommand, tag="register"):
 
     record: dict[str, Any]
     """The record in the form in which `status/jobs.py` stores it."""
-    written: bool
-    """True if the launcher has already written the record on the agent's host."""
 
 
 class DetachCommand(AgentCommand, tag="detach"):

@@ -345,7 +345,7 @@ class _Agent:
                     await self._launcher.detach()
                 case messages.RegisterCommand():
                     record = jobs.decode_record(command.record)
-                    self._record_keeper.set_record(record, written=command.written)
+                    self._record_keeper.set_record(record, written=False)
                     if assignment.address:
                         self._record_keeper.share(session.ask)
                 case messages.ResizeCommand():

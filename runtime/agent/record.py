@@ -1,7 +1,8 @@
 """Keep the job's record up to date, so that commands find hosts that join and workers that move.
 
-The master rewrites its record whenever the hosts change. Each other agent writes a record once,
-unless its home has one. That leads the commands and programs of its host to it.
+The master rewrites its record, and the copy in the log folder, whenever the hosts change. Each
+other agent writes a record once, unless its home has one. That leads the commands and programs of
+its host to it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from runtime.control.directory import LookUpName, RegisterName
 from runtime.control.membership.messages import GetMembershipStatus
 from runtime.control.membership.records import JobNode
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.processes.disks import run_in_home
+from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
@@ -45,7 +46,7 @@ class RecordKeeper(aio.Service):
         self._write_lock = asyncio.Lock()
 
     def set_record(self, record: JobRecord, *, written: bool) -> None:
-        """Set the job's initial record. `written` says that it is already on this host's disk."""
+        """Set the job's initial record. With `written`, only a change of it is written."""
         self._record = record
         self._written = record if written else None
         self._schedule_write()
@@ -127,6 +128,8 @@ class RecordKeeper(aio.Service):
             self._written = current
             with suppress(ConfigError, OSError):
                 await run_in_home(partial(jobs.register, current), _WRITE_TIMEOUT_S)
+            with suppress(OSError):
+                await run_on_disk(jobs.store_in_log_folder, current, timeout_s=_WRITE_TIMEOUT_S)
 
     async def _on_close(self) -> None:
         await self._write_record()

@@ -24,9 +24,9 @@ from runtime.processes import spawn
 from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import FrameKind
 from runtime.status import jobs
-from runtime.status.admin import AdminEndpoint
+from runtime.status.admin import AdminEndpoint, answer_from_log_folder
 from runtime.status.messages import AnswerCheck, ProcessesRequest
-from runtime.status.records import JobHost, RemoteShell
+from runtime.status.records import JobHost, LogFolderHost, RemoteShell
 
 ANSWER_TIMEOUT_S = 10.0
 """The time limit for logging in to a host, and then for each answer."""
@@ -135,7 +135,9 @@ async def connect_admin(
     idle_login = pool.take(host) if pool else None
     async with AsyncExitStack() as stack:
         exchange: _ExchangeFunction
-        if idle_login is not None:
+        if isinstance(host, LogFolderHost):
+            exchange = answer_from_log_folder
+        elif idle_login is not None:
             stack.push_async_exit(idle_login.stack)
             exchange = idle_login.exchange
         elif jobs.is_here(host):

@@ -280,9 +280,15 @@ async def join_job(arguments: Namespace) -> int:
 
 
 async def find_job(arguments: Namespace, *, must_be_unique: bool = False) -> JobRecord:
-    """Find the job that the command means, here or at the host that `--host` names."""
+    """Find the job that the command means, here, in a log folder, or at the `--host`."""
     if arguments.host is None:
-        return await job_client.find_job(arguments.job, must_be_unique=must_be_unique)
+        try:
+            return await job_client.find_job(arguments.job, must_be_unique=must_be_unique)
+        except MisuseError:
+            # The commands that change a job insist on a unique one. A folder is of no use to them.
+            if must_be_unique or not os.path.isdir(arguments.job or ""):  # noqa: ASYNC240
+                raise
+        return await job_client.read_records(jobs.read_log_folder, arguments.job)
     if must_be_unique and arguments.job is None:
         raise MisuseError("with --host, say which job you mean")
     job = await job_client.find_job_via(arguments.job, arguments.host)

@@ -57,7 +57,15 @@ from runtime.status.messages import (
 )
 from runtime.status.outcome import decode_outcome
 from runtime.status.overview import build_job_status
-from runtime.status.records import EndedJob, JobHost, JobRecord, JobStatus, MissingJob, RemoteShell
+from runtime.status.records import (
+    EndedJob,
+    JobHost,
+    JobRecord,
+    JobStatus,
+    LogFolderHost,
+    MissingJob,
+    RemoteShell,
+)
 from runtime.status.report import Outcome, get_own_command
 
 _MAX_CONCURRENT_LOGINS = 8
@@ -227,6 +235,8 @@ async def query_state(
     stored_end = await _try_optional_file_access(jobs.read_outcome, job)
     if stored_end is not None:
         return stored_end
+    if isinstance(job.hosts[0], LogFolderHost):
+        return MissingJob("lost", "its log folder has no outcome: it was killed, or still runs")
 
     async def watch(admin: AdminConnection) -> JobState:
         """Query one host until `on_status` has seen enough, or the host's agent is gone."""

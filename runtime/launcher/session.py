@@ -473,7 +473,7 @@ class LaunchSession(aio.Service):
         except (ConfigError, OSError) as error:
             await self._show_message(f"nobody else can find this job: {error}")
         record = jobs.encode_record(self.job)
-        self._first_agent.send(RegisterCommand(record, written=self._first_agent.link.local))
+        self._first_agent.send(RegisterCommand(record))
 
     async def _update_hosts_in_record(self, event: HostsEvent) -> None:
         """Update the record after hosts have joined or were lost, or workers have moved."""

@@ -51,6 +51,9 @@ _REAPER_TIMEOUT_S = 2.0
 """How long the reaper of a killed agent gets to end the agent's descendants."""
 _POLL_INTERVAL_S = 0.02
 _HOST_REQUEST_TAGS = frozenset(map(get_tag, get_args(HostRequest)))
+_LOG_FOLDER_REQUEST_TAGS = frozenset(
+    map(get_tag, (LogsRequest, EventsRequest, CurvesRequest, TimesRequest))
+)
 
 
 def main() -> None:
@@ -140,6 +143,13 @@ class AdminEndpoint:
                 while any(map(proctable.is_alive, self._processes)):  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_INTERVAL_S)
         return list(filter(proctable.is_alive, self._processes))
+
+
+async def answer_from_log_folder(data: dict[str, Any]) -> Any:
+    """Serve an encoded request for a `LogFolderHost`: read its folder, and refuse all else."""
+    if data["op"] not in _LOG_FOLDER_REQUEST_TAGS:
+        return encode(Problem("a log folder has only the job's files"))
+    return await AdminEndpoint().answer(data)
 
 
 def _answer_from_files(

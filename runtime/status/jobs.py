@@ -6,6 +6,8 @@ the job's hosts goes into `learned.json` beside it, so that they never replace a
 in a shared home.
 
 We run the commands in a record. So we trust a file only if it is ours, and nobody else may use it.
+The master also writes `job.json` into the job's log folder. That copy is only data: it has no
+commands, and leads to nothing but the files beside it, wherever the folder is by then.
 
 The outcome is in `outcome.json`. The master's agent writes that into the job's log folder, and
 whoever learns the outcome on another machine writes it beside the record.
@@ -22,14 +24,15 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from glob import glob
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from runtime.base.messages import decode
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.errors import ConfigError, MisuseError
-from runtime.processes.disks import list_homes, replace_file
-from runtime.status.outcome import FILE_NAME as OUTCOME_FILE
+from runtime.errors import ConfigError, MisuseError, WireError
+from runtime.processes.disks import find_log_folder, list_homes, replace_file
 from runtime.status.outcome import read_stored_outcome, store_outcome
-from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
+from runtime.status.records import EndedJob, JobHost, JobRecord, LogFolderHost, RemoteShell
 from runtime.status.report import Outcome
 
 if TYPE_CHECKING:
@@ -38,6 +41,9 @@ if TYPE_CHECKING:
 _RECORD_FORMAT_VERSION = 3
 _RECORD_FILE = "endpoint.json"
 _LEARNED_HOSTS_FILE = "learned.json"
+_LOG_FOLDER_RECORD_FILE = "job.json"
+_LOG_FOLDER_PATTERNS = ("*.json", "history/*", "attempt_*/*/*/std*")
+"""The files of a log folder that the commands read."""
 _MAX_RECORD_BYTES = 16 * 1024 * 1024
 
 
@@ -52,6 +58,28 @@ def read(job_id: str) -> JobRecord:
         learned = _read_record_file(os.path.join(folder, _LEARNED_HOSTS_FILE), job_id)
         return merge(job, learned)
     return job
+
+
+def read_log_folder(folder: str) -> JobRecord:
+    """Read the record in a job's log folder. Raise `ConfigError` if it cannot be used."""
+    root = Path(os.path.realpath(folder))
+    for pattern in _LOG_FOLDER_PATTERNS:
+        for path in root.glob(pattern):
+            if not Path(os.path.realpath(path)).is_relative_to(root):
+                raise ConfigError(f"{path} is a link out of the log folder; remove the link")
+    try:
+        job = decode_record(json.loads((root / _LOG_FOLDER_RECORD_FILE).read_bytes()))
+        job = decode(json.loads(json.dumps(job)), JobRecord)  # This checks the types.
+        # The id names a folder in the home.
+        if not job.hosts or os.sep in job.job_id:
+            raise ValueError("it has no hosts, or its id is a path")
+    except (OSError, ValueError, TypeError, KeyError, AttributeError, WireError) as error:
+        raise ConfigError(
+            f"{folder} has no usable {_LOG_FOLDER_RECORD_FILE} ({error}); name the log folder of "
+            "one job, such as LOG_DIR/latest, from the host of its master"
+        ) from None
+    hosts = [LogFolderHost(*host)._replace(log_dir=str(root), way=None) for host in job.hosts]
+    return job._replace(hosts=tuple(hosts))
 
 
 def list_known() -> tuple[list[JobRecord], list[str]]:
@@ -90,7 +118,7 @@ def find_matching(id_or_name: str | None) -> list[JobRecord]:
         subject = "no job" if id_or_name is None else f"no job {id_or_name!r}"
         message = (
             f"{subject} was launched from here by this user ({socket.gethostname()}); ask "
-            "where it was launched, or on one of its hosts"
+            "where it was launched or on one of its hosts, or name its log folder"
         )
         raise MisuseError("\n".join([message, *problems]))
     return matches
@@ -125,6 +153,14 @@ def register(job: JobRecord, home: str = "") -> None:
     """Write a job's record below `home`, by default the first of `list_homes`. Raise `OSError`."""
     folder = _make_job_folder(job.job_id, home)
     _write_private_json(os.path.join(folder, _RECORD_FILE), encode_record(job))
+
+
+def store_in_log_folder(job: JobRecord) -> None:
+    """Write a job's record, without its commands, into its log folder. Raise `OSError`."""
+    hosts = tuple(host._replace(way=None, job_dir="") for host in job.hosts)
+    stored = encode_record(job._replace(hosts=hosts, command=""))
+    path = os.path.join(find_log_folder(job.log_dir), _LOG_FOLDER_RECORD_FILE)
+    replace_file(path, json.dumps(stored).encode())
 
 
 def extend(job: JobRecord) -> None:
@@ -293,12 +329,8 @@ def remember_outcome(job: JobRecord, outcome: Outcome, ended_at: float | None = 
     """
     if read_outcome(job) is not None:
         return
-    folder = find_folder(job.job_id)
     with suppress(OSError):
-        store_outcome(outcome, job.peer, folder)
-        # The file's modification time is the time of the job's end.
-        times = (ended_at, ended_at) if ended_at else None
-        os.utime(os.path.join(folder, OUTCOME_FILE), times)
+        store_outcome(outcome, job.peer, find_folder(job.job_id), ended_at)
 
 
 # Files and folders
@@ -317,11 +349,15 @@ def _list_job_ids() -> set[str]:
 
 
 def _make_job_folder(job_id: str, home: str) -> str:
-    """Create the job's private folder below `home`, and return its path."""
+    """Create the job's private folder below `home`, and return its path.
+
+    Raise `ConfigError` if its file system ignores modes or owners, since no reader would trust it.
+    """
     folder = os.path.join(home or list_homes()[0], "jobs", job_id)
     os.makedirs(os.path.dirname(folder), mode=0o700, exist_ok=True)
     os.makedirs(folder, mode=0o700, exist_ok=True)
     os.chmod(folder, 0o700)
+    check_private(os.lstat(folder), folder, stat.S_ISDIR)
     return folder
 
 

@@ -10,6 +10,7 @@ import json
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, fields, replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from runtime.base.phrases import format_count
@@ -70,13 +71,21 @@ def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death]
     return replace(outcome, summary=end.reason, detail="")
 
 
-def store_outcome(outcome: Outcome, peer: str, folder: str = "") -> None:
+def store_outcome(
+    outcome: Outcome, peer: str, folder: str = "", ended_at: float | None = None
+) -> None:
     """Write the outcome into `folder`, by default the job's log folder. Raise `OSError`.
 
     `peer` is the `JobRecord.peer`, which tells this job from an earlier one with the same id.
+    `ended_at` defaults to now.
     """
     path = os.path.join(folder or outcome.log_dir, FILE_NAME)
-    stored = {"format": _FILE_FORMAT_VERSION, "peer": peer, **asdict(outcome)}
+    stored = {
+        "format": _FILE_FORMAT_VERSION,
+        "peer": peer,
+        "at": ended_at or datetime.now(UTC).timestamp(),
+        **asdict(outcome),
+    }
     replace_file(path, json.dumps(stored, indent=1).encode())
 
 
@@ -85,7 +94,8 @@ def read_stored_outcome(folder: str, peer: str) -> EndedJob | None:
     try:
         with open(os.path.join(folder, FILE_NAME), encoding="utf-8") as file:
             stored = json.load(file)
-            ended_at = os.fstat(file.fileno()).st_mtime
+            # Older files have only their modification time, which a copy does not keep.
+            ended_at = float(stored.get("at", os.fstat(file.fileno()).st_mtime))
         if stored["peer"] != peer:
             return None
         if "format" not in stored:

@@ -49,6 +49,12 @@ class JobHost(NamedTuple):
     """The host joined later, through a launcher of its own. It may have no ssh server."""
 
 
+class LogFolderHost(JobHost):
+    """A host as a log folder describes it. Anybody may have written that, so the host is never
+    asked, and only the files in `log_dir` are read.
+    """
+
+
 class JobRecord(NamedTuple):
     """The stored record by which commands and programs find a job."""
 

@@ -65,8 +65,7 @@ async def read(made: JobRecord, query: LogQuery) -> dict[str, bytes | str]:
 
 async def test_a_host_says_how_the_job_ended_and_when(tmp_path: Path) -> None:
     outcome = Outcome(69, "lost a host", "j1", log_dir=str(tmp_path), detail="h3 is gone")
-    store_outcome(outcome, "@agent-0.a")
-    os.utime(tmp_path / "outcome.json", (1000.5, 1000.5))
+    store_outcome(outcome, "@agent-0.a", ended_at=1000.5)
     assert await job_client.query_state(job(host("h1", tmp_path))) == EndedJob(outcome, 1000.5)
 
 

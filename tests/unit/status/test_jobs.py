@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from runtime.errors import ConfigError, MisuseError
+from runtime.processes.disks import run_in_home
 from runtime.status import jobs
 from runtime.status.outcome import store_outcome
 from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
@@ -30,6 +32,18 @@ def endpoint(job_id: str = "j1", **more: object) -> JobRecord:
         "peer": "@agent-0.ab",
     }
     return JobRecord(job_id, **{**values, **more})  # type: ignore[arg-type]
+
+
+@pytest.mark.may_block
+async def test_a_home_that_ignores_modes_gives_way_to_the_temporary_folder(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    (home / "j1").mkdir(parents=True)
+    (home / "j1").chmod(0o755)
+    monkeypatch.setattr(os, "chmod", lambda path, mode: None)
+    await run_in_home(partial(jobs.register, endpoint()))
+    assert jobs.read("j1") == endpoint()
 
 
 def test_a_registered_job_is_read_back_as_it_was(home: Path) -> None:

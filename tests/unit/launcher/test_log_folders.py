@@ -1,0 +1,112 @@
+"""A job's log folder is enough to ask about the job, and is only data."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+from argparse import Namespace
+from pathlib import Path
+
+import pytest
+
+from runtime.errors import ConfigError, MisuseError, RuntimeFault
+from runtime.launcher import commands, job_client
+from runtime.launcher.admin_client import connect_admin
+from runtime.processes import proctable
+from runtime.status import history_files, jobs
+from runtime.status.event_log import JobEvent, append_events
+from runtime.status.logfiles import LogQuery
+from runtime.status.messages import ProcessesRequest, RecordRequest, StatusRequest
+from runtime.status.outcome import store_outcome
+from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
+from runtime.status.report import Outcome
+
+pytestmark = pytest.mark.may_block
+
+OUTCOME = Outcome(69, "lost a host", "j1")
+OUTPUT_FILE = "attempt_0/t/0/stdout.log"
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Provide a copy of the log folder of an ended job, whose original is gone."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    original = tmp_path / "original"
+    (original / OUTPUT_FILE).parent.mkdir(parents=True)
+    (original / OUTPUT_FILE).write_text("step 1\n")
+    way = RemoteShell("python", ("false",))
+    host = JobHost("pod", str(original), (7, 9), (("t", 0),), way, machine="pod")
+    jobs.store_in_log_folder(JobRecord("j1", "train", 1.0, (host,), "@a", command="--token=x"))
+    store_outcome(OUTCOME, "@a", str(original), ended_at=60.0)
+    files = history_files.locate_history_files(str(original), "pod-7-9")
+    append_events(files.events, [JobEvent("start", "t-0 has started")])
+    shutil.copytree(original, tmp_path / "copy", copy_function=shutil.copy)
+    shutil.rmtree(original)
+    return tmp_path / "copy"
+
+
+async def find(folder: Path, *, must_be_unique: bool = False) -> JobRecord:
+    arguments = Namespace(job=str(folder), host=None)
+    return await commands.find_job(arguments, must_be_unique=must_be_unique)
+
+
+async def read_output(job: JobRecord) -> list[object]:
+    output: list[object] = []
+
+    async def show(host, item):
+        output.append(item if isinstance(item, RuntimeFault) else item.data)
+
+    await job_client.read_logs(job, LogQuery(), show)
+    return output
+
+
+async def test_a_copy_has_the_outcome_the_output_and_the_events(folder: Path) -> None:
+    job = await find(folder)
+    assert await job_client.query_state(job) == EndedJob(OUTCOME, 60.0)
+    assert await read_output(job) == [b"step 1\n"]
+    assert [event.text for event in await job_client.fetch_events(job)] == ["t-0 has started"]
+    assert not any(word in (folder / "job.json").read_text() for word in ('["false"]', "--token"))
+    with pytest.raises(MisuseError, match="no job"):
+        await find(folder, must_be_unique=True)
+
+
+@pytest.mark.parametrize("machine", ["pod", socket.gethostname()], ids=["elsewhere", "here"])
+async def test_nothing_that_the_record_names_is_run_asked_or_read(folder, tmp_path, machine):
+    (folder / "outcome.json").unlink()
+    stored = json.loads((folder / "job.json").read_text())
+    stored["hosts"][0] |= {
+        "way": ["python", ["sh", "-c", f"touch {tmp_path}/ran"]],
+        "machine": machine,
+        "process": proctable.identify_own_process(),
+        "log_dir": str(tmp_path),
+    }
+    (folder / "job.json").write_text(json.dumps(stored))
+
+    job = await find(folder)
+    end = await job_client.fetch_verdict_or_end(job, fresh=True)
+    assert "has no outcome" in end.reason
+    assert await read_output(job) == [b"step 1\n"]
+    assert [event.kind for event in await job_client.fetch_events(job)] == ["gap"]
+    async with connect_admin(job.hosts[0]) as admin:
+        for request in (ProcessesRequest(0.0), StatusRequest(), RecordRequest("j1")):
+            with pytest.raises(RuntimeFault, match="only the job's files"):
+                await admin.ask(request)
+    assert os.listdir(tmp_path) == ["copy"]
+
+
+@pytest.mark.parametrize("name", [OUTPUT_FILE, "attempt_0", "history", "outcome.json"])
+async def test_a_link_out_of_the_folder_is_refused(folder: Path, tmp_path: Path, name: str) -> None:
+    (folder / name).rename(tmp_path / "outside")
+    (folder / name).symlink_to(tmp_path / "outside")
+    with pytest.raises(ConfigError, match="is a link out of the log folder"):
+        await find(folder)
+
+
+@pytest.mark.parametrize("change", [{"started": "now"}, {"hosts": []}, {"job_id": "../j"}])
+async def test_a_broken_record_is_refused(folder: Path, change: dict[str, object]) -> None:
+    stored = json.loads((folder / "job.json").read_text())
+    (folder / "job.json").write_text(json.dumps(stored | change))
+    with pytest.raises(ConfigError, match=r"has no usable job\.json"):
+        await find(folder)

@@ -51,7 +51,7 @@ from runtime.control.commits.messages import (
 )
 from runtime.control.kv import GetKey, PutKey
 from runtime.control.state_machine import ControlRequest
-from runtime.errors import RuntimeFault, WireError
+from runtime.errors import Closed, RuntimeFault, WireError
 from runtime.processes import descriptors
 from runtime.processes.jobdir import locate_saves_socket
 from runtime.processes.writers import start_writer
@@ -102,13 +102,12 @@ class Saves(aio.Service):
                 peer=peer,
                 steps=[copy.describe() for copy in holder.copies],
             )
-            # The report of the exit deals with a master that is out of reach.
-            with suppress(RuntimeFault), ExitStack() as copies:
-                copies.callback(holder.close)
-                token = await self._ask_control_plane(offer, quiet=True)
-                writing = self.spawn(self._write_chosen_step(token, holder), "held step")
+            # The task makes the offer, so that a leaving host knows of the steps meanwhile.
+            offered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            with suppress(Closed):
+                writing = self.spawn(self._write_chosen_step(offer, offered, holder), "held step")
                 writing.add_done_callback(partial(_close_holder, holder))
-                copies.pop_all()
+                await asyncio.wait([offered, writing], return_when=asyncio.FIRST_COMPLETED)
 
     async def drain(self, limit_s: float, *, of_all: bool, may_extend: bool = False) -> None:
         """Wait up to `limit_s` seconds until this host's checkpoints are written. With `of_all`,
@@ -259,14 +258,18 @@ class Saves(aio.Service):
         with suppress(RuntimeFault):  # This host is out of the job then.
             await self._ask_control_plane(report, quiet=True)
 
-    async def _write_chosen_step(self, token: str, holder: ProcessCopies) -> None:
-        """Wait for the master's choice among the steps of an ended rank, and write that step."""
+    async def _write_chosen_step(
+        self, offer: OfferHeldSteps, offered: asyncio.Future[None], holder: ProcessCopies
+    ) -> None:
+        """Offer the steps of an ended rank, set `offered`, and write the master's choice."""
 
         def show_warning(report: SaveReport) -> None:
             if isinstance(report, WriterWarning):
                 self._send_event(MessageEvent(report.text))
 
         with suppress(RuntimeFault):  # This host is out of the job then.
+            token = await self._ask_control_plane(offer, quiet=True)
+            offered.set_result(None)
             choice = await self._ask_control_plane(GetHeldChoice(token), quiet=True)
             if choice is None:
                 return

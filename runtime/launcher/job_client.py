@@ -524,7 +524,8 @@ class _LogCollector:
         self._job = job
         self._query = query
         self._show = show
-        self._is_following = follow
+        # A log folder does not show whether its job still runs.
+        self._is_following = follow and not isinstance(job.hosts[0], LogFolderHost)
         self._login_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
         self._exit_stack = AsyncExitStack()
         self._readers: list[asyncio.Task[None]] = []

@@ -52,7 +52,7 @@ _REAPER_TIMEOUT_S = 2.0
 _POLL_INTERVAL_S = 0.02
 _HOST_REQUEST_TAGS = frozenset(map(get_tag, get_args(HostRequest)))
 _LOG_FOLDER_REQUEST_TAGS = frozenset(
-    map(get_tag, (LogsRequest, EventsRequest, CurvesRequest, TimesRequest))
+    get_tag(request) for request in (LogsRequest, EventsRequest, CurvesRequest, TimesRequest)
 )
 
 

@@ -125,9 +125,15 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
     stands_by = job.is_standing_by(node)
     layout = _pack_layout(job) if is_any_to_run or stands_by else None
     end = _build_job_end_for_node(job, node) if job.stage == "ended" else None
-    is_ending = job.stage not in ("new", "running")
     return DesiredState(
-        version, roles, layout, job.code, job.draining is not None, end, stands_by, is_ending
+        version,
+        roles,
+        layout,
+        job.code,
+        draining=job.draining is not None,
+        end=end,
+        stands_by=stands_by,
+        is_ending=job.stage not in ("new", "running"),
     )
 
 

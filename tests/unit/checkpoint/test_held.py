@@ -56,13 +56,24 @@ async def agent(tmp_path_factory, monkeypatch):
     monkeypatch.setattr(staging, "identify_saver", lambda: saver)
     monkeypatch.setattr(staging, "_holding_stagers", set())
     async with Saves(folder, ask, print) as saves:
-        yield SimpleNamespace(ask=ask, requests=requests, end_rank=end_rank)
+        yield SimpleNamespace(ask=ask, requests=requests, end_rank=end_rank, saves=saves)
 
 
 async def hold(path, step, size=8):
     """Hold a step through a new manager."""
     state = {"bytes": np.full(size, step, np.uint8)}
     return await asyncio.to_thread(CheckpointManager(path).save, state, step, durable=False)
+
+
+async def test_a_leaving_host_knows_of_steps_whose_offer_is_under_way(agent, tmp_path):
+    assert not agent.saves.has_unwritten_steps
+    await hold(tmp_path, 1)
+    async with asyncio.TaskGroup() as group:
+        ending = group.create_task(agent.end_rank())
+        while not ending.done():
+            assert agent.saves.has_unwritten_steps
+            await asyncio.sleep(0)
+    assert agent.saves.has_unwritten_steps, "the other rank has not ended"
 
 
 def measure_copies():

@@ -70,7 +70,7 @@ def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
     if slurm.is_follower(options, os.environ):
         return None
     facts = gather_facts(options)
-    return Surveyor(options, facts, arguments.step_timeout, print_notice)
+    return Surveyor(options, facts, arguments.step_timeout, print_notice, arguments.storage)
 
 
 async def _survey_until_signal(surveyor: Surveyor) -> signal.Signals | None:

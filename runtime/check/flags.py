@@ -1,4 +1,4 @@
-"""Declare the flags of `check`: two of its own, and those of `launch` that concern hosts."""
+"""Declare the flags of `check`: its own, and those of `launch` that concern hosts."""
 
 from __future__ import annotations
 
@@ -46,6 +46,12 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
             f"a step that takes longer has failed ({_DEFAULT_STEP_TIMEOUT_S:g}); "
             "a process group has three times as long to form"
         ),
+    )
+    parser.add_argument(
+        "--storage",
+        default="",
+        metavar="PATH",
+        help="also save and restore from all hosts in this folder or s3://bucket/prefix",
     )
     group = parser.add_argument_group("as for launch")
     for name in _LAUNCH_FLAGS:

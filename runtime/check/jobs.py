@@ -21,6 +21,7 @@ from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
 from runtime.plan.plan import Facts, Host
 from runtime.status import report
+from runtime.storage.caches import CACHE_LIMIT_S
 
 _ROLE = "check"
 _MAX_KEPT_OUTPUT_LINES = 100
@@ -38,11 +39,13 @@ class CheckTask:
     steps: tuple[CheckStep, ...]
     needs_torch: bool = True
     needs_group: bool = False
+    storage_path: str = ""
 
 
 INSPECT = CheckTask(workers.inspect_host.__name__, workers.INSPECTION_STEPS)
 CALL = CheckTask(workers.call_next_host.__name__, workers.CALL_STEPS, needs_torch=False)
 ALL_REDUCE = CheckTask(workers.all_reduce.__name__, workers.ALL_REDUCE_STEPS, needs_group=True)
+STORAGE = CheckTask(workers.use_storage.__name__, (CheckStep.STORAGE,))
 
 
 def make_job_options(
@@ -66,7 +69,12 @@ def make_job_options(
         "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN"),
         GROUP_LIMIT_VARIABLE: str(_compute_process_group_timeout(step_timeout_s)),
     }
-    job = JobSpec(_ROLE, {_ROLE: role}, config=pickle.dumps({}), global_env=env)
+    job = JobSpec(
+        _ROLE,
+        {_ROLE: role},
+        config=pickle.dumps({"storage_path": task.storage_path}),
+        global_env=env,
+    )
     return replace(
         options,
         job=job,
@@ -107,7 +115,10 @@ class CheckJob:
         self._options = replace(options, chosen_hosts=tuple(hosts))
         facts = replace(facts, job_id=f"{facts.job_id}-{os.urandom(3).hex()}")
         self._step_timeout_s = step_timeout_s
-        self._first_result_timeout_s = step_timeout_s
+        # Each of the two saves in a storage must give up before the check does, as it knows why.
+        self._first_result_timeout_s = step_timeout_s + (
+            2 * CACHE_LIMIT_S if task.storage_path else 0
+        )
         if task.needs_group:
             # CUDA starts within one step timeout, and then the group's own limit begins. The group
             # must give up before the check does, since only it knows in which step it hangs.

@@ -30,6 +30,7 @@ _CHECK_BY_INSPECTION_STEP = {
     CheckStep.DEVICE: Check.DEVICE,
     CheckStep.TENSOR_CALL: Check.TENSOR_CALL,
     CheckStep.CHECKPOINT: Check.CHECKPOINT,
+    CheckStep.STORAGE: Check.STORAGE,
 }
 _REPORT_BUG_ADVICE = "this is a bug of peer-runtime: report it with the output of --json."
 _ADVICE_BY_CHECK = {
@@ -48,6 +49,10 @@ _ADVICE_BY_CHECK = {
     Check.CHECKPOINT: (
         "The check writes 9 MiB a rank into $XDG_RUNTIME_DIR or /tmp. If there is room and the "
         f"matmul has passed, {_REPORT_BUG_ADVICE}"
+    ),
+    Check.STORAGE: (
+        "Every host needs the folder at the same path, on a file system that can rename files, or "
+        "else the bucket and its credentials, which -x NAME passes on."
     ),
     Check.ALL_REDUCE: (
         "Run again with -x NCCL_DEBUG=INFO --log-dir DIR, and read the logs. If it passes with "
@@ -131,6 +136,8 @@ def judge_jobs(survey: Survey) -> Iterator[Finding]:
             )
         yield within
         yield _judge_weights(Check.WEIGHTS, host.all_reduce, host.name)
+        if survey.storage is not None and host.name in survey.storage.ranks:
+            yield from _judge_inspection(survey.storage, host.name)
 
         if len(survey.hosts) > 1:
             yield _judge_call_between_hosts(survey.calls_between, host.name)
@@ -147,7 +154,7 @@ def compute_bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
 
 
 def _judge_inspection(job: CheckJobRecord, host: str) -> Iterator[Finding]:
-    """Judge the steps of the job that inspected one host, up to where it ended."""
+    """Judge the steps of a job that inspected a host or the storage, up to where it ended."""
     for step in job.steps:
         check = _CHECK_BY_INSPECTION_STEP[step]
         results = job.list_results(step, host)
@@ -200,6 +207,7 @@ def _make_passed_finding(check: Check, results: Sequence[StepResult]) -> Finding
         Check.DEVICE: f"right on {where}",
         Check.TENSOR_CALL: f"bit for bit from {where}",
         Check.CHECKPOINT: f"two saves restored bit for bit on {where}",
+        Check.STORAGE: "two saves restored bit for bit",
     }
     return finding(texts[check])
 

@@ -19,6 +19,7 @@ class CheckStep(StrEnum):
     DEVICE = "device"
     TENSOR_CALL = "tensor_call"
     CHECKPOINT = "checkpoint"
+    STORAGE = "storage"
     GROUP = "group"
     ALL_REDUCE = "all_reduce"
     WEIGHTS = "weights"
@@ -186,6 +187,7 @@ class Survey:
     hosts: list[HostRecord]
     calls_between: CheckJobRecord | None = None
     all_reduce_between: CheckJobRecord | None = None
+    storage: CheckJobRecord | None = None
 
 
 class Status(StrEnum):
@@ -213,6 +215,7 @@ class Check(StrEnum):
     CALL_BETWEEN = "call between hosts"
     ALL_REDUCE_BETWEEN = "all-reduce between hosts"
     WEIGHTS_BETWEEN = "weights between hosts"
+    STORAGE = "storage"
     SHM = "/dev/shm"
     MEMORY = "memory"
     LOCKED_MEMORY = "locked memory"

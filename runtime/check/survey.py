@@ -36,7 +36,9 @@ class Surveyor:
         facts: Facts,
         step_timeout_s: float,
         log_progress: Callable[[str], None],
+        storage_path: str = "",
     ) -> None:
+        self._storage_path = storage_path
         self._options = options
         self._facts = facts
         self._step_timeout_s = step_timeout_s
@@ -78,10 +80,23 @@ class Surveyor:
             for host in usable:
                 group.create_task(test_in_turn(host))
 
-        fit = self._select_hosts_for_all_reduce()
-        if len(fit) > 1:
-            self._log_progress(f"testing an all-reduce and weights between {len(fit)} hosts")
-            await self._test_all_reduce_between_hosts(fit)
+        fit = self._select_fit_hosts()
+        # Ranks with NCCL and ranks with only gloo cannot form one group.
+        alike = [host for host in fit if _count_gpu_ranks(host)] or fit
+        if len(alike) > 1:
+            self._log_progress(f"testing an all-reduce and weights between {len(alike)} hosts")
+            job = self._make_job(
+                jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or 1 for host in alike}
+            )
+            self.survey.all_reduce_between = job.record
+            await job.run()
+
+        if self._storage_path and fit:
+            self._log_progress(f"testing checkpoints in {self._storage_path}")
+            task = replace(jobs.STORAGE, storage_path=self._storage_path)
+            job = self._make_job(task, {host.name: 1 for host in fit})
+            self.survey.storage = job.record
+            await job.run()
 
     async def _ask_for_versions(self) -> None:
         """Log in to each host, and record its versions or why it cannot be used."""
@@ -127,24 +142,15 @@ class Surveyor:
                 return
             names = [name for name in names if name not in cut_off]
 
-    def _select_hosts_for_all_reduce(self) -> list[HostRecord]:
-        """Return the hosts that have passed so far and can form one process group."""
+    def _select_fit_hosts(self) -> list[HostRecord]:
+        """Return the hosts that have passed so far."""
         calls = self.survey.calls_between
         cut_off = calls.refused if calls else {}
         fit = []
         for host in self.survey.hosts:
             if host.all_reduce and host.all_reduce.passed and host.name not in cut_off:
                 fit.append(host)
-        # Ranks with NCCL and ranks with only gloo cannot form one group.
-        with_gpus = [host for host in fit if _count_gpu_ranks(host)]
-        return with_gpus or fit
-
-    async def _test_all_reduce_between_hosts(self, hosts: Sequence[HostRecord]) -> None:
-        job = self._make_job(
-            jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or 1 for host in hosts}
-        )
-        self.survey.all_reduce_between = job.record
-        await job.run()
+        return fit
 
     def _make_job(self, task: jobs.CheckTask, ranks: dict[str, int]) -> jobs.CheckJob:
         hosts: list[Host] = [replace(self._hosts[name], slots=ranks[name]) for name in ranks]

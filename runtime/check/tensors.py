@@ -6,7 +6,9 @@ import asyncio
 import logging
 import os
 import platform
+import sys
 from collections.abc import Callable, Mapping
+from logging.handlers import BufferingHandler
 from typing import Any
 
 import torch
@@ -131,20 +133,24 @@ def _keep_gpu_busy(stream: torch.cuda.Stream) -> None:
             return  # Nothing queues up, as with CUDA_LAUNCH_BLOCKING=1.
 
 
-def save_and_restore() -> dict[str, Any]:
-    """Test checkpoints of this rank's device, and return the warnings that they cause."""
+def save_and_restore(path: str = "") -> dict[str, Any]:
+    """Test checkpoints of this rank's device, and return the warnings that they cause.
+
+    Without a `path`, they go to a temporary folder of this host.
+    """
     device = _use_own_device()
     # A save whose memory cannot be pinned is right but slow, and only a warning tells.
-    warnings = _WarningCollector()
+    warnings = BufferingHandler(capacity=sys.maxsize)
+    warnings.setLevel(logging.WARNING)
     logging.getLogger("runtime.checkpoint").addHandler(warnings)
     staging.logger.addHandler(warnings)
-    _save_twice_and_compare(device)
-    return {"device": str(device), "warnings": warnings.messages}
+    _save_twice_and_compare(device, path or _locate_checkpoint_folder())
+    return {"device": str(device), "warnings": [record.getMessage() for record in warnings.buffer]}
 
 
-def _save_twice_and_compare(device: torch.device) -> None:
+def _save_twice_and_compare(device: torch.device, path: str) -> None:
     """Save two steps and restore both. The memory is pinned from the first save on."""
-    checkpoints = CheckpointManager(_locate_checkpoint_folder(), "local", keep_last_n=None)
+    checkpoints = CheckpointManager(path, "local", keep_last_n=None)
     steps = (1, 2)
 
     holder = _TensorKeeper(_copy_to_device(_make_random_tensors(seed=0), device))
@@ -163,17 +169,6 @@ def _save_twice_and_compare(device: torch.device) -> None:
         _check_bitwise_equal(
             holder.tensors, _make_random_tensors(seed=step), device, f"after save {step}"
         )
-
-
-class _WarningCollector(logging.Handler):
-    """Collects the messages of warnings and errors."""
-
-    def __init__(self) -> None:
-        super().__init__(logging.WARNING)
-        self.messages: list[str] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.messages.append(record.getMessage())
 
 
 class _TensorKeeper:

@@ -12,6 +12,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
@@ -19,8 +20,10 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
 from runtime.check import host_facts
 from runtime.check.records import CheckStep, StepResult
+from runtime.config import read_config
 from runtime.control.public import barrier
-from runtime.errors import RuntimeFault
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.storage.paths import open_store, resolve_address
 from runtime.worker.identity import current_worker
 
 _CALL_COUNT = 20
@@ -56,13 +59,30 @@ def inspect_host() -> None:
     _run_step(CheckStep.DEVICE, tensors.run_matmul)
     _run_step(CheckStep.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
     _run_step(CheckStep.CHECKPOINT, tensors.save_and_restore)
-    _wait_for_callers()
+    barrier("done")  # A worker that has returned answers no calls.
 
 
 def call_next_host() -> None:
     """Call the worker of the next host, so that the calls of all hosts form a ring."""
     _run_step(CheckStep.CALL, _time_calls)
-    _wait_for_callers()
+    barrier("done")  # A worker that has returned answers no calls.
+
+
+def use_storage() -> None:
+    """Save and restore together with all hosts, in a new folder below the user's path."""
+    from runtime.check import tensors
+
+    job = current_worker().job_info
+    path = f"{job.user_config['storage_path']}/check-{job.job_id}"
+    _run_step(CheckStep.STORAGE, lambda: tensors.save_and_restore(path))
+    barrier("restored")
+
+    # Each host cleans up, since they may not share the folder. The step has told of any error.
+    with suppress(OSError, MisuseError):
+        store = open_store(resolve_address(path, "local", read_config().storage, None, None))
+        for folder in store.list_folders():
+            store.open_subfolder(folder).remove_all()
+        store.remove_all()
 
 
 def all_reduce() -> None:
@@ -111,11 +131,6 @@ def _time_calls() -> dict[str, Any]:
         _call_echo(number).result()
         durations.append(time.perf_counter() - began)
     return {"round_trip_s": statistics.median(durations)}
-
-
-def _wait_for_callers() -> None:
-    """Stay until all workers are done: a worker that has returned answers no calls."""
-    barrier("done")
 
 
 def _run_step(step: CheckStep, work: Callable[[], dict[str, Any]]) -> None:

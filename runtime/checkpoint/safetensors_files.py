@@ -99,8 +99,9 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
 
         # from_pretrained would prefer an old single file to the index, and mix old and new shards.
         # So the old files step aside first, and come back if the new ones cannot get their names.
-        old_names = filter(_WEIGHT_FILE_PATTERN.fullmatch, os.listdir(folder))
-        old_paths = [os.path.join(folder, name) for name in old_names]
+        old_paths = [
+            file.path for file in os.scandir(folder) if _WEIGHT_FILE_PATTERN.fullmatch(file.name)
+        ]
         for path in old_paths:
             os.replace(path, path + _REPLACED_SUFFIX)
             undo.callback(os.replace, path + _REPLACED_SUFFIX, path)

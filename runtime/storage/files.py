@@ -9,6 +9,7 @@ import errno
 import os
 from contextlib import suppress
 from ctypes import c_int64
+from pathlib import Path
 
 from runtime.base import syscalls
 
@@ -65,5 +66,4 @@ class FileSystem:
             os.close(fd)
 
     def read(self, path: str) -> bytes:
-        with open(path, "rb") as file:
-            return file.read()
+        return Path(path).read_bytes()

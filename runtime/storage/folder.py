@@ -19,6 +19,7 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
+from itertools import filterfalse
 from stat import S_ISREG
 
 from runtime.processes import lease
@@ -68,17 +69,15 @@ class FolderStore:
     def list_files(self) -> list[str]:
         with suppress(FileNotFoundError), os.scandir(refresh(self.path)) as entries:
             names = [entry.name for entry in entries if entry.is_file()]
-            return sorted(name for name in names if not TEMPORARY_NAME.fullmatch(name))
+            return sorted(filterfalse(TEMPORARY_NAME.fullmatch, names))
         return []
 
     def list_files_recursively(self, prefix: str) -> list[str]:
         paths = []
         for folder, _, names in os.walk(refresh(self.path)):
-            for name in names:
-                path = os.path.relpath(os.path.join(folder, name), self.path)
-                if path.startswith(prefix) and not TEMPORARY_NAME.fullmatch(name):
-                    paths.append(path)
-        return sorted(paths)
+            published = filterfalse(TEMPORARY_NAME.fullmatch, names)
+            paths += [os.path.relpath(os.path.join(folder, name), self.path) for name in published]
+        return sorted(path for path in paths if path.startswith(prefix))
 
     def list_folders(self) -> list[str]:
         with suppress(FileNotFoundError), os.scandir(refresh(self.path)) as entries:

@@ -255,12 +255,10 @@ class S3Store:
     def remove_all(self) -> None:
         self.sweep(lambda name: True)
         # A successor never writes into a folder of parts, so these removals need no condition.
+        # The client still waits for the lease.
+        unconditional = S3Store(self._address._replace(lease_path=""), self._client)
         names = self.list_files_recursively("")
-        list(map_on_threads(self._remove_in_any_case, names, _MAX_CONCURRENT_REQUESTS))
-
-    def _remove_in_any_case(self, name: str) -> None:
-        with suppress(FileNotFoundError):
-            self._client.request("delete_object", Key=self._prefix + name)
+        list(map_on_threads(unconditional.remove, names, _MAX_CONCURRENT_REQUESTS))
 
     def sweep(self, is_own: Callable[[str], bool]) -> None:
         for upload, name in self._list_unfinished_uploads().items():

@@ -18,11 +18,13 @@ NO_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 
 
 def test_a_machine_without_gpus_passes_over_gloo_and_keeps_nothing(tmp_path):
-    done = check_here(tmp_path, *PATIENT, env=NO_GPUS)
+    done = check_here(tmp_path, *PATIENT, "--storage=shared", env=NO_GPUS)
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"GPUs +ok +localhost +none.*the CPU and gloo", done.stdout)
     assert re.search(r"checkpoint +ok +localhost +two saves restored", done.stdout)
+    assert re.search(r"storage +ok +localhost +two saves restored", done.stdout)
+    assert os.listdir(tmp_path / "shared") == []
     assert re.search(r"in a host +ok .* GB/s bus bandwidth \(gloo, 2 ranks", done.stdout)
     assert re.search(
         r"weights in a host +ok .* GB/s a receiver \(\d+ MiB, bit for bit", done.stdout

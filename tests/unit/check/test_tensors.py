@@ -9,7 +9,7 @@ from runtime.transport import staging
 def test_the_warnings_of_a_save_are_returned(monkeypatch, caplog):
     checkpoint_logger = logging.getLogger("runtime.checkpoint")
 
-    def save(device):
+    def save(device, path):
         checkpoint_logger.info("saved")
         staging.logger.warning("cannot pin %d MiB", 8)
 
@@ -18,4 +18,4 @@ def test_the_warnings_of_a_save_are_returned(monkeypatch, caplog):
         monkeypatch.setattr(logger, "handlers", [])  # The check leaves its handler there.
     monkeypatch.setattr(tensors, "_use_own_device", lambda: "cpu")
     monkeypatch.setattr(tensors, "_save_twice_and_compare", save)
-    assert tensors.save_and_restore() == {"device": "cpu", "warnings": ["cannot pin 8 MiB"]}
+    assert tensors.save_and_restore("saved") == {"device": "cpu", "warnings": ["cannot pin 8 MiB"]}

@@ -46,10 +46,7 @@ TRAIN = """
     assert checkpoints.verify_sync(2)
 
     runtime.DatasetRegistry().register("rows", data, "text", shard_size=50)
-    shards = runtime.ShardIterator("rows", mode="dynamic")
-    for shard in shards:
-        print("rows:", len(shards.read(shard)))
-        shards.ack()
+    print("rows:", len(list(runtime.ShardedDataset("rows"))))
 """
 
 

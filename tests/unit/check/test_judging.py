@@ -107,7 +107,9 @@ def test_a_slow_pyzmq_is_named_with_what_to_install(slow, fast):
 
 
 def test_a_healthy_cluster_passes_every_check_on_every_host():
-    findings = judge(cluster(host("a"), host("b")))
+    survey = cluster(host("a"), host("b"))
+    survey.storage = finished_job({"a": 1, "b": 1}, {CheckStep.STORAGE: {"device": "cuda:0"}})
+    findings = judge(survey)
 
     expected = [(check, name) for check in Check for name in "ab" if check is not Check.OTHERS]
     assert [(finding.check, finding.host) for finding in findings] == expected

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
+
 from runtime.base.checks import check_int
 from runtime.control.membership.messages import GetServerUrls
 from runtime.control.public import ask_async, ask_sync
 from runtime.errors import MisuseError
+from runtime.job.servers import bypass_proxy
 
 
 def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
@@ -16,13 +19,15 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
     gone for good, and `MisuseError` for a role without `ready`.
     """
     query = _build_query(role, check_int("rank", rank, 0))
-    (url,) = ask_sync(query, timeout, async_name="server_url_async")
+    (url,) = _make_reachable(ask_sync(query, timeout, async_name="server_url_async"))
     return url
 
 
 async def server_url_async(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
     """Return a URL as `server_url` does, in async code."""
-    (url,) = await ask_async(_build_query(role, check_int("rank", rank, 0)), timeout)
+    (url,) = _make_reachable(
+        await ask_async(_build_query(role, check_int("rank", rank, 0)), timeout)
+    )
     return url
 
 
@@ -31,12 +36,18 @@ def server_urls(role: str, *, timeout: float | None = None) -> list[str]:
 
     It raises what `server_url` raises.
     """
-    return ask_sync(_build_query(role), timeout, async_name="server_urls_async")
+    return _make_reachable(ask_sync(_build_query(role), timeout, async_name="server_urls_async"))
 
 
 async def server_urls_async(role: str, *, timeout: float | None = None) -> list[str]:
     """Return the URLs as `server_urls` does, in async code."""
-    return await ask_async(_build_query(role), timeout)
+    return _make_reachable(await ask_async(_build_query(role), timeout))
+
+
+def _make_reachable(urls: list[str]) -> list[str]:
+    """Return `urls`, whose servers may be newer than this process's `no_proxy`."""
+    bypass_proxy(os.environ, urls)
+    return urls
 
 
 def _build_query(role: str, rank: int | None = None) -> GetServerUrls:

@@ -7,7 +7,7 @@ that starts only when certain servers are ready, and is told their URLs.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import replace
 
 from runtime.errors import ConfigError, suggest_name
@@ -40,6 +40,21 @@ def make_url_env(urls_by_server: Mapping[str, Sequence[str]]) -> dict[str, str]:
         env[first_url_variable] = urls[0]
         env[all_urls_variable] = ",".join(urls)
     return env
+
+
+def bypass_proxy(env: MutableMapping[str, str], urls: Iterable[str]) -> None:
+    """Add the addresses of servers to `no_proxy`, if `env` sets a proxy.
+
+    A cluster's own list usually has names, which HTTP clients do not match with addresses.
+    """
+    has_proxy = any(env[name] for name in env if name.lower() in ("http_proxy", "all_proxy"))
+    # Clients differ in the spelling that they prefer, so both get all entries.
+    entries = [*env.get("no_proxy", "").split(","), *env.get("NO_PROXY", "").split(",")]
+    addresses = [url.removeprefix("http://").rpartition(":")[0].strip("[]") for url in urls]
+    if has_proxy and "*" not in entries:  # A star counts only if it stands alone.
+        # A server may send requests to itself, to warm up.
+        unique_entries = dict.fromkeys([*entries, *addresses, env.get(IP_VARIABLE, "")])
+        env["no_proxy"] = env["NO_PROXY"] = ",".join(filter(None, unique_entries))
 
 
 def expand_variables(role: RoleSpec, values: Mapping[str, str]) -> RoleSpec:

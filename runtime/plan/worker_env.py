@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from runtime.base import ray_path, start_variables
 from runtime.job import ActorInfo, JobSpec, RoleSpec
-from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, make_url_env
+from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, bypass_proxy, make_url_env
 from runtime.job.validation import IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.plan.plan import Facts
@@ -165,6 +165,7 @@ def make_worker_env(
             env["TORCHELASTIC_ERROR_FILE"] = start.error_file
 
     env.update(make_server_env(start))
+    bypass_proxy(env, [url for urls in (start.server_urls or {}).values() for url in urls])
 
     # Only the worker's own host knows which GPUs are visible there.
     if DEEPSPEED_VARIABLE in planned and start.rank_variables:

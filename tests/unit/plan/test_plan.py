@@ -644,3 +644,20 @@ def test_many_hosts_are_filled_in_order(kind) -> None:
     assert [launch.info.rank for launch in plan.launches if launch.info.host == "h300"] == list(
         range(2400, 2408)
     )
+
+
+@pytest.mark.parametrize(
+    ("inherited", "expected"),
+    [
+        ({"http_proxy": "p:1", "NO_PROXY": ".lan"}, ".lan,10.0.0.2,fd00::3,10.0.0.1"),
+        ({"ALL_PROXY": "p:1", "no_proxy": "10.0.0.2"}, "10.0.0.2,fd00::3,10.0.0.1"),
+        ({"http_proxy": "p:1", "no_proxy": "*", "NO_PROXY": "*"}, "*"),
+        ({}, None),
+    ],
+)
+def test_requests_to_the_jobs_servers_bypass_a_proxy(
+    inherited: dict[str, str], expected: str | None
+) -> None:
+    urls = {"judge": ["http://10.0.0.2:80", "http://[fd00::3]:80"]}
+    env = make_worker_env({}, inherited, WorkerStart(listen_on=("10.0.0.1", 80), server_urls=urls))
+    assert env.get("no_proxy") == env.get("NO_PROXY") == expected

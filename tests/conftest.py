@@ -200,6 +200,8 @@ def _loop_is_clean(_nothing_left_behind: None, request: pytest.FixtureRequest) -
         yield
         return
     guard = BlockBuster("runtime")
+    # The kernel answers for a cgroup's files from memory, so reading them waits for no disk.
+    guard.functions["io.TextIOWrapper.read"].can_block_in("processes/cgroups.py", "count_cpus")
     guard.activate()
     try:
         yield

@@ -21,6 +21,7 @@ from runtime.base.version import VERSION
 from runtime.errors import WireError
 from runtime.plan.hosts import HostFailure
 from runtime.processes import proctable
+from runtime.processes.cgroups import count_cpus
 from runtime.processes.channel import Channel, Frame, FrameKind
 from runtime.processes.jobdir import choose_job_dir
 from runtime.wire import frames
@@ -49,7 +50,7 @@ def describe_host(greeting: GreetCommand | None = None) -> Hello:
         torch=_read_torch_version(),
         runtime=VERSION,
         protocol=frames.VERSION,
-        cpu_count=len(os.sched_getaffinity(0)),
+        cpu_count=count_cpus(),
         gpu_count=hostinfo.count_gpus(),
         addresses=tuple(hostinfo.list_interfaces()),
         problems=tuple(_find_unmet_requirements(greeting or GreetCommand())),

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
@@ -58,6 +57,7 @@ from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.job_setup import HostDescription, JobSetup
 from runtime.processes import lease, spawn
+from runtime.processes.cgroups import count_cpus
 from runtime.status.outcome import list_failures
 
 logger = logging.getLogger(__name__)
@@ -340,7 +340,7 @@ class AgentSession(Service):
         if self._node == 0:
             setup = decode(self._assignment.entry, JobSetup)
             ip = self._assignment.address
-            await self.ask(BeginJob.from_setup(setup, self._address, ip, _count_cpus()))
+            await self.ask(BeginJob.from_setup(setup, self._address, ip, count_cpus()))
         else:
             await self._register_with_master()
         self.serve(self._send_heartbeats(), "heartbeat")
@@ -357,7 +357,7 @@ class AgentSession(Service):
             ip=self._assignment.address,
             node=self._node,
             joins=decode(entry, HostDescription) if entry else None,
-            cpus=_count_cpus(),
+            cpus=count_cpus(),
         )
         # The master may move meanwhile. A new one announces itself only to the agents that it
         # knows, and a deposed one does not answer. So the first master is asked for its successor.
@@ -637,8 +637,3 @@ class AgentSession(Service):
         if self._master_can_move and is_replicated:
             return f"{text}; QuorumLost, unless only this host is cut off"
         return text
-
-
-def _count_cpus() -> int:
-    """Count the cores on which this host's workers may run."""
-    return len(os.sched_getaffinity(0))

@@ -14,6 +14,7 @@ from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import list_needed_files
 from runtime.plan.hostinfo import count_gpus, list_own_names
 from runtime.plan.plan import Facts
+from runtime.processes.cgroups import count_cpus
 
 _SCONTROL_TIMEOUT_S = 30.0
 
@@ -39,7 +40,7 @@ def gather_facts(options: LaunchOptions) -> Facts:
         cwd=cwd,
         python=sys.executable,
         own_names=own_names,
-        cpu_count=len(os.sched_getaffinity(0)),
+        cpu_count=count_cpus(),
         gpu_count=count_gpus(),
         env=dict(os.environ),
         files=files,

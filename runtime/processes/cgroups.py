@@ -1,10 +1,12 @@
-"""Read the memory limits that containers and schedulers set: cgroups of version 1 and 2.
+"""Read the limits on memory and CPUs of containers and schedulers: cgroups of version 1 and 2.
 
-The host's free memory says nothing about them, and the kernel kills a process that goes above one.
+The host's free memory and its cores say nothing about them. The kernel kills a process that goes
+above a memory limit, and pauses one that has used up its CPU quota.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -58,7 +60,7 @@ class MemoryLimit(NamedTuple):
 def find_memory_limits(process: Path = _OWN_PROC_FOLDER) -> list[MemoryLimit]:
     """Return the limits of a process's cgroup and of those above it. All of them apply."""
     limits = []
-    for version, folder in _find_memory_cgroups(process):
+    for version, folder in _find_cgroups(process, "memory"):
         size = _read_memory_limit(folder, version)
         if size < _UNLIMITED_BYTES:
             limits.append(MemoryLimit(folder, version, size))
@@ -68,12 +70,24 @@ def find_memory_limits(process: Path = _OWN_PROC_FOLDER) -> list[MemoryLimit]:
 def count_oom_kills(process: Path = _OWN_PROC_FOLDER) -> int:
     """Return how often the kernel has killed for lack of memory in a process's cgroup, or 0."""
     # A cgroup without a memory controller has no counter, and the next one above counts for it.
-    for version, folder in _find_memory_cgroups(process):
+    for version, folder in _find_cgroups(process, "memory"):
         file_name = "memory.oom_control" if version == 1 else "memory.events"
         counters = _read_counters(folder / file_name)
         if "oom_kill" in counters:
             return counters["oom_kill"]
     return 0
+
+
+def count_cpus(process: Path = _OWN_PROC_FOLDER) -> int:
+    """Count the CPUs that this process can keep busy: its cores, or fewer under a quota."""
+    count = len(os.sched_getaffinity(0))
+    for version, folder in _find_cgroups(process, "cpu"):
+        names = ("cpu.max",) if version == 2 else ("cpu.cfs_quota_us", "cpu.cfs_period_us")
+        words = " ".join(line for name in names for line in _read_lines(folder / name)).split()
+        # The words are the quota, which is "max" or -1 if there is none, and its period.
+        if words and words[0].isdecimal():
+            count = min(count, int(words[0]) // int(words[1]))
+    return max(count, 1)
 
 
 def _read_memory_limit(folder: Path, version: int) -> int:
@@ -86,17 +100,17 @@ def _read_memory_limit(folder: Path, version: int) -> int:
     return min(own_limit, inherited)
 
 
-def _find_memory_cgroups(process: Path) -> Iterator[tuple[int, Path]]:
-    """Yield version and folder of the cgroups that may limit memory, from the process's own up."""
+def _find_cgroups(process: Path, controller: str) -> Iterator[tuple[int, Path]]:
+    """Yield version and folder of the cgroups that may have `controller`, innermost first."""
     paths = {}
     for line in _read_lines(process / "cgroup"):
         _, controllers, path = line.split(":", 2)
         if not controllers:
             paths[2] = PurePosixPath(path)
-        elif "memory" in controllers.split(","):
+        elif controller in controllers.split(","):
             paths[1] = PurePosixPath(path)
 
-    for version, root, mount_point in _find_cgroup_mounts(process):
+    for version, root, mount_point in _find_cgroup_mounts(process, controller):
         # A container often has only its own part of the tree mounted.
         if version in paths and paths[version].is_relative_to(root):
             inside = paths[version].relative_to(root)
@@ -104,7 +118,7 @@ def _find_memory_cgroups(process: Path) -> Iterator[tuple[int, Path]]:
                 yield version, mount_point / level
 
 
-def _find_cgroup_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
+def _find_cgroup_mounts(process: Path, controller: str) -> Iterator[tuple[int, str, Path]]:
     """Yield the version, the cgroup that is mounted, and the mount point. See proc(5)."""
     for line in _read_lines(process / "mountinfo"):
         about_mount, _, about_file_system = line.partition(" - ")
@@ -114,7 +128,7 @@ def _find_cgroup_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
         root = root.replace("\\040", " ").replace("\\134", "\\")
         if file_system == "cgroup2":
             yield 2, root, Path(mount_point)
-        elif file_system == "cgroup" and "memory" in options.split(","):
+        elif file_system == "cgroup" and controller in options.split(","):
             yield 1, root, Path(mount_point)
 
 

@@ -87,6 +87,7 @@ from runtime import JobBuilder, RoleGroup, remove_role, rpc
 from runtime.api.reservations import *
 from runtime.api.temporary_roles import *
 from runtime.job import OpenJob
+from runtime.processes.cgroups import count_cpus
 
 class Probe:
     def __init__(self):
@@ -191,7 +192,7 @@ def test_roles_and_reservations_are_pending_until_there_is_room(write, shell):
             assert describe_role(inside.name).cause == "its reservation was released"
             remove_role(inside.name)
             (host,) = list_hosts()
-            assert host.free == {"accelerator": 0.5, "cpu": len(os.sched_getaffinity(0))}
+            assert host.free == {"accelerator": 0.5, "cpu": count_cpus()}
             print("all is well")
         """),
     )

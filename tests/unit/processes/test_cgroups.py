@@ -1,8 +1,10 @@
 """Memory limits, read from files as the kernel shows them. Not every test host can make cgroups."""
 
+import os
+
 import pytest
 
-from runtime.processes.cgroups import count_oom_kills, find_memory_limits
+from runtime.processes.cgroups import count_cpus, count_oom_kills, find_memory_limits
 
 UNLIMITED_V1 = 9223372036854771712
 
@@ -75,3 +77,22 @@ def test_kills_are_counted_in_a_container_that_sees_only_its_own_part(find, tmp_
     find("5:memory:/docker/abc\n", "/docker/abc", "cgroup cgroup rw,memory", files)
     assert count_oom_kills(tmp_path) == 4
     assert count_oom_kills(tmp_path / "no such process") == 0
+
+
+@pytest.mark.parametrize(
+    ("files", "count"),
+    [
+        ({"pod/cpu.max": "350000 100000", "pod/box/cpu.max": "max 100000"}, 3),
+        ({"pod/box/cpu.max": "50000 100000"}, 1),
+        ({"pod/box/cpu.max": "9900000 100000"}, 8),
+        ({"pod/cpu.cfs_quota_us": 100000, "pod/cpu.cfs_period_us": 50000}, 2),
+        ({"pod/cpu.cfs_quota_us": -1, "pod/cpu.cfs_period_us": 100000}, 8),
+    ],
+)
+def test_a_quota_bounds_the_count_of_cpus(find, tmp_path, monkeypatch, files, count):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)))
+    if "pod/box/cpu.max" in files:
+        find("0::/pod/box\n", "/", "cgroup2 cgroup2 rw", files)
+    else:
+        find("3:cpu,cpuacct:/pod/box\n", "/", "cgroup cgroup rw,cpu,cpuacct", files)
+    assert count_cpus(tmp_path) == count

@@ -321,6 +321,11 @@ class Endpoint(Service):
                 f"too large to be sent: {len(buffers)} tensors, arrays and other large parts, "
                 f"at most {LIMITS.record_buffers}"
             )
+        if (size := max(map(len, buffers))) > LIMITS.buffer_bytes:
+            raise MisuseError(
+                f"too large to be sent: a tensor or array of {size} bytes, "
+                f"at most {LIMITS.buffer_bytes}"
+            )
         if CarriedFutures in map(type, buffers):
             return codec.Encoded(body, self._stage_with_futures(buffers, broadcast))
         return codec.Encoded(body, self._stager.stage(buffers, broadcast))

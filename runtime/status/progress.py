@@ -10,6 +10,7 @@ each metric has a *ring* with its last points, from which the agent makes curves
 
 from __future__ import annotations
 
+import logging
 import os
 import struct
 import threading
@@ -21,8 +22,11 @@ from zlib import crc32
 
 import msgpack
 
+from runtime.base.logs import warn_once
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.status.checked_record import map_file, read_record, write_record
+
+logger = logging.getLogger(__name__)
 
 MAX_METRICS = 64
 _MAX_METRIC_NAME_LENGTH = 48
@@ -80,6 +84,7 @@ class ProgressFile:
         self._adding_metric = threading.RLock()
 
         self._first_step: int | None = None
+        self._first_dropped = ""
 
         # These are the parts of the record. The first two have the metrics in the same order.
         self._metrics: dict[str, float] = {}
@@ -96,14 +101,11 @@ class ProgressFile:
         if self._first_step is None:
             self._first_step = step
         for name, value in metrics.items():
-            ring = self._rings.get(name)
-            if ring is None and self._is_beyond_limit(name):
-                continue
             try:
                 number = float(value.item() if hasattr(value, "item") else value)
             except Exception:  # noqa: BLE001 - the value may be any object of the user's
                 continue
-            ring = ring or self._add_metric(name, number)
+            ring = self._rings.get(name) or self._add_metric(name, number)
             if ring is not None:
                 self._add_point(ring, step, number)
 
@@ -116,9 +118,6 @@ class ProgressFile:
         }
         write_record(self._mapped_file, 0, msgpack.packb(progress))
 
-    def _is_beyond_limit(self, name: str) -> bool:
-        return len(self._counts) >= MAX_METRICS and _shorten_name(name) not in self._rings
-
     def _add_metric(self, name: str, value: float) -> _Ring | None:
         """Return the ring for a name that is not known yet, or None if there are too many."""
         stored_name = _shorten_name(name)
@@ -126,6 +125,12 @@ class ProgressFile:
             if stored_name not in self._rings:
                 index = len(self._counts)
                 if index >= MAX_METRICS:
+                    self._first_dropped = self._first_dropped or name
+                    warn_once(
+                        logger,
+                        f"the metric {self._first_dropped!r} and any further ones are dropped, "
+                        f"since a worker may report {MAX_METRICS}; report the important ones first",
+                    )
                     return None
                 self._counts.append(0)
                 self._metrics[stored_name] = value

@@ -119,3 +119,14 @@ def test_long_names_of_metrics_stay_apart_and_keep_their_ends(spec: WorkerSpec) 
     assert list(metrics.values()) == [0, 1, 2]
     assert [name.rpartition("/")[2] for name in metrics] == ["mean", "std", "std"]
     assert {len(name) for name in metrics} == {48}
+
+
+def test_the_first_metric_beyond_the_limit_is_named_once(
+    spec: WorkerSpec, caplog: pytest.LogCaptureFixture
+) -> None:
+    progress = ProgressFile(spec)
+    progress.write(1, {f"reward{number}": 0 for number in range(64)} | {"text": "no number"})
+    progress.write(2, {"late_loss": 1, "later_loss": 2})
+    progress.write(3, {"later_loss": 2})
+    (message,) = caplog.messages
+    assert "'late_loss' and any further ones are dropped" in message

@@ -4,7 +4,7 @@ Begin with `run.py`, whose `Launcher` goes through the steps of a launch. Then r
 which talks to the agents while the job runs.
 
     the command line         flags, flag_values, options, envfile, overrides; help, completion
-    from options to a plan   facts, host_selection, prepare
+    from options to a plan   facts, host_selection, prepare; resource_warnings
     other launchers' lines   foreign_flags, foreign_warnings; accelerate_config, accelerate_probe;
                              torchrun-path/ holds our command `torchrun`; torchrun_fallback
     reaching the hosts       dial, link, ssh; sync copies files first

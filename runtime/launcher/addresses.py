@@ -80,7 +80,7 @@ async def choose_addresses(
     Nothing else may use the links meanwhile. Raise `HostsFailed` for hosts that have no fitting
     address, and for those that cannot reach the first host.
     """
-    candidate_lists = await _run_in_turns(partial(_find_candidates, link, iface) for link in links)
+    candidate_lists = await _run_in_turns(partial(find_candidates, link, iface) for link in links)
     candidates = dict(zip(links, candidate_lists, strict=True))
     failures = [_explain_no_address(link, iface) for link in links if not candidates[link]]
     if failures:
@@ -137,7 +137,7 @@ def _compute_candidate_sort_key(candidate: Candidate) -> tuple[bool, bool, bool,
     return not candidate.preferred, ip.is_link_local, ip.is_global, ip.version
 
 
-async def _find_candidates(link: AgentLink, iface: Sequence[str]) -> tuple[Candidate, ...]:
+async def find_candidates(link: AgentLink, iface: Sequence[str]) -> tuple[Candidate, ...]:
     """Return a host's candidates, preferring the addresses to which its name resolves."""
     assert link.hello is not None
     preferred = await resolve_name(link.host.addr or link.host.name, _RESOLVE_TIMEOUT_S)

@@ -13,8 +13,9 @@ import signal
 import socket
 import time
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from ipaddress import ip_address
 from typing import NamedTuple
 
 import msgspec
@@ -30,6 +31,7 @@ from runtime.launcher import job_client, per_node, slurm_step, step_key
 from runtime.launcher.addresses import (
     ChosenAddresses,
     choose_addresses,
+    find_candidates,
     list_candidates,
     resolve_name,
 )
@@ -49,7 +51,7 @@ from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 from runtime.plan.hostinfo import find_source_address
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local, parse_hosts
-from runtime.plan.job_setup import HostDescription
+from runtime.plan.job_setup import HostDescription, JobSettings
 from runtime.plan.plan import Facts, Plan
 from runtime.plan.planning import compute_capacities
 from runtime.processes import spawn
@@ -301,15 +303,47 @@ def _claim_rendezvous_port(port: int, locks: ExitStack) -> bool:
     return False
 
 
-async def choose_first_address(link: AgentLink, options: LaunchOptions) -> ChosenAddresses:
-    """Choose the address of a per-node launch's first node, preferring that of the rendezvous."""
+async def choose_first_address(
+    link: AgentLink, options: LaunchOptions, settings: JobSettings
+) -> ChosenAddresses:
+    """Choose the address of a per-node launch's first node: the one that the others reach."""
     assert link.hello is not None
     endpoint_host, _ = per_node.get_endpoint(options)
     stays_on_loopback = is_local(endpoint_host, ()) or not link.hello.addresses
     if stays_on_loopback and not options.iface:
         return ChosenAddresses({link.host.name: "127.0.0.1"}, {link.host.name: "lo"})
     link.host = replace(link.host, addr=endpoint_host)
+
+    # The endpoint's name may not tell: Ubuntu resolves a host's own name to 127.0.1.1, and systemd
+    # to the addresses of all its interfaces.
+    candidates = await find_candidates(link, options.iface)
+    named_interfaces = {candidate.interface for candidate in candidates if candidate.preferred}
+    routable = [each for each in candidates if not ip_address(each.address).is_link_local]
+    if len(named_interfaces) != 1 and len(routable) > 1 and not options.iface:
+        link.host = replace(link.host, addr=await _wait_for_reached_address(options, settings))
     return await choose_addresses([link], options.iface)
+
+
+async def _wait_for_reached_address(options: LaunchOptions, settings: JobSettings) -> str:
+    """Listen at the rendezvous until a node connects, and return the address that it has reached.
+
+    That node tries again, and then meets our agent. If none comes, and the job may start alone,
+    return the endpoint's host.
+    """
+    host, port = per_node.get_endpoint(options)
+    timeout_s = settings.join_timeout_s if settings.fewest > 1 else settings.last_call_s
+    addresses: asyncio.Queue[str] = asyncio.Queue()
+
+    def note_address(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        addresses.put_nowait(writer.get_extra_info("sockname")[0])
+        writer.close()
+
+    with closing(await asyncio.start_server(note_address, port=port)), suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await addresses.get()
+    if settings.fewest > 1:
+        raise _RendezvousTimeout(f"waited {timeout_s:g} s at {host}:{port}, but no other node came")
+    return host
 
 
 def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:

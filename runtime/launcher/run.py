@@ -19,7 +19,7 @@ from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedComma
 from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import foreign_warnings, per_node
+from runtime.launcher import foreign_warnings, per_node, resource_warnings
 from runtime.launcher.assigning import (
     build_assignments,
     build_record,
@@ -55,6 +55,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
+    resource_warnings.warn_of_resources(options, plan, facts)
     foreign_warnings.warn_of_differences(options, facts)
     return check_plan(plan, facts.cwd)
 
@@ -276,7 +277,7 @@ class Launcher:
         if is_per_node:
             from runtime.launcher.joining import choose_first_address
 
-            return await choose_first_address(links[0], options)
+            return await choose_first_address(links[0], options, plan.begin.settings)
 
         is_only_local = len(links) == 1 and links[0].local
         if is_only_local and not (is_open(options, plan) and list_interfaces()):

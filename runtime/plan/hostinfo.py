@@ -11,6 +11,7 @@ import os
 import re
 import socket
 import struct
+from contextlib import suppress
 
 from runtime.base import gpu
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
@@ -58,6 +59,18 @@ def find_source_address(destination: str) -> str:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((destination, _DISCARD_PORT))  # This sends nothing. It only picks a route.
         return str(probe.getsockname()[0])
+
+
+def steer_gloo_to(address: str) -> None:
+    """Unset `GLOO_SOCKET_IFNAME` if gloo would listen at `address` only without that variable.
+
+    gloo takes the first address of the interface that it is told, and else that of the host's name.
+    """
+    with suppress(KeyError, OSError):
+        interface = os.environ["GLOO_SOCKET_IFNAME"]
+        addresses = [own for name, own in _list_ipv4_addresses() if name == interface]
+        if address in addresses[1:] and socket.gethostbyname(socket.gethostname()) == address:
+            del os.environ["GLOO_SOCKET_IFNAME"]
 
 
 def list_interfaces() -> list[tuple[str, str]]:

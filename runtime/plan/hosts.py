@@ -13,6 +13,7 @@ A mistake raises a `ConfigError` that names the flag, or the file and all its wr
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -148,6 +149,12 @@ def _check_host_count(hosts: Sequence[Host], source: str) -> None:
 
 def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
     """Read the text of the host file `source`. Raise one `ConfigError` for all its wrong lines."""
+    # The node files of PBS and LSF have nothing but names, with one line for each slot.
+    repeats = Counter(filter(None, map(str.strip, text.splitlines())))
+    has_only_names = all(re.fullmatch(_HOST_NAME_PATTERN, line) for line in repeats)
+    if has_only_names and repeats.total() > len(repeats):
+        return tuple(Host(name, slots) for name, slots in repeats.items())
+
     problems: list[str] = []
     hosts: list[Host] = []
     line_by_name: dict[str, int] = {}
@@ -165,7 +172,8 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
             key = host.name.lower()
             if key in line_by_name:
                 problems.append(
-                    f"{source}:{number}: {_describe_duplicate_host(host, line_by_name[key])}"
+                    f"{source}:{number}: {host.name} is named twice; "
+                    f"first on line {line_by_name[key]}"
                 )
             else:
                 line_by_name[key] = number
@@ -181,14 +189,6 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
     if problems:
         raise ConfigError("\n".join(problems))
     return tuple(hosts)
-
-
-def _describe_duplicate_host(host: Host, first_line: int) -> str:
-    problem = f"{host.name} is named twice; first on line {first_line}"
-    if host.slots is None:
-        # Some schedulers write one line for each slot.
-        problem += f"; give each host one line, as: {host.name} slots=8"
-    return problem
 
 
 def _split_hostfile_line(line: str) -> list[str]:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from runtime.base import alarms, exit_checks, program
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
+from runtime.plan.hostinfo import steer_gloo_to
 from runtime.processes import spawn
 from runtime.processes.jobdir import set_worker_flag
 from runtime.worker import debugging, error_report, finalization, objects, rank_setup, scripts
@@ -46,6 +47,7 @@ _STOP_WAIT_AFTER_QUEUE_CLOSE_S = 2.0
 def main(spec: WorkerSpec) -> int:
     """Run the worker that `spec` describes, and return its exit code."""
     set_identity(spec)
+    steer_gloo_to(spec.host_address)
     finalization.mark_program_start()
     _extend_import_path(spec.path)
     # multiprocessing's tracker cleans up after a worker that was killed, which needs no warning.

@@ -38,8 +38,11 @@ _MAX_CONSOLE_SCRIPT_BYTES = 1024
 
 def exec_program(spec: WorkerSpec) -> int:
     """Replace this process with the worker's program. Return an exit code if that fails."""
-    from runtime.processes import child  # The program's Pythons do not need it.
+    # The program's Pythons do not need these.
+    from runtime.plan.hostinfo import steer_gloo_to
+    from runtime.processes import child
 
+    steer_gloo_to(spec.host_address)
     command = (spec.entry.target, *spec.entry.args)
     python_path = os.environ.get("PYTHONPATH", "")
     scripts = "" if python_path else shell_scripts.read_scripts(command)

@@ -1,0 +1,56 @@
+"""Warn if a job has too few CPUs, or leaves hosts or GPUs unused that it was given."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import Counter
+from contextlib import suppress
+
+from runtime.base.logs import warn_once
+from runtime.base.phrases import format_count
+from runtime.base.textfile import read_text
+from runtime.errors import ConfigError
+from runtime.launcher.host_selection import has_named_hosts
+from runtime.launcher.options import LaunchOptions
+from runtime.plan.plan import Facts, Plan
+
+log = logging.getLogger(__name__)
+
+
+def warn_of_resources(options: LaunchOptions, plan: Plan, facts: Facts) -> None:
+    """Warn of scarce CPUs, of a scheduler's unused hosts, and of GPUs that were not counted."""
+    placed_counts = Counter(launch.info.host for launch in plan.launches)
+    for host, node in zip(plan.hosts, plan.begin.nodes, strict=True):
+        worker_count = placed_counts[host.name] or node.workers
+        cpu_count, gpu_count = facts.probed.get(host.name, (facts.cpu_count, facts.gpu_count))
+        # Workers without a GPU often outnumber the CPUs on purpose, as in a trial on a laptop.
+        busy_count = worker_count if cpu_count == 1 else min(worker_count, gpu_count)
+        # A dry run asks no other host what it has.
+        if busy_count > 2 * cpu_count and (host.local or host.name in facts.probed):
+            warn_once(
+                log,
+                f"{worker_count} workers share {format_count(cpu_count, 'CPU')} on {host.name}, "
+                "which slows them down. Give the job more: under Slurm with --exclusive or "
+                "--cpus-per-gpu, and in a container with a higher CPU limit",
+            )
+            break  # The other hosts are usually alike.
+
+    has_size = options.nnodes or options.standalone or options.launcher or has_named_hosts(options)
+    for scheduler, variable in (("PBS", "PBS_NODEFILE"), ("LSF", "LSB_DJOB_HOSTFILE")):
+        with suppress(KeyError, OSError, ConfigError):
+            host_count = len(set(read_text(facts.env[variable]).split()))
+            if host_count > 1 and len(plan.hosts) == 1 and not has_size:
+                warn_once(
+                    log,
+                    f"{scheduler} has given this job {host_count} hosts, but it runs only on this "
+                    f"one. -H ${variable} uses all of them, and --standalone ends this warning",
+                )
+
+    # Only AMD's driver has this device. It also serves a laptop's graphics, so we do not refuse.
+    if options.nproc_per_node == "auto" and not facts.gpu_count and os.path.exists("/dev/kfd"):
+        warn_once(
+            log,
+            "--nproc-per-node auto does not count AMD's GPUs, and starts a worker for each CPU; "
+            "write the number of GPUs, or cpu",
+        )

@@ -29,6 +29,7 @@ _OPTIONS_WITHOUT_KEYWORD = (
     "module",
     "no_python",
     "nnodes",
+    "numa_binding",
     *PER_ROLE_FLAGS,
 )
 """The launch options that are no keyword arguments: a command line or the job itself sets them."""

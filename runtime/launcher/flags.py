@@ -270,6 +270,12 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag("--virtual-local-rank", "each worker sees only its own GPU, and has LOCAL_RANK=0"),
         Flag(
+            "--numa-binding",
+            "bind each worker to the cores near its GPU: node, socket, exclusive or core-complex",
+            "MODE",
+            make_choice_parser("node", "socket", "exclusive", "core-complex"),
+        ),
+        Flag(
             "--no-local-rank --use-env",
             "the script needs no --local_rank: do not warn, and with --as-deepspeed pass none",
             dest="expects_local_rank",

@@ -7,6 +7,7 @@ these tables with the parsers of torchrun and accelerate.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -38,7 +39,6 @@ REASON_BY_IGNORED_FLAG = {
     "--event-log-handler": "`peer-runtime why` shows the job's events",
     "--exit-barrier-timeout": "each node stays until the job has ended",
     "--logs-specs": "--log-dir says where the log files go",
-    "--numa-binding": "workers are not bound to cores",
     "--signals-to-handle": "SIGTERM, SIGINT, SIGHUP, SIGQUIT and SIGUSR1 always stop the job",
 }
 """torchrun's options that are accepted with a warning, since no result depends on them."""
@@ -64,8 +64,22 @@ def complete_torchrun_name(name: str) -> list[str]:
     return []
 
 
-def apply_rules_of_torchrun(values: dict[str, Any]) -> None:
-    """Settle the combinations of values that torchrun accepts, and that our checks would refuse."""
+def apply_rules_of_torchrun(
+    values: dict[str, Any], program: list[str], spellings: Collection[str], env: Mapping[str, str]
+) -> None:
+    """Give a line torchrun's meaning, and settle the combinations that our checks would refuse."""
+    has_own_program = values.keys() & {"job_file", "as_ray", "as_deepspeed", "no_python"}
+    if values.get("as_torchrun") or (
+        any(map(is_torchrun_option, spellings)) and not has_own_program
+    ):
+        # A line has this `--` to hide the script's options from torchrun's parser. Before any other
+        # word it is meant for the program, as in `wrapper.py -- COMMAND`.
+        hides_options = re.match(r"--?[A-Za-z]|(--)?$", "".join(program[2:3]))
+        if program[1:2] == ["--"] and (hides_options or values.get("as_torchrun")):
+            del program[1]
+        if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
+            values.setdefault("python", env["PYTHON_EXEC"])
+
     if values.get("run_path"):
         values.pop("module", None)
         values.pop("no_python", None)
@@ -83,9 +97,7 @@ def apply_rules_of_torchrun(values: dict[str, Any]) -> None:
         values["role_label"] = values.pop("role")
 
 
-def imitate_torchrun(
-    values: dict[str, Any], program: list[str], env: Mapping[str, str], problems: list[str]
-) -> None:
+def imitate_torchrun(values: dict[str, Any], env: Mapping[str, str], problems: list[str]) -> None:
     """Give a line torchrun's meaning where it has another one for this launcher."""
     backend = values.get("rdzv_backend", "")
     if backend.startswith("etcd") and not values.get("standalone"):
@@ -94,10 +106,6 @@ def imitate_torchrun(
     meets_in_slurm_step = most_nodes > 1 and "SLURM_STEP_NODELIST" in env
     if meets_in_slurm_step and "total" not in values:
         values.setdefault("nproc_per_node", 1)
-    if program[1:2] == ["--"]:
-        del program[1]
-    if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
-        values.setdefault("python", env["PYTHON_EXEC"])
 
 
 # DeepSpeed
@@ -207,9 +215,7 @@ _ADVICE_BY_NAMES = {
     "--machinefile -machinefile -hostfile --mpirun-hostfile": "write --hostfile",
     "--allow-run-as-root --oversubscribe --no-ssh-check": "leave it out: it is not needed",
     "--save-pid": "leave it out: `peer-runtime stop` finds the job",
-    "--bind-to --bind-cores-to-rank --bind-core-list": (
-        "leave it out: workers are not bound to cores"
-    ),
+    "--bind-to --bind-cores-to-rank --bind-core-list": "write --numa-binding MODE",
     "--num-accelerators": "write --num_gpus N",
     "--no-ssh": "leave out the host file too, and give --num_nodes, --node_rank and --master_addr",
     "--force-multi": "write --launcher ssh",

@@ -86,6 +86,7 @@ class LaunchOptions:
     accelerate_args: tuple[str, ...] = ()
     """The options of `accelerate launch` on the command line, each as one word."""
     virtual_local_rank: bool = False
+    numa_binding: str | None = None
     expects_local_rank: bool | None = None
     """The program expects `--local_rank`, to judge by the command line."""
     ignored_flags: tuple[str, ...] = ()
@@ -253,9 +254,9 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
     values |= _read_flags_from_environment(values, program, env, problems)
     spellings = {use.spelling for use in uses}
     foreign_flags.apply_rules_of_deepspeed(values, program, spellings)
-    foreign_flags.apply_rules_of_torchrun(values)
+    foreign_flags.apply_rules_of_torchrun(values, program, spellings, env)
     if values.get("as_torchrun"):
-        foreign_flags.imitate_torchrun(values, program, env, problems)
+        foreign_flags.imitate_torchrun(values, env, problems)
     entry = _choose_entry(values, program, problems)
     problems += _find_conflicting_flags(values)
     problems += foreign_flags.find_conflicts_with_accelerate(values)

@@ -194,6 +194,8 @@ def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> 
     for path in options.env_files:
         env |= parse_env_file(facts.files[path], path, {**facts.env, **env})
     env |= options.env
+    if options.numa_binding:
+        env["RUNTIME_NUMA_BINDING"] = options.numa_binding
     roles = {name: _apply_options_to_role(role, options) for name, role in job.roles.items()}
     return replace(job, name=options.name or job.name, roles=roles, global_env=env)
 

@@ -10,6 +10,7 @@ Starting and ending processes:
     zygote.py       the fork server, which imports torch and other slow modules once
     child.py        what a new worker process does before its `main`
     exit_handlers.py  runs the exit handlers of C libraries when a worker ends
+    numa.py         binds a worker to the cores near its GPU
     titles.py       what `ps` and `top` show for our processes
     tunables.py     the C library's settings for workers
     reaper.py       the agent's parent, which cleans up if the agent is killed
@@ -23,7 +24,7 @@ Watching processes:
     nvidia_smi.py   reads the use of the GPUs
     tools.py        runs those two programs
     limited_calls.py  shows an agent which calls of a worker run under a time limit
-    cgroups.py      reads memory limits, and counts the kills for exceeding them
+    cgroups.py      reads CPU quotas and memory limits, and counts the kills for lack of memory
 
 Pipes and output:
     channel.py      frames between the launcher and an agent

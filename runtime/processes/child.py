@@ -160,6 +160,11 @@ def run_worker(spec: ChildSpec) -> int:
     # `_reset_signals` has removed the handlers of faulthandler, which still takes them for set.
     faulthandler.disable()
     faulthandler.enable()
+    # This comes before any thread is started. A role without GPUs has an empty mask.
+    if os.environ.get("RUNTIME_NUMA_BINDING") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+        from runtime.processes.numa import bind_to_gpu
+
+        bind_to_gpu(os.environ["RUNTIME_NUMA_BINDING"])
     for name in spec.preload:
         try_to_import(name)
     _reseed_random_generators()

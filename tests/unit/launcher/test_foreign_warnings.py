@@ -55,7 +55,7 @@ def test_deepspeeds_file_of_variables_is_named(collect_warnings, tmp_path, optio
 
 
 def test_an_option_without_effect_is_named(collect_warnings):
-    assert "--numa-binding has no effect" in collect_warnings("--numa_binding node train.py")
+    assert "--logs-specs has no effect" in collect_warnings("--logs_specs mine train.py")
 
 
 @pytest.mark.parametrize(

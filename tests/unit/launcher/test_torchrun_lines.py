@@ -129,3 +129,24 @@ async def test_local_addr_may_be_a_name_of_the_host(monkeypatch):
     assert await addresses.resolve_own_names(["node-ib"]) == ("10.1.0.1",)
     assert await addresses.resolve_own_names(["node"]) == ()
     assert await addresses.resolve_own_names(["ib0", "eth9", "other"]) == ("ib0", "eth9", "other")
+
+
+@pytest.mark.parametrize(
+    ("line", "arguments"),
+    [
+        ("--standalone -m train -- --depth=24 -- x", "--depth=24 -- x"),
+        ("--hosts a,b --nproc_per_node=8 t.py -- -i sft", "-i sft"),
+        ("--nproc-per-node 2 t.py --", ""),
+        ("--nproc-per-node 2 t.py -- -- --flag", "-- --flag"),
+        ("--nproc-per-node 2 t.py -- command", "-- command"),
+        ("--nproc-per-node 2 --no-python grep -- -x", "-- -x"),
+        ("-n 2 t.py -- --depth=24", "-- --depth=24"),
+    ],
+)
+def test_the_dashes_that_hide_options_from_torchrun_are_dropped(line, arguments):
+    assert list(parse(line).entry.args) == arguments.split()
+
+
+def test_python_exec_counts_in_a_line_of_torchrun():
+    assert parse("--standalone t.py", PYTHON_EXEC="/opt/python").python == "/opt/python"
+    assert parse("-n 2 t.py", PYTHON_EXEC="/opt/python").python is None

@@ -1,0 +1,45 @@
+"""Bind a worker to the cores near its GPU, as torchrun's `--numa-binding` does.
+
+torch's own code chooses the cores. It starts CUDA for that, which the worker must leave to its
+program, so it runs in a process of its own.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+_CHOOSE_CORES = """
+import os, sys
+
+try:
+    import torch
+
+    if not torch.cuda.is_available():
+        raise RuntimeError("torch finds no GPU")
+    from torch.numa.binding import AffinityMode, NumaOptions, _get_logical_cpus_to_bind_to
+
+    index = int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count()
+    options = NumaOptions(AffinityMode(sys.argv[1]))
+    cores = _get_logical_cpus_to_bind_to(gpu_index=index, numa_options=options)
+    if not cores:
+        raise RuntimeError("the job has no core near this worker's GPU")
+except ImportError as error:
+    sys.exit(f"runtime: --numa-binding has no effect: this torch lacks the code for it ({error})")
+except Exception as error:
+    sys.exit(f"runtime: --numa-binding has no effect: {error}")
+print("cores", *cores)
+"""
+"""A program that prints the cores, or else says on the worker's standard error why it cannot."""
+
+
+def bind_to_gpu(mode: str) -> None:
+    """Bind this thread, and with it all threads and processes that it starts later."""
+    done = subprocess.run(
+        [sys.executable, "-P", "-Wignore", "-c", _CHOOSE_CORES, mode],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+    )
+    if done.returncode == 0:
+        os.sched_setaffinity(0, map(int, done.stdout.rpartition(b"cores")[2].split()))

@@ -1,8 +1,8 @@
-# Run one worker for each GPU, in two pods. docs/kubernetes.md says what the cluster needs.
+# Run one worker for each GPU, in two pods. This is job.yaml for a cluster that has JobSet.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
-  name: train
+  name: train  # --rdzv-endpoint has this name twice.
 spec:
   # JobSet makes a headless Service, in which the first pod is train-node-0-0.train.
   network:
@@ -34,12 +34,11 @@ spec:
                     - peer-runtime
                     - launch
                     - --nnodes=2
-                    - --nproc-per-node=gpu
                     - --node-rank=$(JOB_COMPLETION_INDEX)
                     - --rdzv-endpoint=train-node-0-0.train:29400
                     - --drain-timeout=150
                     - --log-dir=/shared/logs
-                  args: [train.py, --steps=100000, --out=/shared/checkpoints]
+                  args: [--nproc-per-node=gpu, train.py, --steps=100000, --out=/shared/checkpoints]
                   env:
                     # Without a key, any pod that reaches the endpoint can run code in the job.
                     - name: RUNTIME_JOB_KEY
@@ -47,14 +46,17 @@ spec:
                         secretKeyRef:
                           name: train-key
                           key: key
+                  # `kubectl describe pod` then shows why a pod has failed.
+                  terminationMessagePolicy: FallbackToLogsOnError
                   resources:
                     limits:
                       nvidia.com/gpu: 8
                       # Your device plug-in sets this name. Without RDMA, delete the line.
                       rdma/hca: 1
+                  # RDMA pins memory. Without RDMA, delete this: Pod Security's `baseline` refuses it.
                   securityContext:
                     capabilities:
-                      add: [IPC_LOCK]  # RDMA pins memory.
+                      add: [IPC_LOCK]
                   volumeMounts:
                     - name: shm
                       mountPath: /dev/shm

@@ -306,4 +306,21 @@ def test_the_image_copies_files_that_exist_and_holds_the_script_of_the_manifest(
     sources = [ROOT / name for names in copies for name in names.split()]
     assert [source for source in sources if not source.exists()] == []
     (container,) = read_pod_spec()["containers"]
-    assert container["args"][0] in [source.name for source in sources]
+    (script,) = [word for word in container["args"] if word.endswith(".py")]
+    assert script in [source.name for source in sources]
+
+
+def test_the_job_has_the_pods_of_the_jobset() -> None:
+    service, job = yaml.safe_load_all((RECIPES / "job.yaml").read_text())
+    template = job["spec"]["template"]
+    pod = template["spec"]
+    (container,) = pod["containers"]
+    assert template["metadata"]["labels"] == service["spec"]["selector"]
+
+    # Only the name of the first pod differs.
+    subdomain = pod.pop("subdomain")
+    assert subdomain == service["metadata"]["name"]
+    assert container["env"].pop(0)["name"] == "JOB_NAME"
+    position = container["command"].index(f"--rdzv-endpoint=$(JOB_NAME)-0.{subdomain}:29400")
+    container["command"][position] = "--rdzv-endpoint=train-node-0-0.train:29400"
+    assert pod == read_pod_spec()

@@ -13,6 +13,10 @@ spec:
       - action: Ignore
         onPodConditions:
           - type: DisruptionTarget
+      - action: Ignore
+        onExitCodes:
+          operator: In
+          values: [143]
   template:
     spec:
       restartPolicy: Never

@@ -20,13 +20,18 @@ spec:
   completions: 2  # Keep these two equal to --nnodes.
   parallelism: 2
   # A pod that fails is replaced, and the script resumes from its checkpoint.
-  backoffLimit: 10
+  backoffLimit: 10  # When the script fails, each pod counts once.
   podFailurePolicy:
     rules:
       # A pod that is evicted or preempted does not count towards that limit.
       - action: Ignore
         onPodConditions:
           - type: DisruptionTarget
+      # Nor do the others, which stop with this code when the first pod is evicted.
+      - action: Ignore
+        onExitCodes:
+          operator: In
+          values: [143]
   template:
     metadata:
       labels:

@@ -136,6 +136,8 @@ def test_held_steps_survive_an_eviction(index: int) -> None:
 
     (SHARED / "finish").touch()
     wait_for_success()
+    counted_failures = kubectl("get", "job/train", "--output=jsonpath={.status.failed}")
+    assert counted_failures == ""
 
 
 def test_a_job_that_is_deleted_and_applied_again_resumes() -> None:
@@ -175,6 +177,25 @@ def test_the_commands_reach_a_running_job() -> None:
         finally:
             server.kill()
             forwarder.kill()
+
+
+def test_a_failure_is_explained_by_the_pod_and_then_by_the_log_folder() -> None:
+    (SHARED / "fail.py").write_text("raise ValueError('a bad batch')")
+    apply("job.yaml", ["--nproc-per-node=gpu", "fail.py"])
+    has_failed = "--for=jsonpath={.status.failed}"
+    kubectl("wait", "job/train", has_failed, f"--timeout={TIMEOUT_S}s")
+    assert "ValueError: a bad batch" in kubectl("describe", "pods")
+    kubectl("delete", "job", "train", "--cascade=foreground")
+
+    log_folder = min((SHARED / "logs").iterdir())
+    command = ["peer-runtime", "why", f"/shared/logs/{log_folder.name}"]
+    container = {"name": "why", "image": "registry.example.com/train:1", "command": command}
+    pod = {"containers": [container], "restartPolicy": "Never"}
+    mount_from_node(pod, str(SHARED), "/shared")
+    job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "why"}}
+    job["spec"] = {"backoffLimit": 0, "template": {"spec": pod}}
+    kubectl("apply", "-f", "-", stdin=json.dumps(job))
+    wait_for_output("ValueError: a bad batch")
 
 
 def test_a_program_for_ray_uses_the_gpus_of_both_pods() -> None:

@@ -30,6 +30,7 @@ from runtime.worker.watcher.hidden_threads import HiddenThread
 
 _CLAIM_FILE = ".job"
 _HEARTBEAT_S = 1.5
+_POLL_INTERVAL_S = 0.2
 _WATCHED_HEARTBEATS = 5
 """For how many heartbeats a claim must stay the same until its job counts as ended."""
 _MAX_RENEWED_CLAIMS = 8
@@ -104,7 +105,7 @@ def check_claim(store: Store, job: str, *, is_saving: bool = False) -> bool:
 
 
 def prepare_to_restore(store: Store) -> bool:
-    """Wait for another job that is stopping, since its last step is still to come.
+    """Wait for another job of this host that is stopping, since its last step is still to come.
 
     Return whether another job has the folder.
     """
@@ -113,8 +114,11 @@ def prepare_to_restore(store: Store) -> bool:
         claim = _read_claim(store) if job else None
         if claim is None or claim.job == job:
             return False
-        while claim and claim.job != job and claim.is_stopping and _is_owner_running(store, claim):
-            claim = _read_claim(store)
+        # A job of another host would have to be watched, also when it has stopped long ago.
+        # There, the first save notices a step that came too late.
+        is_stopping_here = claim.is_stopping and claim.place == _describe_place(store)
+        while is_stopping_here and claim.agent and proctable.is_alive(claim.agent):
+            time.sleep(_POLL_INTERVAL_S)
         _found_steps[store.path] = _find_newest_step(store)
         return True
     return False

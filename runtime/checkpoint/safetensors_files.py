@@ -108,8 +108,11 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
         written.close()
         undo.pop_all()
 
-    for path in old_paths:
-        os.unlink(path + _REPLACED_SUFFIX)
+    # An export that was killed may have left such files too.
+    for name in os.listdir(folder):
+        old_name = name.removesuffix(_REPLACED_SUFFIX)
+        if old_name != name and _WEIGHT_FILE_PATTERN.fullmatch(old_name):
+            os.unlink(os.path.join(folder, name))
 
 
 def _split_into_shards(

@@ -255,7 +255,8 @@ class PartWriter:
         if not outcome.error:
             # Another rank has committed the step, and a restore on this host is to find it.
             look = partial(manifests.check_step_is_visible, self._store, self._order.begin)
-            wait_until_visible(self._store.path, look, FileNotFoundError)
+            with suppress(OSError):  # The step is committed, whatever this host sees.
+                wait_until_visible(self._store.path, look, FileNotFoundError)
         return outcome
 
     def _yield_and_report_progress(self, share: list[memoryview]) -> Iterator[memoryview]:

@@ -69,12 +69,14 @@ def apply_rules_of_torchrun(
 ) -> None:
     """Give a line torchrun's meaning, and settle the combinations that our checks would refuse."""
     has_own_program = values.keys() & {"job_file", "as_ray", "as_deepspeed", "no_python"}
-    if values.get("as_torchrun") or (
-        any(map(is_torchrun_option, spellings)) and not has_own_program
-    ):
+    # Options such as --log-dir are torchrun's too, but do not show that a line was written for it.
+    has_torchrun_layout = values.keys() & {"nproc_per_node", "nnodes", "standalone"}
+    is_for_torchrun = any(map(is_torchrun_option, spellings)) and has_torchrun_layout
+    if values.get("as_torchrun") or (is_for_torchrun and not has_own_program):
         # A line has this `--` to hide the script's options from torchrun's parser. Before any other
         # word it is meant for the program, as in `wrapper.py -- COMMAND`.
-        hides_options = re.match(r"--?[A-Za-z]|(--)?$", "".join(program[2:3]))
+        next_word = program[2] if len(program) > 2 else "--"
+        hides_options = next_word.startswith("--") or re.fullmatch("-[A-Za-z]+", next_word)
         if program[1:2] == ["--"] and (hides_options or values.get("as_torchrun")):
             del program[1]
         if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):

@@ -94,6 +94,8 @@ async def load_learned_hosts(job: JobRecord) -> JobRecord:
     """Return the job's record, extended by the hosts that earlier commands on this machine have
     discovered and stored.
     """
+    if job.is_from_log_folder:
+        return job  # The record in the home has ways to the hosts, and a folder must lead nowhere.
     with suppress(OSError, ConfigError):
         stored = await run_on_disk(jobs.read, job.job_id, timeout_s=_DISK_TIMEOUT_S)
         return jobs.merge(job, stored)

@@ -62,7 +62,6 @@ from runtime.status.records import (
     JobHost,
     JobRecord,
     JobStatus,
-    LogFolderHost,
     MissingJob,
     RemoteShell,
 )
@@ -235,7 +234,7 @@ async def query_state(
     stored_end = await _try_optional_file_access(jobs.read_outcome, job)
     if stored_end is not None:
         return stored_end
-    if isinstance(job.hosts[0], LogFolderHost):
+    if job.is_from_log_folder:
         return MissingJob("lost", "its log folder has no outcome: it was killed, or still runs")
 
     async def watch(admin: AdminConnection) -> JobState:
@@ -525,7 +524,7 @@ class _LogCollector:
         self._query = query
         self._show = show
         # A log folder does not show whether its job still runs.
-        self._is_following = follow and not isinstance(job.hosts[0], LogFolderHost)
+        self._is_following = follow and not job.is_from_log_folder
         self._login_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
         self._exit_stack = AsyncExitStack()
         self._readers: list[asyncio.Task[None]] = []

@@ -18,7 +18,7 @@ from runtime.plan.plan import Facts, Plan
 log = logging.getLogger(__name__)
 
 
-def warn_of_resources(options: LaunchOptions, plan: Plan, facts: Facts) -> None:
+def warn_of_allocation(options: LaunchOptions, plan: Plan, facts: Facts) -> None:
     """Warn of scarce CPUs, of a scheduler's unused hosts, and of GPUs that were not counted."""
     placed_counts = Counter(launch.info.host for launch in plan.launches)
     for host, node in zip(plan.hosts, plan.begin.nodes, strict=True):

@@ -55,7 +55,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
-    resource_warnings.warn_of_resources(options, plan, facts)
+    resource_warnings.warn_of_allocation(options, plan, facts)
     foreign_warnings.warn_of_differences(options, facts)
     return check_plan(plan, facts.cwd)
 

@@ -149,11 +149,9 @@ def _check_host_count(hosts: Sequence[Host], source: str) -> None:
 
 def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
     """Read the text of the host file `source`. Raise one `ConfigError` for all its wrong lines."""
-    # The node files of PBS and LSF have nothing but names, with one line for each slot.
-    repeats = Counter(filter(None, map(str.strip, text.splitlines())))
-    has_only_names = all(re.fullmatch(_HOST_NAME_PATTERN, line) for line in repeats)
-    if has_only_names and repeats.total() > len(repeats):
-        return tuple(Host(name, slots) for name, slots in repeats.items())
+    if node_file_hosts := _parse_node_file(text):
+        _check_host_count(node_file_hosts, source)
+        return node_file_hosts
 
     problems: list[str] = []
     hosts: list[Host] = []
@@ -172,8 +170,7 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
             key = host.name.lower()
             if key in line_by_name:
                 problems.append(
-                    f"{source}:{number}: {host.name} is named twice; "
-                    f"first on line {line_by_name[key]}"
+                    f"{source}:{number}: {_describe_duplicate_host(host, line_by_name[key])}"
                 )
             else:
                 line_by_name[key] = number
@@ -189,6 +186,25 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
     if problems:
         raise ConfigError("\n".join(problems))
     return tuple(hosts)
+
+
+def _describe_duplicate_host(host: Host, first_line: int) -> str:
+    problem = f"{host.name} is named twice; first on line {first_line}"
+    if host.slots is None:
+        # Some schedulers write one line for each slot.
+        problem += f"; give each host one line, as: {host.name} slots=8"
+    return problem
+
+
+def _parse_node_file(text: str) -> tuple[Host, ...]:
+    """Return the hosts of a file with one bare name for each slot, as of PBS and LSF, or none."""
+    names = [line.strip() for line in text.splitlines() if line.strip()]
+    slot_counts = Counter(name.lower() for name in names)
+    has_only_names = all(re.fullmatch(_HOST_NAME_PATTERN, name) for name in slot_counts)
+    if not has_only_names or len(slot_counts) == len(names):
+        return ()
+    spellings = {name.lower(): name for name in names}
+    return tuple(Host(spellings[key], slots) for key, slots in slot_counts.items())
 
 
 def _split_hostfile_line(line: str) -> list[str]:

@@ -22,7 +22,6 @@ from zlib import crc32
 
 import msgpack
 
-from runtime.base.logs import warn_once
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.status.checked_record import map_file, read_record, write_record
 
@@ -84,7 +83,7 @@ class ProgressFile:
         self._adding_metric = threading.RLock()
 
         self._first_step: int | None = None
-        self._first_dropped = ""
+        self._is_full = False
 
         # These are the parts of the record. The first two have the metrics in the same order.
         self._metrics: dict[str, float] = {}
@@ -101,6 +100,9 @@ class ProgressFile:
         if self._first_step is None:
             self._first_step = step
         for name, value in metrics.items():
+            # Reading a tensor waits for its GPU, so those that are dropped anyway stay unread.
+            if self._is_full and _shorten_name(name) not in self._rings:
+                continue
             try:
                 number = float(value.item() if hasattr(value, "item") else value)
             except Exception:  # noqa: BLE001 - the value may be any object of the user's
@@ -125,11 +127,10 @@ class ProgressFile:
             if stored_name not in self._rings:
                 index = len(self._counts)
                 if index >= MAX_METRICS:
-                    self._first_dropped = self._first_dropped or name
-                    warn_once(
-                        logger,
-                        f"the metric {self._first_dropped!r} and any further ones are dropped, "
-                        f"since a worker may report {MAX_METRICS}; report the important ones first",
+                    self._is_full = True
+                    logger.warning(
+                        f"the metric {name!r} and any further ones are dropped from `status` and "
+                        f"the dashboard, which show a worker's first {MAX_METRICS}"
                     )
                     return None
                 self._counts.append(0)

@@ -80,6 +80,11 @@ class JobRecord(NamedTuple):
         return self.is_open or len(self.hosts) >= VOTER_COUNT
 
     @property
+    def is_from_log_folder(self) -> bool:
+        """Return whether the record was read from a log folder, which is only data."""
+        return isinstance(self.hosts[0], LogFolderHost)
+
+    @property
     def host_names(self) -> list[str]:
         """Return the names of the job's hosts."""
         return [host.name for host in self.hosts]

@@ -75,9 +75,11 @@ class FolderStore:
     def list_files_recursively(self, prefix: str) -> list[str]:
         paths = []
         for folder, _, names in os.walk(refresh(self.path)):
-            published = filterfalse(TEMPORARY_NAME.fullmatch, names)
-            paths += [os.path.relpath(os.path.join(folder, name), self.path) for name in published]
-        return sorted(path for path in paths if path.startswith(prefix))
+            for name in names:
+                path = os.path.relpath(os.path.join(folder, name), self.path)
+                if path.startswith(prefix) and not TEMPORARY_NAME.fullmatch(name):
+                    paths.append(path)
+        return sorted(paths)
 
     def list_folders(self) -> list[str]:
         with suppress(FileNotFoundError), os.scandir(refresh(self.path)) as entries:
@@ -181,8 +183,11 @@ class FolderStore:
         """Remove the temporary files of dead writers, and return their names."""
         # The folder's last change tells the time by the clock that has stamped its files.
         now_s = os.stat(self.path).st_mtime
-        names = filter(TEMPORARY_NAME.fullmatch, os.listdir(self.path))
-        return [name for name in names if self._remove_if_abandoned(self._join_path(name), now_s)]
+        removed = []
+        for name in filter(TEMPORARY_NAME.fullmatch, os.listdir(self.path)):
+            if self._remove_if_abandoned(self._join_path(name), now_s):
+                removed.append(name)
+        return removed
 
     def _join_path(self, name: str) -> str:
         return os.path.join(self.path, name)

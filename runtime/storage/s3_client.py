@@ -16,7 +16,6 @@ import random
 import re
 import threading
 import time
-from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -115,9 +114,11 @@ class S3Client:
         # boto3 does not repeat a request whose body breaks off.
         for _ in range(_MAX_REQUEST_ATTEMPTS):
             answer = self.request("get_object", **arguments)
-            with suppress(BotoCoreError):
+            try:
                 return answer["Body"].read(), answer
-        raise OSError(errno.EIO, "the connection breaks again and again during a download")
+            except BotoCoreError as error:
+                reason = str(error)
+        raise OSError(errno.EIO, reason)
 
     def _retry_during_outage(self, operation: str, arguments: dict[str, Any]) -> Any:
         """Make a request, and repeat it with growing pauses while the server is busy or down."""

@@ -125,6 +125,15 @@ def test_a_restore_waits_for_the_last_step_of_a_stopping_job(store, become, monk
     assert read_claim(store)["job"] == claims.identify_job()
 
 
+def test_a_restore_does_not_watch_a_stopped_job_of_another_host(store, become, monkeypatch):
+    become("first")
+    claims.claim_folder(store)
+    edit_claim(store, place="another host", is_stopping=True)
+    become("second")
+    replace_sleep(monkeypatch, None)
+    assert claims.prepare_to_restore(store)
+
+
 def test_a_job_does_not_save_below_steps_that_came_after_its_restore(store, become, monkeypatch):
     become("first")
     claims.claim_folder(store)

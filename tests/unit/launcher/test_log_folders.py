@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from runtime.errors import ConfigError, MisuseError, RuntimeFault
-from runtime.launcher import commands, job_client
+from runtime.launcher import commands, host_search, job_client
 from runtime.launcher.admin_client import connect_admin
 from runtime.processes import proctable
 from runtime.status import history_files, jobs
@@ -70,6 +70,13 @@ async def test_a_copy_has_the_outcome_the_output_and_the_events(folder: Path) ->
     assert not any(word in (folder / "job.json").read_text() for word in ('["false"]', "--token"))
     with pytest.raises(MisuseError, match="no job"):
         await find(folder, must_be_unique=True)
+
+
+async def test_the_record_in_the_home_adds_no_way_to_a_folder(folder, monkeypatch):
+    job = await find(folder)
+    host = JobHost("joined", "logs", (7, 9), (), RemoteShell("python", ("false",)))
+    monkeypatch.setattr(jobs, "read", lambda _: job._replace(hosts=(host, host)))
+    assert await host_search.load_learned_hosts(job) == job
 
 
 @pytest.mark.parametrize("machine", ["pod", socket.gethostname()], ids=["elsewhere", "here"])

@@ -7,7 +7,7 @@ import pytest
 from runtime.base.logs import warn_once
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import prepare_plan
-from runtime.launcher.resource_warnings import warn_of_resources
+from runtime.launcher.resource_warnings import warn_of_allocation
 from runtime.plan.plan import Facts
 
 
@@ -17,7 +17,7 @@ def collect_warnings(caplog):
         warn_once.cache_clear()
         options = parse_options([*line.split(), "t.py"], {})
         facts = Facts("job", **facts)
-        warn_of_resources(options, prepare_plan(options, facts), facts)
+        warn_of_allocation(options, prepare_plan(options, facts), facts)
         return "\n".join(caplog.messages)
 
     return collect

@@ -140,6 +140,8 @@ async def test_local_addr_may_be_a_name_of_the_host(monkeypatch):
         ("--nproc-per-node 2 t.py -- -- --flag", "-- --flag"),
         ("--nproc-per-node 2 t.py -- command", "-- command"),
         ("--nproc-per-node 2 --no-python grep -- -x", "-- -x"),
+        ("--nproc-per-node 2 t.py -- -x.txt", "-- -x.txt"),
+        ("--log-dir logs t.py -- --trace", "-- --trace"),
         ("-n 2 t.py -- --depth=24", "-- --depth=24"),
     ],
 )

@@ -11,7 +11,7 @@ import subprocess
 import sys
 
 _CHOOSE_CORES = """
-import os, sys
+import inspect, os, sys
 
 try:
     import torch
@@ -22,7 +22,9 @@ try:
 
     index = int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count()
     options = NumaOptions(AffinityMode(sys.argv[1]))
-    cores = _get_logical_cpus_to_bind_to(gpu_index=index, numa_options=options)
+    # torch has renamed this argument from gpu_index to device_index.
+    index_name = next(iter(inspect.signature(_get_logical_cpus_to_bind_to).parameters))
+    cores = _get_logical_cpus_to_bind_to(**{index_name: index}, numa_options=options)
     if not cores:
         raise RuntimeError("the job has no core near this worker's GPU")
 except ImportError as error:

@@ -16,6 +16,7 @@ except ImportError:
     pass
 else:
     binding._get_numa_node_index_for_gpu_index = lambda gpu_index: 10 * gpu_index
+    binding._get_numa_node_index_for_device_index = lambda device_index: 10 * device_index
     binding._get_allowed_logical_cpu_indices_for_numa_node = lambda numa_node_index: {
         numa_node_index + 1
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO
@@ -13,7 +14,8 @@ from runtime.storage.files import FileSystem
 @contextmanager
 def replace_atomically(path: str) -> Iterator[IO[bytes]]:
     """Open a file that gets the name `path` only if the block ends well."""
-    temporary = f"{path}.part"
+    # Two exports to one path must not write into the same file.
+    temporary = f"{path}.{secrets.token_hex(4)}.part"
     try:
         with open(temporary, "wb") as file:
             yield file

@@ -18,6 +18,7 @@ import torch
 
 from runtime.checkpoint.output import close_durably, replace_atomically
 from runtime.errors import MisuseError
+from runtime.storage.locks import lock_folder
 
 _DTYPE_NAMES = {
     torch.float64: "F64",
@@ -83,7 +84,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
     shards = _split_into_shards(tensors, max_shard_bytes)
     os.makedirs(folder, exist_ok=True)
     # No file gets its name before all are written, so a failure leaves the old weights whole.
-    with ExitStack() as undo, ExitStack() as written:
+    with ExitStack() as locked, ExitStack() as undo, ExitStack() as written:
 
         def create(name: str) -> IO[bytes]:
             return written.enter_context(replace_atomically(os.path.join(folder, name)))
@@ -97,6 +98,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
             write_file(shard, file)
             close_durably(file)
 
+        locked.enter_context(lock_folder(folder))  # Or the shards of two exports would mix.
         # from_pretrained would prefer an old single file to the index, and mix old and new shards.
         # So the old files step aside first, and come back if the new ones cannot get their names.
         old_paths = [
@@ -107,8 +109,11 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
             undo.callback(os.replace, path + _REPLACED_SUFFIX, path)
         written.close()
         undo.pop_all()
+        _remove_replaced_files(folder)
 
-    # An export that was killed may have left such files too.
+
+def _remove_replaced_files(folder: str) -> None:
+    """Remove the old weights that have stepped aside, also those of an export that was killed."""
     for name in os.listdir(folder):
         old_name = name.removesuffix(_REPLACED_SUFFIX)
         if old_name != name and _WEIGHT_FILE_PATTERN.fullmatch(old_name):

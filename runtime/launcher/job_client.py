@@ -24,7 +24,7 @@ from runtime.control.failures import STOPPED
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.verdicts import Verdict
-from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
+from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault, join_names
 from runtime.job.role_names import is_name_of_role
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import build_remote_shell, derive_remote_shell
@@ -532,6 +532,8 @@ class _LogCollector:
         """The host name, role and rank of each log for which a reader has been started."""
         self._source_by_file: dict[tuple[str, int, int, str], JobHost] = {}
         """The one host from which each file is shown. With a shared disk, several hosts see it."""
+        self._workers_elsewhere: list[str] = []
+        """The workers whose logs this machine does not see."""
 
     async def run(self) -> None:
         """Start a reader for each host, and wait until all have finished."""
@@ -546,6 +548,10 @@ class _LogCollector:
                     await self._show("the job", error)
             self._is_following = False
             await asyncio.gather(*self._readers)
+        if self._job.is_from_log_folder and self._workers_elsewhere:
+            workers = join_names(self._workers_elsewhere)
+            problem = f"the folder lacks the output of {workers}, whose host may have its own"
+            await self._show("the job", RuntimeFault(problem))
 
     async def _start_readers_as_hosts_change(
         self, admin: AdminConnection
@@ -586,6 +592,8 @@ class _LogCollector:
                 local_ranks += ranks
             else:
                 sources.append(host._replace(ranks=tuple(ranks)))
+                unseen = sorted(first_logs - local_logs)
+                self._workers_elsewhere += [f"{role}-{rank}" for role, rank, _ in unseen]
         if local_ranks:
             first_host = self._job.hosts[0]
             here = first_host._replace(ranks=tuple(local_ranks), machine=socket.gethostname())

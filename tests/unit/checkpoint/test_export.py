@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 from runtime import CheckpointManager
 from runtime.checkpoint import export as module
+from runtime.checkpoint.output import replace_atomically
 from runtime.cli import main
 from tests.unit.checkpoint.test_writer import bits, save, shard
 
@@ -241,3 +242,10 @@ def test_the_options_for_tensors_are_refused_for_bytes(arguments, capsys):
     assert run_export(*arguments.split())
     assert "step 1 was saved as bytes" in capsys.readouterr().err
     assert not list(Path().glob("out*"))
+
+
+def test_two_exports_to_one_path_do_not_mix():
+    with replace_atomically("model.pt") as last, replace_atomically("model.pt") as first:
+        last.write(b"last")
+        first.write(b"the first")
+    assert Path("model.pt").read_bytes() == b"last"

@@ -72,6 +72,12 @@ async def test_a_copy_has_the_outcome_the_output_and_the_events(folder: Path) ->
         await find(folder, must_be_unique=True)
 
 
+async def test_a_worker_whose_output_is_not_in_the_folder_is_named(folder):
+    shutil.rmtree(folder / "attempt_0")
+    (problem,) = await read_output(await find(folder))
+    assert "lacks the output of t-0" in str(problem)
+
+
 async def test_the_record_in_the_home_adds_no_way_to_a_folder(folder, monkeypatch):
     job = await find(folder)
     host = JobHost("joined", "logs", (7, 9), (), RemoteShell("python", ("false",)))

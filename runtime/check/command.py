@@ -19,10 +19,12 @@ from runtime.check.flags import read_launch_options
 from runtime.check.judging import has_failed, judge
 from runtime.check.records import Finding, Survey
 from runtime.check.survey import Surveyor
+from runtime.config import read_config
 from runtime.errors import ConfigError
 from runtime.launcher import slurm
 from runtime.launcher.commands import print_line, print_notice
 from runtime.launcher.facts import gather_facts
+from runtime.storage.paths import is_url, resolve_address
 
 _EXIT_FAILED = 1
 _EXIT_USAGE = 2
@@ -69,6 +71,9 @@ def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
         raise ConfigError("--launcher slurm: run the check inside an allocation (salloc, sbatch)")
     if slurm.is_follower(options, os.environ):
         return None
+    if is_url(arguments.storage):
+        # This refuses an address of another kind of storage before any host is asked.
+        resolve_address(arguments.storage, None, read_config().storage, None, None)
     facts = gather_facts(options)
     return Surveyor(options, facts, arguments.step_timeout, print_notice, arguments.storage)
 

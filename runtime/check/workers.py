@@ -23,7 +23,7 @@ from runtime.check.records import CheckStep, StepResult
 from runtime.config import read_config
 from runtime.control.public import barrier
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.storage.paths import open_store, resolve_address
+from runtime.storage.paths import is_url, open_store, resolve_address, resolve_folder
 from runtime.worker.identity import current_worker
 
 _CALL_COUNT = 20
@@ -70,11 +70,10 @@ def call_next_host() -> None:
 
 def use_storage() -> None:
     """Save and restore together with all hosts, in a new folder below the user's path."""
-    from runtime.check import tensors
-
     job = current_worker().job_info
-    path = f"{job.user_config['storage_path']}/check-{job.job_id}"
-    _run_step(CheckStep.STORAGE, lambda: tensors.save_and_restore(path))
+    storage_path = job.user_config["storage_path"]
+    path = f"{storage_path}/check-{job.job_id}"
+    _run_step(CheckStep.STORAGE, lambda: _save_and_restore_below(storage_path, path))
     barrier("restored")
 
     # Each host cleans up, since they may not share the folder. The step has told of any error.
@@ -83,6 +82,17 @@ def use_storage() -> None:
         for folder in store.list_folders():
             store.open_subfolder(folder).remove_all()
         store.remove_all()
+
+
+def _save_and_restore_below(storage_path: str, path: str) -> dict[str, Any]:
+    """Test checkpoints in `path`, and warn if that has to make the user's folder."""
+    from runtime.check import tensors
+
+    was_missing = not is_url(storage_path) and not os.path.isdir(resolve_folder(storage_path))
+    result = tensors.save_and_restore(path)
+    if was_missing:
+        result["warnings"].append(f"{storage_path} had to be made: is its volume mounted?")
+    return result
 
 
 def all_reduce() -> None:

@@ -18,6 +18,7 @@ NO_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 
 
 def test_a_machine_without_gpus_passes_over_gloo_and_keeps_nothing(tmp_path):
+    (tmp_path / "shared").mkdir()
     done = check_here(tmp_path, *PATIENT, "--storage=shared", env=NO_GPUS)
 
     assert done.returncode == 0, done.stdout + done.stderr

@@ -92,7 +92,11 @@ MUTANTS = {
         "member.has_processes",
         "False",
     ),
-    "a lost host is ignored": (host_loss.lose_host, "job.list_actors_on_node(role, number)", "()"),
+    "a lost host is ignored": (
+        host_loss.lose_workers,
+        "job.list_actors_on_node(role, number)",
+        "()",
+    ),
     "a worker starts on a lost host": (
         restart._restart_actors_separately,
         "not job.is_unplaced(actor)",

@@ -182,8 +182,13 @@ class InjectedJob:
         def has_verdict():
             return len(self.read_verdicts()) > earlier_verdicts
 
+        def is_verdict_shown():
+            # The notice that the previous fault is over may come after this one was ordered.
+            text = self.read_screen()[screen_start:]
+            return text.endswith("\n") and "moving again" not in text.splitlines()[-1]
+
         self._wait_until(has_verdict, f"a verdict on {fault.name} in {victim}")
-        self._wait_until(lambda: self.read_screen()[screen_start:].endswith("\n"), "the screen")
+        self._wait_until(is_verdict_shown, "the screen")
         seconds = time.monotonic() - struck_at
         verdict = self.read_verdicts()[earlier_verdicts]
         screen = self.read_screen()[screen_start:]

@@ -25,9 +25,8 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
 
 async def server_url_async(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
     """Return a URL as `server_url` does, in async code."""
-    (url,) = _make_reachable(
-        await ask_async(_build_query(role, check_int("rank", rank, 0)), timeout)
-    )
+    query = _build_query(role, check_int("rank", rank, 0))
+    (url,) = _make_reachable(await ask_async(query, timeout))
     return url
 
 

@@ -194,10 +194,10 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     ) -> None:
         self._phase.end()
         self._step_before_batch = trainer.global_step
-        generators, self._resumed_generators = self._resumed_generators, None
-        if generators is not None and batch_idx == 0 and trainer.enable_validation:
+        if self._resumed_generators is not None and batch_idx == 0 and trainer.enable_validation:
             # After a resume at an epoch's end, Lightning has drawn its validation's seed once more.
-            RandomState().load_state_dict(generators)
+            RandomState().load_state_dict(self._resumed_generators)
+        self._resumed_generators = None
         if self._is_just_resumed:
             self._generators_before_batch = _read_generators(trainer)
 

@@ -71,6 +71,10 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     else:
         hosts = (Host("localhost"),)
     hosts = select_hosts(hosts, options.include, options.exclude)
+    # Under IBM's CSM, LSF's file begins with one slot of a launch node, which is not for workers.
+    is_from_lsf = options.hostfile == facts.env.get("LSB_DJOB_HOSTFILE", "")
+    if is_from_lsf and "CSM_ALLOCATION_ID" in facts.env and hosts[0].slots == 1:
+        hosts = hosts[1:] or hosts
     hosts = mark_local(hosts, facts.own_names)
 
     # The other nodes of a per-node launch need a better name for this one than "localhost".
@@ -139,7 +143,7 @@ def _select_hosts_with_workers(
         raise ConfigError(f"--standalone: is one host, but {len(hosts)} are named")
     if any(count_workers_on(options, host, facts) is None for host in hosts):
         return hosts  # Some hosts must be asked first.
-    return keep_hosts_with_workers(hosts, distribute_workers(options, hosts, facts))
+    return keep_hosts_with_workers(options, hosts, distribute_workers(options, hosts, facts))
 
 
 def _explain_too_few_hosts(options: LaunchOptions, fewest_nodes: int, hosts: list[Host]) -> str:
@@ -156,13 +160,16 @@ def _explain_too_few_hosts(options: LaunchOptions, fewest_nodes: int, hosts: lis
 # The workers of a launch without a job file
 
 
-def keep_hosts_with_workers(hosts: Sequence[Host], worker_counts: Sequence[int]) -> list[Host]:
+def keep_hosts_with_workers(
+    options: LaunchOptions, hosts: Sequence[Host], worker_counts: Sequence[int]
+) -> list[Host]:
     """Return the hosts that get a worker.
 
-    A host without known slots gets its worker count as its slots.
+    A host gets its worker count as its slots if it has none, or if its GPUs have limited them.
     """
+    counts_gpus = options.nproc_per_node in ("gpu", "auto")
     return [
-        replace(host, slots=host.slots or count)
+        replace(host, slots=count if counts_gpus else host.slots or count)
         for host, count in zip(hosts, worker_counts, strict=True)
         if count
     ]
@@ -205,7 +212,7 @@ def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | 
             noun = "slots" if host.slots > 1 else "slot"
             raise ConfigError(f"--nproc-per-node {nproc}: host {host.name} has {host.slots} {noun}")
         return nproc
-    if host.slots is not None:
+    if host.slots is not None and nproc not in ("gpu", "auto"):
         return host.slots
     if not host.local and host.name not in facts.probed:
         return None
@@ -213,6 +220,9 @@ def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | 
     cpu_count, gpu_count = facts.probed.get(host.name, (facts.cpu_count, facts.gpu_count))
     if MASK_VARIABLE in options.env and gpu_count:
         gpu_count = len(parse_mask(options.env[MASK_VARIABLE]))
+    if host.slots is not None:
+        # A scheduler's node file may have a slot for each core.
+        return min(host.slots, gpu_count or host.slots)
     if nproc is None:
         # As in DeepSpeed, named hosts use all their GPUs. As in torchrun, the default is 1.
         uses_all_gpus = options.as_deepspeed or has_named_hosts(options)
@@ -230,7 +240,7 @@ def _require_worker_count(options: LaunchOptions, host: Host, facts: Facts) -> i
 
     Raise `ConfigError` if `--nproc-per-node` depends on that.
     """
-    count = count_workers_on(options, host, facts)
+    count = count_workers_on(options, host, facts) or host.slots
     if count is not None:
         return count
     if options.nproc_per_node is None:

@@ -38,6 +38,7 @@ from runtime.plan.worker_env import (
     ROLE_LABEL_VARIABLE,
     VIRTUAL_LOCAL_RANK_VARIABLE,
 )
+from runtime.processes.child import NUMA_BINDING_VARIABLE
 from runtime.processes.tunables import READ_AT_START
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
     if not options.has_job:
         counts = distribute_workers(options, hosts, facts)
         workers_by_host = {host.name: count for host, count in zip(hosts, counts, strict=True)}
-        hosts = tuple(keep_hosts_with_workers(hosts, counts))
+        hosts = tuple(keep_hosts_with_workers(options, hosts, counts))
 
     facts = replace(facts, job_id=options.job_id or facts.job_id)
     job = build_job(options, hosts, facts)
@@ -195,7 +196,7 @@ def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> 
         env |= parse_env_file(facts.files[path], path, {**facts.env, **env})
     env |= options.env
     if options.numa_binding:
-        env["RUNTIME_NUMA_BINDING"] = options.numa_binding
+        env[NUMA_BINDING_VARIABLE] = options.numa_binding
     roles = {name: _apply_options_to_role(role, options) for name, role in job.roles.items()}
     return replace(job, name=options.name or job.name, roles=roles, global_env=env)
 

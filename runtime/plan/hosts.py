@@ -148,16 +148,19 @@ def _check_host_count(hosts: Sequence[Host], source: str) -> None:
 
 
 def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
-    """Read the text of the host file `source`. Raise one `ConfigError` for all its wrong lines."""
-    if node_file_hosts := _parse_node_file(text):
-        _check_host_count(node_file_hosts, source)
-        return node_file_hosts
+    """Read the text of the host file `source`. Raise one `ConfigError` for all its wrong lines.
 
+    A file of bare names may repeat them, with one line for each slot, as those of PBS and LSF do.
+    """
     problems: list[str] = []
     hosts: list[Host] = []
     line_by_name: dict[str, int] = {}
-    for number, line in enumerate(text.splitlines(), 1):
-        words = _split_hostfile_line(line)
+    line_counts: Counter[str] = Counter()
+    rows = [(line, _split_hostfile_line(line)) for line in text.splitlines()]
+    has_only_names = all(
+        re.fullmatch(_HOST_NAME_PATTERN, " ".join(words)) for _, words in rows if words
+    )
+    for number, (line, words) in enumerate(rows, 1):
         is_title_row = not hosts and re.fullmatch(_SPREADSHEET_HEADER_PATTERN, " ".join(words))
         if not words or is_title_row:
             continue
@@ -168,13 +171,14 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
             continue
         for host in new_hosts:
             key = host.name.lower()
-            if key in line_by_name:
+            line_counts[key] += 1
+            if key not in line_by_name:
+                line_by_name[key] = number
+                hosts.append(host)
+            elif not has_only_names:
                 problems.append(
                     f"{source}:{number}: {_describe_duplicate_host(host, line_by_name[key])}"
                 )
-            else:
-                line_by_name[key] = number
-        hosts += new_hosts
         _check_host_count(hosts, source)
 
     if not hosts and not problems:
@@ -185,6 +189,8 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
         ]
     if problems:
         raise ConfigError("\n".join(problems))
+    if line_counts.total() > len(hosts):
+        hosts = [replace(host, slots=line_counts[host.name.lower()]) for host in hosts]
     return tuple(hosts)
 
 
@@ -194,17 +200,6 @@ def _describe_duplicate_host(host: Host, first_line: int) -> str:
         # Some schedulers write one line for each slot.
         problem += f"; give each host one line, as: {host.name} slots=8"
     return problem
-
-
-def _parse_node_file(text: str) -> tuple[Host, ...]:
-    """Return the hosts of a file with one bare name for each slot, as of PBS and LSF, or none."""
-    names = [line.strip() for line in text.splitlines() if line.strip()]
-    slot_counts = Counter(name.lower() for name in names)
-    has_only_names = all(re.fullmatch(_HOST_NAME_PATTERN, name) for name in slot_counts)
-    if not has_only_names or len(slot_counts) == len(names):
-        return ()
-    spellings = {name.lower(): name for name in names}
-    return tuple(Host(spellings[key], slots) for key, slots in slot_counts.items())
 
 
 def _split_hostfile_line(line: str) -> list[str]:

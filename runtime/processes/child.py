@@ -41,6 +41,9 @@ _RANDOM_GENERATORS = (
 )
 """The module and the name of each generator that the default preloads seed at their import."""
 
+NUMA_BINDING_VARIABLE = "RUNTIME_NUMA_BINDING"
+"""The variable in which the mode of `--numa-binding` reaches the workers."""
+
 
 class ChildSpec(NamedTuple):
     """The agent's instructions for a new process."""
@@ -161,10 +164,10 @@ def run_worker(spec: ChildSpec) -> int:
     faulthandler.disable()
     faulthandler.enable()
     # This comes before any thread is started. A role without GPUs has an empty mask.
-    if os.environ.get("RUNTIME_NUMA_BINDING") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+    if os.environ.get(NUMA_BINDING_VARIABLE) and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
         from runtime.processes.numa import bind_to_gpu
 
-        bind_to_gpu(os.environ["RUNTIME_NUMA_BINDING"])
+        bind_to_gpu(os.environ[NUMA_BINDING_VARIABLE])
     for name in spec.preload:
         try_to_import(name)
     _reseed_random_generators()

@@ -13,6 +13,7 @@ import sys
 _CHOOSE_CORES = """
 import inspect, os, sys
 
+local_rank = int(os.environ.get("LOCAL_RANK", 0))
 try:
     import torch
 
@@ -20,17 +21,19 @@ try:
         raise RuntimeError("torch finds no GPU")
     from torch.numa.binding import AffinityMode, NumaOptions, _get_logical_cpus_to_bind_to
 
-    index = int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count()
+    index = local_rank % torch.cuda.device_count()
     options = NumaOptions(AffinityMode(sys.argv[1]))
     # torch has renamed this argument from gpu_index to device_index.
     index_name = next(iter(inspect.signature(_get_logical_cpus_to_bind_to).parameters))
     cores = _get_logical_cpus_to_bind_to(**{index_name: index}, numa_options=options)
-    if not cores:
-        raise RuntimeError("the job has no core near this worker's GPU")
-except ImportError as error:
-    sys.exit(f"runtime: --numa-binding has no effect: this torch lacks the code for it ({error})")
 except Exception as error:
-    sys.exit(f"runtime: --numa-binding has no effect: {error}")
+    cause = error
+    if isinstance(error, ImportError):
+        cause = f"this torch lacks the code for it ({error})"
+    # The other workers of this host have the same problem.
+    sys.exit(1 if local_rank else f"runtime: --numa-binding has no effect: {cause}")
+if not cores:
+    sys.exit("runtime: --numa-binding has no effect: the job has no core near this worker's GPU")
 print("cores", *cores)
 """
 """A program that prints the cores, or else says on the worker's standard error why it cannot."""

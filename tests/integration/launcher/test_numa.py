@@ -33,4 +33,13 @@ def test_a_worker_gets_the_cores_that_torch_chooses_for_its_gpu(monkeypatch, cap
         assert bound == [11]
     else:
         assert not bound
-        assert "this torch lacks the code" in capfd.readouterr().err
+        assert not capfd.readouterr().err  # Only the first worker of a host says why.
+
+
+def test_only_the_first_worker_of_a_host_says_that_binding_is_impossible(monkeypatch, capfd):
+    without_torch = "import sys; sys.modules['torch'] = None"
+    monkeypatch.setattr(numa, "_CHOOSE_CORES", without_torch + numa._CHOOSE_CORES)
+    for local_rank in "012":
+        monkeypatch.setenv("LOCAL_RANK", local_rank)
+        numa.bind_to_gpu("node")
+    assert capfd.readouterr().err.count("this torch lacks the code") == 1

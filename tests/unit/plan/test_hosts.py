@@ -268,5 +268,6 @@ def test_any_text_is_read_or_refused_in_words(text: str) -> None:
 def test_a_schedulers_node_file_has_a_line_for_each_slot() -> None:
     hosts = parse_hostfile("b.pbs\na\nb.pbs\n\n", "nodes")
     assert hosts == (Host("b.pbs", 2), Host("a", 1))
-    assert parse_hostfile("a\nA\na\n", "nodes") == (Host("a", 3),)
+    assert parse_hostfile("# of job 7\na\nA  # again\na\n", "nodes") == (Host("a", 3),)
+    assert parse_hostfile("a\n" * (MAX_HOSTS + 1), "nodes") == (Host("a", MAX_HOSTS + 1),)
     assert parse_hostfile("b\na\n", "nodes") == (Host("b"), Host("a"))

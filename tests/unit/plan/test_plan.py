@@ -49,6 +49,9 @@ def where(plan: Plan) -> dict[str, int]:
 # How many, and where
 
 ASKED = {"probed": {"h1": (8, 2), "h2": (16, 0)}}
+LSF_FILES = {"/lsf": "batch\nh1\nh1\n"}
+LSF = {"LSB_DJOB_HOSTFILE": "/lsf"}
+CSM = LSF | {"CSM_ALLOCATION_ID": "7"}
 
 
 @pytest.mark.parametrize(
@@ -87,6 +90,12 @@ ASKED = {"probed": {"h1": (8, 2), "h2": (16, 0)}}
         ("--hosts h1,h2 --nproc-per-node auto t.py", ASKED, {"h1": 2, "h2": 16}),
         ("--hosts box,h1 --nproc-per-node auto t.py", ASKED, {"box": 4, "h1": 2}),
         ("--hosts h1,h2:3 t.py", ASKED, {"h1": 2, "h2": 3}),
+        ("--hosts h1:8,h2:3 --nproc-per-node gpu t.py", ASKED, {"h1": 2, "h2": 3}),
+        ("--hosts h1:1 --nproc-per-node gpu t.py", ASKED, {"h1": 1}),
+        ("--dry-run --hosts h1:8 --nproc-per-node gpu t.py", {}, {"h1": 8}),
+        ("-H /lsf t.py", {"files": LSF_FILES, "env": LSF}, {"batch": 1, "h1": 2}),
+        ("-H /lsf t.py", {"files": LSF_FILES, "env": CSM}, {"h1": 2}),
+        ("-H /lsf --exclude batch t.py", {"files": LSF_FILES, "env": CSM}, {"h1": 2}),
     ],
 )
 def test_the_command_line_says_how_many_go_where(

@@ -30,6 +30,7 @@ from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.identity import identify_saver
 from runtime.checkpoint.job_store import JobStore
 from runtime.errors import CheckpointError, WireError
+from runtime.storage.caches import CACHE_LIMIT_S
 
 _COMPARING = Feature(
     "comparing the checkpoints that the ranks find",
@@ -37,8 +38,8 @@ _COMPARING = Feature(
     "ranks on hosts without a shared disk may resume from different steps",
 )
 
-_PATIENCE_S = 30.0
-"""How long the note may be out of date, as when its rank has downloaded a checkpoint since."""
+_PATIENCE_S = CACHE_LIMIT_S
+"""How long ranks may differ, as when a cache hides a step, or one rank is still downloading it."""
 _POLL_INTERVAL_S = 0.5
 _STORE_ERRORS = (RuntimeError, OSError, WireError)
 
@@ -58,19 +59,34 @@ class _NewestStep(NamedTuple):
         return f"rank {self.rank} finds {found}"
 
 
-def check_ranks_agree(catalog: Catalog, *, takes_newest: bool, may_be_bytes: bool = False) -> None:
+def agree_on_step(
+    catalog: Catalog,
+    *,
+    takes_newest: bool,
+    may_be_bytes: bool = False,
+    has_other_saver: bool = False,
+) -> int | None:
     """Raise `CheckpointError` if another rank finds another newest step than this one.
 
     A program that does not take the newest step may choose one that all ranks have. Then it is an
     error only that one rank finds steps and another none.
+
+    `has_other_saver` says that another job may save while the ranks arrive here one after the
+    other. If they are on one host, return the step that the first has found. That serves only
+    their first restore, since not every rank need take part in the later ones.
     """
     distributed = get_torch_distributed()
     if may_be_bytes and distributed is None:
-        return  # Ranks that do not train together may save their bytes each at its own pace.
+        return None  # Ranks that do not train together may save their bytes each at its own pace.
     path = catalog.path
-    store = None if path in _settled_paths else _find_store()
+    if path in _settled_paths:
+        return None
+    store = _find_store()
+    follows_first_rank = has_other_saver and store is None and identify_saver().world > 1
+    if follows_first_rank:
+        store = group_store.find_store(_COMPARING)
     if store is None:
-        return
+        return None
     rank = identify_saver().rank if distributed is None else distributed.get_rank()
     deadline = time.monotonic() + _PATIENCE_S
     subject = f"another rank to find the same checkpoint in {path}"
@@ -83,17 +99,20 @@ def check_ranks_agree(catalog: Catalog, *, takes_newest: bool, may_be_bytes: boo
                 note = store.compare_set(_make_key(path), _own_notes.get(path, ""), own_note)
                 is_saved_by_these_ranks = store.check([_make_key(path, f"save of {own.step}")])
             except _STORE_ERRORS:
-                return  # The process that has served the store has ended.
+                return None  # The process that has served the store has ended.
 
             first = _NewestStep(*json.loads(note))
+            if follows_first_rank:
+                _settled_paths.add(path)
+                return first.step if first.step in catalog.list_state_steps() else None
             if first == own:
                 _own_notes[path] = own_note
-                return
+                return None
             if first.step == own.step or is_saved_by_these_ranks:
                 _settled_paths.add(path)
-                return
+                return None
             if not takes_newest and None not in (first.step, own.step):
-                return
+                return None
             if time.monotonic() > deadline:
                 raise CheckpointError(
                     f"the ranks would go on from different checkpoints: in {path}, "
@@ -101,25 +120,6 @@ def check_ranks_agree(catalog: Catalog, *, takes_newest: bool, may_be_bytes: boo
                     "share, or S3. If the folder is shared, name a step that all ranks have"
                 )
             time.sleep(_POLL_INTERVAL_S)
-
-
-def follow_first_rank(catalog: Catalog) -> int | None:
-    """Return the newest step as the first rank of one host found it, or None if that is unknown.
-
-    Another job may save while the ranks arrive here one after the other. This serves only their
-    first restore, since not every rank need take part in the later ones.
-    """
-    is_on_one_host = _find_store() is None and identify_saver().world > 1
-    store = group_store.find_store(_COMPARING) if is_on_one_host else None
-    if store is None or catalog.path in _settled_paths:
-        return None
-    _settled_paths.add(catalog.path)
-    steps = catalog.list_state_steps()
-    key = _make_key(catalog.path, "first restore")
-    with suppress(*_STORE_ERRORS):
-        first_step = int(store.compare_set(key, "", str(max(steps, default=-1))))
-        return first_step if first_step in steps else None
-    return None
 
 
 def note_save(path: str, step: int) -> None:

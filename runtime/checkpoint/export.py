@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterable, Mapping
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -26,6 +27,11 @@ log = logging.getLogger(__name__)
 _WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
 _DDP_PREFIX = "module."
+_PREFERRED_FILES = {
+    "pytorch_model.bin": ("model.safetensors", "model.safetensors.index.json"),
+    "adapter_model.bin": ("adapter_model.safetensors",),
+}
+"""By the name of a file of torch, the files beside it that transformers and peft look for first."""
 
 
 class KeySelection(NamedTuple):
@@ -107,6 +113,16 @@ class Export:
                 torch.save(value, file)
             except RuntimeError as error:  # This is how torch tells of a full disk.
                 raise CheckpointError(f"cannot write {path}: {error}") from None
+
+        folder, name = os.path.split(path)
+        for preferred in _PREFERRED_FILES.get(name, ()):
+            if os.path.exists(os.path.join(folder, preferred)):
+                log.warning(
+                    "from_pretrained loads %s and not %s: remove the former if it is outdated, or "
+                    "export to safetensors",
+                    os.path.join(folder, preferred),
+                    name,
+                )
 
     # Choosing tensors
 

@@ -320,10 +320,11 @@ class CheckpointManager:
         read_built_settings(state, is_new=True)
         self._wait_for_state_saves()
         step = _check_optional_step(step)
-        chosen_step = step
-        if step is None and claims.prepare_to_restore(self._store):
-            chosen_step = agreement.follow_first_rank(self._catalog)
-        agreement.check_ranks_agree(self._catalog, takes_newest=step is None)
+        has_other_saver = step is None and claims.prepare_to_restore(self._store)
+        agreed_step = agreement.agree_on_step(
+            self._catalog, takes_newest=step is None, has_other_saver=has_other_saver
+        )
+        chosen_step = agreed_step if step is None else step
         rank, world = self._get_rank_and_world()
         with waits.Wait(lambda: [OpenWait("other", "the restore of a checkpoint")]):
             state = self._catalog.restore(state, chosen_step, rank, world)
@@ -398,7 +399,7 @@ class CheckpointManager:
         step = _check_optional_step(step)
         series = Series(self._store, find_roles=find_shared_folder_roles)
         catalog = Catalog(series, self._path)
-        agreement.check_ranks_agree(catalog, takes_newest=step is None)
+        agreement.agree_on_step(catalog, takes_newest=step is None)
         if step is None:
             step = catalog.find_newest_state()
         rank, world = self._get_rank_and_world()
@@ -588,7 +589,7 @@ class CheckpointManager:
 
     def _load_bytes(self, step: int | None) -> bytes:
         self._check_claim()
-        agreement.check_ranks_agree(self._catalog, takes_newest=step is None, may_be_bytes=True)
+        agreement.agree_on_step(self._catalog, takes_newest=step is None, may_be_bytes=True)
         if step == 0:
             self._catalog.warn_of_later_steps()
         data = self._catalog.load(step)
@@ -605,7 +606,7 @@ class CheckpointManager:
 
     def _list_steps(self) -> list[int]:
         wait_for_earlier_saves(self._path)
-        agreement.check_ranks_agree(self._catalog, takes_newest=False, may_be_bytes=True)
+        agreement.agree_on_step(self._catalog, takes_newest=False, may_be_bytes=True)
         return self._catalog.list_steps()
 
     def _wait_for_state_saves(self) -> None:

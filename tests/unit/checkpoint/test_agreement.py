@@ -85,12 +85,12 @@ def test_ranks_of_one_host_take_one_step_beside_a_job_that_saves(become, monkeyp
     monkeypatch.setattr(agreement.group_store, "find_store", lambda _: store)
     monkeypatch.setattr(agreement, "identify_saver", lambda: SimpleNamespace(world=2))
     steps = [5]
-    catalog = SimpleNamespace(path="shared", list_state_steps=lambda: steps)
+    catalog = SimpleNamespace(path="shared", list_steps=steps.copy, list_state_steps=steps.copy)
     for rank in (0, 1):
         become(rank, "shared")
-        assert agreement.follow_first_rank(catalog) == 5
+        assert agreement.agree_on_step(catalog, takes_newest=True, has_other_saver=True) == 5
         steps.append(6 + rank)
-    assert agreement.follow_first_rank(catalog) is None
+    assert agreement.agree_on_step(catalog, takes_newest=True, has_other_saver=True) is None
 
 
 def test_a_step_may_be_saved_between_two_looks(become):
@@ -141,7 +141,7 @@ async def join_gang(monkeypatch, tmp_path):
 
 async def compare(checkpoints):
     """Do what `restore` does first."""
-    await asyncio.to_thread(agreement.check_ranks_agree, checkpoints._catalog, takes_newest=True)
+    await asyncio.to_thread(agreement.agree_on_step, checkpoints._catalog, takes_newest=True)
 
 
 @pytest.mark.may_block

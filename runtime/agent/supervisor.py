@@ -476,13 +476,13 @@ class Supervisor(aio.Service):
 
     def _kill_overdue_worker(self, name: str, limit_s: float) -> None:
         """Kill a worker that has not stopped in time. Warn if an option could give it more time."""
-        options = {
-            self._assignment.drain_timeout_s: "--drain-timeout",
-            self._assignment.shutdown_timeout_s: "--shutdown-timeout",
+        limits_s = {
+            "--drain-timeout": self._assignment.drain_timeout_s,
+            "--shutdown-timeout": self._assignment.shutdown_timeout_s,
         }
-        if limit_s in options and name in self._processes:
-            option = options[limit_s]
-            warning = f"{name} has not stopped within {limit_s:g} s ({option}) and is killed"
+        options = " or ".join(option for option in limits_s if limits_s[option] == limit_s)
+        if options and name in self._processes:
+            warning = f"{name} has not stopped within {limit_s:g} s ({options}) and is killed"
             spec = self._processes[name].spec
             if spec.info.world_size > 1 and spec.job.roles[spec.info.role].kind == "elastic":
                 warning += (

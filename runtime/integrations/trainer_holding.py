@@ -28,6 +28,7 @@ from runtime.base import private_names
 from runtime.base.local_shards import is_sharded
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.checkpoint.random_state import read_generators, restore_generators
+from runtime.control.commits.events import TRAINER_HELD_FOLDER
 from runtime.errors import CheckpointError, MisuseError, join_names
 from runtime.integrations.trainer_order import EpochGenerators
 from runtime.integrations.trainer_resume import (
@@ -44,9 +45,6 @@ from runtime.integrations.trainer_weights import find_resumed_checkpoint
 from runtime.storage.folder import FolderStore
 
 log = logging.getLogger(__name__)
-
-_FOLDER_NAME = "_held"
-"""Trainer rotates all that is named `checkpoint-*`, and uploads all else but `_*` to the Hub."""
 
 _NOTES_FORMAT = 1
 """The number of the layout of a held step."""
@@ -67,7 +65,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._folder = Path(trainer.args.output_dir, _FOLDER_NAME)
+        self._folder = Path(trainer.args.output_dir, TRAINER_HELD_FOLDER)
         self._checkpoints = CheckpointManager(self._folder, "local", keep_last_n=1)
         self._interval: int | None = None
         self._last_step = 0
@@ -310,7 +308,7 @@ def start_holding(trainer: Any, interval: int, epoch_generators: EpochGenerators
 
 def open_held_folder(output_dir: str | os.PathLike[str]) -> FolderStore:
     """Return the folder of the held steps. Its claim stands for all of `output_dir`."""
-    return FolderStore(os.path.abspath(os.path.join(output_dir, _FOLDER_NAME)))
+    return FolderStore(os.path.abspath(os.path.join(output_dir, TRAINER_HELD_FOLDER)))
 
 
 def _refuse_what_cannot_be_held(trainer: Any) -> None:

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from runtime.control.state_machine import Event
 
+TRAINER_HELD_FOLDER = "_held"
+"""The folder in the `output_dir` of transformers' Trainer to which held steps are written.
+
+Trainer rotates all that is named `checkpoint-*`, and uploads all else but `_*` to the Hub.
+"""
+
 
 class RankExited(Event, tag="rank exited"):
     """The process of a rank has ended, so it begins no more saves. The membership emits this."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from runtime.control.commits.events import (
+    TRAINER_HELD_FOLDER,
     HeldStepChosen,
     HeldStepEnded,
     HeldStepsLost,
@@ -47,9 +48,11 @@ def record_held_steps(job: JobState, event: HeldStepChosen | HeldStepEnded | Hel
     """Remember what has become of a role's held steps, and say so unless the job's box will."""
     save = job.last_saves.setdefault(event.role, LastSave())
     fallback = "the last written step"
-    if event.path:
-        fallback += f" in {event.path}"
-    if save.step is not None and event.path in ("", save.path):
+    # Trainer resumes from its own checkpoints too, whose steps are not known here.
+    folder = event.path.removesuffix(f"/{TRAINER_HELD_FOLDER}")
+    if folder:
+        fallback += f" in {folder}"
+    if save.step is not None and folder in ("", save.path):
         fallback += f", {save.step}"
     loss = f"{event.role} loses its held steps and falls back to {fallback}"
 

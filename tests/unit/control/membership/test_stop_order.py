@@ -135,6 +135,11 @@ def make_held_commit(path):
     [
         ([CHOSEN, *make_held_commit("/policy")], 0, "wrote step 7 from memory to /policy"),
         ([CHOSEN], 1, "the job has ended before step 7 was written"),
+        (
+            [HeldStepChosen("trainer", "/out/_held", 7)],
+            1,
+            "step in /out: the job has ended before step 7 was written",
+        ),
         ([CHOSEN, UNWRITTEN], 1, "step 7 could not be written: disk full"),
         ([CHOSEN, UNWRITTEN, *make_held_commit("/critic")], 1, "disk full"),
         ([CHOSEN, UNWRITTEN, *make_held_commit("/policy")], 0, "to /policy"),

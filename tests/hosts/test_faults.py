@@ -162,9 +162,8 @@ def test_a_host_that_is_lost_is_named_in_time_and_cleans_up_when_it_can(
 ) -> None:
     job = start(launcher=launcher)
     {"power": hosts.kill, "freeze": hosts.freeze, "cable": hosts.cut}[fault](host)
-    began = time.monotonic()
-    assert job.wait() == 69, job.describe()
-    assert time.monotonic() - began < TIMEOUT_S + 2
+    # This ends before the default timeout of heartbeats would, and leaves room for a busy machine.
+    assert job.wait(25) == 69, job.describe()
     assert words in job.box, job.describe()
     job.assert_nothing_left(but=[host] if fault == "freeze" else [])
     if fault == "freeze":

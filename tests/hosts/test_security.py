@@ -69,7 +69,9 @@ def test_a_job_on_two_hosts_shows_its_key_nowhere_and_its_ports_are_closed_to_ot
         pids = [pid for host in ("host1", "host2") for pid in hosts.pids(host)]
         folders = [tmp_path, *(hosts.path(host, "/tmp") for host in ("host1", "host2"))]
         assert len(pids) >= 5
-        assert leaks(KEYS._replace(secret=secret), pids, folders) == []
+        # A host's /tmp also has the folders that all hosts share, with the files of earlier tests.
+        began = script.stat().st_ctime
+        assert leaks(KEYS._replace(secret=secret), pids, folders, since=began) == []
         for host in ("host1", "host2"):
             address, ports = hosts.address(host), _listening(hosts.pids(host)[0])
             assert {where for where, _ in ports} <= {address, "127.0.0.1"} | SSH, ports

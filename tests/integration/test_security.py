@@ -346,8 +346,11 @@ def test_no_key_is_in_an_argument_an_environment_or_a_file_that_others_can_read(
     assert len(found_by_us) == 2
 
 
-def leaks(keys: Security, pids: list[int], folders: list[Path]) -> list[str]:
-    """Where the secret key stands that it should not, in any way of writing it."""
+def leaks(keys: Security, pids: list[int], folders: list[Path], since: float = 0) -> list[str]:
+    """Where the secret key stands that it should not, in any way of writing it.
+
+    Of the files in `folders`, only those are read that have changed at the time `since` or later.
+    """
     secret = keys.secret
     texts = (secret, secret.hex().encode(), z85.encode(secret), base64.b64encode(secret)[:40])
     everybody = 0o044
@@ -360,8 +363,9 @@ def leaks(keys: Security, pids: list[int], folders: list[Path]) -> list[str]:
         with contextlib.suppress(
             FileNotFoundError
         ):  # other tests write and remove files there, too
-            mode = path.stat().st_mode
-            if stat.S_ISREG(mode) and mode & readers:
+            status = path.stat()
+            is_recent = status.st_ctime >= since or path.name in ("cmdline", "environ")
+            if stat.S_ISREG(status.st_mode) and status.st_mode & readers and is_recent:
                 text = path.read_bytes()
                 found += [str(path)] if any(way in text for way in texts) else []
     return found

@@ -38,8 +38,7 @@ from runtime.plan.worker_env import (
     ROLE_LABEL_VARIABLE,
     VIRTUAL_LOCAL_RANK_VARIABLE,
 )
-from runtime.processes.child import NUMA_BINDING_VARIABLE
-from runtime.processes.tunables import READ_AT_START
+from runtime.processes.tunables import NUMA_BINDING_VARIABLE, READ_AT_START
 
 if TYPE_CHECKING:
     from runtime.launcher.ssh import DialSettings

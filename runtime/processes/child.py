@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from runtime.base import program, pythons, syscalls
 from runtime.processes import exit_handlers, family, proctable, spawn, titles
+from runtime.processes.tunables import NUMA_BINDING_VARIABLE
 
 _PR_SET_PTRACER = 0x59616D61
 _VERSION_CHECK_CODE = (
@@ -40,9 +41,6 @@ _RANDOM_GENERATORS = (
     ("datasets.fingerprint", "fingerprint_rng"),  # It names the cache files of `Dataset.map`.
 )
 """The module and the name of each generator that the default preloads seed at their import."""
-
-NUMA_BINDING_VARIABLE = "RUNTIME_NUMA_BINDING"
-"""The variable in which the mode of `--numa-binding` reaches the workers."""
 
 
 class ChildSpec(NamedTuple):

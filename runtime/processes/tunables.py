@@ -10,6 +10,9 @@ from collections.abc import Mapping
 
 NAME = "GLIBC_TUNABLES"
 
+NUMA_BINDING_VARIABLE = "RUNTIME_NUMA_BINDING"
+"""The variable in which the mode of `--numa-binding` reaches the workers (`numa.py`)."""
+
 READ_AT_START = ("PYTHON", "LD_", "MALLOC_", NAME)
 """The prefixes of variables that only take effect when the loader and the interpreter start."""
 

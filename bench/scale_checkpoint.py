@@ -25,10 +25,11 @@ import torch
 from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from runtime.base.local_shards import LocalShard
-from runtime.checkpoint import CheckpointManager, manifests, writer
-from runtime.checkpoint.blobs import seal
-from runtime.checkpoint.layout import name_part, name_parts_folder
+from runtime.base.tensors.local_shards import LocalShard
+from runtime.checkpoint import CheckpointManager, writer
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.blobs import seal
+from runtime.checkpoint.format.layout import name_part, name_parts_folder
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.tensors import shard_of
 from runtime.storage.folder import FolderStore

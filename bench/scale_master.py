@@ -31,8 +31,8 @@ from runtime.control.membership import messages as membership
 from runtime.control.messages import Envelope, ExplainWait, Heartbeat, ListWaits
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Fail, Reply
-from runtime.control.weights import messages as weights
 from runtime.plan.job_setup import HostDescription, JobSettings, RoleDescription
+from runtime.weights.control import messages as weights
 
 RANKS_PER_HOST = 8
 _FIRST_AGENT = "@agent-0.0"

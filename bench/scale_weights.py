@@ -19,11 +19,11 @@ from types import SimpleNamespace
 
 import msgspec
 
-from runtime.base.geometry import Box
-from runtime.weights import layouts
-from runtime.weights.kept_plans import KeptPlans
-from runtime.weights.layouts import TensorLayout
+from runtime.base.tensors.geometry import Box
 from runtime.weights.messages import Offer
+from runtime.weights.planning import layouts
+from runtime.weights.planning.layouts import TensorLayout
+from runtime.weights.receive.kept_plans import KeptPlans
 
 SHAPE = (2048, 4096)
 MODES = {

@@ -68,7 +68,7 @@ def main() -> None:
     figures = {"step, ms": 1000 * step_s}
     if is_watched:
         # This comes after the steps, so that both sides have the same modules while they train.
-        from runtime.agent.slow_ranks import WINDOW_S
+        from runtime.agent.inspection.slow_ranks import WINDOW_S
 
         reading_s = time_recorder_reading(watcher)
         figures["step, ms"] *= 1 + reading_s / WINDOW_S

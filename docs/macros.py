@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 from runtime import cli
-from runtime.launcher.help import format_full_help
+from runtime.launcher.command_line.help import format_full_help
 
 
 def define_env(env) -> None:

@@ -108,7 +108,7 @@ if TYPE_CHECKING:
     from runtime.datasets import ShardedDataset as ShardedDataset
     from runtime.datasets import ShardIterator as ShardIterator
     from runtime.datasets import patch_dataloader as patch_dataloader
-    from runtime.datasets.offload import DataLoaderIter as DataLoaderIter
+    from runtime.datasets.prefetch.offload import DataLoaderIter as DataLoaderIter
     from runtime.datasets.shares import ShardManager as ShardManager
     from runtime.errors import ArgumentError as ArgumentError
     from runtime.errors import BarrierBroken as BarrierBroken
@@ -264,7 +264,7 @@ _EXPORTS = LazyExports(
             "ShardedDataset",
             "patch_dataloader",
         ],
-        "runtime.datasets.offload": ["DataLoaderIter"],
+        "runtime.datasets.prefetch.offload": ["DataLoaderIter"],
         "runtime.datasets.shares": ["ShardManager"],
         "runtime.errors": [
             "ArgumentError",

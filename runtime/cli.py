@@ -1,6 +1,6 @@
 """Parses the command line of `peer-runtime`, and runs the chosen command.
 
-`launch` has its own parser (`launch.py`). The commands about jobs are in `launcher/commands.py`.
+`launch` has its own parser (`launch.py`). The commands about jobs are in `commands/commands.py`.
 
 The exit code is 0 for success, 1 if the job does not exist or cannot be reached, 2 for a mistake on
 the command line, and 130 after Ctrl-C.
@@ -20,9 +20,9 @@ from runtime.base import ray_path
 from runtime.base.checks import parse_size
 from runtime.base.version import VERSION
 from runtime.check import flags as check_flags
+from runtime.commands import commands, completion, why_command
 from runtime.errors import RuntimeFault
-from runtime.launcher import commands, completion, why_command
-from runtime.launcher.flags import FLAGS_BY_NAME
+from runtime.launcher.command_line.flags import FLAGS_BY_NAME
 from runtime.processes import spawn
 from runtime.status import logfiles
 from runtime.status.report import get_own_command
@@ -209,7 +209,7 @@ def _add_stack_command(subparsers: _Subparsers) -> None:
 
 
 async def _run_stack_command(arguments: argparse.Namespace) -> int:
-    from runtime.launcher.stack_command import show_stacks
+    from runtime.commands.stack_command import show_stacks
 
     return await show_stacks(arguments)
 
@@ -252,7 +252,7 @@ def _add_restart_command(subparsers: _Subparsers) -> None:
 
 
 async def _run_restart_command(arguments: argparse.Namespace) -> int:
-    from runtime.launcher.restart_command import restart_roles
+    from runtime.commands.restart_command import restart_roles
 
     return await restart_roles(arguments)
 

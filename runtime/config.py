@@ -15,8 +15,8 @@ from typing import Any
 from runtime.base.checks import parse_choice, parse_int
 from runtime.base.logs import LogSpec
 from runtime.base.pickles import pickle_by_public_name
-from runtime.base.textfile import read_text
-from runtime.base.toml import parse_toml
+from runtime.base.text.textfile import read_text
+from runtime.base.text.toml import parse_toml
 from runtime.errors import ConfigError, suggest_name
 
 DEFAULT_FILE = "runtime.toml"

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Literal, get_args
 
 from runtime.base.checks import parse_choice, parse_memory_limit
-from runtime.base.toml import format_value, parse_toml
+from runtime.base.text.toml import format_value, parse_toml
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec, Kind, Policy, Resource, Restart, RoleSpec
 from runtime.job.entry_text import ENTRY_FORMS, parse_entry

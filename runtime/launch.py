@@ -52,7 +52,7 @@ from collections.abc import Callable, Sequence  # noqa: E402
 from typing import TYPE_CHECKING, NoReturn  # noqa: E402
 
 if TYPE_CHECKING:
-    from runtime.launcher.options import LaunchOptions
+    from runtime.launcher.command_line.options import LaunchOptions
     from runtime.plan.plan import Facts
     from runtime.processes.spawn import LocalAgent
 
@@ -125,13 +125,13 @@ def _launch(
     from dataclasses import replace
 
     from runtime.launcher import slurm, slurm_step
+    from runtime.launcher.display.terminal import add_terminal_to_options, run_in_terminal
     from runtime.launcher.facts import gather_facts
     from runtime.launcher.run import Launcher
-    from runtime.launcher.terminal import add_terminal_to_options, run_in_terminal
 
     options = _parse_or_hand_over(argv)
     if options.help:
-        from runtime.launcher.help import format_full_help, format_short_help
+        from runtime.launcher.command_line.help import format_full_help, format_short_help
 
         format_help = format_full_help if options.help == "full" else format_short_help
         _print(format_help(_get_command_name()))
@@ -180,13 +180,13 @@ def _launch(
 def _parse_or_hand_over(argv: Sequence[str]) -> LaunchOptions:
     """Parse the command line. A line that only torch's torchrun can run goes to that command."""
     from runtime.errors import ConfigError
-    from runtime.launcher.options import parse_options
+    from runtime.launcher.command_line.options import parse_options
 
     try:
         return parse_options(argv, os.environ)
     except ConfigError as refusal:
         if argv and argv[0] == "--as-torchrun":
-            from runtime.launcher.torchrun_fallback import hand_over, is_left_to_torch
+            from runtime.launcher.command_line.torchrun_fallback import hand_over, is_left_to_torch
 
             if is_left_to_torch(argv[1:], os.environ):
                 _discard_prestarted_agent()
@@ -197,7 +197,7 @@ def _parse_or_hand_over(argv: Sequence[str]) -> LaunchOptions:
 def _announce_and_add_ray_job(options: LaunchOptions) -> LaunchOptions:
     """Say that the program gets our `ray`, and return `options` with the job that runs it."""
     from runtime.base import ray_path
-    from runtime.launcher.ray_job import add_ray_job_to_options
+    from runtime.launcher.command_line.ray_job import add_ray_job_to_options
 
     sys.stderr.write(ray_path.ANNOUNCEMENT)
     return add_ray_job_to_options(options)

@@ -19,16 +19,16 @@ from typing import Any
 from msgspec import structs
 
 from runtime.agent import peer_messages
-from runtime.agent.gpu_usage import GpuMeter
-from runtime.agent.long_waits import LongWaitLister
-from runtime.agent.monitor import HangMonitor
+from runtime.agent.inspection.gpu_usage import GpuMeter
+from runtime.agent.inspection.long_waits import LongWaitLister
+from runtime.agent.inspection.monitor import HangMonitor
 from runtime.agent.session import ControlAccess
-from runtime.agent.starting import make_basic_spec
-from runtime.agent.supervisor import Supervisor
-from runtime.base import aio
+from runtime.agent.supervision.starting import make_basic_spec
+from runtime.agent.supervision.supervisor import Supervisor
+from runtime.base.concurrency import aio
 from runtime.base.messages import Payload, decode, encode, get_tag
 from runtime.base.version import VERSION, describe_mismatch
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.failures import STOPPED
 from runtime.control.membership.messages import (

@@ -26,11 +26,13 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from runtime.agent.checkpoints.saves import Saves
 from runtime.agent.exits import read_exit_status
 from runtime.agent.history import HostHistory
-from runtime.agent.inspected import InspectedWorker
-from runtime.agent.inspector import HostInspector
-from runtime.agent.job_looks import JobInspector
+from runtime.agent.inspection.inspected import InspectedWorker
+from runtime.agent.inspection.inspector import HostInspector
+from runtime.agent.inspection.job_looks import JobInspector
+from runtime.agent.inspection.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.messages import (
     AgentEvent,
     DrainingEvent,
@@ -39,13 +41,11 @@ from runtime.agent.messages import (
     ReadyEvent,
     VerdictEvent,
 )
-from runtime.agent.monitor import HangMonitor, MonitorOutlets
-from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, ControlAccess
-from runtime.agent.starting import create_arena, make_basic_spec
-from runtime.agent.time_limits import enforce_time_limits
-from runtime.base import aio
-from runtime.calls.directory import PeerAddress
+from runtime.agent.supervision.starting import create_arena, make_basic_spec
+from runtime.agent.supervision.time_limits import enforce_time_limits
+from runtime.base.concurrency import aio
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.membership.messages import (
     DesiredState,
@@ -61,7 +61,7 @@ from runtime.processes import proctable, spawn
 from runtime.processes.jobdir import locate_arena_socket, locate_spec_file
 from runtime.processes.spawn import ExitStatus
 from runtime.processes.watch import ExitWatcher
-from runtime.status.event_log import EventLog
+from runtime.status.history.event_log import EventLog
 from runtime.status.progress import read_steps
 from runtime.transport.unix_listener import UnixListener
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from runtime.base.messages import Payload, encode
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import RuntimeFault
 from runtime.transport.address import Address

@@ -18,7 +18,8 @@ from runtime.agent.messages import AgentEvent, MessageEvent
 from runtime.agent.non_finite import NonFiniteAnnouncer
 from runtime.agent.reports import ReportRecorder
 from runtime.agent.session import AgentSession
-from runtime.base import aio, gpu
+from runtime.base import gpu
+from runtime.base.concurrency import aio
 from runtime.calls.endpoint import Endpoint
 from runtime.control.events import MasterElected
 from runtime.control.failures import Death
@@ -29,10 +30,10 @@ from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
-from runtime.status.event_log import EventLog, JobEvent
-from runtime.status.history_files import HistoryFiles, locate_history_files, name_agent
+from runtime.status.history.event_log import EventLog, JobEvent
+from runtime.status.history.history_files import HistoryFiles, locate_history_files, name_agent
+from runtime.status.history.time_ledger import TimeLedger, find_gpu_claims
 from runtime.status.report import Outcome, describe_cause, describe_restart
-from runtime.status.time_ledger import TimeLedger, find_gpu_claims
 
 _CLOCK_METHOD = "agent.read_job_clock"
 _CLOCK_TIMEOUT_S = 2.0

@@ -7,9 +7,9 @@ import logging
 import math
 from collections.abc import Callable
 
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.processes.disks import run_on_disk
-from runtime.status import history_files
+from runtime.status.history import history_files
 
 logger = logging.getLogger(__name__)
 

@@ -21,8 +21,8 @@ import msgspec
 from runtime.base.messages import Message
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.membership.records import JobNode
-from runtime.processes.ptys import TerminalSize
-from runtime.processes.streams import OpenRows
+from runtime.processes.stdio.ptys import TerminalSize
+from runtime.processes.stdio.streams import OpenRows
 from runtime.status.report import Outcome
 
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.base.messages import decode, encode
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import RuntimeFault
-from runtime.status.event_log import JobEvent
-from runtime.status.non_finite import fold_non_finite_events
+from runtime.status.history.event_log import JobEvent
+from runtime.status.history.non_finite import fold_non_finite_events
 
 _ANNOUNCE_METHOD = "agent.announce_non_finite"
 _ANNOUNCE_TIMEOUT_S = 0.5

@@ -1,9 +1,9 @@
 """Take the agent's part in finding the addresses at which the hosts reach each other.
 
 The first host listens on all its addresses, and the others connect to them. The launcher directs
-this (`launcher/addresses.py`) and gives all of them a secret. Its first half is the challenge, and
-its second half the response. So a stranger gets no byte, and neither an echo server nor another
-machine with the same address is mistaken for the first host.
+this (`launcher/connections/addresses.py`) and gives all of them a secret. Its first half is the
+challenge, and its second half the response. So a stranger gets no byte, and neither an echo server
+nor another machine with the same address is mistaken for the first host.
 """
 
 from __future__ import annotations

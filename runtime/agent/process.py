@@ -20,20 +20,20 @@ from functools import partial
 
 from runtime.agent import adopted, death_notice, messages
 from runtime.agent.admin_server import AdminServer, make_welcome
+from runtime.agent.checkpoints.saves import Saves
 from runtime.agent.history import HostHistory, make_end_event, make_event_log
-from runtime.agent.inspector import HostInspector
-from runtime.agent.job_looks import JobInspector
+from runtime.agent.inspection.inspector import HostInspector
+from runtime.agent.inspection.job_looks import JobInspector
+from runtime.agent.inspection.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.launcher_connection import LauncherConnection
 from runtime.agent.messages import EndEvent, RefusedEvent
-from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.open_files import OpenFileWatch
 from runtime.agent.record import RecordKeeper
-from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, UndecidedEnd, list_local_failures
-from runtime.agent.supervisor import Supervisor, SupervisorOutlets
-from runtime.base import aio
+from runtime.agent.supervision.supervisor import Supervisor, SupervisorOutlets
+from runtime.base.concurrency import aio
 from runtime.base.logs import LogSpec, configure_logging
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.events import AgentJoined, MasterElected, VotersChanged
 from runtime.control.failures import Death
@@ -51,11 +51,11 @@ from runtime.plan.assignment import Assignment
 from runtime.processes import child, lease, proctable, reaper, spawn, titles, zygote
 from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
-from runtime.processes.output import Outputs
 from runtime.processes.ports import refuse_taken_port
 from runtime.processes.starter import Starter
+from runtime.processes.stdio.output import Outputs
 from runtime.status import jobs
-from runtime.status.event_log import EventLog
+from runtime.status.history.event_log import EventLog
 from runtime.status.outcome import build_outcome, store_outcome
 from runtime.status.report import Outcome
 from runtime.transport.host import HostTransport

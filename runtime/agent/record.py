@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.control.client import Ask
 from runtime.control.directory import LookUpName, RegisterName
 from runtime.control.membership.messages import GetMembershipStatus

@@ -29,10 +29,10 @@ from typing import Any
 
 from runtime.agent import applicants
 from runtime.agent.applicants import Applicant
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.base.messages import Payload, decode, encode
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import ConfigError, RendezvousError, RuntimeFault, WireError
 from runtime.plan.assignment import Assignment

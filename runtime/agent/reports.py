@@ -11,11 +11,11 @@ import logging
 from collections.abc import Callable
 
 from runtime.agent.non_finite import NonFiniteAnnouncer
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.status.event_log import EventLog
-from runtime.status.metric_history import MetricHistory
-from runtime.status.non_finite import make_non_finite_event
+from runtime.status.history.event_log import EventLog
+from runtime.status.history.metric_history import MetricHistory
+from runtime.status.history.non_finite import make_non_finite_event
 from runtime.status.progress import ProgressReader
 
 logger = logging.getLogger(__name__)

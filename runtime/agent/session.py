@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from runtime.agent import death_notice
+from runtime.agent.checkpoints.saves import Saves
 from runtime.agent.messages import (
     HoldCommand,
     HostGoneCommand,
@@ -23,10 +24,9 @@ from runtime.agent.messages import (
     LeaveCommand,
     StopCommand,
 )
-from runtime.agent.saves import Saves
-from runtime.base.aio import Service, wait_at_most
+from runtime.base.concurrency.aio import Service, wait_at_most
 from runtime.base.messages import AnswerT, decode, encode, get_tag
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import Ask, ControlClient, NextMaster, WaitForNextMaster
 from runtime.control.events import MasterElected, ProcessLost

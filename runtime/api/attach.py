@@ -16,13 +16,13 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 
-from runtime.base import futures
-from runtime.base.loop_thread import LoopThread
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.calls import context
 from runtime.errors import Closed, MisuseError, RuntimeFault
-from runtime.launcher.admin_client import AdminConnection, connect_admin
-from runtime.launcher.host_search import find_admin_host
-from runtime.launcher.job_client import wait_until_gone
+from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
+from runtime.launcher.admin.host_search import find_admin_host
+from runtime.launcher.admin.job_client import wait_until_gone
 from runtime.plan import by_value
 from runtime.plan.hostinfo import find_source_address
 from runtime.plan.worker_spec import WorkerSpec

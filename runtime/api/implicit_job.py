@@ -15,11 +15,11 @@ from typing import Any
 
 from runtime.agent import peer_messages
 from runtime.api import run
-from runtime.base import program
 from runtime.base.logs import warn_once
 from runtime.base.messages import AnswerT, Request, decode_answer, encode
+from runtime.base.user_program import program
 from runtime.calls import context
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.control.membership.records import JobNode
 from runtime.control.public import run_with_client
 from runtime.errors import MisuseError, join_names

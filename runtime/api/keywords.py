@@ -10,8 +10,8 @@ from typing import Any
 from runtime.errors import ConfigError, suggest_name
 from runtime.job.validation import raise_problems
 from runtime.launcher import per_node, slurm
-from runtime.launcher.flags import FLAGS_BY_NAME, Flag
-from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_options
+from runtime.launcher.command_line.flags import FLAGS_BY_NAME, Flag
+from runtime.launcher.command_line.options import PER_ROLE_FLAGS, LaunchOptions, parse_options
 
 _OPTIONS_WITHOUT_KEYWORD = (
     "help",

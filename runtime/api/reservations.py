@@ -1,6 +1,6 @@
 """Reserve room for temporary roles, and ask what the job's hosts have free.
 
-`control/membership/reservations.py` is the master's side.
+`control/membership/scheduling/reservations.py` is the master's side.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from typing import Any
 
 from runtime.api.builder import JobBuilder
 from runtime.base import waits
-from runtime.base.start_variables import VariableChanges
+from runtime.base.user_program.start_variables import VariableChanges
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval

@@ -1,8 +1,8 @@
 """Start jobs and attach to them from Python, and control them through a `Run`.
 
 A `Run` joins three parts. `start.py` runs the launcher, if this program owns the job. `attach.py`
-makes the program a peer that can call workers. `launcher/job_client.py` asks for status and logs,
-as it does for the commands.
+makes the program a peer that can call workers. `launcher/admin/job_client.py` asks for status and
+logs, as it does for the commands.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import Any, Self, TypeVar
 
 from runtime.api.attach import AttachedProgram
 from runtime.api.start import STOP_REASON, BackgroundLaunch
-from runtime.base import program
-from runtime.base.loop_thread import LoopThread
+from runtime.base.concurrency.loop_thread import LoopThread
+from runtime.base.user_program import program
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
@@ -40,7 +40,7 @@ from runtime.errors import (
     suggest_name,
 )
 from runtime.job import JobSpec, OpenJob
-from runtime.launcher import job_client
+from runtime.launcher.admin import job_client
 from runtime.status import report
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.logprint import LogPrinter

@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any
 
 from runtime.api.keywords import parse_keywords
-from runtime.base import futures, program
-from runtime.base.loop_thread import LoopThread
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.loop_thread import LoopThread
+from runtime.base.user_program import program
 from runtime.control.failures import STOPPED, USAGE
 from runtime.errors import ConfigError, MisuseError, RuntimeFault
 from runtime.job import JobSpec

@@ -9,8 +9,8 @@ import shlex
 from dataclasses import fields
 
 from runtime.errors import ConfigError
-from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
-from runtime.launcher.options import LaunchOptions, parse_options
+from runtime.launcher.command_line.foreign_flags import REASON_BY_IGNORED_FLAG
+from runtime.launcher.command_line.options import LaunchOptions, parse_options
 
 logger = logging.getLogger(__name__)
 

@@ -18,14 +18,14 @@ from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 from runtime.api import temporary_roles
 from runtime.api.roles import remove_role
 from runtime.as_ray import cancellation, options, session
+from runtime.as_ray.calling.method_streams import SPLIT_METHOD, MethodStream
+from runtime.as_ray.calling.results import CallResults, create_results
 from runtime.as_ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError
-from runtime.as_ray.method_streams import SPLIT_METHOD, MethodStream
 from runtime.as_ray.object_ref import ObjectRef, make_failed_reference, unwrap_arguments
 from runtime.as_ray.refusals import refuse
-from runtime.as_ray.results import CallResults, create_results
 from runtime.as_ray.separate_arguments import separate_arguments
 from runtime.as_ray.signatures import MethodOutline
-from runtime.base.futures import SafeFuture
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.calls import sharing
 from runtime.calls.actor import RoleActor
 from runtime.calls.future import Future

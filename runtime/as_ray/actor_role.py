@@ -25,10 +25,11 @@ from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import ProgramSettings, RaySession
 from runtime.as_ray.signatures import READY_METHOD
 from runtime.base import pythons
-from runtime.base.start_variables import apply_changes
-from runtime.base.threads import run_on_thread
-from runtime.calls import peer_loop, sharing
+from runtime.base.concurrency.threads import run_on_thread
+from runtime.base.user_program.start_variables import apply_changes
+from runtime.calls import sharing
 from runtime.calls.future import Future
+from runtime.calls.loops import peer_loop
 from runtime.calls.references.arguments import list_direct_futures
 from runtime.control.membership.messages import RemoveRole
 from runtime.control.membership.records import CPU

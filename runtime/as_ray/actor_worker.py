@@ -21,20 +21,22 @@ from functools import partial
 from typing import Any
 
 from runtime.api.roles import remove_role
-from runtime.as_ray import failures, method_streams, session, signatures, values
+from runtime.as_ray import failures, session, signatures, values
 from runtime.as_ray.actor_class import outline_actor
 from runtime.as_ray.actor_handle import ActorHandle
 from runtime.as_ray.actor_role import ActorSetup
+from runtime.as_ray.calling import method_streams
 from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.object_ref import ObjectRef
-from runtime.base import futures, program
-from runtime.base.program import can_run_exit_steps
-from runtime.calls import user_loop
-from runtime.calls.callee import OUTLIVES_CALLER
-from runtime.calls.execution import LIMIT_NAME
-from runtime.calls.handler_context import get_current_call
+from runtime.base.concurrency import futures
+from runtime.base.user_program import program
+from runtime.base.user_program.program import can_run_exit_steps
+from runtime.calls.handlers.handler_context import get_current_call
+from runtime.calls.loops import user_loop
 from runtime.calls.method import RpcOptions
-from runtime.calls.stream_producer import KEEPS_TURN
+from runtime.calls.serving.callee import OUTLIVES_CALLER
+from runtime.calls.serving.execution import LIMIT_NAME
+from runtime.calls.serving.stream_producer import KEEPS_TURN
 from runtime.errors import RuntimeFault
 from runtime.worker import finalization
 from runtime.worker.hosted_object import HostedObject

@@ -15,13 +15,13 @@ from typing import Any
 
 from runtime.as_ray.refusals import refuse
 from runtime.calls import context
+from runtime.calls.calling.routes import Target
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.handler_context import current_handler, get_current_call
+from runtime.calls.handlers.handler_context import current_handler, get_current_call
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.calls.references.borrowed import BorrowedFuture
-from runtime.calls.routes import Target
 from runtime.errors import Closed
 from runtime.wire.codec import encode_arguments
 

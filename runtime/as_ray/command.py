@@ -26,7 +26,7 @@ from runtime.as_ray import env_vars, hosts, session
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import SUBMITTED_VARIABLE, RuntimeEnv, check_types
 from runtime.base import ray_path
-from runtime.base.phrases import format_count
+from runtime.base.text.phrases import format_count
 from runtime.control.membership.reservation_messages import HostSummary
 from runtime.errors import RuntimeFault
 from runtime.processes import child, titles

@@ -8,7 +8,7 @@ import traceback
 from typing import Any
 
 from runtime.as_ray import exceptions
-from runtime.base.program import PACKAGE_FOLDER
+from runtime.base.user_program.program import PACKAGE_FOLDER
 from runtime.errors import (
     Closed,
     MisuseError,

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from runtime.as_ray import failures
 from runtime.as_ray.exceptions import RaySystemError
-from runtime.base.threads import ElasticThreadPool
+from runtime.base.concurrency.threads import ElasticThreadPool
 from runtime.calls import sharing
 from runtime.calls.future import Future
 from runtime.errors import MisuseError

@@ -13,7 +13,8 @@ from runtime.as_ray import hosts, session
 from runtime.as_ray.exceptions import TaskUnschedulableError
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.as_ray.refusals import refuse
-from runtime.calls import peer_loop, sharing
+from runtime.calls import sharing
+from runtime.calls.loops import peer_loop
 from runtime.control.membership.reservation_messages import ReservationSummary, WaitForReservation
 from runtime.control.public import get_client
 from runtime.errors import Closed, MisuseError, NameTakenError, RuntimeFault, Timeout

@@ -11,15 +11,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
 from runtime.as_ray import placement, session
+from runtime.as_ray.calling.results import create_results
 from runtime.as_ray.object_ref import unwrap_arguments
 from runtime.as_ray.options import TASK_OPTIONS, override_options
 from runtime.as_ray.refusals import refuse
-from runtime.as_ray.results import create_results
 from runtime.as_ray.separate_arguments import separate_arguments
 from runtime.as_ray.signatures import CallSignature
 from runtime.as_ray.task_functions import FunctionStore, StoredFunction
-from runtime.as_ray.task_runner import TaskHeader
-from runtime.as_ray.task_scheduler import SubmittedTask, get_scheduler
+from runtime.as_ray.tasks.task_runner import TaskHeader
+from runtime.as_ray.tasks.task_scheduler import SubmittedTask, get_scheduler
 from runtime.calls import sharing, submit
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.references.arguments import list_direct_futures

@@ -14,7 +14,7 @@ from runtime.as_ray.placement_groups import get_current_placement_group
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnvDict
 from runtime.as_ray.session import RaySession
-from runtime.calls.handler_context import current_handler
+from runtime.calls.handlers.handler_context import current_handler
 from runtime.worker.identity import current_worker
 
 

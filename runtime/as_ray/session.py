@@ -20,7 +20,7 @@ from runtime.as_ray import cancellation, options, program_python
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnv, read_submitted
 from runtime.base import ray_path
-from runtime.base.start_variables import VariableChanges
+from runtime.base.user_program.start_variables import VariableChanges
 from runtime.calls import context
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value

@@ -11,7 +11,7 @@ from runtime.as_ray import cancellation, session
 from runtime.as_ray.exceptions import GetTimeoutError
 from runtime.as_ray.object_ref import ObjectRef, Waitable
 from runtime.as_ray.refusals import refuse
-from runtime.base import futures
+from runtime.base.concurrency import futures
 from runtime.calls import sharing
 from runtime.errors import MisuseError
 

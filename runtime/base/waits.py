@@ -44,7 +44,7 @@ WarningFilter = Callable[["Wait", Callable[[], None]], None]
 """Takes a long wait and the function that logs its warning, which it calls later or never."""
 
 current_handler: ContextVar[Any] = ContextVar("runtime_rpc_handler", default=None)
-"""The `calls.incoming.IncomingCall` whose handler this code runs in. This layer lies below that."""
+"""The `IncomingCall` whose handler this code runs in. This layer lies below that of calls."""
 
 _followed_threads: ContextVar[tuple[int, ...]] = ContextVar("runtime_followed_threads", default=())
 """The threads for which `list_awaited_in_background` is under way."""

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context, role_owners, submit
+from runtime.calls.discovery.locator import PING
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.locator import PING
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
 from runtime.calls.signatures import calls_one
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from runtime.calls.directory import Directory
+from runtime.calls.discovery.directory import Directory
 from runtime.calls.method import set_export_listener
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo
@@ -128,7 +128,7 @@ def fetch_roles(needed_role: str) -> Mapping[str, list[ActorInfo]]:
     is_known = needed_role in context.directory.roles()
     if not is_known and context.control and not context.endpoint.mailbox.is_loop_thread():
         # This imports asyncio, which a script may never need.
-        from runtime.calls.peer_loop import run_blocking
+        from runtime.calls.loops.peer_loop import run_blocking
 
         refresh = context.control.refresh()
         run_blocking(refresh, context.loop, "looking up a role", "`await asyncio.to_thread(...)`")

@@ -17,32 +17,33 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from runtime.base import limits
-from runtime.base.aio import Service
-from runtime.base.running_loop import find_running_loop
-from runtime.base.threads import SyncRunner, ThreadRunner
-from runtime.calls import backpressure, user_loop
-from runtime.calls.balancer import CallBalancer
-from runtime.calls.callee import Callee
-from runtime.calls.caller import Caller, LinkSettings
-from runtime.calls.decoding import AnswerDecoder
-from runtime.calls.directory import Directory, PeerAddress
-from runtime.calls.execution import ExecutionSettings
-from runtime.calls.fence import Fence
-from runtime.calls.first_results import FirstResults
+from runtime.base.concurrency.aio import Service
+from runtime.base.concurrency.running_loop import find_running_loop
+from runtime.base.concurrency.threads import SyncRunner, ThreadRunner
+from runtime.calls.calling import backpressure
+from runtime.calls.calling.balancer import CallBalancer
+from runtime.calls.calling.caller import Caller, LinkSettings
+from runtime.calls.calling.decoding import AnswerDecoder
+from runtime.calls.calling.routes import Target
+from runtime.calls.discovery.directory import Directory, PeerAddress
+from runtime.calls.discovery.fence import Fence
+from runtime.calls.discovery.locator import PING, Locator
 from runtime.calls.gpu_staging import PayloadStager
-from runtime.calls.handler_context import current_handler
-from runtime.calls.locator import PING, Locator
+from runtime.calls.handlers.handler_context import current_handler
+from runtime.calls.handlers.method_table import MethodTable
+from runtime.calls.handlers.readiness import Readiness
 from runtime.calls.loopback import Loopback
-from runtime.calls.mailbox import Mailbox
+from runtime.calls.loops import user_loop
+from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.method import find_rpc_methods, get_rpc_options
-from runtime.calls.method_table import MethodTable
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions
-from runtime.calls.readiness import Readiness
 from runtime.calls.references.exchange import FutureExchange
 from runtime.calls.references.messages import OWNER_METHOD
 from runtime.calls.references.owner import FutureOwner
-from runtime.calls.relay import RELAY, Relay
-from runtime.calls.routes import Target
+from runtime.calls.serving.callee import Callee
+from runtime.calls.serving.execution import ExecutionSettings
+from runtime.calls.serving.first_results import FirstResults
+from runtime.calls.serving.relay import RELAY, Relay
 from runtime.errors import Full, MisuseError, WireError
 from runtime.transport.base import Link, Record, TrafficClass, Transport
 from runtime.wire import codec, messages

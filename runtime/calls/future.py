@@ -24,11 +24,11 @@ from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
 
 from runtime.base import gpu, waits
-from runtime.base.futures import SafeFuture, cancel_all
-from runtime.calls.handler_context import current_handler
-from runtime.calls.mailbox import Mailbox
+from runtime.base.concurrency.futures import SafeFuture, cancel_all
+from runtime.calls.handlers.handler_context import current_handler
+from runtime.calls.loops.mailbox import Mailbox
+from runtime.calls.loops.peer_loop import build_refusal
 from runtime.calls.outgoing import OutgoingCall
-from runtime.calls.peer_loop import build_refusal
 from runtime.errors import Closed, RuntimeFault, Timeout
 from runtime.wire import carried
 

@@ -12,8 +12,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, cast
 
-from runtime.base.running_loop import find_running_loop
-from runtime.base.threads import ThreadRunner
+from runtime.base.concurrency.running_loop import find_running_loop
+from runtime.base.concurrency.threads import ThreadRunner
 from runtime.errors import MisuseError
 from runtime.wire.codec import Encoded
 from runtime.wire.frames import Buffer

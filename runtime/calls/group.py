@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, overload
 from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import batch, context, submit
 from runtime.calls.actor import RoleActor, raise_missing_attribute
-from runtime.calls.affinity import Affinity
-from runtime.calls.balanced_call import BalancedCall
-from runtime.calls.broadcast import Broadcast
+from runtime.calls.calling.affinity import Affinity
+from runtime.calls.discovery.locator import PING
 from runtime.calls.future import Future
-from runtime.calls.gather import GroupAnswers, build_group_error
-from runtime.calls.locator import PING
+from runtime.calls.group_calls.balanced_call import BalancedCall
+from runtime.calls.group_calls.broadcast import Broadcast
+from runtime.calls.group_calls.gather import GroupAnswers, build_group_error
+from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.method import get_rpc_name
 from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, OutgoingCall
-from runtime.calls.peer_loop import refuse_blocking
 from runtime.calls.sequence import FutureSequence, PieceResult, make_piece_settler
 from runtime.calls.signatures import calls_all, calls_one
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource

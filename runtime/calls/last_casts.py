@@ -9,9 +9,9 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from runtime.calls.caller import Caller
+from runtime.calls.calling.caller import Caller
+from runtime.calls.discovery.locator import PING
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.locator import PING
 from runtime.calls.method import is_internal
 from runtime.errors import RuntimeFault
 from runtime.wire import codec, messages

@@ -14,10 +14,10 @@ from typing import Any, TypeVar, cast
 
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
-from runtime.calls.directory import Directory
+from runtime.calls.discovery.directory import Directory
 from runtime.calls.endpoint import Endpoint
+from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.method import find_rpc_methods, is_generator_function
-from runtime.calls.peer_loop import refuse_blocking
 from runtime.errors import MisuseError, NotExposedError, suggest_name
 from runtime.job import ActorInfo
 

@@ -14,13 +14,13 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast, overload
 
-from runtime.base.futures import cancel_all
+from runtime.base.concurrency.futures import cancel_all
 from runtime.calls import batch
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, SharedAwaitable
-from runtime.calls.gather import build_group_error
+from runtime.calls.group_calls.gather import build_group_error
+from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.outgoing import AnswerCallback, OutgoingCall
-from runtime.calls.peer_loop import refuse_blocking
 from runtime.calls.stream_consumer import CallStream, StreamBuffer
 from runtime.errors import CallGroupError, MisuseError
 from runtime.job import ActorInfo

@@ -9,10 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from runtime.base import waits
-from runtime.calls import context, peer_loop
+from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.future import shield as shield
 from runtime.calls.gpu_staging import is_in_event_loop
+from runtime.calls.loops import peer_loop
 from runtime.calls.references import arguments
 from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.calls.references.ledger import Reference

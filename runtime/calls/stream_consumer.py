@@ -19,12 +19,12 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from runtime.calls import role_owners, submit
-from runtime.calls.awaited import list_awaited_calls
+from runtime.calls.calling.awaited import list_awaited_calls
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, exit_if_orphaned
+from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.outgoing import OutgoingCall, measure_size
-from runtime.calls.peer_loop import refuse_blocking
-from runtime.calls.stream_producer import MAX_UNFETCHED_BYTES, NEXT_ITEMS_METHOD
+from runtime.calls.serving.stream_producer import MAX_UNFETCHED_BYTES, NEXT_ITEMS_METHOD
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.wire import codec, messages
 

@@ -17,8 +17,8 @@ from runtime.base.annotations import read_signature
 from runtime.calls import batch, context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
+from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.method import StubBase
-from runtime.calls.peer_loop import refuse_blocking
 from runtime.calls.sequence import FutureSequence
 from runtime.errors import MisuseError, suggest_name
 

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 from runtime.base import limits
 from runtime.base.checks import check_int, check_seconds
-from runtime.calls.awaited import list_awaited_calls
-from runtime.calls.caller import Caller
+from runtime.calls.calling.awaited import list_awaited_calls
+from runtime.calls.calling.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.gpu_staging import is_in_event_loop
-from runtime.calls.handler_context import current_handler
+from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.method import StubBase, get_rpc_name
 from runtime.calls.outgoing import AnswerCallback, CallOptions, OutgoingCall, measure_size
 from runtime.calls.references import enclosed

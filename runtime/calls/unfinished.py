@@ -6,11 +6,11 @@ import asyncio
 import logging
 from collections.abc import Collection
 
-from runtime.base import program
+from runtime.base.user_program import program
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import OutgoingCall
-from runtime.calls.relay import RELAY
+from runtime.calls.serving.relay import RELAY
 from runtime.errors import PeerLostError, join_names
 from runtime.wire import messages
 

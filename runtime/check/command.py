@@ -19,10 +19,10 @@ from runtime.check.flags import read_launch_options
 from runtime.check.judging import has_failed, judge
 from runtime.check.records import Finding, Survey
 from runtime.check.survey import Surveyor
+from runtime.commands.commands import print_line, print_notice
 from runtime.config import read_config
 from runtime.errors import ConfigError
 from runtime.launcher import slurm
-from runtime.launcher.commands import print_line, print_notice
 from runtime.launcher.facts import gather_facts
 from runtime.storage.paths import is_url, resolve_address
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from runtime.base.checks import parse_seconds
-from runtime.launcher.flags import FLAGS_BY_NAME
-from runtime.launcher.options import LaunchOptions, parse_options
+from runtime.launcher.command_line.flags import FLAGS_BY_NAME
+from runtime.launcher.command_line.options import LaunchOptions, parse_options
 
 _DEFAULT_STEP_TIMEOUT_S = 30.0
 _LAUNCH_FLAGS = (

@@ -14,9 +14,9 @@ from runtime.check.records import CheckJobRecord, CheckStep, StepResult
 from runtime.config import GROUP_LIMIT_VARIABLE
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
-from runtime.launcher.dial import compute_longest_dial_s
-from runtime.launcher.link import HostsFailed
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.connections.dial import compute_longest_dial_s
+from runtime.launcher.connections.link import HostsFailed
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
 from runtime.plan.plan import Facts, Host

@@ -13,9 +13,9 @@ from dataclasses import replace
 from runtime.check import jobs
 from runtime.check.records import HostRecord, Survey, Versions
 from runtime.config import read_config
-from runtime.launcher.dial import HOSTS_AT_ONCE, survey_hosts
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.connections.dial import HOSTS_AT_ONCE, survey_hosts
 from runtime.launcher.host_selection import choose_hosts
-from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings
 from runtime.plan.plan import Facts, Host
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
-from runtime.base.phrases import format_count
+from runtime.base.text.phrases import format_count
 from runtime.check.records import Check, Finding, Status
 
 _MAX_ROWS_PER_STATUS = 4

@@ -13,8 +13,9 @@ Begin with `manager.py`, which has the public class.
     saving a state     snapshot lays it out, and lone_shards checks what one rank saves alone.
                        staging copies it into shared memory, which memory.py keeps. The writer
                        process stores it as blobs, and manifests commits the step. A held step
-                       goes to a writer only when the ranks have ended (`agent/saves.py`),
-                       and divergence keeps one with NaN from being written
+                       goes to a writer only when the ranks have ended
+                       (`agent/checkpoints/saves.py`), and divergence keeps one with NaN from being
+                       written
     saves in progress  background_saves (of this process), earlier_saves (of dead trainers),
                        identity (which rank this process is)
     a saved step       index reads its nodes, summaries says which ranks hold which chunks,
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
     from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
     from runtime.checkpoint.random_state import RandomState as RandomState
-    from runtime.checkpoint.staging import SaveHandle as SaveHandle
+    from runtime.checkpoint.save.staging import SaveHandle as SaveHandle
     from runtime.storage.backends import LocalBackend as LocalBackend
     from runtime.storage.backends import S3Backend as S3Backend
     from runtime.storage.backends import StorageBackend as StorageBackend
@@ -60,7 +61,7 @@ _EXPORTS = LazyExports(
         ],
         "runtime.checkpoint.manager": ["CheckpointManager"],
         "runtime.checkpoint.random_state": ["RandomState"],
-        "runtime.checkpoint.staging": ["SaveHandle"],
+        "runtime.checkpoint.save.staging": ["SaveHandle"],
         "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
     },
 )

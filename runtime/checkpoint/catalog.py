@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from runtime.base.logs import warn_once
-from runtime.checkpoint import manifests
-from runtime.checkpoint.draws import warn_of_repeated_draws
-from runtime.checkpoint.layout import PARTS_FOLDER_NAME, name_manifest
-from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.layout import PARTS_FOLDER_NAME, name_manifest
+from runtime.checkpoint.format.saved import SavedStep
+from runtime.checkpoint.restore.draws import warn_of_repeated_draws
+from runtime.checkpoint.restore.settings import describe_changes, read_built_settings
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.settings import describe_changes, read_built_settings
 from runtime.errors import CheckpointCorrupt, CheckpointError
 
 log = logging.getLogger(__name__)
@@ -142,7 +142,7 @@ class Catalog:
 
     def _restore_step(self, target: Any, rank: int, world: int, step: int) -> Any:
         """Restore one step. If it is damaged, the error says that it was deleted, or what to do."""
-        from runtime.checkpoint.restoring import StateRestorer  # This imports numpy.
+        from runtime.checkpoint.restore.restoring import StateRestorer  # This imports numpy.
 
         with self.use_store(f"restore step {step}") as store:
             try:

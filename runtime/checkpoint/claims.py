@@ -21,7 +21,7 @@ import msgspec
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context
-from runtime.checkpoint import manifests
+from runtime.checkpoint.format import manifests
 from runtime.errors import CheckpointError
 from runtime.processes import proctable
 from runtime.processes.jobdir import locate_stop_note

@@ -15,8 +15,8 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from runtime import config
-from runtime.checkpoint import layout, manifests
 from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.format import layout, manifests
 from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError

@@ -38,19 +38,20 @@ from torch.distributed.checkpoint.planner import (
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from runtime.base.geometry import Box
-from runtime.base.local_shards import LocalShard, is_sharded
-from runtime.checkpoint import lone_shards, manifests
-from runtime.checkpoint.blobs import make_room_for_table, seal
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.local_shards import LocalShard, is_sharded
 from runtime.checkpoint.catalog import Catalog
-from runtime.checkpoint.devices import LiveValue
-from runtime.checkpoint.index import DICTS, INDEX, Path, open_node
-from runtime.checkpoint.layout import name_part, name_parts_folder
-from runtime.checkpoint.restoring import StateRestorer
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.blobs import make_room_for_table, seal
+from runtime.checkpoint.format.index import DICTS, INDEX, Path, open_node
+from runtime.checkpoint.format.layout import name_part, name_parts_folder
+from runtime.checkpoint.restore.devices import LiveValue
+from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.role_folders import Roles, open_role_folder
+from runtime.checkpoint.save import lone_shards
+from runtime.checkpoint.save.staging import dcp_writers, get_stager, list_steps_in_progress
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.staging import dcp_writers, get_stager, list_steps_in_progress
 from runtime.checkpoint.tensors import shard_of
 from runtime.errors import CheckpointError, MisuseError
 from runtime.storage.paths import open_store

@@ -10,16 +10,16 @@ from typing import Any, NamedTuple
 
 import torch
 
-from runtime.base.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
+from runtime.base.tensors.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
 from runtime.checkpoint import safetensors_files
 from runtime.checkpoint.catalog import Catalog
-from runtime.checkpoint.devices import LiveValue
-from runtime.checkpoint.index import DICTS, Path, format_path, open_node, walk
+from runtime.checkpoint.format.index import DICTS, Path, format_path, open_node, walk
+from runtime.checkpoint.format.saved import SavedStep, SavedTensor
 from runtime.checkpoint.output import replace_atomically
-from runtime.checkpoint.reading import read_whole
-from runtime.checkpoint.restoring import StateRestorer
+from runtime.checkpoint.restore.devices import LiveValue
+from runtime.checkpoint.restore.reading import read_whole
+from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.safetensors_files import LazyTensor
-from runtime.checkpoint.saved import SavedStep, SavedTensor
 from runtime.errors import CheckpointError, MisuseError, join_names
 
 log = logging.getLogger(__name__)

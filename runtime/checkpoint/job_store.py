@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from runtime.checkpoint.identity import SaverIdentity
-from runtime.checkpoint.staging import ask_agent
+from runtime.checkpoint.save.staging import ask_agent
 from runtime.control.kv import GetKey, PutAnswer, PutKey, StoredValue
 from runtime.errors import WireError
 

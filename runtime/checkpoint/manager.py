@@ -21,38 +21,31 @@ from typing import Any, ClassVar, Literal, TypeVar
 
 from runtime import config
 from runtime.base import ranks, waits
-from runtime.base.aio import signal_first_done
 from runtime.base.checks import check_int, encode_metadata
-from runtime.base.exit_delay import delay_exit
-from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.concurrency.aio import signal_first_done
+from runtime.base.concurrency.futures import SafeFuture, wait_for_all
+from runtime.base.concurrency.serial import SerialExecutor
 from runtime.base.logs import warn_once
 from runtime.base.pickles import pickle_by_public_name
-from runtime.base.serial import SerialExecutor
+from runtime.base.user_program.exit_delay import delay_exit
 from runtime.base.wait_records import OpenWait
-from runtime.calls import context, peer_loop
+from runtime.calls import context
 from runtime.calls.identity import get_torch_distributed
-from runtime.checkpoint import (
-    agreement,
-    background_saves,
-    claims,
-    commands,
-    compress,
-    lone_shards,
-    stale_copies,
-)
+from runtime.calls.loops import peer_loop
+from runtime.checkpoint import agreement, claims, commands, compress, stale_copies
 from runtime.checkpoint.catalog import Catalog, RestoredStep
-from runtime.checkpoint.draws import describe_draws
-from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
     find_folder_roles,
     find_other_saving_actor,
     find_shared_folder_roles,
     identify_saver,
 )
+from runtime.checkpoint.restore.draws import describe_draws
+from runtime.checkpoint.restore.settings import read_built_settings, read_settings_in_effect
 from runtime.checkpoint.role_folders import warn_of_folders_of_ranks
-from runtime.checkpoint.series import Series
-from runtime.checkpoint.settings import read_built_settings, read_settings_in_effect
-from runtime.checkpoint.staging import (
+from runtime.checkpoint.save import background_saves, lone_shards
+from runtime.checkpoint.save.earlier_saves import wait_for_earlier_saves
+from runtime.checkpoint.save.staging import (
     SaveHandle,
     SaveOptions,
     SaveResult,
@@ -60,6 +53,7 @@ from runtime.checkpoint.staging import (
     get_stager,
     make_held_handle,
 )
+from runtime.checkpoint.series import Series
 from runtime.control.commits.messages import describe_save_wait
 from runtime.errors import MisuseError, Timeout
 from runtime.storage.backends import StorageBackend, attach_own_lease

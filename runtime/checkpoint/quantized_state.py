@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runtime.base.local_shards import is_sharded, is_tensor, locate_tiles, unwrap_subclasses
-from runtime.checkpoint.index import SCALARS, MisfitError, Path, format_path
+from runtime.base.tensors.local_shards import is_sharded, is_tensor, locate_tiles, unwrap_subclasses
+from runtime.checkpoint.format.index import SCALARS, MisfitError, Path, format_path
 from runtime.checkpoint.tensors import list_parts
 
 RECIPE = "tensor recipe"

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from runtime.checkpoint import retention
 from runtime.checkpoint.compress import compress, decompress
-from runtime.checkpoint.layout import (
+from runtime.checkpoint.format.layout import (
     DIGEST_SUFFIX,
     CheckpointFile,
     format_digest_file,
@@ -28,7 +28,7 @@ from runtime.checkpoint.layout import (
     read_digests,
     read_generation,
 )
-from runtime.checkpoint.manifests import warn_if_cleanup_fails
+from runtime.checkpoint.format.manifests import warn_if_cleanup_fails
 from runtime.checkpoint.role_folders import Roles, open_role_folder
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from runtime.storage.store import StagedFile, Store, is_old, map_small_reads, put

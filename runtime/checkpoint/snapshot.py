@@ -22,7 +22,8 @@ import numpy as np
 
 from runtime.base import gpu
 from runtime.base.imports import get_imported
-from runtime.base.local_shards import (
+from runtime.base.private_names import Feature
+from runtime.base.tensors.local_shards import (
     WRAPPED_MODULE_ATTRIBUTES,
     LocalShard,
     ShardFinder,
@@ -31,11 +32,10 @@ from runtime.base.local_shards import (
     is_tensor,
     is_torch_instance,
 )
-from runtime.base.private_names import Feature
-from runtime.base.tensor_names import name_dtype
+from runtime.base.tensors.tensor_names import name_dtype
 from runtime.checkpoint import quantized_state
-from runtime.checkpoint.blobs import compute_stored_size
-from runtime.checkpoint.index import INDEX, LOCATED, Path, format_path
+from runtime.checkpoint.format.blobs import compute_stored_size
+from runtime.checkpoint.format.index import INDEX, LOCATED, Path, format_path
 from runtime.checkpoint.tensors import list_parts
 from runtime.errors import MisuseError
 

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any
 
-from runtime.base import fsdp_groups
-from runtime.base.local_shards import is_torch_instance
-from runtime.checkpoint.index import MisfitError, Path, format_path
+from runtime.base.tensors import fsdp_groups
+from runtime.base.tensors.local_shards import is_torch_instance
+from runtime.checkpoint.format.index import MisfitError, Path, format_path
 
 log = logging.getLogger(__name__)
 

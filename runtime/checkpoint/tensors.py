@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from runtime.base.local_shards import (
+from runtime.base.tensors.local_shards import (
     LocalShard,
     find_local_shard,
     is_sharded,
     is_wrapper,
     unwrap_subclasses,
 )
-from runtime.checkpoint.index import Path, format_path
+from runtime.checkpoint.format.index import Path, format_path
 
 
 def shard_of(tensor: Any, path: Path, *, warns: bool = True) -> LocalShard:

@@ -1,7 +1,8 @@
 """Write one rank's part of a save from shared memory, in a process that does not import torch.
 
 The process inherits the memory of its first save. Its standard input is a socket to its parent:
-the agent, or outside of a job the trainer. `agent/save_messages.py` declares what they exchange.
+the agent, or outside of a job the trainer. `agent/checkpoints/save_messages.py` declares what they
+exchange.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, cast
 
-from runtime.agent.save_messages import (
+from runtime.agent.checkpoints.save_messages import (
     PartDurable,
     SaveEnded,
     SaveOrder,
@@ -29,12 +30,13 @@ from runtime.agent.save_messages import (
     unpack_line,
 )
 from runtime.base.messages import AnswerT, find_answer_type
-from runtime.checkpoint import claims, manifests
-from runtime.checkpoint.blobs import make_room_for_table, seal, strip_table
-from runtime.checkpoint.index import INDEX
-from runtime.checkpoint.layout import name_part, name_parts_folder
+from runtime.checkpoint import claims
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.blobs import make_room_for_table, seal, strip_table
+from runtime.checkpoint.format.index import INDEX
+from runtime.checkpoint.format.layout import name_part, name_parts_folder
+from runtime.checkpoint.format.summaries import summarize_index
 from runtime.checkpoint.role_folders import open_role_folder
-from runtime.checkpoint.summaries import summarize_index
 from runtime.control.commits.messages import (
     BeginSave,
     GetSaveOutcome,
@@ -221,7 +223,9 @@ class PartWriter:
     def _write_until_outcome(self, report: Callable[[PartDurable], object]) -> SaveOutcome:
         """Do each stage of the save, until the commit state machine answers with the outcome."""
         if self._order.is_held:
-            from runtime.checkpoint.divergence import refuse_diverged_state  # This imports numpy.
+            from runtime.checkpoint.save.divergence import (
+                refuse_diverged_state,  # This imports numpy.
+            )
 
             refuse_diverged_state(self._memory, self._order.blobs)
         self._prepare_store()

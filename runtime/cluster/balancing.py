@@ -2,7 +2,8 @@
 
 A *target* is a list of ranks that get an item together: one worker, or several tied ones. The load
 of a target is the number of unanswered calls to its first rank. A worker that fails at once has no
-load, so "least_loaded" avoids it by the rule of `calls/failing.py`, as `RoleGroup.call_any` does.
+load, so "least_loaded" avoids it by the rule of `calls/calling/failing.py`, as `RoleGroup.call_any`
+does.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import random
 from collections import Counter
 from typing import Any
 
-from runtime.base.futures import wait_for_any
+from runtime.base.concurrency.futures import wait_for_any
 from runtime.calls.future import Future
 from runtime.cluster.calls import CallPart, GroupCaller
 

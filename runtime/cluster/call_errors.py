@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runtime.calls.gather import is_callee_lost
+from runtime.calls.group_calls.gather import is_callee_lost
 from runtime.cluster import messages
 from runtime.errors import Failure, RemoteError, WorkerFailureError
 

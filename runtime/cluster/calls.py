@@ -17,14 +17,14 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.agent import peer_messages
-from runtime.base import futures
+from runtime.base.concurrency import futures
 from runtime.base.messages import decode_answer, encode
 from runtime.calls import context, submit
-from runtime.calls.awaited import list_awaited_calls
-from runtime.calls.directory import PeerAddress
-from runtime.calls.failing import FailingMembers
+from runtime.calls.calling.awaited import list_awaited_calls
+from runtime.calls.calling.failing import FailingMembers
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
-from runtime.calls.gather import is_callee_lost
+from runtime.calls.group_calls.gather import is_callee_lost
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
 from runtime.cluster.call_errors import build_group_error, describe_error
 from runtime.cluster.lockstep import GroupStep, Lockstep

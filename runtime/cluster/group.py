@@ -13,10 +13,10 @@ from typing import Any, NamedTuple, Self
 from msgspec.structs import asdict
 
 from runtime.api import implicit_job
-from runtime.base import program
 from runtime.base.annotations import read_signature
 from runtime.base.checks import check_choice, check_int, parse_memory_limit
 from runtime.base.pickles import pickle_by_public_name
+from runtime.base.user_program import program
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup

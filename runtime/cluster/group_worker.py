@@ -21,7 +21,8 @@ from runtime.base import gpu, ranks
 from runtime.base.annotations import read_signature
 from runtime.base.imports import get_imported
 from runtime.base.messages import decode, encode
-from runtime.calls import context, user_loop
+from runtime.calls import context
+from runtime.calls.loops import user_loop
 from runtime.calls.method import peer_loop_rpc, runtime_rpc
 from runtime.calls.proxy import export_rpc_method
 from runtime.calls.references.arguments import fetch_values

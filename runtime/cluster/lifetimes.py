@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from runtime.api import implicit_job
-from runtime.base import program
+from runtime.base.user_program import program
 from runtime.calls import role_owners, unfinished
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.supervisor import GroupSupervisor

@@ -20,9 +20,9 @@ from collections.abc import Collection, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from runtime.base.messages import decode
-from runtime.calls import peer_loop
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
+from runtime.calls.loops import peer_loop
 from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.cluster.collectives import CollectiveCounts
 from runtime.cluster.messages import PauseAnswer, StepReport

@@ -9,10 +9,11 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any
 
-from runtime.base import futures, waits
-from runtime.base.aio import signal_first_done
+from runtime.base import waits
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.aio import signal_first_done
 from runtime.calls.future import Future
-from runtime.calls.gather import is_callee_lost
+from runtime.calls.group_calls.gather import is_callee_lost
 from runtime.cluster import lockstep
 from runtime.cluster.call_errors import build_group_error
 from runtime.errors import Failure, Timeout, WorkerFailureError

@@ -5,9 +5,10 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
-from runtime.calls import batch, gather, submit
+from runtime.calls import batch, submit
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
+from runtime.calls.group_calls import gather
 from runtime.calls.method import get_rpc_name
 from runtime.calls.signatures import calls_all
 from runtime.cluster.calls import CallPart, GroupCaller

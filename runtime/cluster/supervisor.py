@@ -19,9 +19,10 @@ from typing import Any, NamedTuple, TypeVar
 from runtime.agent.peer_messages import ReleasePort
 from runtime.api import implicit_job
 from runtime.api.roles import build_add_request, build_hosting_role
-from runtime.base import futures, waits
+from runtime.base import waits
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.messages import decode, encode
-from runtime.base.threads import start_daemon
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import RESERVED_PREFIX

@@ -1,6 +1,6 @@
 """Provide `VirtualCluster`: a program's handle on bundles that the master reserves for it.
 
-The master's side of this is `control/membership/reservations.py`.
+The master's side of this is `control/membership/scheduling/reservations.py`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from numbers import Real
 from typing import Any, Self
 
 from runtime.api import implicit_job
-from runtime.base import program
 from runtime.base.checks import check_int, check_seconds
+from runtime.base.user_program import program
 from runtime.cluster import lifetimes
 from runtime.cluster.bundles import Bundles, PlacementGroup, TiedBundles
 from runtime.control.membership.records import ClusterShape

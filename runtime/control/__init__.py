@@ -3,9 +3,9 @@
 The state lives in pure *state machines* (`state_machine.py`). One agent, the *master*, runs them
 and copies their log to two other agents, one of which takes over if it is lost.
 
-**Where is a dead worker's restart decided?** In `membership/restart.py`. The worker's agent sends
-`ReportExit`, which `membership/state_machine.py` passes there. The decision changes the *desired
-state* of the hosts, for which each agent waits with `GetDesiredState`.
+**Where is a dead worker's restart decided?** In `membership/recovery/restart.py`. The worker's
+agent sends `ReportExit`, which `membership/state_machine.py` passes there. The decision changes the
+*desired state* of the hosts, for which each agent waits with `GetDesiredState`.
 
 The state machines:
 

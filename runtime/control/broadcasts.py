@@ -1,6 +1,6 @@
 """Remember to which actors weights were broadcast, so that a restarted one knows what it lacks.
 
-`calls/lost_weights.py` gives the warning.
+`calls/serving/lost_weights.py` gives the warning.
 """
 
 from __future__ import annotations

@@ -14,10 +14,10 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from runtime.base.aio import Backoff, Service
+from runtime.base.concurrency.aio import Backoff, Service
 from runtime.base.messages import Payload, Request, decode_answer, encode
 from runtime.base.pickles import pickle_by_public_name
-from runtime.calls.directory import PeerAddress, get_actor_name
+from runtime.calls.discovery.directory import PeerAddress, get_actor_name
 from runtime.control.broadcasts import RecordBroadcast
 from runtime.control.directory import ListNames
 from runtime.control.membership.messages import (
@@ -96,7 +96,7 @@ class Ask(Protocol):
 
 
 class ControlClient(Service):
-    """One process's access to the master at `control`. It implements `calls.directory.Directory`.
+    """One process's access to the master at `control`. It implements `Directory`.
 
     `me` is the actor that this process runs. With None, it gets no membership updates. `actors` are
     the job's actors as of the membership's `version`. A request is repeated for

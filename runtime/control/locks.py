@@ -10,7 +10,7 @@ from typing import Any
 
 from runtime.base.messages import AnswerT, Payload, decode, encode
 from runtime.base.wait_records import OpenWait
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.state_machine import (
     CallId,
     ControlRequest,

@@ -11,11 +11,11 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast
+from typing import Any, ClassVar, NamedTuple
 
 from runtime.base.messages import encode
 from runtime.base.wait_records import OpenWait
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.events import AgentJoined, MemberChanged, ProcessLost
 from runtime.control.failures import HOST_UNREACHABLE
 from runtime.control.messages import (
@@ -52,9 +52,6 @@ from runtime.control.state_machine import (
 )
 from runtime.control.summaries import WeightsStatus
 from runtime.errors import RuntimeFault
-
-if TYPE_CHECKING:
-    from runtime.control.weights.state_machine import WeightUpdates
 
 _MAX_SHARED_ANSWERS = 64
 
@@ -240,7 +237,8 @@ class Master:
             case ListWaits():
                 return self.list_waits()
             case ListVersions():
-                weights = cast("WeightUpdates | None", self.plane.state_machines.get("weights"))
+                # This is a `WeightUpdates`, which the control plane's layer may not import.
+                weights: Any = self.plane.state_machines.get("weights")
                 return [] if weights is None else weights.list_versions()
 
     def _run_query(

@@ -63,7 +63,7 @@ first.
 
 _FEATURE_CLASS_NAMES = {
     "shard_leases": "runtime.control.shard_leases.state_machine:ShardLeases",
-    "weights": "runtime.control.weights.state_machine:WeightUpdates",
+    "weights": "runtime.weights.control.state_machine:WeightUpdates",
 }
 """The state machines that only some jobs use. Of the events before its start, such a state machine
 hears only the latest `MemberChanged` of each actor.

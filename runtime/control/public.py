@@ -12,9 +12,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
-from runtime.base import futures, waits
-from runtime.calls import peer_loop
+from runtime.base import waits
+from runtime.base.concurrency import futures
 from runtime.calls.context import get_current
+from runtime.calls.loops import peer_loop
 from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.client import ControlClient, Member
 from runtime.control.kv import DeleteKey, GetKey, PutKey, StoredValue, WatchKey

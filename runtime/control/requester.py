@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from runtime.base import waits
-from runtime.base.aio import Backoff
+from runtime.base.concurrency.aio import Backoff
 from runtime.base.messages import AnswerT, decode, decode_answer, encode
 from runtime.control.messages import (
     Answered,

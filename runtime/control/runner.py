@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from runtime.base.aio import Service
+from runtime.base.concurrency.aio import Service
 from runtime.control.state_machine import CallId, Effect, Fail
 from runtime.errors import RuntimeFault
 

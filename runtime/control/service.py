@@ -13,11 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runtime.base.aio import Service
+from runtime.base.concurrency.aio import Service
 from runtime.base.messages import Message, decode, encode
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.handler_context import get_current_call
+from runtime.calls.handlers.handler_context import get_current_call
 from runtime.control.events import AgentJoined, ProcessLost
 from runtime.control.master import Master
 from runtime.control.messages import (

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from runtime.base import waits
-from runtime.base.aio import Service
+from runtime.base.concurrency.aio import Service
 from runtime.control.client import ControlClient
 from runtime.control.kv import PutKey
 from runtime.errors import Closed, RuntimeFault, VersionConflict

@@ -12,11 +12,11 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from runtime import config
-from runtime.base.aio import background
+from runtime.base.concurrency.aio import background
+from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.logs import warn_once
-from runtime.base.loop_thread import LoopThread
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.messages import Heartbeat

@@ -13,10 +13,12 @@ import weakref
 from concurrent.futures import CancelledError, Future
 from typing import Any, TypeVar
 
-from runtime.base import futures, ranks, waits
+from runtime.base import ranks, waits
+from runtime.base.concurrency import futures
 from runtime.base.messages import decode_answer, encode
-from runtime.calls import context, peer_loop
+from runtime.calls import context
 from runtime.calls.identity import RankIdentity, identify_launched_rank, identify_rank
+from runtime.calls.loops import peer_loop
 from runtime.control.shard_leases.messages import LeaseShard
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import (

@@ -6,8 +6,8 @@ import asyncio
 import logging
 from concurrent.futures import Future
 
-from runtime.base.aio import Service, signal_first_done
-from runtime.base.loop_thread import LoopThread
+from runtime.base.concurrency.aio import Service, signal_first_done
+from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, read_config
 from runtime.control.barrier import Barrier

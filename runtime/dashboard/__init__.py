@@ -1,7 +1,7 @@
 """Serve a read-only web page about one job, on the user's own machine.
 
-The page asks the job as the commands do (`launcher/job_client.py`), so the cluster opens no port.
-Begin with `service.py`, which puts the parts together.
+The page asks the job as the commands do (`launcher/admin/job_client.py`), so the cluster opens no
+port. Begin with `service.py`, which puts the parts together.
 
     starting it           command has `peer-runtime dashboard` and the launcher's `--dashboard`
     HTTP                  server; access decides who may read

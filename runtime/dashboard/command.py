@@ -8,10 +8,10 @@ import signal
 from argparse import Namespace
 from contextlib import closing
 
+from runtime.commands import commands
 from runtime.dashboard.access import choose_token
 from runtime.dashboard.service import Dashboard
 from runtime.errors import ConfigError
-from runtime.launcher import commands
 from runtime.status.records import JobRecord
 from runtime.status.report import get_own_command
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
-from runtime.base.columns import sanitize
+from runtime.base.text.columns import sanitize
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.stack_clues import runs_user_code, sort_by_interest
 from runtime.diagnosis.verdicts import Verdict

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Any
 
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.job import format_actor_name
-from runtime.status.curves import Curve, JobCurves
-from runtime.status.event_log import JobEvent
+from runtime.status.history.curves import Curve, JobCurves
+from runtime.status.history.event_log import JobEvent
 from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
 from runtime.status.report import describe_cause
 

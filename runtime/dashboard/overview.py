@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import QueueLevel
 from runtime.dashboard.usage import UsageDescriber
 from runtime.diagnosis.slow_ranks import describe_slow_rank

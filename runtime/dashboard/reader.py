@@ -14,14 +14,14 @@ from runtime.dashboard.cache import AnswerCache, CachedAnswer
 from runtime.dashboard.overview import JobSnapshot
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import RuntimeFault
-from runtime.launcher import job_client
-from runtime.launcher.host_search import load_learned_hosts
+from runtime.launcher.admin import job_client
+from runtime.launcher.admin.host_search import load_learned_hosts
 from runtime.status import screens
-from runtime.status.event_log import JobEvent
-from runtime.status.explaining import explain_end
+from runtime.status.history.event_log import JobEvent
+from runtime.status.history.explaining import explain_end
+from runtime.status.history.time_shares import describe_times
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob, WorkerStatus
-from runtime.status.time_shares import describe_times
 
 _STATUS_PAUSE_S = 1.5
 _QUEUE_PAUSE_S = 4.0

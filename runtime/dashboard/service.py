@@ -17,15 +17,15 @@ from typing import Any
 
 import msgspec
 
-from runtime.base.loop_thread import LoopThread
-from runtime.base.threads import start_daemon
+from runtime.base.concurrency.loop_thread import LoopThread
+from runtime.base.concurrency.threads import start_daemon
 from runtime.dashboard import history, prometheus
 from runtime.dashboard.cache import CachedAnswer
 from runtime.dashboard.overview import build_overview
 from runtime.dashboard.reader import JobReader
 from runtime.dashboard.server import HttpResponse, PageServer
 from runtime.errors import Closed
-from runtime.launcher.admin_client import LoginPool
+from runtime.launcher.admin.admin_client import LoginPool
 from runtime.status.records import JobRecord
 from runtime.status.screens import to_json_data
 

@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 from runtime.base import waits
-from runtime.base.threads import start_daemon
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.wait_records import OpenWait
 from runtime.dataflow.packets import PICKLE_PROTOCOL, StopSignal
 from runtime.dataflow.queues import Aborted, QueueDescriptor

@@ -22,9 +22,10 @@ from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from runtime.api import implicit_job
-from runtime.base import alarms, gpu, waits
-from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base import gpu, waits
+from runtime.base.concurrency.futures import SafeFuture, wait_for_all
 from runtime.base.pickles import pickle_by_public_name
+from runtime.base.user_program import alarms
 from runtime.base.wait_records import OpenWait
 from runtime.control.membership.messages import ListActors
 from runtime.control.public import ask_sync

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, Protocol
 
 from runtime.base import gpu, waits
 from runtime.base.checks import check_seconds
+from runtime.base.concurrency.threads import ThreadRunner
 from runtime.base.pickles import pickle_by_public_name
-from runtime.base.threads import ThreadRunner
 from runtime.base.wait_records import OpenWait
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted

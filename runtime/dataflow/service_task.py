@@ -18,9 +18,10 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from runtime.base import futures, gpu
-from runtime.base.threads import ThreadRunner
-from runtime.calls.user_loop import UserLoop
+from runtime.base import gpu
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.threads import ThreadRunner
+from runtime.calls.loops.user_loop import UserLoop
 from runtime.dataflow.contexts import ServiceContext
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted

@@ -19,8 +19,8 @@ from types import CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.base import gpu
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.exports import LazyExports
-from runtime.base.threads import start_daemon
 from runtime.dataflow import callables
 from runtime.dataflow.contexts import BaseRuntimeContext
 from runtime.dataflow.packets import Packet, pack, unpack

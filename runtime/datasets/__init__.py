@@ -32,7 +32,7 @@ from runtime.base.exports import LazyExports
 if TYPE_CHECKING:
     from runtime.datasets.iterator import Shard as Shard
     from runtime.datasets.iterator import ShardIterator as ShardIterator
-    from runtime.datasets.offload import patch_dataloader as patch_dataloader
+    from runtime.datasets.prefetch.offload import patch_dataloader as patch_dataloader
     from runtime.datasets.public import ShardedDataset as ShardedDataset
     from runtime.datasets.registry import DatasetRegistry as DatasetRegistry
     from runtime.datasets.registry import ShardAssignment as ShardAssignment
@@ -42,7 +42,7 @@ _EXPORTS = LazyExports(
     __name__,
     {
         "runtime.datasets.iterator": ["Shard", "ShardIterator"],
-        "runtime.datasets.offload": ["patch_dataloader"],
+        "runtime.datasets.prefetch.offload": ["patch_dataloader"],
         "runtime.datasets.public": ["ShardedDataset"],
         "runtime.datasets.registry": ["DatasetRegistry", "ShardAssignment"],
         "runtime.datasets.ring": ["ConsistentHash"],

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from runtime.datasets.files.read_ahead import ReadAhead
 from runtime.datasets.index import Index
 from runtime.datasets.order import EpochOrder, Window
-from runtime.datasets.read_ahead import ReadAhead
 from runtime.datasets.samples import SampleReader
 from runtime.datasets.source import SampleSource
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from runtime.base import ranks
 from runtime.base.checks import check_int
+from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.hashing import stable_hash
 from runtime.base.private_names import Feature
-from runtime.base.running_loop import find_running_loop
 from runtime.calls import context, group_store
 from runtime.calls.identity import identify_rank
 from runtime.control.shard_leases.messages import ClaimDataset, RegisterDataset

@@ -8,10 +8,11 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from runtime.datasets import formats, storage
+from runtime.datasets import formats
 from runtime.datasets.cache.fetching import close_files, load_parts
 from runtime.datasets.cache.folders import Cache
 from runtime.datasets.cache.parts import FileVersion, WholeFile, read_head_and_tail
+from runtime.datasets.files import storage
 from runtime.datasets.formats import json, parquet
 from runtime.datasets.order import EpochOrder
 from runtime.datasets.shares import MAX_SHARDS

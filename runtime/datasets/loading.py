@@ -15,7 +15,7 @@ from runtime.datasets import groups, trainer
 from runtime.datasets.batches import BatchDataset, Collate, collate_as_torch, keep_unchanged
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.dataset import ShardedDataset
-from runtime.datasets.offload import DataLoaderIter, is_dataloader_patched
+from runtime.datasets.prefetch.offload import DataLoaderIter, is_dataloader_patched
 from runtime.datasets.progress import ReadProgress
 from runtime.datasets.stages import MarkedItems
 from runtime.errors import MisuseError

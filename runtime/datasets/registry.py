@@ -32,9 +32,9 @@ from runtime.control.shard_leases.messages import (
 )
 from runtime.control.state_machine import ControlRequest
 from runtime.coordinator.links import ControlLink, JobLink, get_link
-from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_head_and_tail
-from runtime.datasets.finding import DatasetFiles, find_files
+from runtime.datasets.files import storage
+from runtime.datasets.files.finding import DatasetFiles, find_files
 from runtime.datasets.formats import check_options
 from runtime.datasets.index import Index, check_shard_count, digest_content
 from runtime.datasets.order import make_shuffled_order

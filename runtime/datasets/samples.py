@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from runtime.base.serial import SerialExecutor, map_on_threads
+from runtime.base.concurrency.serial import SerialExecutor, map_on_threads
 from runtime.datasets import formats
 from runtime.datasets.cache import fetching, folders
 from runtime.datasets.cache.entries import DamagedEntry

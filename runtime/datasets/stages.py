@@ -14,7 +14,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from runtime.base import gpu, waits
-from runtime.base.threads import start_daemon
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.wait_records import OpenWait
 from runtime.datasets.cursors import ReadTask
 from runtime.datasets.source import SampleSource

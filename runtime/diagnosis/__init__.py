@@ -20,7 +20,8 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
     culprits        whether such a strand is busy or stuck
     guessing        which stack differs from the others, where no wait leads anywhere
 
-The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its decisions to:
+The monitor (`agent/inspection/monitor.py`) asks for verdicts by itself, and leaves its decisions
+to:
 
     role_state      what the control plane knows about a role
     stalls          which roles and workers stand still, and which only wait for others that move

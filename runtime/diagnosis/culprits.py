@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from runtime.base.phrases import format_duration
+from runtime.base.text.phrases import format_duration
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.activity import (
     IDLE_CPU_PERCENT,

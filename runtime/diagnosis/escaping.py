@@ -8,7 +8,7 @@ def escape_for_terminal(text: str) -> str:
 
     That covers control characters, line breaks, marks that change the direction of the text, and
     lone surrogates. Escaping a text twice changes nothing more. For a program's output, whose
-    colours should vanish and not be spelled out, there is `base.columns.sanitize`.
+    colours should vanish and not be spelled out, there is `base.text.columns.sanitize`.
     """
     if text.isprintable():
         return text

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.text.phrases import fold_names, format_duration
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.activity import has_work_of_its_own, measure_own_standstill
 from runtime.diagnosis.collectives import Attendance, describe_input

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from runtime.base.columns import clip, count_columns, wrap
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.text.columns import clip, count_columns, wrap
+from runtime.base.text.phrases import fold_names, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stack_clues import format_place

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.stalls import MIN_LEARNED_LIMIT_S, Stall
 from runtime.diagnosis.verdicts import Verdict, WorkerWait

@@ -19,7 +19,11 @@ _BLOCKING_PATHS = (
     "/multiprocessing/",
     "/concurrent/futures/",
 )
-_EVENT_LOOP_PATHS = ("/asyncio/base_events.py", "/asyncio/runners.py", "/calls/prompt_loop.py")
+_EVENT_LOOP_PATHS = (
+    "/asyncio/base_events.py",
+    "/asyncio/runners.py",
+    "/calls/loops/prompt_loop.py",
+)
 _CHILD_PROCESS_PATHS = (
     "/torch/utils/data/",
     "/multiprocessing/",

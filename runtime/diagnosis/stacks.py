@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby, takewhile
 from typing import Any, NamedTuple
 
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.looks import ChildLook, JobLook, ProcessState, WorkerLook
 from runtime.diagnosis.stack_clues import runs_user_code, sort_by_interest

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.stalls import Announcement, Stall
 from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.text.phrases import fold_names, format_duration
 from runtime.diagnosis.activity import (
     IDLE_CPU_PERCENT,
     is_pulse_stale,

@@ -16,8 +16,8 @@ from typing import Any
 
 from torch.utils.data import dataloader
 
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.private_names import Feature
-from runtime.base.threads import start_daemon
 from runtime.integrations.training import find_caller
 
 log = logging.getLogger(__name__)

@@ -18,10 +18,14 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.utils.data import DataLoader
 
 from runtime.base import private_names
-from runtime.base.futures import is_main_thread
+from runtime.base.concurrency.futures import is_main_thread
 from runtime.calls.identity import get_torch_distributed
 from runtime.checkpoint.random_state import RandomState
-from runtime.checkpoint.settings import describe_changes, keep_ignored_settings, read_settings
+from runtime.checkpoint.restore.settings import (
+    describe_changes,
+    keep_ignored_settings,
+    read_settings,
+)
 from runtime.datasets.trainer import find_progress
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers

@@ -7,7 +7,7 @@ import signal
 from types import FrameType
 from typing import Any
 
-from runtime.base.futures import is_main_thread
+from runtime.base.concurrency.futures import is_main_thread
 from runtime.integrations.training import find_worker
 from runtime.worker.identity import Worker
 from runtime.worker.signals import StopRequest

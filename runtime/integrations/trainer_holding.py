@@ -25,7 +25,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
 from runtime.base import private_names
-from runtime.base.local_shards import is_sharded
+from runtime.base.tensors.local_shards import is_sharded
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.checkpoint.random_state import read_generators, restore_generators
 from runtime.control.commits.events import TRAINER_HELD_FOLDER

@@ -10,8 +10,8 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
-from runtime.base import fsdp_groups
-from runtime.base.local_shards import is_sharded, unwrap_subclasses
+from runtime.base.tensors import fsdp_groups
+from runtime.base.tensors.local_shards import is_sharded, unwrap_subclasses
 from runtime.checkpoint.snapshot import strip_compile_prefix
 from runtime.checkpoint.tensors import list_parts
 

@@ -16,8 +16,8 @@ from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from importlib import import_module
 from typing import Any, Literal
 
-from runtime.base import toml
 from runtime.base.pickles import pickle_by_public_name
+from runtime.base.text import toml
 from runtime.errors import ConfigError
 
 Kind = Literal["elastic", "simple"]

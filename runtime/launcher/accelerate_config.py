@@ -18,8 +18,8 @@ from runtime.base import pythons
 from runtime.errors import ConfigError
 from runtime.job import JobSpec, Restart, RoleSpec
 from runtime.launcher import slurm
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.host_selection import has_named_hosts
-from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import derive_job_name
 from runtime.plan.devices import MASK_VARIABLE
 

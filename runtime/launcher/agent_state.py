@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from runtime.agent.messages import EndEvent, JobCommand, RefusedEvent
-from runtime.launcher.link import AgentLink
+from runtime.launcher.connections.link import AgentLink
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind

@@ -18,12 +18,12 @@ from runtime.config import Config
 from runtime.errors import ConfigError, join_names, suggest_name
 from runtime.job import JobSpec
 from runtime.launcher import per_node
-from runtime.launcher.dial import build_remote_shell
+from runtime.launcher.command_line.flags import select_console_streams
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.connections.dial import build_remote_shell
+from runtime.launcher.connections.link import AgentLink
+from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.exported import VariableKind, select_variables
-from runtime.launcher.flags import select_console_streams
-from runtime.launcher.link import AgentLink
-from runtime.launcher.options import LaunchOptions
-from runtime.launcher.ssh import DialSettings
 from runtime.plan.assignment import Assignment
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
@@ -31,12 +31,12 @@ from runtime.plan.plan import Facts, Host, Launch, Plan
 from runtime.plan.planning import compute_host_mask
 from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
-from runtime.processes.output import OutputSettings
+from runtime.processes.stdio.output import OutputSettings
 from runtime.processes.tunables import make_tunables
 from runtime.status.records import JobHost, JobRecord
 
 if TYPE_CHECKING:
-    from runtime.launcher.addresses import ChosenAddresses
+    from runtime.launcher.connections.addresses import ChosenAddresses
 
 _OTHER_LOCAL_RANKS = -1
 """In `OutputSettings.console`, this key stands for all local ranks that have no entry."""

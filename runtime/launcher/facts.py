@@ -7,10 +7,10 @@ import subprocess
 import sys
 from datetime import datetime
 
-from runtime.base.textfile import read_text
+from runtime.base.text.textfile import read_text
 from runtime.errors import ConfigError
 from runtime.launcher import per_node
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.prepare import list_needed_files
 from runtime.plan.hostinfo import count_gpus, list_own_names
 from runtime.plan.plan import Facts

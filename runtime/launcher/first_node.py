@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from runtime.control.failures import HOST_LOST
 from runtime.errors import RuntimeFault
 from runtime.launcher import slurm_step, step_key
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.plan.hosts import JOB_KEY_VARIABLE
 from runtime.plan.plan import Facts, Plan

@@ -11,12 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from runtime.base.logs import warn_once
-from runtime.base.textfile import read_text
+from runtime.base.text.textfile import read_text
 from runtime.errors import ConfigError
 from runtime.job import LOCAL_RANK_MACRO, Entry
 from runtime.launcher import slurm
-from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.foreign_flags import REASON_BY_IGNORED_FLAG
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.plan import Facts
 from runtime.plan.sources import find_module_files
 from runtime.processes import spawn

@@ -8,8 +8,8 @@ from dataclasses import replace
 from runtime.errors import ConfigError
 from runtime.job import WITNESS, JobSpec
 from runtime.launcher import per_node, slurm, slurm_gpus
-from runtime.launcher.options import LaunchOptions
-from runtime.launcher.overrides import read_job_with_overrides
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.command_line.overrides import read_job_with_overrides
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
 from runtime.plan.plan import Facts, Host

@@ -27,25 +27,26 @@ from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
-from runtime.launcher import job_client, per_node, slurm_step, step_key
-from runtime.launcher.addresses import (
+from runtime.launcher import per_node, slurm_step, step_key
+from runtime.launcher.admin import job_client
+from runtime.launcher.admin.admin_client import connect_admin
+from runtime.launcher.admin.host_search import find_admin_host
+from runtime.launcher.assigning import build_assignments, build_record
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.connections.addresses import (
     ChosenAddresses,
     choose_addresses,
     find_candidates,
     list_candidates,
     resolve_name,
 )
-from runtime.launcher.admin_client import connect_admin
-from runtime.launcher.assigning import build_assignments, build_record
-from runtime.launcher.dial import build_remote_shell
+from runtime.launcher.connections.dial import build_remote_shell
+from runtime.launcher.connections.link import AgentLink, HostsFailed
+from runtime.launcher.connections.ssh import DialSettings, select_forwarded_env
 from runtime.launcher.exported import VariableKind, select_variables
-from runtime.launcher.host_search import find_admin_host
 from runtime.launcher.host_selection import count_workers_on
-from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_node
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
-from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries

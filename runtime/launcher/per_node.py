@@ -13,7 +13,7 @@ from typing import Literal
 from runtime.errors import ConfigError
 from runtime.job import JobSpec
 from runtime.launcher import slurm
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.plan.plan import Facts, Plan
 

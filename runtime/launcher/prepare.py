@@ -19,7 +19,8 @@ from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.job.validation import validate
 from runtime.launcher import per_node, slurm, slurm_gpus
-from runtime.launcher.envfile import parse_env_file
+from runtime.launcher.command_line.envfile import parse_env_file
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.exported import VariableKind, looks_secret, select_variables
 from runtime.launcher.host_selection import (
     choose_hosts,
@@ -28,7 +29,6 @@ from runtime.launcher.host_selection import (
     list_named_hosts,
     load_job,
 )
-from runtime.launcher.options import LaunchOptions
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, make_role_descriptions
 from runtime.plan.placement import HostCapacity
 from runtime.plan.plan import Facts, Host, Plan
@@ -41,7 +41,7 @@ from runtime.plan.worker_env import (
 from runtime.processes.tunables import NUMA_BINDING_VARIABLE, READ_AT_START
 
 if TYPE_CHECKING:
-    from runtime.launcher.ssh import DialSettings
+    from runtime.launcher.connections.ssh import DialSettings
 
 
 def list_needed_files(options: LaunchOptions) -> tuple[str, ...]:
@@ -263,7 +263,7 @@ def build_dial_settings(
     options: LaunchOptions, hosts: Sequence[Host], facts: Facts, config: Config
 ) -> DialSettings:
     """Return how the other hosts are reached, and what the job needs there."""
-    from runtime.launcher.ssh import DialSettings  # A plan does without.
+    from runtime.launcher.connections.ssh import DialSettings  # A plan does without.
 
     paths = []
     pythons = []

@@ -8,11 +8,11 @@ from collections import Counter
 from contextlib import suppress
 
 from runtime.base.logs import warn_once
-from runtime.base.phrases import format_count
-from runtime.base.textfile import read_text
+from runtime.base.text.phrases import format_count
+from runtime.base.text.textfile import read_text
 from runtime.errors import ConfigError
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.host_selection import has_named_hosts
-from runtime.launcher.options import LaunchOptions
 from runtime.plan.plan import Facts, Plan
 
 log = logging.getLogger(__name__)

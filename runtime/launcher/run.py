@@ -26,14 +26,14 @@ from runtime.launcher.assigning import (
     describe_withheld_secrets,
     is_open,
 )
-from runtime.launcher.dial import StartAgent, dial_all
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.connections.dial import StartAgent, dial_all
+from runtime.launcher.connections.link import AgentLink, HostsFailed, describe_host_failures
+from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.first_node import FirstNode
 from runtime.launcher.host_selection import choose_hosts
-from runtime.launcher.link import AgentLink, HostsFailed, describe_host_failures
-from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings, prepare_plan
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
-from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
 from runtime.plan.entries import check_plan
 from runtime.plan.hostinfo import list_interfaces
@@ -41,13 +41,13 @@ from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import run_in_home, run_on_disk
-from runtime.processes.ptys import TerminalSize
+from runtime.processes.stdio.ptys import TerminalSize
 from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
 
 if TYPE_CHECKING:
-    from runtime.launcher.addresses import ChosenAddresses
+    from runtime.launcher.connections.addresses import ChosenAddresses
     from runtime.launcher.joining import Welcome
 
 
@@ -192,7 +192,7 @@ class Launcher:
         """Join an existing job or prepare a new one, up to the point where agents get the job."""
         is_per_node = per_node.is_selected(self.options, self._facts.env)
         if is_per_node and self.options.iface:
-            from runtime.launcher.addresses import resolve_own_names
+            from runtime.launcher.connections.addresses import resolve_own_names
 
             self.options = replace(self.options, iface=await resolve_own_names(self.options.iface))
         if is_per_node or self.options.join is not None:
@@ -282,7 +282,7 @@ class Launcher:
         is_only_local = len(links) == 1 and links[0].local
         if is_only_local and not (is_open(options, plan) and list_interfaces()):
             return None
-        from runtime.launcher.addresses import choose_addresses
+        from runtime.launcher.connections.addresses import choose_addresses
 
         addresses = await choose_addresses(links, options.iface, options.port_range)
         if options.driven and settings.carrier == "srun":
@@ -344,7 +344,7 @@ class Launcher:
 
     async def _is_job_id_taken(self, is_id_shared: bool) -> bool:
         """Try to lock the id. Return whether another launcher or a detached job has it."""
-        from runtime.launcher import job_client  # Few launches choose their id.
+        from runtime.launcher.admin import job_client  # Few launches choose their id.
 
         with suppress(OSError, RuntimeFault):
             lock = await run_in_home(partial(jobs.claim_id, self._job_id))
@@ -380,7 +380,7 @@ async def _sync_files(
 
     Raise `HostsFailed` if no host is left, or if a host was reached but did not take the files.
     """
-    from runtime.launcher.sync import sync_directory
+    from runtime.launcher.connections.sync import sync_directory
 
     try:
         await sync_directory(hosts, directory, settings)

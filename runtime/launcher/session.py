@@ -51,20 +51,20 @@ from runtime.agent.messages import (
     VerdictEvent,
     VotersEvent,
 )
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, WireError, join_names
 from runtime.job import format_actor_name
 from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss
-from runtime.launcher.link import AgentLink
+from runtime.launcher.connections.link import AgentLink
 from runtime.launcher.repeated_restarts import RestartLines
 from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Frame, FrameKind, unpack_output
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
-from runtime.processes.streams import OpenRows, StreamId
+from runtime.processes.stdio.streams import OpenRows, StreamId
 from runtime.status import jobs, report
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome

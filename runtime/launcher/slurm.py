@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from runtime.errors import ConfigError
 from runtime.launcher import slurm_gpus
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.hosts import parse_hosts
 from runtime.plan.plan import Facts, Host
 

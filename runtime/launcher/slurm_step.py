@@ -13,7 +13,7 @@ from zlib import crc32
 
 from runtime.errors import ConfigError
 from runtime.launcher import per_node, slurm, slurm_gpus
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 
 _RENDEZVOUS_PORTS = (20_000, 29_399)

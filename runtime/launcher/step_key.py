@@ -18,7 +18,7 @@ from contextlib import suppress
 
 from runtime.errors import ConfigError
 from runtime.launcher import per_node, slurm
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.hosts import JOB_KEY_VARIABLE
 from runtime.plan.plan import Facts, Host
 from runtime.processes.disks import run_on_disk

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from pathlib import PurePath
 
 from runtime.errors import ConfigError
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.command_line.overrides import read_job_with_overrides
 from runtime.launcher.host_selection import choose_hosts, has_named_hosts
-from runtime.launcher.options import LaunchOptions
-from runtime.launcher.overrides import read_job_with_overrides
 from runtime.plan.plan import Facts
 
 

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from runtime.base.start_variables import VariableChanges
+from runtime.base.user_program.start_variables import VariableChanges
 from runtime.config import Config
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSetup
-from runtime.processes.output import OutputSettings
+from runtime.processes.stdio.output import OutputSettings
 
 
 class EmbeddedRanks(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from runtime.base.phrases import format_count
+from runtime.base.text.phrases import format_count
 from runtime.job import WITNESS, JobSpec, Restart, RoleSpec
 from runtime.job.restarts import resolve_restart
 from runtime.job.servers import list_awaited_servers

@@ -18,7 +18,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from runtime.base.user_code import is_user_file
+from runtime.base.user_program.user_code import is_user_file
 from runtime.errors import MisuseError
 from runtime.job import RoleSpec
 from runtime.plan.assignment import Assignment

@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from runtime.base import ray_path, start_variables
+from runtime.base import ray_path
+from runtime.base.user_program import start_variables
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, bypass_proxy, make_url_env
 from runtime.job.validation import IDENTITY_ENV

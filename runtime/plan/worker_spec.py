@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from runtime.base.start_variables import VariableChanges
+from runtime.base.user_program.start_variables import VariableChanges
 from runtime.job import ActorInfo, Entry, JobSpec
 
 

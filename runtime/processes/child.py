@@ -25,7 +25,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-from runtime.base import program, pythons, syscalls
+from runtime.base import pythons, syscalls
+from runtime.base.user_program import program
 from runtime.processes import exit_handlers, family, proctable, spawn, titles
 from runtime.processes.tunables import NUMA_BINDING_VARIABLE
 

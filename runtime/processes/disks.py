@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 from zlib import crc32
 
-from runtime.base import threads
+from runtime.base.concurrency import threads
 from runtime.errors import ConfigError
 from runtime.processes.jobdir import choose_temp_folder, make_private
 
@@ -32,7 +32,7 @@ DEFAULT_LOGS = f"{_RUNTIME_HOME_FOLDER}/logs"
 class _DiskExecutor(Executor):
     """Presents `threads.run_on_thread` as an executor, so that the event loop knows of the work.
 
-    A loop with simulated time relies on that. Unlike `base.executors.DaemonExecutor`, this one
+    A loop with simulated time relies on that. Unlike `DaemonExecutor`, this one
     never calls CUDA.
     """
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from runtime.base import pythons
-from runtime.base.start_variables import apply_changes
+from runtime.base.user_program.start_variables import apply_changes
 from runtime.errors import RuntimeFault
 from runtime.job.validation import IDENTITY_ENV
 from runtime.processes import child, spawn, zygote

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from weakref import WeakSet
 
-from runtime.base import syscalls, threads
+from runtime.base import syscalls
+from runtime.base.concurrency import threads
 from runtime.processes import proctable, spawn
 from runtime.processes.family import Family
 

@@ -35,7 +35,7 @@ from contextlib import ExitStack, chdir, contextmanager, suppress
 from types import ModuleType
 from typing import NamedTuple
 
-from runtime.base.start_variables import VariableChanges, find_changes
+from runtime.base.user_program.start_variables import VariableChanges, find_changes
 from runtime.processes import child, exit_handlers, spawn, titles
 from runtime.processes.tunables import make_zygote_variables
 
@@ -58,7 +58,7 @@ _MODULES_SHARED_WITH_AGENT = (
     "runtime.diagnosis.worker_state",
     "runtime.plan.worker_spec",
     "runtime.processes.jobdir",
-    "runtime.processes.ptys",
+    "runtime.processes.stdio.ptys",
     "runtime.transport.host",
 )
 """The modules that both the agent and its workers import. This list affects only the speed."""

@@ -23,7 +23,7 @@ from typing import Any, Generic
 from runtime.base import waits
 from runtime.base.messages import AnswerT, find_answer_type
 from runtime.base.wait_records import OpenWait
-from runtime.calls.directory import PeerAddress, get_actor_name
+from runtime.calls.discovery.directory import PeerAddress, get_actor_name
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions, OutgoingCall

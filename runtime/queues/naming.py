@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from runtime.calls.context import Context
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.control.client import ControlClient
 from runtime.control.directory import LookUpName, RegisterName
 from runtime.errors import MisuseError

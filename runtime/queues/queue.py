@@ -12,10 +12,10 @@ from runtime.base import waits, weight_versions
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.messages import AnswerT
 from runtime.base.pickles import pickle_by_public_name
-from runtime.calls import peer_loop
 from runtime.calls.context import get_current
 from runtime.calls.future import Future
 from runtime.calls.gpu_staging import is_in_event_loop
+from runtime.calls.loops import peer_loop
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import Closed, Empty, Full, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.queues.client import PendingRequest, QueueClient

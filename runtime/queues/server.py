@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from runtime.base.wait_records import QueueLevel
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.execution import CallRefused
-from runtime.calls.handler_context import get_current_call
+from runtime.calls.handlers.handler_context import get_current_call
 from runtime.calls.method import PeerLoopRpcOptions
+from runtime.calls.serving.execution import CallRefused
 from runtime.errors import RuntimeFault
 from runtime.queues.messages import (
     AnyQueueRequest,

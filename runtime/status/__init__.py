@@ -18,5 +18,5 @@ through which commands and programs reach a job on one of its hosts.
     text for terminals    screens; worker_table makes the cells of a status, and highlights its
                           lines on weights, calls and checkpoints. The dashboard shows both, too
 
-The client of the admin endpoint is `launcher/job_client.py`.
+The client of the admin endpoint is `launcher/admin/job_client.py`.
 """

@@ -1,8 +1,8 @@
 """Serves a job's admin endpoint on one host: its status, its files, and requests to stop.
 
 A command on that host calls `AdminEndpoint` directly. A command on another machine starts `main`
-through ssh or srun (`launcher/admin_client.py`). So the endpoint needs no key and no open port:
-anybody who can log in as the job's user may use it. `messages.py` declares the protocol.
+through ssh or srun (`launcher/admin/admin_client.py`). So the endpoint needs no key and no open
+port: anybody who can log in as the job's user may use it. `messages.py` declares the protocol.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import find_log_folder, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.proctable import ProcessInfo
-from runtime.status import history_files, jobs, logfiles
+from runtime.status import jobs, logfiles
+from runtime.status.history import history_files
+from runtime.status.history.metric_history import read_curves
+from runtime.status.history.time_records import read_times
 from runtime.status.messages import (
     AdminEnvelope,
     CurvesAnswer,
@@ -43,8 +46,6 @@ from runtime.status.messages import (
     TimesAnswer,
     TimesRequest,
 )
-from runtime.status.metric_history import read_curves
-from runtime.status.time_records import read_times
 
 _AGENT_TIMEOUT_S = 8.0
 _REAPER_TIMEOUT_S = 2.0

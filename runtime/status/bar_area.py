@@ -12,9 +12,9 @@ a redraw leaves alone what others have written at the cursor, such as pdb or the
 
 from __future__ import annotations
 
-from runtime.base.phrases import format_count
-from runtime.processes.ptys import TerminalSize
-from runtime.processes.streams import OpenRows, StreamId
+from runtime.base.text.phrases import format_count
+from runtime.processes.stdio.ptys import TerminalSize
+from runtime.processes.stdio.streams import OpenRows, StreamId
 
 _SAVE_CURSOR = b"\x1b7"
 _RESTORE_CURSOR = b"\x1b8"

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import chain
 from math import inf
 
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.text.phrases import fold_names, format_duration
 from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsStatus
 from runtime.status.records import JobStatus, WorkerStatus
 from runtime.status.rollout_metrics import RolloutMetrics, find_rollout_metrics

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from runtime.processes.lines import BARS_SUFFIX
+from runtime.processes.stdio.lines import BARS_SUFFIX
 
 STREAMS = ("stdout", "stderr")
 BATCH_BYTES = 512 * 1024

@@ -13,10 +13,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, cast
 
-from runtime.processes.lines import BAR_SAMPLE_MARK, BARS_SUFFIX, LineFormatter, OpenRowSampler
-from runtime.processes.ptys import TerminalSize
-from runtime.processes.screen import TICK_INTERVAL_S, Screen
-from runtime.processes.streams import OpenRows, StreamId, StreamName
+from runtime.processes.stdio.lines import (
+    BAR_SAMPLE_MARK,
+    BARS_SUFFIX,
+    LineFormatter,
+    OpenRowSampler,
+)
+from runtime.processes.stdio.ptys import TerminalSize
+from runtime.processes.stdio.screen import TICK_INTERVAL_S, Screen
+from runtime.processes.stdio.streams import OpenRows, StreamId, StreamName
 from runtime.status.bar_area import BarArea
 from runtime.status.logfiles import LogPiece
 

@@ -22,10 +22,10 @@ from runtime.control.summaries import WeightsStatus
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
-from runtime.status.curves import Curve
+from runtime.status.history.curves import Curve
+from runtime.status.history.time_records import HostTimes
 from runtime.status.logfiles import LogBatch, LogQuery
 from runtime.status.records import GpuStatus
-from runtime.status.time_records import HostTimes
 
 
 class SenderVersion(Payload):

@@ -13,7 +13,7 @@ from dataclasses import asdict, fields, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from runtime.base.phrases import format_count
+from runtime.base.text.phrases import format_count
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
 from runtime.processes.disks import replace_file
 from runtime.processes.spawn import name_signal

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.server_waits import describe_starting_servers

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from runtime.base.columns import clip, count_columns, sanitize, wrap
-from runtime.base.phrases import format_count
+from runtime.base.text.columns import clip, count_columns, sanitize, wrap
+from runtime.base.text.phrases import format_count
 from runtime.control.failures import STOPPED, Death
 from runtime.errors import join_names
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from math import isfinite
 from typing import NamedTuple
 
-from runtime.base.phrases import format_count
+from runtime.base.text.phrases import format_count
 
 _PREFIX = "rollouts/"
 _MAX_METHOD_LENGTH = 29

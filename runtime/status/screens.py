@@ -15,9 +15,9 @@ from math import isfinite
 from sys import maxsize
 from typing import Any, NamedTuple, TypeVar
 
-from runtime.base.columns import clip, count_columns, sanitize, wrap
 from runtime.base.extended_tuple import ExtendedTuple
-from runtime.base.phrases import format_count, format_duration
+from runtime.base.text.columns import clip, count_columns, sanitize, wrap
+from runtime.base.text.phrases import format_count, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import join_names
 from runtime.status import report, worker_table

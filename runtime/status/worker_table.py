@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from math import isfinite
 from typing import Any
 
-from runtime.base.phrases import fold_names, format_duration, format_size
+from runtime.base.text.phrases import fold_names, format_duration, format_size
 from runtime.errors import join_names
 from runtime.status.records import GpuStatus, WorkerStatus
 from runtime.status.rollout_metrics import is_rollout_metric

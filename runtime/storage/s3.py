@@ -17,7 +17,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import IO, Any
 
-from runtime.base.serial import map_on_threads
+from runtime.base.concurrency.serial import map_on_threads
 from runtime.storage.s3_client import S3Client
 from runtime.storage.store import StagedFile, Stat, StoreAddress
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import IO, Any, NamedTuple, Protocol, TypeVar
 
-from runtime.base.serial import map_on_threads
+from runtime.base.concurrency.serial import map_on_threads
 
 T = TypeVar("T")
 

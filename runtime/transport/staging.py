@@ -17,9 +17,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from runtime.base.concurrency.serial import SerialExecutor
 from runtime.base.logs import warn_once
-from runtime.base.phrases import format_size
-from runtime.base.serial import SerialExecutor
+from runtime.base.text.phrases import format_size
 from runtime.processes import cgroups
 
 logger = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """Move a model's weights from sharded trainers to sharded replicas.
 
 A sender copies its shard into shared memory, and tells the master. Each receiver then fetches only
-the pieces that it needs. The master, in `runtime.control.weights`, says which version a replica
+the pieces that it needs. The master, in `runtime.weights.control`, says which version a replica
 fetches and from where, but no tensor passes through it. Begin with these files, in this order:
 
     sender.py     `WeightSender.publish` finds this rank's tensors.

@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from runtime.base.geometry import Box
-from runtime.base.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
-from runtime.weights.lanes import decode_buckets
-from runtime.weights.layouts import RankLayout, TensorKind, TensorPiece
-from runtime.weights.offers import OfferIndex, TensorHolding
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
 from runtime.weights.packing import view_bytes
+from runtime.weights.planning.lanes import decode_buckets
+from runtime.weights.planning.layouts import RankLayout, TensorKind, TensorPiece
+from runtime.weights.planning.offers import OfferIndex, TensorHolding
 from runtime.weights.shards import LocalTensors
 
 _STEP_BYTES = 8 * 2**20

@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
-from runtime.base import fsdp_groups
-from runtime.base.local_shards import find_storage
+from runtime.base.tensors import fsdp_groups
+from runtime.base.tensors.local_shards import find_storage
 from runtime.errors import MisuseError
 
 _FSDP1_ADVICE = (

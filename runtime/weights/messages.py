@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from runtime.base.messages import Payload, Request
-from runtime.control.weights.messages import SideGroupSpec
+from runtime.weights.control.messages import SideGroupSpec
 
 
 class MappingAddress(Payload, frozen=True):  # type: ignore[misc]

@@ -14,8 +14,12 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.utils import parametrize
 
-from runtime.base.local_shards import WRAPPED_MODULE_ATTRIBUTES, find_storage, is_storage_freed
 from runtime.base.private_names import Feature
+from runtime.base.tensors.local_shards import (
+    WRAPPED_MODULE_ATTRIBUTES,
+    find_storage,
+    is_storage_freed,
+)
 from runtime.errors import MisuseError
 from runtime.weights import fsdp
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from runtime.base.memory_layouts import MemoryLayout, group_overlapping
+from runtime.base.tensors.memory_layouts import MemoryLayout, group_overlapping
 from runtime.errors import MisuseError
 
 

@@ -11,11 +11,11 @@ from collections.abc import Hashable, Iterable
 
 import torch
 
-from runtime.base.futures import wait_for_all
-from runtime.base.geometry import Box
-from runtime.base.serial import SerialExecutor
-from runtime.base.tensor_names import get_dtype
-from runtime.weights.lanes import Bucket
+from runtime.base.concurrency.futures import wait_for_all
+from runtime.base.concurrency.serial import SerialExecutor
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.tensor_names import get_dtype
+from runtime.weights.planning.lanes import Bucket
 from runtime.weights.shards import LocalTensors
 
 _COPY_STEP_ELEMENTS = 8 * 2**20

@@ -9,22 +9,22 @@ from collections.abc import Iterable
 from functools import partial
 from typing import NoReturn, Self
 
-from runtime.base import futures
-from runtime.base.geometry import Box
+from runtime.base.concurrency import futures
+from runtime.base.tensors.geometry import Box
 from runtime.calls import context
-from runtime.calls.peer_loop import refuse_blocking
+from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.control.public import ask_sync
-from runtime.control.weights.messages import CloseReceiver, GetNewestVersion
 from runtime.errors import Closed, MisuseError
-from runtime.weights.destinations import WeightLoader
+from runtime.weights.control.messages import CloseReceiver, GetNewestVersion
 from runtime.weights.messages import AdapterDescription
-from runtime.weights.receiver_state import ReceiverOptions, ReceiverState
-from runtime.weights.replica import check_replica, choose_default_replica
+from runtime.weights.receive.destinations import WeightLoader
+from runtime.weights.receive.receiver_state import ReceiverOptions, ReceiverState
+from runtime.weights.receive.replica import check_replica, choose_default_replica
+from runtime.weights.receive.shared_updates import SharedUpdates
+from runtime.weights.receive.update import ReplicaUpdate
+from runtime.weights.receive.update_waits import UpdateWaiter, tell_master
+from runtime.weights.send.source import check_weights_name
 from runtime.weights.shards import LocalTensors, Weights
-from runtime.weights.shared_updates import SharedUpdates
-from runtime.weights.source import check_weights_name
-from runtime.weights.update import ReplicaUpdate
-from runtime.weights.update_waits import UpdateWaiter, tell_master
 
 _CLOSING_NOTICE_TIMEOUT_S = 5.0
 """How long `close` waits for a master that may be frozen, while the process may have to stop."""

@@ -16,20 +16,20 @@ import torch
 
 from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
-from runtime.base.futures import SafeFuture
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.pickles import pickle_by_public_name
-from runtime.base.tensor_names import PLAIN_FLOATS, name_dtype
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.wait_records import OpenWait
-from runtime.calls import peer_loop
 from runtime.calls.future import Future
+from runtime.calls.loops import peer_loop
 from runtime.control.client import ControlClient
 from runtime.control.packing import unpack
-from runtime.control.weights.messages import ReplicaDelivery, WaitForDelivery
 from runtime.errors import Closed, MisuseError, Timeout
 from runtime.job import ActorInfo, format_actor_name
-from runtime.weights.publisher import claim_publisher
+from runtime.weights.control.messages import ReplicaDelivery, WaitForDelivery
+from runtime.weights.send.publisher import claim_publisher
+from runtime.weights.send.source import check_weights_name
 from runtime.weights.shards import LocalTensors, Weights, locate_listed_tensors, locate_tensors
-from runtime.weights.source import check_weights_name
 from runtime.worker.identity import current_worker
 
 _MAX_VERSION = 2**63 - 1
@@ -280,8 +280,8 @@ class WeightSender:
             self._publisher.checks.check_no_merged_adapter(weights)
             return locate_tensors(weights, writable=False)
         # These import peft.
-        from runtime.weights.adapters import locate_adapter
-        from runtime.weights.lora import list_merged_weights
+        from runtime.weights.peft.adapters import locate_adapter
+        from runtime.weights.peft.lora import list_merged_weights
 
         assert isinstance(weights, torch.nn.Module)
         if self._peft_option == "adapter_only":

@@ -10,27 +10,27 @@ from typing import Any
 
 import torch
 
-from runtime.base.geometry import Box, find_flaws
-from runtime.base.local_shards import (
+from runtime.base.pickles import pickle_by_public_name
+from runtime.base.tensors.geometry import Box, find_flaws
+from runtime.base.tensors.local_shards import (
     LocalShard,
     find_local_shard,
     is_sharded,
     is_storage_freed,
     is_wrapper,
 )
-from runtime.base.pickles import pickle_by_public_name
-from runtime.base.tensor_names import get_dtype, name_dtype
+from runtime.base.tensors.tensor_names import get_dtype, name_dtype
 from runtime.errors import MisuseError
-from runtime.weights.layouts import (
+from runtime.weights.messages import AdapterDescription
+from runtime.weights.modules import NamedWeights, list_weights
+from runtime.weights.overlaps import check_no_overlap
+from runtime.weights.planning.layouts import (
     RankLayout,
     TensorLayout,
     TensorPiece,
     digest_layout,
     stack_layout,
 )
-from runtime.weights.messages import AdapterDescription
-from runtime.weights.modules import NamedWeights, list_weights
-from runtime.weights.overlaps import check_no_overlap
 from runtime.weights.stacks import TensorStacks
 from runtime.weights.weak_view import WeakView
 

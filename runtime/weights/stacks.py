@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import torch
 
-from runtime.base.geometry import Box
-from runtime.base.local_shards import is_storage_freed
-from runtime.weights.lanes import SMALL_PIECE_BYTES
-from runtime.weights.layouts import StackedLayout
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.local_shards import is_storage_freed
+from runtime.weights.planning.lanes import SMALL_PIECE_BYTES
+from runtime.weights.planning.layouts import StackedLayout
 
 Stack = torch.Tensor | list[torch.Tensor]
 """One box of all tensors of a kind, by row. A sender's copy has it as a single tensor."""

@@ -16,22 +16,23 @@ from typing import Any, Literal, Self
 
 import torch
 
-from runtime.base import futures, gpu, waits
+from runtime.base import gpu, waits
 from runtime.base.checks import check_seconds
-from runtime.base.futures import SafeFuture
-from runtime.base.phrases import fold_names
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import OpenWait
-from runtime.calls import peer_loop
 from runtime.calls.context import Context, fetch_roles, get_current
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.calls.endpoint import Endpoint
+from runtime.calls.loops import peer_loop
 from runtime.config import read_config
-from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import Closed, MisuseError, PeerLostError
-from runtime.weights.lanes import ROUNDS_UNDER_WAY
+from runtime.weights.control.messages import Participant, SideGroupSpec
 from runtime.weights.overlaps import may_overlap_itself
 from runtime.weights.packing import view_bytes
-from runtime.weights.side_group import SideGroup, describe_participant
+from runtime.weights.planning.lanes import ROUNDS_UNDER_WAY
+from runtime.weights.process_groups.side_group import SideGroup, describe_participant
 from runtime.weights.tensor_matcher import TensorMatcher, TensorOperation
 from runtime.weights.tensor_messages import TransferTerms
 

@@ -13,18 +13,18 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from runtime.base.aio import background
-from runtime.base.futures import SafeFuture
+from runtime.base.concurrency.aio import background
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.messages import Request, decode, decode_answer, encode
-from runtime.base.phrases import fold_names
+from runtime.base.text.phrases import fold_names
 from runtime.calls.context import Context
-from runtime.calls.directory import CAUSE_UNKNOWN, PeerAddress, get_actor_name
-from runtime.calls.locator import EXIT_CAUSE_TIMEOUT_S
+from runtime.calls.discovery.directory import CAUSE_UNKNOWN, PeerAddress, get_actor_name
+from runtime.calls.discovery.locator import EXIT_CAUSE_TIMEOUT_S
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.control.directory import LookUpName, RegisterName
-from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import MisuseError, PeerLostError, RuntimeFault, Timeout
-from runtime.weights.side_group import build_loss_error
+from runtime.weights.control.messages import Participant, SideGroupSpec
+from runtime.weights.process_groups.side_group import build_loss_error
 from runtime.weights.tensor_messages import (
     AbortTransfer,
     ConfirmTensor,

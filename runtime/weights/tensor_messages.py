@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Literal
 
 from runtime.base.messages import Payload, Request
-from runtime.control.weights.messages import Participant, SideGroupSpec
+from runtime.weights.control.messages import Participant, SideGroupSpec
 
 
 class TransferTerms(Payload):

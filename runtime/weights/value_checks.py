@@ -15,12 +15,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from runtime.base.local_shards import is_sharded, is_storage_freed
-from runtime.base.phrases import format_count
-from runtime.base.tensor_names import PLAIN_FLOATS, name_dtype
+from runtime.base.tensors.local_shards import is_sharded, is_storage_freed
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
+from runtime.base.text.phrases import format_count
 from runtime.base.thread_frames import get_current_frames
 from runtime.weights import checksums
-from runtime.weights.layouts import RankLayout
+from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.shards import LocalTensors, Weights
 
 logger = logging.getLogger(__name__)

@@ -103,7 +103,7 @@ class TakenRecord(_ProtocolRecord, tag=5):
 
 
 class LostRecord(_ProtocolRecord, tag=6):
-    """Says that the job has declared the process `peer` lost. See `calls.fence`."""
+    """Says that the job has declared the process `peer` lost. See `calls.discovery.fence`."""
 
     peer: _Name
 

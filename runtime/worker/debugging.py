@@ -13,7 +13,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from runtime.processes.ptys import PROMPT_ANSWERED
+from runtime.processes.stdio.ptys import PROMPT_ANSWERED
 
 _ERASE_AFTER_CURSOR = "\x1b[J"
 

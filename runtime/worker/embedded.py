@@ -17,7 +17,8 @@ import threading
 from contextlib import ExitStack, suppress
 from typing import Any, Literal, NamedTuple
 
-from runtime.base import alarms, messages, ranks
+from runtime.base import messages, ranks
+from runtime.base.user_program import alarms
 from runtime.calls import context
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.hostinfo import list_interfaces

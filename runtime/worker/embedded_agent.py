@@ -19,7 +19,7 @@ from runtime.agent.messages import (
     RefusedEvent,
 )
 from runtime.base import messages
-from runtime.base.loop_thread import LoopThread
+from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn

@@ -19,10 +19,10 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any
 
-from runtime.base import program
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.limits import ThreadLimitError
-from runtime.base.threads import start_daemon
-from runtime.base.user_code import is_user_file
+from runtime.base.user_program import program
+from runtime.base.user_program.user_code import is_user_file
 from runtime.calls import context
 from runtime.errors import (
     BarrierBroken,

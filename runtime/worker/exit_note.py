@@ -19,9 +19,9 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
-from runtime.base.program import PACKAGE_FOLDER
 from runtime.base.thread_frames import get_handled_errors
-from runtime.base.user_code import is_user_file
+from runtime.base.user_program.program import PACKAGE_FOLDER
+from runtime.base.user_program.user_code import is_user_file
 from runtime.processes.jobdir import locate_exit_note, set_worker_flag
 from runtime.worker import error_report
 

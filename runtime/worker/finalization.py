@@ -21,9 +21,9 @@ from itertools import chain, compress
 from operator import call
 from typing import Any
 
-from runtime.base.program import PACKAGE_FOLDER, can_run_exit_steps
+from runtime.base.concurrency.threads import start_daemon
 from runtime.base.thread_frames import get_current_frames
-from runtime.base.threads import start_daemon
+from runtime.base.user_program.program import PACKAGE_FOLDER, can_run_exit_steps
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
-from runtime.base.threads import ThreadRunner
+from runtime.base.concurrency.threads import ThreadRunner
 
 logger = logging.getLogger(__name__)
 

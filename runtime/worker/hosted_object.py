@@ -1,7 +1,7 @@
 """Run calls on the user's object, and keep track of those that are running.
 
 The object belongs to a group's worker, or to an actor of a program that is written for Ray.
-`calls/execution.py` decides on which thread a handler runs, and how many run at once.
+`calls/serving/execution.py` decides on which thread a handler runs, and how many run at once.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, 
 from contextlib import aclosing, closing, contextmanager
 from typing import Any, NamedTuple
 
-from runtime.calls import user_loop
-from runtime.calls.handler_context import current_handler
+from runtime.calls.handlers.handler_context import current_handler
+from runtime.calls.handlers.time_limit import limit_time
+from runtime.calls.loops import user_loop
 from runtime.calls.method import copy_rpc_options, find_generator_function, get_rpc_options
-from runtime.calls.time_limit import limit_time
 from runtime.errors import Closed
 from runtime.worker.watcher import frames
 

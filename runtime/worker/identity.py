@@ -11,9 +11,10 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from runtime.base import start_variables
 from runtime.base.checks import check_int
-from runtime.calls import context, time_limit
+from runtime.base.user_program import start_variables
+from runtime.calls import context
+from runtime.calls.handlers import time_limit
 from runtime.calls.identity import get_torch_distributed
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo, JobInfo

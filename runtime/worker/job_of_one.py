@@ -19,9 +19,9 @@ from functools import partial
 from typing import Any
 
 from runtime.agent.session import AgentSession
-from runtime.agent.starting import make_basic_spec
-from runtime.base import futures
-from runtime.base.loop_thread import LoopThread
+from runtime.agent.supervision.starting import make_basic_spec
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.messages import decode
 from runtime.calls import context
 from runtime.calls.endpoint import Endpoint

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from runtime.base import alarms, exit_checks, program
+from runtime.base.user_program import alarms, exit_checks, program
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
 from runtime.plan.hostinfo import steer_gloo_to

@@ -15,10 +15,10 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from runtime.base.aio import Service, background
-from runtime.base.threads import SyncRunner
+from runtime.base.concurrency.aio import Service, background
+from runtime.base.concurrency.threads import SyncRunner
 from runtime.calls import context
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.last_casts import wait_for_last_casts
 from runtime.control.broadcasts import ListLoadMethods

@@ -19,12 +19,13 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from runtime.base import futures
-from runtime.base.aio import background
-from runtime.base.loop_thread import LoopExecutor, cancel_remaining_tasks
-from runtime.calls import context, peer_loop
-from runtime.calls.mailbox import FORKED_MESSAGE
-from runtime.calls.prompt_loop import PromptLoop
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.aio import background
+from runtime.base.concurrency.loop_thread import LoopExecutor, cancel_remaining_tasks
+from runtime.calls import context
+from runtime.calls.loops import peer_loop
+from runtime.calls.loops.mailbox import FORKED_MESSAGE
+from runtime.calls.loops.prompt_loop import PromptLoop
 from runtime.errors import Closed, MisuseError, Timeout
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ from concurrent.futures import Future
 from datetime import timedelta
 
 from runtime.base import gpu, torch_versions
+from runtime.base.concurrency.threads import run_on_thread, run_with_timeout
 from runtime.base.imports import get_imported
-from runtime.base.threads import run_on_thread, run_with_timeout
 from runtime.config import GROUP_LIMIT_VARIABLE, read_config
 from runtime.errors import RendezvousError, RuntimeFault
 

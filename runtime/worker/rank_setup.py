@@ -18,8 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from runtime.base import gpu
+from runtime.base.concurrency.threads import run_with_timeout
 from runtime.base.imports import get_imported
-from runtime.base.threads import run_with_timeout
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group

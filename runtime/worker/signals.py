@@ -17,8 +17,8 @@ from traceback import walk_stack
 from types import FrameType
 from typing import NamedTuple
 
-from runtime.base.exit_delay import is_exit_delayed, raise_or_delay
-from runtime.base.threads import start_daemon
+from runtime.base.concurrency.threads import start_daemon
+from runtime.base.user_program.exit_delay import is_exit_delayed, raise_or_delay
 from runtime.processes import spawn
 from runtime.worker import finalization
 

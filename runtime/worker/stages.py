@@ -1,8 +1,8 @@
 """Run the stages of a function or class entry on the main thread, all with one event loop.
 
 A *stage* is the entry's function, or the `setup`, `run` or `teardown` of its class. Each may be
-sync or async. The loop is the *user loop* of `calls/user_loop.py`, which is imported late because
-a script may never need asyncio.
+sync or async. The loop is the *user loop* of `calls/loops/user_loop.py`, which is imported late
+because a script may never need asyncio.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from runtime.base import gpu
 from runtime.errors import MisuseError
 
 if TYPE_CHECKING:
-    from runtime.calls.user_loop import UserLoop
+    from runtime.calls.loops.user_loop import UserLoop
 
 
 class StageRunner:
@@ -30,13 +30,13 @@ class StageRunner:
         """Set the event loop for user code as the main thread's loop, since the entry's module may
         ask for a loop when it is imported.
         """
-        from runtime.calls import user_loop
+        from runtime.calls.loops import user_loop
 
         self._loop = user_loop.adopt_main_thread()
 
     def construct(self, cls: Callable[[], Any]) -> Any:
         """Create the instance of a class entry."""
-        from runtime.calls import user_loop
+        from runtime.calls.loops import user_loop
 
         user_loop.restore_on_main_thread()
         return cls()
@@ -55,7 +55,7 @@ class StageRunner:
 
     def run_main_stage(self, stage: Callable[..., Any], *args: Any) -> None:
         """Run the entry's function, or the `run` method of its class."""
-        from runtime.calls import user_loop
+        from runtime.calls.loops import user_loop
 
         with user_loop.refuse_tasks():
             self.run(stage, *args)
@@ -69,7 +69,7 @@ class StageRunner:
 
     def start_tasks(self) -> None:
         """Start the tasks that sync code on the main thread has created."""
-        from runtime.calls.user_loop import restore_on_main_thread
+        from runtime.calls.loops.user_loop import restore_on_main_thread
 
         if self._loop is not None:
             # The next sync code needs the loop again, even if the last has called `asyncio.run`.

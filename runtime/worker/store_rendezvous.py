@@ -27,7 +27,7 @@ from datetime import timedelta
 from itertools import cycle, islice, product
 from typing import Any, TypeVar
 
-from runtime.base.threads import run_with_timeout
+from runtime.base.concurrency.threads import run_with_timeout
 from runtime.errors import RendezvousError
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 

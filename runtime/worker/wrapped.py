@@ -2,7 +2,7 @@
 
 They do not become workers, and run as they would without us. Each only gets a watcher, and leaves
 an exit note. `startup-hook/sitecustomize.py` calls this module in them, and keeps it from their own
-children. `agent/wrapped_pythons.py` chooses the one that stands for the worker.
+children. `agent/inspection/wrapped_pythons.py` chooses the one that stands for the worker.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from importlib.machinery import PathFinder
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from runtime.base import program
+from runtime.base.user_program import program
 from runtime.job import Entry
 from runtime.processes.jobdir import locate_exit_note
 from runtime.status.watcher_protocol import locate_wrapped_pythons

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from tests.support.gpus import export_standin
 from tests.support.job import ROOT
 from tests.support.quiet import assert_quiet

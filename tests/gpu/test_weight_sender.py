@@ -34,7 +34,7 @@ class Trainer:
             for own, whole in zip(self.model.parameters(), make_model(version).parameters()):
                 own.to_local().copy_(whole.chunk(TRAINERS)[torch.distributed.get_rank()])
         standin.reset()
-        step = mock.patch("runtime.weights.published_copy._GPU_COPY_STEP_ELEMENTS", 8 * WIDTH)
+        step = mock.patch("runtime.weights.send.published_copy._GPU_COPY_STEP_ELEMENTS", 8 * WIDTH)
         with step:
             self.sender.publish(version)
         assert_copied(to_pinned=SHARD_BYTES, to_pageable=0)
@@ -69,7 +69,7 @@ class Engine:
         torch.testing.assert_close(self.model.state_dict(), expected, rtol=0, atol=0)
 
     def fetch_as_in_a_container(self, version):
-        with mock.patch("runtime.weights.connections.map_copy", return_value=None):
+        with mock.patch("runtime.weights.receive.connections.map_copy", return_value=None):
             self.fetch(version)
 
     def get_backend_name(self):

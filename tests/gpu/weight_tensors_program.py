@@ -22,8 +22,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import runtime
 from runtime.errors import MisuseError
 from runtime.weights import checksums, packing
-from runtime.weights.destinations import ModelDestination
-from runtime.weights.layouts import TensorPiece
+from runtime.weights.planning.layouts import TensorPiece
+from runtime.weights.receive.destinations import ModelDestination
 from runtime.weights.shards import LocalTensors, TensorShard, locate_tensors
 from tests.support.gpus import are_gpus_real
 from tests.support.played_transfers import plan_for, play_transfer

@@ -20,7 +20,7 @@ from typing import get_args
 import msgspec
 from msgspec.structs import replace
 
-from runtime.base.program import PACKAGE_FOLDER
+from runtime.base.user_program.program import PACKAGE_FOLDER
 from runtime.diagnosis.conclusions import conclude
 from runtime.diagnosis.look_packing import PackedLook, pack_look, unpack_look
 from runtime.diagnosis.looks import JobLook
@@ -123,7 +123,7 @@ def hide_machine(text: str, hosts: list[str]) -> str:
 
 async def take_looks(job_name: str | None) -> list[JobLook]:
     """Look at a job as its monitor does."""
-    from runtime.launcher import job_client  # A replay needs no launcher.
+    from runtime.launcher.admin import job_client  # A replay needs no launcher.
 
     job = await job_client.find_job(job_name)
     looks = []

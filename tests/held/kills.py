@@ -29,7 +29,7 @@ nnodes = "2:3"
 nproc_per_node = 1
 comm_auto_setup_process_group = false
 comm_pre_check = false
-preload = ["numpy", "runtime.checkpoint.manager", "runtime.checkpoint.restoring"]
+preload = ["numpy", "runtime.checkpoint.manager", "runtime.checkpoint.restore.restoring"]
 restart = {{ max = 1000 }}
 """
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from runtime.launcher.ssh import build_remote_command, parse_marker
+from runtime.launcher.connections.ssh import build_remote_command, parse_marker
 from tests.support import processes
 from tests.support.hosts import Hosts
 from tests.support.job import ROOT

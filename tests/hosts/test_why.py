@@ -25,7 +25,7 @@ raise KeyError("reward")
 
 PRINT_CURVES = """\
 import asyncio, json
-from runtime.launcher import job_client
+from runtime.launcher.admin import job_client
 
 async def main():
     found = await job_client.fetch_metrics(await job_client.find_job(None))

@@ -15,7 +15,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
 import runtime.data
-from runtime.datasets import accelerating
+from runtime.datasets.accelerate import accelerating
 from runtime.errors import RuntimeFault
 from runtime.integrations import lightning as lightning_integration
 from runtime.integrations import transformers as transformers_integration

@@ -36,11 +36,11 @@ from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 from torchao.optim import AdamW8bit
 
 from runtime import CheckpointError, CheckpointManager, MisuseError
-from runtime.base import local_shards
-from runtime.base.local_shards import LocalShard
-from runtime.checkpoint import manifests
-from runtime.checkpoint.restoring import StateRestorer
-from runtime.checkpoint.saved import SavedStep
+from runtime.base.tensors import local_shards
+from runtime.base.tensors.local_shards import LocalShard
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.saved import SavedStep
+from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.storage.folder import FolderStore
 from runtime.weights.shards import locate_tensors

@@ -174,7 +174,7 @@ def test_the_command_stop_waits_for_the_write_beyond_its_time_limit(write, launc
     lock = os.open(folder, os.O_RDONLY)
     stop = """
     from runtime import cli
-    from runtime.launcher import job_client
+    from runtime.launcher.admin import job_client
     job_client.compute_stop_timeout = lambda job, force: 0
     raise SystemExit(cli.main(["stop", "writing"]))
     """

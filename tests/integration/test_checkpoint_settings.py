@@ -8,7 +8,8 @@ from torch.optim import lr_scheduler
 
 from runtime import CheckpointManager, RandomState
 from runtime.base.logs import warn_once
-from runtime.checkpoint import draws, manager
+from runtime.checkpoint import manager
+from runtime.checkpoint.restore import draws
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ import torch
 
 from runtime import MisuseError
 from runtime.checkpoint.snapshot import Snapshot
-from tests.unit.checkpoint.test_restoring import (
+from tests.unit.checkpoint.restore.test_restoring import (
     assert_refused,
     make_layers,
     make_trainer,

@@ -40,7 +40,7 @@ def test_importing_the_package_imports_nothing_heavy() -> None:
 def test_the_launcher_plans_without_anything_heavy() -> None:
     statement = (
         "from runtime.launcher.prepare import prepare_plan\n"
-        "from runtime.launcher.options import parse_options\n"
+        "from runtime.launcher.command_line.options import parse_options\n"
         "from runtime.plan.plan import Facts\n"
         "prepare_plan(parse_options(['t.py'], {}), Facts('j'))"
     )

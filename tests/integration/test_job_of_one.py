@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import runtime
-from runtime.calls.time_limit import limit_time
+from runtime.calls.handlers.time_limit import limit_time
 from runtime.checkpoint import CheckpointManager
 
 

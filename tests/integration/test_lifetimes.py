@@ -70,7 +70,7 @@ def test_a_program_that_stands_still_keeps_its_groups_and_pipelines(run):
     run("""
     import ctypes, signal, subprocess
     from runtime.dataflow import Environment
-    from runtime.launcher import admin_client, job_client
+    from runtime.launcher.admin import admin_client, job_client
     with VirtualCluster([1]) as cluster:
         group = WorkerGroup(cluster, W)
         pipeline = Environment()

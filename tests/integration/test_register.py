@@ -68,7 +68,7 @@ def test_splits_are_those_of_hugging_face(write, shell):
         import datasets
         from datasets.data_files import DataFilesDict, get_data_patterns
         import runtime
-        from runtime.datasets.finding import find_files
+        from runtime.datasets.files.finding import find_files
 
         layouts = [
             "data/train_sft-00000-of-00001-ab.jsonl data/hard-00000-of-00001.jsonl",

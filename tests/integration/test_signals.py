@@ -4,7 +4,7 @@ PROGRAM = """
 import itertools, random, signal, sys
 import runtime
 from runtime import DataQueue, VirtualCluster, WorkerGroup, kv
-from runtime.base.futures import wait_for_all
+from runtime.base.concurrency.futures import wait_for_all
 
 SIGNALS = 3_000
 

@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
-from runtime.agent import signal_stacks
+from runtime.agent.inspection import signal_stacks
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity
-from runtime.launcher import job_client
-from runtime.launcher.admin_client import connect_admin
+from runtime.launcher.admin import job_client
+from runtime.launcher.admin.admin_client import connect_admin
 from runtime.processes import proctable
 from runtime.status.messages import LookRequest
 from tests.integration.test_cli import Terminal

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from runtime.base.loop_thread import LoopThread
+from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.errors import RendezvousError
 from runtime.worker.store_rendezvous import StoreRendezvous
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation

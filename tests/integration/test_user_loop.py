@@ -224,7 +224,7 @@ def test_a_script_that_blocks_its_async_handlers_is_told_where(run):
     output = run(
         """
     import logging
-    from runtime.calls import execution
+    from runtime.calls.serving import execution
 
     execution._BLOCKED_LOOP_WARNING_S = 0.1
     warned = threading.Event()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from runtime.launcher import job_client
+from runtime.launcher.admin import job_client
 from runtime.status import jobs
 from tests.integration.test_cli import Terminal
 from tests.support.job import Job
@@ -54,7 +54,7 @@ SPENDS_ITS_TIME = """\
 import glob, threading, time
 import runtime
 from runtime.checkpoint import CheckpointManager
-from runtime.status.time_records import read_times
+from runtime.status.history.time_records import read_times
 
 class Generator:
     def setup(self):
@@ -214,7 +214,8 @@ def test_the_last_screen_of_a_long_job_says_where_the_time_went(tmp_path: Path) 
     (tmp_path / "roles.py").write_text(SPENDS_ITS_TIME)
     (tmp_path / "job.toml").write_text(TWO_ROLES)
     launch_as_long_job = (
-        "import runpy; from runtime.launcher import terminal; terminal._LONG_JOB_S = 0; "
+        "import runpy; from runtime.launcher.display import terminal; "
+        "terminal._LONG_JOB_S = 0; "
         "runpy.run_module('runtime.launch', run_name='__main__')"
     )
     result = subprocess.run(

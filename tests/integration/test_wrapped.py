@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from runtime.agent.exits import add_exit_note
-from runtime.agent.inspected import InspectedWorker
-from runtime.agent.wrapped_pythons import explain_unwatched, find_watched_python
+from runtime.agent.inspection.inspected import InspectedWorker
+from runtime.agent.inspection.wrapped_pythons import explain_unwatched, find_watched_python
 from runtime.base.pythons import ROOT
 from runtime.control.failures import Death
 from runtime.job import Entry

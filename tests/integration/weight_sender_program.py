@@ -19,9 +19,9 @@ from torch.overrides import TorchFunctionMode
 import runtime
 from runtime import MisuseError, RoleGroup, WeightReceiver, WeightSender
 from runtime.base import waits
-from runtime.weights import source
 from runtime.weights.messages import Pin, RenewPin, Unpin
-from runtime.weights.side_group import describe_participant
+from runtime.weights.process_groups.side_group import describe_participant
+from runtime.weights.send import source
 
 CPU = torch.device("cpu")
 

@@ -13,19 +13,9 @@ from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import KvStore
 from runtime.control.master import Master
-from runtime.control.membership import (
-    bad_hosts,
-    evictions,
-    host_loss,
-    job_end,
-    partners,
-    pending,
-    placement,
-    reconcile,
-    restart,
-    room,
-    stop_order,
-)
+from runtime.control.membership import job_end, pending, reconcile, stop_order
+from runtime.control.membership.recovery import bad_hosts, evictions, host_loss, partners, restart
+from runtime.control.membership.scheduling import placement, room
 from runtime.control.membership.state import JobState
 from runtime.control.membership.state_machine import Membership
 from runtime.control.plane import ControlPlane

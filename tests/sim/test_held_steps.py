@@ -43,7 +43,7 @@ class HoldingProcess(simulated.Process):
 
 
 class HoldingAgent(simulated.Agent):
-    """An agent that does what `agent/saves.py` and its writers do."""
+    """An agent that does what `agent/checkpoints/saves.py` and its writers do."""
 
     def report(self, peer: str, how: dict[str, Any], failed_at: float) -> None:
         report_exit = partial(super().report, peer, how, failed_at)

@@ -14,9 +14,9 @@ from itertools import count, pairwise
 import pytest
 
 from runtime.base.messages import decode
-from runtime.calls.caller import Caller
+from runtime.calls.calling.caller import Caller
+from runtime.calls.discovery.fence import Fence
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.fence import Fence
 from runtime.control.membership import queries
 from runtime.control.membership.messages import PackedUpdate
 from runtime.control.membership.state import JobState

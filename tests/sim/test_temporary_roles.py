@@ -17,13 +17,11 @@ from runtime.control.membership import (
     pending,
     reconcile,
     reservation_messages,
-    reservations,
-    room,
-    strategies,
     temporary_role_messages,
     temporary_roles,
 )
 from runtime.control.membership.records import TemporaryOptions
+from runtime.control.membership.scheduling import reservations, room, strategies
 from runtime.control.membership.state import JobState
 from runtime.control.state_machine import ControlRequest
 from tests.sim.job import Job

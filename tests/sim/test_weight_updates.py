@@ -18,15 +18,15 @@ import msgpack
 import pytest
 
 from runtime.base.messages import decode_answer, encode
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.events import MemberChanged
 from runtime.control.packing import unpack
 from runtime.control.state_machine import CallId, Effect, Reply
-from runtime.control.weights import messages, orders, publications, sources
-from runtime.control.weights.messages import AttemptReport, Participant, UpdateOrder, WeightSource
-from runtime.control.weights.name_runs import shorten_names
-from runtime.control.weights.sender_lists import KnownSenders, complete_group
-from runtime.control.weights.state_machine import WeightUpdates
+from runtime.weights.control import messages, orders, publications, sources
+from runtime.weights.control.messages import AttemptReport, Participant, UpdateOrder, WeightSource
+from runtime.weights.control.name_runs import shorten_names
+from runtime.weights.control.sender_lists import KnownSenders, complete_group
+from runtime.weights.control.state_machine import WeightUpdates
 
 NAME = "policy"
 MIN_VERSION = 2

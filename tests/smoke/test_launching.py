@@ -9,7 +9,7 @@ from tests.support.programs import simple_role
 
 NOT_CORE = (
     r"runtime\.(as_ray|check|checkpoint|cluster|coordinator|dashboard|dataflow|datasets|weights)\b"
-    r"|runtime\.(integrations|queues|control\.shard_leases|control\.weights)\b"
+    r"|runtime\.(integrations|queues|control\.shard_leases)\b"
     r"|(boto3|numpy|psutil|torch)\b"
 )
 

@@ -9,10 +9,10 @@ import json
 import sys
 import time
 
-from runtime.launcher.addresses import choose_addresses
-from runtime.launcher.dial import dial_all
-from runtime.launcher.link import HostsFailed
-from runtime.launcher.ssh import DialSettings
+from runtime.launcher.connections.addresses import choose_addresses
+from runtime.launcher.connections.dial import dial_all
+from runtime.launcher.connections.link import HostsFailed
+from runtime.launcher.connections.ssh import DialSettings
 from runtime.plan.plan import Host
 
 

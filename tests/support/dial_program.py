@@ -16,9 +16,9 @@ from typing import Any
 
 import msgspec
 
-from runtime.launcher.dial import dial_all
-from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.ssh import DialSettings
+from runtime.launcher.connections.dial import dial_all
+from runtime.launcher.connections.link import AgentLink, HostsFailed
+from runtime.launcher.connections.ssh import DialSettings
 from runtime.plan.hostinfo import list_own_names
 from runtime.plan.hosts import mark_local
 from runtime.plan.plan import Host

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import runtime
-from runtime.weights import readers
-from runtime.weights.update import ReplicaUpdate
+from runtime.weights.receive import readers
+from runtime.weights.receive.update import ReplicaUpdate
 
 WAIT_S = 120
 

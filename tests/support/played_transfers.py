@@ -9,17 +9,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
-from runtime.base.futures import SafeFuture
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.weights.checksums import checksum_lane
-from runtime.weights.kept_plans import KeptPlans
-from runtime.weights.lane_sending import LaneSender
-from runtime.weights.lanes import encode_lane
-from runtime.weights.layouts import digest_layout, encode_layout
 from runtime.weights.messages import Offer
-from runtime.weights.offers import OfferIndex
 from runtime.weights.packing import BucketBuffers
-from runtime.weights.plan import make_plan
-from runtime.weights.receiving import GroupLanes, IncomingTransfer
+from runtime.weights.planning.lanes import encode_lane
+from runtime.weights.planning.layouts import digest_layout, encode_layout
+from runtime.weights.planning.offers import OfferIndex
+from runtime.weights.planning.plan import make_plan
+from runtime.weights.receive.kept_plans import KeptPlans
+from runtime.weights.receive.receiving import GroupLanes, IncomingTransfer
+from runtime.weights.send.lane_sending import LaneSender
 
 CPU = torch.device("cpu")
 WAIT_S = 60

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from runtime.base.geometry import Box, Split, locate_shard
+from runtime.base.tensors.geometry import Box, Split, locate_shard
 from runtime.weights.shards import TensorShard
 
 SCHEMES = ("replicated", "fsdp", "hsdp", "tp", "fsdp_tp", "interleaved", "pipeline", "hand_cut")

@@ -25,8 +25,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import runtime
 from runtime.base import waits
-from runtime.weights import receiving
-from runtime.weights.lane_sending import LaneSender
+from runtime.weights.receive import receiving
+from runtime.weights.send.lane_sending import LaneSender
 
 WAIT_S = 120
 WIDTH = 1100

@@ -17,7 +17,7 @@ from typing import Any
 
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import rpc
 from runtime.job import ActorInfo

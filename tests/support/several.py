@@ -11,7 +11,8 @@ import os
 import sys
 
 from runtime import launch
-from runtime.launcher import addresses, dial, host_selection, prepare
+from runtime.launcher import host_selection, prepare
+from runtime.launcher.connections import addresses, dial
 from runtime.plan.plan import Host
 
 

@@ -19,8 +19,8 @@ from runtime.dashboard.server import PageServer
 from runtime.dashboard.service import encode_answer
 from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict, WorkerWait
 from runtime.diagnosis.worker_state import StackFrame
-from runtime.status.curves import Curve, JobCurves
-from runtime.status.event_log import JobEvent
+from runtime.status.history.curves import Curve, JobCurves
+from runtime.status.history.event_log import JobEvent
 from runtime.status.records import GpuStatus, HostStatus, JobStatus, WorkerStatus
 
 TOKEN = "a-token-for-tests"

@@ -37,7 +37,7 @@ def in_library(path: str, function: str) -> Frames:
 
 
 BLOCKED = in_library("threading.py", "wait")
-IN_RUNTIME = BLOCKED + in_library("runtime/base/futures.py", "result")
+IN_RUNTIME = BLOCKED + in_library("runtime/base/concurrency/futures.py", "result")
 IN_ALL_REDUCE = in_library("torch/distributed/distributed_c10d.py", "all_reduce")
 IN_BACKWARD = in_library("torch/autograd/graph.py", "_engine_run_backward")
 IN_EVENT_LOOP = in_library("selectors.py", "select") + in_library("asyncio/base_events.py", "run")

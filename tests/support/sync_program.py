@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from runtime.launcher.link import HostsFailed
-from runtime.launcher.ssh import DialSettings
-from runtime.launcher.sync import sync_directory
+from runtime.launcher.connections.link import HostsFailed
+from runtime.launcher.connections.ssh import DialSettings
+from runtime.launcher.connections.sync import sync_directory
 from runtime.plan.plan import Host
 
 if __name__ == "__main__":

@@ -13,14 +13,15 @@ from torch.nn.utils import parametrize
 from torch.utils.data import DataLoader, dataloader
 
 from runtime import CheckpointError, CheckpointManager
-from runtime.base import fsdp_groups, local_shards
-from runtime.checkpoint import objects, optimizers, snapshot
+from runtime.base.tensors import fsdp_groups, local_shards
+from runtime.checkpoint import snapshot
+from runtime.checkpoint.restore import objects, optimizers
 from runtime.cluster import collectives
-from runtime.datasets import offload
+from runtime.datasets.prefetch import offload
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.integrations import data_workers
 from runtime.weights import fsdp, modules
-from runtime.weights.gloo_backend import GlooBackend
+from runtime.weights.process_groups.gloo_backend import GlooBackend
 from runtime.worker.watcher import flight_recorder
 from tests.support.changed_names import collect_off_warnings, expect_off
 from tests.unit.checkpoint.test_writer import save

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -17,6 +17,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 MAX_NESTING = 4
 MAX_PARAMETERS = 6
+MAX_MODULES_IN_FOLDER = 30
 
 PACKAGE = sorted((ROOT / "runtime").rglob("*.py"))
 AROUND = sorted(
@@ -152,9 +153,15 @@ def test_every_package_says_what_it_is_for() -> None:
     assert [name(path) for path in packages if not ast.get_docstring(tree(path))] == []
 
 
+def test_no_folder_has_too_many_modules() -> None:
+    counts = Counter(name(path.parent) for path in PACKAGE if path.name != "__init__.py")
+    crowded = {folder: count for folder, count in counts.items() if count > MAX_MODULES_IN_FOLDER}
+    assert crowded == {}, "give one of their subjects a folder of its own"
+
+
 _NAMED_BY_RAY = {
     "runtime/as_ray/placement_groups.py": {"PlacementGroup"},
-    "runtime/as_ray/shared_queue.py": {"Empty", "Full"},
+    "runtime/as_ray/util/shared_queue.py": {"Empty", "Full"},
 }
 """Classes that must have Ray's names, although the runtime uses those too."""
 

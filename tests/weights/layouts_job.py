@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import runtime
-from runtime.weights import plan
+from runtime.weights.planning import plan
 from tests.support.random_layouts import RandomCase, read_bits
 
 SENDERS = 3

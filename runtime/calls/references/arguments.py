@@ -16,10 +16,10 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from runtime.base import futures
+from runtime.base.concurrency import futures
 from runtime.base.wait_records import OpenWait
 from runtime.calls.future import Future, shield
-from runtime.calls.mailbox import Mailbox
+from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.calls.references.encoded_future import EncodedFuture, get_encoded
 

@@ -9,17 +9,17 @@ from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
-from runtime.base.futures import SafeFuture
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.messages import AnswerT, Request, decode_answer, encode
 from runtime.base.wait_records import OpenWait
-from runtime.calls.caller import Caller
-from runtime.calls.directory import CAUSE_LEFT, PeerAddress, get_actor_name
+from runtime.calls.calling.caller import Caller
+from runtime.calls.calling.routes import SpawnFunction
+from runtime.calls.discovery.directory import CAUSE_LEFT, PeerAddress, get_actor_name
 from runtime.calls.future import Future, shield
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.references.encoded_future import EncodedFuture, Sender
 from runtime.calls.references.ledger import Reference
 from runtime.calls.references.messages import OWNER_METHOD, FetchOutcome, WaitUntilDone
-from runtime.calls.routes import SpawnFunction
 from runtime.errors import Closed, PeerLostError, RuntimeFault, ValueLostError
 from runtime.wire import codec
 from runtime.wire.codec import Encoded

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from runtime.base.futures import SafeFuture
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.calls.future import Future
 from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.transport.base import Link

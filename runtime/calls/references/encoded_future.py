@@ -8,11 +8,11 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from runtime.base import held_values, waits
-from runtime.base.futures import SafeFuture
-from runtime.base.threads import ThreadRunner
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.concurrency.threads import ThreadRunner
 from runtime.calls import gpu_staging
 from runtime.calls.future import Future
-from runtime.calls.mailbox import Mailbox
+from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
 from runtime.errors import MisuseError, WireError
 from runtime.transport import shared_memory

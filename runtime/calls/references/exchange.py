@@ -16,9 +16,10 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from runtime.base.threads import ThreadRunner
-from runtime.calls.caller import Caller
-from runtime.calls.directory import PeerAddress
+from runtime.base.concurrency.threads import ThreadRunner
+from runtime.calls.calling.caller import Caller
+from runtime.calls.calling.routes import SpawnFunction
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
 from runtime.calls.references import enclosed, ledger
 from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
@@ -26,7 +27,6 @@ from runtime.calls.references.encoded_future import EncodedCopy, EncodedFuture, 
 from runtime.calls.references.ledger import Effect, Holder, Ledger, Reference
 from runtime.calls.references.messages import AddHolder, EnclosedValue, HandOver, RemoveHolder
 from runtime.calls.references.table import FutureTable
-from runtime.calls.routes import SpawnFunction
 from runtime.errors import MisuseError, ValueLostError, WireError
 from runtime.transport.base import Link, Record
 from runtime.wire import messages

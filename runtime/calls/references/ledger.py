@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from itertools import count
 from typing import NamedTuple
 
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 
 LinkKey = object
 """Stands for a link. The ledger only tells links apart."""

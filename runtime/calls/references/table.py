@@ -10,9 +10,9 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from runtime.base.threads import start_daemon
+from runtime.base.concurrency.threads import start_daemon
 from runtime.calls.future import Future
-from runtime.calls.mailbox import Mailbox
+from runtime.calls.loops.mailbox import Mailbox
 from runtime.errors import Closed
 
 logger = logging.getLogger(__name__)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
-from runtime.control.membership import placement
 from runtime.control.membership.messages import AddRoles
 from runtime.control.membership.records import Role
-from runtime.control.membership.room import FreeRoom
+from runtime.control.membership.scheduling import placement
+from runtime.control.membership.scheduling.room import FreeRoom
 from runtime.control.membership.state import JobState, WaitingRequest
 from runtime.control.state_machine import CallId, Reply
 from runtime.errors import ConfigError, MisuseError, ResourceInsufficientError

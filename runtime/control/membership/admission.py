@@ -6,18 +6,12 @@ from msgspec.structs import asdict
 
 from runtime.control.events import AgentJoined
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.control.membership import (
-    added_roles,
-    host_loss,
-    job_end,
-    pending,
-    placement,
-    restart,
-    temporary_roles,
-)
+from runtime.control.membership import added_roles, job_end, pending, temporary_roles
 from runtime.control.membership.events import JobBegun
 from runtime.control.membership.messages import AttachProgram, BeginJob, RegisterAgent
 from runtime.control.membership.records import CPU, Actor, JobNode, Role
+from runtime.control.membership.recovery import host_loss, restart
+from runtime.control.membership.scheduling import placement
 from runtime.control.membership.state import JobState
 from runtime.errors import ConfigError, MisuseError
 from runtime.job import format_actor_name

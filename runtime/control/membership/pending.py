@@ -7,10 +7,11 @@ and one that does not fit holds up none of the others.
 
 from __future__ import annotations
 
-from runtime.control.membership import added_roles, reservations, strategies, temporary_roles
+from runtime.control.membership import added_roles, temporary_roles
 from runtime.control.membership.records import ACCELERATOR, ClusterShape, Reservation, Role
 from runtime.control.membership.reservation_messages import ReservationSummary, WaitForReservation
-from runtime.control.membership.room import (
+from runtime.control.membership.scheduling import reservations, strategies
+from runtime.control.membership.scheduling.room import (
     FreeRoom,
     Room,
     find_usable_nodes,

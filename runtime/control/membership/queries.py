@@ -9,12 +9,10 @@ from typing import TypeVar, assert_never
 
 from runtime.control.failures import HOST_UNREACHABLE, find_root_cause, sort_causes_first
 from runtime.control.membership import (
-    hangs,
     last_saves,
     messages,
     pending,
     reservation_messages,
-    reservations,
     servers,
     temporary_role_messages,
     temporary_roles,
@@ -38,6 +36,8 @@ from runtime.control.membership.messages import (
     RoleStates,
 )
 from runtime.control.membership.records import Actor, Role
+from runtime.control.membership.recovery import hangs
+from runtime.control.membership.scheduling import reservations
 from runtime.control.membership.state import (
     MEMBERSHIP_UPDATE_TOPIC,
     STAGE_TOPIC,

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from runtime.control.membership import (
     admission,
-    early_ends,
-    evictions,
     job_end,
-    partners,
     pending,
-    restart,
     servers,
     stop_order,
     temporary_roles,
 )
+from runtime.control.membership.recovery import early_ends, evictions, partners, restart
 from runtime.control.membership.state import JobState
 
 

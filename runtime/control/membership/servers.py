@@ -7,11 +7,11 @@ URL in their arguments or `env` are then restarted, and the user is told about t
 
 from __future__ import annotations
 
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.text.phrases import fold_names, format_duration
 from runtime.base.wait_records import OpenWait
-from runtime.control.membership import restart
 from runtime.control.membership.messages import GetServerUrls, ReportServerState
 from runtime.control.membership.records import Actor, Role
+from runtime.control.membership.recovery import restart
 from runtime.control.membership.state import JobState, make_actor_topic
 from runtime.control.state_machine import Later
 from runtime.errors import MisuseError, PeerLostError, join_names, suggest_name

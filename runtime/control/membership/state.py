@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from runtime.base.messages import Payload
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.commits.events import RankExited
 from runtime.control.events import MayStillRun, MemberChanged, ProcessLost
 from runtime.control.failures import Death

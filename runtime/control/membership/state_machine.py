@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, assert_never
 
 from runtime.base.messages import decode, encode
-from runtime.calls.directory import CAUSE_LEFT
+from runtime.calls.discovery.directory import CAUSE_LEFT
 from runtime.control.commits.events import (
     HeldStepChosen,
     HeldStepEnded,
@@ -20,15 +20,12 @@ from runtime.control.commits.events import (
 from runtime.control.membership import (
     added_roles,
     admission,
-    host_loss,
     job_end,
     last_saves,
     messages,
     pending,
     queries,
     reservation_messages,
-    reservations,
-    restart,
     servers,
     temporary_role_messages,
     temporary_roles,
@@ -41,6 +38,8 @@ from runtime.control.membership.accepted_requests import (
 from runtime.control.membership.events import JobBegun
 from runtime.control.membership.reconcile import reconcile
 from runtime.control.membership.records import Actor, Hang, Role
+from runtime.control.membership.recovery import host_loss, restart
+from runtime.control.membership.scheduling import reservations
 from runtime.control.membership.state import JobState
 from runtime.control.state_machine import (
     CallId,

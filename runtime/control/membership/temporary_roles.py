@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from runtime.control.membership import reservations, restart
 from runtime.control.membership.records import ACCELERATOR, Actor, Bundle, Role, TemporaryOptions
-from runtime.control.membership.room import (
+from runtime.control.membership.recovery import restart
+from runtime.control.membership.scheduling import reservations
+from runtime.control.membership.scheduling.room import (
     FreeRoom,
     Room,
     check_amounts,

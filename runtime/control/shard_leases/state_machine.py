@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, assert_never
 from msgspec import field
 
 from runtime.base.messages import Payload, decode, encode
-from runtime.calls.directory import get_actor_name
+from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.shard_leases import messages as requests
 from runtime.control.shard_leases.messages import (
     ClaimResult,

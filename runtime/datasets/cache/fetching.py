@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 
-from runtime.base.serial import map_on_threads
-from runtime.datasets import storage
+from runtime.base.concurrency.serial import map_on_threads
 from runtime.datasets.cache import folders
 from runtime.datasets.cache.entries import (
     ROWS_PER_PAGE,
@@ -22,6 +21,7 @@ from runtime.datasets.cache.entries import (
 from runtime.datasets.cache.folders import BuildEntry, Cache, CacheUnwritable, EntryBusy
 from runtime.datasets.cache.parts import FilePart
 from runtime.datasets.cache.progress_bar import ProgressBar
+from runtime.datasets.files import storage
 from runtime.errors import DatasetError
 
 S3_THREADS = 8

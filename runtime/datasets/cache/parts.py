@@ -18,9 +18,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import IO, Any
 
-from runtime.datasets import formats, storage
+from runtime.datasets import formats
 from runtime.datasets.cache import entries
 from runtime.datasets.cache.entries import EntryWriter
+from runtime.datasets.files import storage
 from runtime.datasets.formats import parquet, tables
 from runtime.errors import DatasetError
 from runtime.storage.paths import is_url

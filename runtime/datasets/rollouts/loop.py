@@ -9,7 +9,7 @@ from typing import Any
 
 from runtime.base import waits
 from runtime.base.checks import check_int
-from runtime.base.phrases import format_count
+from runtime.base.text.phrases import format_count
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import get_rpc_name
 from runtime.calls.submit import MethodRef

@@ -19,9 +19,9 @@ from typing import Any
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context
+from runtime.calls.discovery.locator import PING
 from runtime.calls.group import RoleGroup
 from runtime.calls.identity import identify_launched_rank
-from runtime.calls.locator import PING
 from runtime.datasets.rollouts.window import RolloutBatch
 from runtime.errors import MisuseError, NotExposedError, PeerLostError, join_names
 from runtime.wire import codec

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 
-from runtime.calls.directory import CAUSE_UNKNOWN
+from runtime.calls.discovery.directory import CAUSE_UNKNOWN
 from runtime.control.public import members
 from runtime.errors import PeerLostError, RemoteError
 

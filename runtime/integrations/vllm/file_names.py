@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from runtime.weights.loader_use import NamedTensors
+from runtime.weights.receive.loader_use import NamedTensors
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet, ref
 
-from runtime.base.threads import start_daemon
+from runtime.base.concurrency.threads import start_daemon
 from runtime.worker.identity import current_worker
 
 _watched_managers = WeakSet[Any]()

@@ -19,11 +19,11 @@ from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.utils import is_pp_missing_parameter
 
 from runtime.base import private_names
-from runtime.base.tensor_names import PEFT_PREFIX
+from runtime.base.tensors.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, join_names
 from runtime.integrations.vllm.rank_weights import RankWeights
-from runtime.weights.base_samples import check_same_base, sample_files
 from runtime.weights.messages import WeightSample
+from runtime.weights.peft.base_samples import check_same_base, sample_files
 
 logger = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from typing import Any, Protocol
 
 import torch
 
-from runtime.base.tensor_names import PEFT_PREFIX
+from runtime.base.tensors.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.integrations.vllm.file_names import FileNameConverter
-from runtime.weights.loader_use import NamedTensors, find_ignored_tensors
 from runtime.weights.messages import AdapterDescription
+from runtime.weights.receive.loader_use import NamedTensors, find_ignored_tensors
 from runtime.weights.receiver import DelegateReceiver
 
 logger = logging.getLogger(__name__)

@@ -20,7 +20,6 @@ from runtime.base import waits
 from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
-from runtime.control.weights.messages import GetNewestVersion, IsUpToDate, describe_update_wait
 from runtime.errors import MisuseError, RuntimeFault, Timeout, join_names
 from runtime.integrations.vllm.engines import (
     AsyncLlmControl,
@@ -38,9 +37,10 @@ from runtime.integrations.vllm.messages import (
     RecordPause,
     UpdateRank,
 )
-from runtime.weights.shared_updates import SharedUpdates
-from runtime.weights.source import check_weights_name
-from runtime.weights.update_waits import UpdateWaiter
+from runtime.weights.control.messages import GetNewestVersion, IsUpToDate, describe_update_wait
+from runtime.weights.receive.shared_updates import SharedUpdates
+from runtime.weights.receive.update_waits import UpdateWaiter
+from runtime.weights.send.source import check_weights_name
 
 logger = logging.getLogger(__name__)
 

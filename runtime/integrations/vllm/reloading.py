@@ -23,9 +23,9 @@ from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.meta import SKIP_LOAD_TENSORS
 from vllm.model_executor.model_loader.reload.utils import get_tensor_load_numel
 
-from runtime.base.tensor_names import PLAIN_FLOATS, name_dtype
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.errors import MisuseError, join_names
-from runtime.weights.loader_use import NamedTensors
+from runtime.weights.receive.loader_use import NamedTensors
 
 _MAX_NAMES_IN_MESSAGE = 5
 

@@ -15,8 +15,9 @@ from typing import Any
 
 import cloudpickle
 
-from runtime.base import program, pythons
-from runtime.base.user_code import is_library_file
+from runtime.base import pythons
+from runtime.base.user_program import program
+from runtime.base.user_program.user_code import is_library_file
 from runtime.plan.sources import find_module_files
 
 PYTHON_LIBRARY_FOLDERS = (

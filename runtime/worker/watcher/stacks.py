@@ -13,11 +13,12 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from runtime.base import thread_errors, user_code, waits
+from runtime.base import thread_errors, waits
 from runtime.base.imports import get_imported
 from runtime.base.private_names import PYTHON, Feature
-from runtime.base.program import PACKAGE_FOLDER
 from runtime.base.thread_frames import get_current_frames
+from runtime.base.user_program import user_code
+from runtime.base.user_program.program import PACKAGE_FOLDER
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack, trim_stack
 from runtime.worker.watcher import frames, hidden_threads
 from runtime.worker.watcher.frames import Location

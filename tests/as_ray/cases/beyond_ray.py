@@ -14,10 +14,10 @@ from ray.exceptions import ActorDiedError, TaskCancelledError
 from ray.experimental.state import api as state_api
 from ray.scripts.scripts import memory_summary
 
-from runtime.as_ray import task_workers
 from runtime.as_ray.actor_handle import call_method
 from runtime.as_ray.session import ensure_started
-from runtime.calls.locator import PING
+from runtime.as_ray.tasks import task_workers
+from runtime.calls.discovery.locator import PING
 from runtime.plan.hostinfo import list_interfaces
 
 

@@ -5,14 +5,14 @@ import torch
 import torch.distributed as dist
 from forking import run_checks
 
-from runtime.checkpoint.memory import StagingMemory
+from runtime.checkpoint.save.memory import StagingMemory
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.weights import nccl_backend
-from runtime.weights.destinations import LoaderDestination, ModelDestination
-from runtime.weights.group_backend import TensorMessage
-from runtime.weights.nccl_backend import NcclBackend
-from runtime.weights.plan import LoadBatch
-from runtime.weights.published_copy import PublishedCopy
+from runtime.weights.planning.plan import LoadBatch
+from runtime.weights.process_groups import nccl_backend
+from runtime.weights.process_groups.group_backend import TensorMessage
+from runtime.weights.process_groups.nccl_backend import NcclBackend
+from runtime.weights.receive.destinations import LoaderDestination, ModelDestination
+from runtime.weights.send.published_copy import PublishedCopy
 from runtime.weights.shards import locate_tensors
 from runtime.weights.tensor_group import _unstage
 from runtime.wire.gpu_copies import GpuCopy

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from runtime.base.version import VERSION
-from runtime.launcher import job_client
-from runtime.launcher.host_search import find_admin_host
+from runtime.launcher.admin import job_client
+from runtime.launcher.admin.host_search import find_admin_host
 from runtime.processes import proctable
 from runtime.status import jobs
 from runtime.status.records import JobHost, JobRecord, RemoteShell

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from runtime.launcher.link import AgentLink
+from runtime.launcher.connections.link import AgentLink
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind

@@ -14,10 +14,10 @@ import pytest
 
 from runtime.agent import probe
 from runtime.agent.messages import ConnectCommand, Hello
-from runtime.base import aio
-from runtime.launcher import addresses
-from runtime.launcher.addresses import choose_addresses
-from runtime.launcher.link import AgentLink, HostsFailed
+from runtime.base.concurrency import aio
+from runtime.launcher.connections import addresses
+from runtime.launcher.connections.addresses import choose_addresses
+from runtime.launcher.connections.link import AgentLink, HostsFailed
 from runtime.plan.plan import Host
 from runtime.processes.channel import Channel, Frame, FrameKind
 

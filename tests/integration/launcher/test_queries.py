@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from runtime.launcher import admin_client, job_client
+from runtime.launcher.admin import admin_client, job_client
 from runtime.processes import proctable, spawn
 from runtime.status import admin
 from runtime.status.logfiles import LogPiece, LogQuery

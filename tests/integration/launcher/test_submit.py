@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from runtime.errors import ConfigError
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.submit import submit
 from runtime.plan.plan import Facts
 

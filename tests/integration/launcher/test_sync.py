@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from runtime.launcher.link import HostsFailed
+from runtime.launcher.connections.link import HostsFailed
+from runtime.launcher.connections.ssh import DialSettings
+from runtime.launcher.connections.sync import sync_directory
 from runtime.launcher.run import _sync_files
-from runtime.launcher.ssh import DialSettings
-from runtime.launcher.sync import sync_directory
 from runtime.plan.plan import Host
 
 

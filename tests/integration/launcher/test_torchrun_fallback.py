@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from runtime import launcher
-from runtime.launcher.torchrun_fallback import is_left_to_torch
+from runtime.launcher.command_line.torchrun_fallback import is_left_to_torch
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from runtime.launcher.accelerate_config import (
     list_accelerate_arguments,
 )
 from runtime.launcher.accelerate_probe import describe_launch
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 from runtime.plan.worker_env import WorkerStart, make_worker_env

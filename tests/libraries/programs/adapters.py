@@ -22,7 +22,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import runtime
-from runtime.weights.adapters import locate_adapter
+from runtime.weights.peft.adapters import locate_adapter
 
 NAMES = (f"adapter-{number}" for number in itertools.count())
 OTHER_BASE = "belongs to another base model"
@@ -62,7 +62,7 @@ def receiving(engine):
     with (
         runtime.WeightReceiver(next(NAMES), engine, replica=[tiny.RANK]) as receiver,
         TestCase().assertNoLogs("runtime", logging.WARNING),
-        TestCase().assertNoLogs("runtime.weights.update", logging.INFO),
+        TestCase().assertNoLogs("runtime.weights.receive.update", logging.INFO),
     ):
         yield receiver
 

@@ -292,11 +292,11 @@ def check_rounding_of_lora():
         send(name, model, build("llama").to(dtype), dtype=dtype, merge_lora=True)
 
     young = adapt(1e-4)
-    with TestCase().assertNoLogs("runtime.weights.lora"):
+    with TestCase().assertNoLogs("runtime.weights.peft.lora"):
         send_as(torch.bfloat16, "new", adapt(0))
         send_as(torch.bfloat16, "grown", adapt(0.1))
         send_as(torch.float32, "exact", young)
-    with TestCase().assertLogs("runtime.weights.lora") as captured:
+    with TestCase().assertLogs("runtime.weights.peft.lora") as captured:
         send_as(torch.bfloat16, "young", young)
         send_as(torch.bfloat16, "again", young)
     [warning] = captured.output

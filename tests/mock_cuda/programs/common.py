@@ -6,8 +6,8 @@ import os
 import torch
 
 import runtime
-import runtime.weights.connections
-import runtime.weights.plan
+import runtime.weights.planning.plan
+import runtime.weights.receive.connections
 
 ME = runtime.current_worker().actor_info
 if torch.cuda.device_count() > 1:
@@ -16,8 +16,8 @@ if torch.cuda.device_count() > 1:
 
 def fetch_as_from_another_host():
     """Have weights go through side groups, in several rounds."""
-    runtime.weights.connections.map_copy = lambda *_: None
-    runtime.weights.plan.BUCKET_BYTES = 16 * 1024
+    runtime.weights.receive.connections.map_copy = lambda *_: None
+    runtime.weights.planning.plan.BUCKET_BYTES = 16 * 1024
 
 
 def queue_kernel(seconds):

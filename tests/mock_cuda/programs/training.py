@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 import runtime
-import runtime.weights.plan
-from runtime.weights.attempt import UpdateAttempt
+import runtime.weights.planning.plan
+from runtime.weights.receive.attempt import UpdateAttempt
 from runtime.worker.watcher.flight_recorder import FlightRecorder
 
 VERSIONS = int(os.environ["VERSIONS"])
@@ -23,7 +23,7 @@ common.fetch_as_from_another_host()
 # Only trainer 0 has the first tensor, which is a batch of three rounds. So the engine with `load=`
 # first connects to trainer 1 in the middle of a transfer.
 FIRST_STAGE = "w12000"
-runtime.weights.plan.BATCH_BYTES = 64 * 1024
+runtime.weights.planning.plan.BATCH_BYTES = 64 * 1024
 
 
 def train():

@@ -15,10 +15,14 @@ import standin
 import torch
 
 import runtime
-from runtime.base.futures import wait_for_all
-from runtime.control.weights.messages import SideGroupSpec
-from runtime.weights.group_store import GroupStore
-from runtime.weights.side_group import SideGroup, _is_nccl_allowed, describe_participant
+from runtime.base.concurrency.futures import wait_for_all
+from runtime.weights.control.messages import SideGroupSpec
+from runtime.weights.process_groups.group_store import GroupStore
+from runtime.weights.process_groups.side_group import (
+    SideGroup,
+    _is_nccl_allowed,
+    describe_participant,
+)
 from tests.support.gpus import are_gpus_real
 
 RANK = runtime.current_worker().actor_info.rank

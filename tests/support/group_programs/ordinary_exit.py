@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 import runtime
-from runtime.control.weights.messages import SideGroupSpec
-from runtime.weights.side_group import SideGroup, describe_participant
+from runtime.weights.control.messages import SideGroupSpec
+from runtime.weights.process_groups.side_group import SideGroup, describe_participant
 from runtime.worker.watcher.flight_recorder import FlightRecorder
 
 CPU = torch.device("cpu")

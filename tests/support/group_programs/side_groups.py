@@ -14,11 +14,11 @@ import torch
 
 import runtime
 from runtime.base import waits
-from runtime.base.futures import wait_for_all
+from runtime.base.concurrency.futures import wait_for_all
 from runtime.control.kv import GetKey
 from runtime.control.public import ask_sync
-from runtime.control.weights.messages import SideGroupSpec
-from runtime.weights.side_group import SideGroup, describe_participant
+from runtime.weights.control.messages import SideGroupSpec
+from runtime.weights.process_groups.side_group import SideGroup, describe_participant
 
 if runtime.current_worker().actor_info.restart_count:
     raise SystemExit(0)  # This is the rank that the last check has killed.

@@ -17,7 +17,7 @@ import torch
 
 import runtime
 from runtime.base import waits
-from runtime.weights import side_group
+from runtime.weights.process_groups import side_group
 
 ACTOR = runtime.current_worker().actor_info
 ME = ACTOR.name

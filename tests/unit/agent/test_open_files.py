@@ -6,7 +6,7 @@ import resource
 import pytest
 
 from runtime.agent.open_files import OpenFileWatch
-from runtime.base import aio
+from runtime.base.concurrency import aio
 from runtime.control.failures import Death
 from runtime.status.report import Outcome
 

@@ -6,7 +6,7 @@ import pytest
 
 from runtime.agent.reports import ReportRecorder
 from runtime.job import Entry
-from runtime.status.event_log import EventLog
+from runtime.status.history.event_log import EventLog
 from runtime.status.progress import ProgressFile
 from tests.support.worker_process import worker_spec
 

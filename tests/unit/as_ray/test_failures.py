@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from runtime.as_ray import failures
-from runtime.as_ray.results import make_task_error
+from runtime.as_ray.calling.results import make_task_error
 from runtime.errors import PeerLostError
 from runtime.wire import remote
 from runtime.worker.error_report import list_blamed_workers

@@ -16,7 +16,9 @@ from types import SimpleNamespace
 import cloudpickle
 import pytest
 
-from runtime.base import alarms, futures, private_names, program, thread_frames
+from runtime.base import private_names, thread_frames
+from runtime.base.concurrency import futures
+from runtime.base.user_program import alarms, program
 from runtime.calls import empty_stubs
 from runtime.errors import RuntimeFault
 from runtime.plan import by_value

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
-from runtime.base.threads import SyncRunner
+from runtime.base.concurrency.threads import SyncRunner
 from runtime.calls import context
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import MisuseError, PeerLostError
 from runtime.job import ActorInfo

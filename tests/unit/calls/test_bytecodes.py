@@ -22,12 +22,12 @@ from typing import Any
 
 import pytest
 
-from runtime.base import futures
-from runtime.calls import user_loop
+from runtime.base.concurrency import futures
 from runtime.calls.actor import RoleActor
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.prompt_loop import PromptLoop
+from runtime.calls.loops import user_loop
+from runtime.calls.loops.prompt_loop import PromptLoop
 from runtime.transport.host import HostTransport
 from tests.unit.calls.support import Directory
 

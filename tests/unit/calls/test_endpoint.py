@@ -12,9 +12,9 @@ from typing import Any
 import anyio
 import pytest
 
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.handler_context import get_current_call
+from runtime.calls.handlers.handler_context import get_current_call
 from runtime.calls.method import rpc
 from runtime.errors import (
     ArgumentError,

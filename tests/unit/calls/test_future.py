@@ -18,7 +18,7 @@ from runtime.base import waits
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
-from runtime.calls.mailbox import Mailbox
+from runtime.calls.loops.mailbox import Mailbox
 from runtime.errors import MisuseError, RemoteError, Timeout
 from tests.unit.calls.support import World, settle, until
 from tests.unit.calls.workers import FEW_S, blocking

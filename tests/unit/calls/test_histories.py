@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from runtime.calls.caller import CallFuture
+from runtime.calls.calling.caller import CallFuture
+from runtime.calls.calling.routes import SEND_WINDOW_BYTES as WINDOW_BYTES
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CallOptions
-from runtime.calls.routes import SEND_WINDOW_BYTES as WINDOW_BYTES
 from runtime.errors import PeerLostError, RuntimeFault
 from runtime.wire import codec
 from tests.sim.network import NetworkSettings

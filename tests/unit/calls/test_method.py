@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from runtime.calls import method as methods
+from runtime.calls.handlers.method_table import MethodTable, find_argument_error
 from runtime.calls.method import (
     find_rpc_methods,
     get_rpc_name,
     list_rpc_functions,
     rpc,
 )
-from runtime.calls.method_table import MethodTable, find_argument_error
 from runtime.errors import ArgumentError, MisuseError, NotExposedError
 
 

@@ -11,10 +11,10 @@ from itertools import pairwise
 import pytest
 import torch
 
-from runtime.base import program
-from runtime.calls import affinity
+from runtime.base.user_program import program
+from runtime.calls.calling import affinity
 from runtime.calls.group import RoleGroup
-from runtime.calls.readiness import PROBE_METHOD
+from runtime.calls.handlers.readiness import PROBE_METHOD
 from runtime.calls.stub import remote
 from runtime.calls.unfinished import finish_calls
 from runtime.errors import MisuseError, PeerLostError, Timeout

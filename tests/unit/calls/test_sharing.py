@@ -14,11 +14,11 @@ import pytest
 from runtime.base import held_values
 from runtime.calls import sharing
 from runtime.calls.actor import RoleActor
+from runtime.calls.calling.routes import SEND_WINDOW_BYTES
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.references import exchange
-from runtime.calls.routes import SEND_WINDOW_BYTES
 from runtime.errors import MisuseError, RemoteError, Timeout, ValueLostError
 from runtime.transport.base import Record
 from runtime.wire import codec, messages

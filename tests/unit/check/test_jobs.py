@@ -4,7 +4,7 @@ import pytest
 
 from runtime.check import jobs
 from runtime.config import load_config
-from runtime.launcher.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions
 
 
 @pytest.mark.parametrize(("step_timeout_s", "group_limit_s"), [(30, 90), (0.1, 1), (2.5, 8)])

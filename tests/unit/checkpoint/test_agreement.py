@@ -8,7 +8,7 @@ import pytest
 import torch.distributed as dist
 
 from runtime import CheckpointError, CheckpointManager
-from runtime.agent.saves import Saves
+from runtime.agent.checkpoints.saves import Saves
 from runtime.calls import context
 from runtime.checkpoint import agreement, claims
 from runtime.checkpoint.identity import identify_saver

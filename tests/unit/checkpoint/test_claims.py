@@ -8,7 +8,7 @@ import pytest
 
 from runtime import CheckpointError
 from runtime.checkpoint import claims
-from runtime.checkpoint.layout import name_manifest
+from runtime.checkpoint.format.layout import name_manifest
 from runtime.processes.jobdir import locate_stop_note
 from runtime.storage.folder import FolderStore
 

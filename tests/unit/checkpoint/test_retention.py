@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointManager
-from runtime.checkpoint import manifests
-from runtime.checkpoint.layout import name_manifest
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.layout import name_manifest
+from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.retention import choose_expired, choose_generation
-from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save, shard

@@ -5,7 +5,7 @@ import torch
 
 from runtime import CheckpointManager
 from runtime.checkpoint import stale_copies
-from runtime.checkpoint.staging import Stager
+from runtime.checkpoint.save.staging import Stager
 
 WARNING = "put the optimizer itself"
 

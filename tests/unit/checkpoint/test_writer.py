@@ -17,11 +17,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
-from runtime.agent.save_messages import SaveOrder
-from runtime.base.local_shards import LocalShard
-from runtime.checkpoint import blobs, manifests
-from runtime.checkpoint.index import open_node
-from runtime.checkpoint.restoring import StateRestorer
+from runtime.agent.checkpoints.save_messages import SaveOrder
+from runtime.base.tensors.local_shards import LocalShard
+from runtime.checkpoint.format import blobs, manifests
+from runtime.checkpoint.format.index import open_node
+from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.writer import PartWriter
 from runtime.cli import main

@@ -7,8 +7,8 @@ import asyncio
 import queue
 from collections import defaultdict
 
-from runtime.base.loop_thread import LoopThread
-from runtime.calls.directory import PeerAddress
+from runtime.base.concurrency.loop_thread import LoopThread
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.cluster.calls import CallPart, GroupCaller
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World

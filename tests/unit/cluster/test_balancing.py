@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from runtime.calls import failing
+from runtime.calls.calling import failing
 from runtime.cluster.balancing import STRATEGIES, Balancer
 from runtime.cluster.calls import CallPart
 from runtime.errors import WorkerFailureError

@@ -15,8 +15,8 @@ from runtime.control.membership.messages import PackedUpdate
 from runtime.control.messages import EncodedError, Envelope, Withdraw, decode_error, encode_error
 from runtime.control.plane import ControlPlane, TickEntry, build_state_machines
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Reply, StateMachine
-from runtime.control.weights.state_machine import WeightUpdates
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict, WireError
+from runtime.weights.control.state_machine import WeightUpdates
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
 

@@ -16,8 +16,9 @@ import pytest
 
 from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
 from runtime.calls import identity
-from runtime.datasets import index, read_ahead
+from runtime.datasets import index
 from runtime.datasets.cache import fetching, parts
+from runtime.datasets.files import read_ahead
 
 ROWS = [{"id": str(n), "text": random.Random(n).randbytes(500).hex()} for n in range(400)]
 FORMATS = {

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from runtime.base.columns import count_columns
+from runtime.base.text.columns import count_columns
 from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.screens import MAX_LINES, WIDTH, format_verdict, format_why

@@ -11,7 +11,7 @@ from runtime.launcher.accelerate_config import (
     add_accelerate_settings,
     apply_accelerate_launch,
 )
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 

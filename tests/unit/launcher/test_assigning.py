@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from runtime.config import Config
 from runtime.launcher.assigning import build_assignments
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 

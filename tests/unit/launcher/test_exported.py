@@ -4,8 +4,8 @@ import pytest
 
 from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.launcher.assigning import describe_withheld_secrets
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.exported import VariableKind, classify_variable, hide_secrets
-from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.dry_run import format_as_json, format_as_text
 from runtime.plan.plan import Facts

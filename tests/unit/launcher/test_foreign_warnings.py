@@ -3,8 +3,8 @@
 import pytest
 
 from runtime.base.logs import warn_once
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.foreign_warnings import warn_of_differences
-from runtime.launcher.options import parse_options
 from runtime.plan.plan import Facts
 
 FOR_DEEPSPEED = "import deepspeed\nparser.add_argument('--local_rank', default=-1)\n"

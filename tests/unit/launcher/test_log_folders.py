@@ -11,12 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from runtime.commands import commands
 from runtime.errors import ConfigError, MisuseError, RuntimeFault
-from runtime.launcher import commands, host_search, job_client
-from runtime.launcher.admin_client import connect_admin
+from runtime.launcher.admin import host_search, job_client
+from runtime.launcher.admin.admin_client import connect_admin
 from runtime.processes import proctable
-from runtime.status import history_files, jobs
-from runtime.status.event_log import JobEvent, append_events
+from runtime.status import jobs
+from runtime.status.history import history_files
+from runtime.status.history.event_log import JobEvent, append_events
 from runtime.status.logfiles import LogQuery
 from runtime.status.messages import ProcessesRequest, RecordRequest, StatusRequest
 from runtime.status.outcome import store_outcome

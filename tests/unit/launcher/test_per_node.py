@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from runtime.agent.rendezvous import seal_line, unseal_line
 from runtime.errors import ConfigError
 from runtime.launcher import per_node
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from runtime.base.logs import warn_once
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.launcher.resource_warnings import warn_of_allocation
 from runtime.plan.plan import Facts

@@ -10,8 +10,8 @@ from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import Entry
 from runtime.launcher import slurm
+from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.host_selection import choose_hosts
-from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings, prepare_plan
 from runtime.plan.plan import Facts, Host
 from runtime.plan.worker_env import WorkerStart, make_worker_env

@@ -9,7 +9,7 @@ import pytest
 from runtime.agent import rendezvous
 from runtime.errors import ConfigError
 from runtime.launcher import joining, per_node, slurm, slurm_step, step_key
-from runtime.launcher.options import parse_options
+from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 

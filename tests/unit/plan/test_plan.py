@@ -14,15 +14,15 @@ from hypothesis import strategies as st
 from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.launcher.command_line.options import parse_options
+from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.host_selection import choose_hosts
-from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import (
     build_dial_settings,
     list_needed_files,
     parse_env_file,
     prepare_plan,
 )
-from runtime.launcher.ssh import DialSettings
 from runtime.plan.dry_run import format_as_json, format_as_text
 from runtime.plan.placement import HostCapacity, place_roles
 from runtime.plan.plan import Facts, Host, Plan

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from runtime.commands.restart_command import describe_different_copies
 from runtime.errors import MisuseError
 from runtime.job import Entry, JobSpec, RoleSpec
-from runtime.launcher.restart_command import describe_different_copies
 from runtime.plan.assignment import Assignment, EmbeddedRanks
 from runtime.plan.role_files import prepare_own_files
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from runtime.processes.ptys import TerminalSize
+from runtime.processes.stdio.ptys import TerminalSize
 from runtime.status.logfiles import LogPiece, LogQuery, read
 from runtime.status.logprint import LogPrinter
 

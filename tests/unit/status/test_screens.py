@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from runtime.base.phrases import format_duration
+from runtime.base.text.phrases import format_duration
 from runtime.control.failures import Death
 from runtime.status import report, screens
 from runtime.status.records import (

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from runtime.base.columns import count_columns
+from runtime.base.text.columns import count_columns
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict
 from runtime.status import overview, screens

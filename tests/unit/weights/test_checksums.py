@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch import nn
 
-from runtime.base.geometry import Box
+from runtime.base.tensors.geometry import Box
 from runtime.weights import checksums
-from runtime.weights.layouts import TensorPiece
+from runtime.weights.planning.layouts import TensorPiece
 from runtime.weights.shards import TensorShard, locate_tensors
 from tests.support.played_transfers import index_offers
 

@@ -6,17 +6,17 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from runtime.base.geometry import Split, locate_shard
-from runtime.control.weights.messages import Participant, WeightSource
+from runtime.base.tensors.geometry import Split, locate_shard
 from runtime.weights import checksums
-from runtime.weights.destinations import LoaderDestination
-from runtime.weights.kept_plans import KeptPlans
-from runtime.weights.lanes import decode_buckets, encode_lane
-from runtime.weights.layouts import TensorLayout, drop_inventory, encode_layout
+from runtime.weights.control.messages import Participant, WeightSource
 from runtime.weights.messages import Offer
 from runtime.weights.packing import BucketBuffers
-from runtime.weights.published_copy import PublishedCopy
-from runtime.weights.receiving import IncomingTransfer
+from runtime.weights.planning.lanes import decode_buckets, encode_lane
+from runtime.weights.planning.layouts import TensorLayout, drop_inventory, encode_layout
+from runtime.weights.receive.destinations import LoaderDestination
+from runtime.weights.receive.kept_plans import KeptPlans
+from runtime.weights.receive.receiving import IncomingTransfer
+from runtime.weights.send.published_copy import PublishedCopy
 from tests.support.played_transfers import CPU, do_nothing, index_offers, plan_for
 
 SHAPE_BY_NAME = {"q": (64, 8), "k": (21, 8), "o": (64, 8), "norm": (5,), "expert": (32, 4)}

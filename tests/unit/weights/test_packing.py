@@ -8,11 +8,11 @@ import time
 import pytest
 import torch
 
-from runtime.base.geometry import Box
+from runtime.base.tensors.geometry import Box
 from runtime.weights import packing
-from runtime.weights.destinations import ModelDestination
-from runtime.weights.lanes import PieceRun, PieceSeries
 from runtime.weights.packing import BucketBuffers
+from runtime.weights.planning.lanes import PieceRun, PieceSeries
+from runtime.weights.receive.destinations import ModelDestination
 from runtime.weights.shards import locate_tensors
 from tests.support.played_transfers import CPU, plan_for, play_transfer
 

@@ -9,9 +9,9 @@ from torch import nn
 from torch.nn.utils import parametrizations, parametrize
 from torch.testing._internal.two_tensor import TwoTensor
 
-from runtime.base.geometry import Box
+from runtime.base.tensors.geometry import Box
 from runtime.errors import MisuseError
-from runtime.weights.layouts import TensorPiece
+from runtime.weights.planning.layouts import TensorPiece
 from runtime.weights.shards import TensorShard, locate_tensors
 
 

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from runtime.control.weights.messages import Participant
+from runtime.weights.control.messages import Participant
 from runtime.weights.tensor_messages import RequestTensor, TransferTerms
 
 

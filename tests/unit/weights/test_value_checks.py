@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from runtime.weights.checksums import sample_boxes
-from runtime.weights.destinations import LoaderDestination
-from runtime.weights.plan import LoadBatch
+from runtime.weights.planning.plan import LoadBatch
+from runtime.weights.receive.destinations import LoaderDestination
 from runtime.weights.shards import TensorShard, locate_tensors
 from runtime.weights.value_checks import ReceiverChecks, SenderChecks
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from runtime.base import program
+from runtime.base.user_program import program
 from runtime.cluster.call_errors import build_group_error
 from runtime.errors import (
     BarrierBroken,

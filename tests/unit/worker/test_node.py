@@ -10,7 +10,7 @@ import pytest
 
 import runtime
 from runtime.calls import context, method
-from runtime.calls.directory import PeerAddress
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master

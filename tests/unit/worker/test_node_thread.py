@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import runtime
-from runtime.calls import context, peer_loop
-from runtime.calls.directory import PeerAddress
+from runtime.calls import context
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
+from runtime.calls.loops import peer_loop
 from runtime.control.master import Master
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.service import ControlService

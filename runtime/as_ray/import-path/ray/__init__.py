@@ -21,11 +21,11 @@ from ray import (
 )
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import get_actor, kill
+from runtime.as_ray.calling.results import DynamicObjectRefGenerator, ObjectRefGenerator
 from runtime.as_ray.decorator import method, remote
 from runtime.as_ray.hosts import available_resources, cluster_resources, nodes
 from runtime.as_ray.metrics import ServeProbe
 from runtime.as_ray.object_ref import ObjectRef
-from runtime.as_ray.results import DynamicObjectRefGenerator, ObjectRefGenerator
 from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
 from runtime.as_ray.session import init, is_initialized, shutdown
 from runtime.as_ray.values import cancel, get, put, wait

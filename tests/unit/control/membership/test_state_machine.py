@@ -3,8 +3,8 @@
 import pytest
 
 from runtime.control.events import ProcessLost
-from runtime.control.membership import placement
 from runtime.control.membership.messages import ReportHostGone
+from runtime.control.membership.scheduling import placement
 from runtime.control.state_machine import CallId, Emit
 from runtime.errors import Closed, PeerLostError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread

@@ -11,8 +11,8 @@ from runtime.integrations.vllm.rank_weights import (
     RankWeights,
     UpdateArguments,
 )
-from runtime.weights.loader_use import find_ignored_tensors
 from runtime.weights.messages import AdapterDescription
+from runtime.weights.receive.loader_use import find_ignored_tensors
 
 ARGUMENTS = UpdateArguments("policy", ("rollout-0",), "", None, None)
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from runtime.base import thread_errors, waits
+from runtime.base.concurrency.threads import ThreadRunner
 from runtime.base.thread_frames import get_current_frames
-from runtime.base.threads import ThreadRunner
-from runtime.calls.prompt_loop import PromptLoop
+from runtime.calls.loops.prompt_loop import PromptLoop
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.worker_state import ThreadStack
 from runtime.worker.watcher.source_lines import SourceLines

@@ -12,8 +12,8 @@ from ray.util.placement_group import (
 )
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import list_named_actors
-from runtime.as_ray.actor_pool import ActorPool
 from runtime.as_ray.hosts import get_node_ip_address
+from runtime.as_ray.util.actor_pool import ActorPool
 
 __all__ = [
     "ActorPool",

@@ -1,0 +1,378 @@
+"""Run the checkpoint writers of this host's trainers, and pass on their requests to the master.
+
+A trainer connects once for each save, and sends the descriptor of its memory and then its order
+(`save_messages.py`). From the agent's first answer on, the save does not need the trainer.
+
+Of a held step the agent only keeps the memory (`held_copies.py`). When the trainer has ended, it
+offers those steps to the master, and has the one written that the master chooses for all ranks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import secrets
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from runtime.agent.checkpoints.held_copies import HeldCopies, ProcessCopies
+from runtime.agent.checkpoints.idle_writers import IdleWriters, WriterProcess
+from runtime.agent.checkpoints.save_messages import (
+    PartDurable,
+    SaveAccepted,
+    SaveEnded,
+    SaveOrder,
+    SaveReport,
+    StopHolding,
+    TrainerRequest,
+    WriterMessage,
+    WriterWarning,
+    pack_line,
+    unpack_line,
+)
+from runtime.agent.messages import AgentEvent, DrainingEvent, MessageEvent
+from runtime.base import limits
+from runtime.base.concurrency import aio
+from runtime.control.client import Ask
+from runtime.control.commits.messages import (
+    GetHeldChoice,
+    GetHeldProgress,
+    GetLastBegunStep,
+    GetSaveOutcome,
+    OfferHeldSteps,
+    ReportHolding,
+    ReportSaveFailed,
+    WaitForSaves,
+)
+from runtime.control.kv import GetKey, PutKey
+from runtime.control.state_machine import ControlRequest
+from runtime.errors import Closed, RuntimeFault, WireError
+from runtime.processes import descriptors
+from runtime.processes.jobdir import locate_saves_socket
+from runtime.processes.writers import start_writer
+from runtime.transport.unix_listener import UnixListener, wait_until_readable
+
+_MAX_LINE_BYTES = 64 << 20
+_ANNOUNCE_DRAIN_AFTER_S = 1.0
+"""How long `drain` waits before it tells the user why the job has not ended."""
+_MIN_PROGRESS_WAIT_S = 10.0
+"""The least time that the writers of a held step get to show progress. They have to start first."""
+
+
+class Saves(aio.Service):
+    """The service that has the checkpoints of this host's trainers written by writer processes.
+
+    `ask` must raise if the control plane is out of reach. `send_event` reaches the launcher.
+    """
+
+    def __init__(self, job_dir: str, ask: Ask, send_event: Callable[[AgentEvent], None]) -> None:
+        super().__init__("saves")
+        self._ask_control_plane = ask
+        self._send_event = send_event
+        self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
+        self._idle_writers = IdleWriters()
+        self._drain_abandoned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._held_copies = HeldCopies()
+
+    @property
+    def has_unwritten_steps(self) -> bool:
+        """Return whether this host holds a step, or is writing one."""
+        return bool(self._held_copies.list_peers() or self._tasks)
+
+    async def offer_all_held_steps(self) -> None:
+        """Offer the steps of all processes of this host, which must have ended."""
+        for peer in self._held_copies.list_peers():
+            await self.offer_held_steps(peer)
+
+    async def offer_held_steps(self, peer: str) -> None:
+        """Tell the master which steps a process has left in memory, now that it has ended."""
+        for holder in self._held_copies.take_from_ended(peer):
+            begin = holder.newest
+            offer = OfferHeldSteps(
+                token=secrets.token_hex(6),
+                path=begin.path,
+                role=begin.role,
+                world=begin.world,
+                rank=begin.rank,
+                peer=peer,
+                steps=[copy.describe() for copy in holder.copies],
+            )
+            # The task makes the offer, so that a leaving host knows of the steps meanwhile.
+            offered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            with suppress(Closed):
+                writing = self.spawn(self._write_chosen_step(offer, offered, holder), "held step")
+                writing.add_done_callback(partial(_close_holder, holder))
+                await asyncio.wait([offered, writing], return_when=asyncio.FIRST_COMPLETED)
+
+    async def drain(self, limit_s: float, *, of_all: bool, may_extend: bool = False) -> None:
+        """Wait up to `limit_s` seconds until this host's checkpoints are written. With `of_all`,
+        wait for those of all hosts. With `may_extend`, wait on while a held step makes progress.
+        """
+        own_saves = set(self._tasks)
+
+        async def wait_for_saves() -> None:
+            if own_saves:
+                await asyncio.wait(own_saves)
+            if of_all:
+                await self._tell_master(WaitForSaves())
+
+        ends = {self.spawn(wait_for_saves(), "drain"), self._drain_abandoned}
+
+        async def ends_within(seconds: float) -> bool:
+            done, _ = await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            return bool(done)
+
+        if await ends_within(min(_ANNOUNCE_DRAIN_AFTER_S, limit_s)):
+            return
+        # Only an agent that waits for all hosts reports, so that the user sees each line once.
+        if of_all:
+            text = f"a checkpoint is still being written: waiting up to {limit_s:g} s"
+            self._send_event(DrainingEvent(text, limit_s))
+        has_ended = await ends_within(limit_s - _ANNOUNCE_DRAIN_AFTER_S)
+
+        # A held step is all that is left of the work since the last written one.
+        extension_s = max(limit_s, _MIN_PROGRESS_WAIT_S)
+        last_progress = None
+        while may_extend and not has_ended:
+            progress = None
+            with suppress(RuntimeFault):
+                progress = await self._ask_control_plane(GetHeldProgress(), extension_s, quiet=True)
+            if progress in (None, last_progress):
+                break
+            last_progress = progress
+            if of_all:
+                text = "a held step is still being written: waiting while that makes progress"
+                self._send_event(DrainingEvent(text, extension_s))
+            has_ended = await ends_within(extension_s)
+
+        if of_all and not has_ended:
+            text = (
+                f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) "
+                "and is given up"
+            )
+            self._send_event(MessageEvent(text))
+
+    def abandon(self) -> None:
+        """Make `drain` return at once, now and from now on."""
+        if not self._drain_abandoned.done():
+            self._drain_abandoned.set_result(None)
+
+    async def _on_start(self) -> None:
+        await self._idle_writers.start()
+        self._listener.open()
+
+    async def _on_close(self) -> None:
+        self._listener.close()
+        self._held_copies.close()
+        await self._idle_writers.close()
+
+    def _on_connection(self, connection: socket.socket) -> None:
+        if not self.running:
+            connection.close()
+            return
+        task = self.spawn(self._serve_connection(connection), "save")
+        task.add_done_callback(lambda _: connection.close())
+
+    async def _serve_connection(self, connection: socket.socket) -> None:
+        """Serve the one request of a trainer's connection, and send it any error."""
+        # An error of the connection means that the trainer has died before its save began.
+        with suppress(OSError), ExitStack() as resources:
+            # A stream would drop the descriptor, so that is received first.
+            await wait_until_readable(connection)
+            memory_fd = descriptors.receive(connection)
+            if memory_fd is not None:
+                resources.callback(os.close, memory_fd)
+
+            # The stream takes the socket over, since there may be no descriptor for a duplicate.
+            stream_socket = socket.socket(fileno=connection.detach())
+            from_trainer, to_trainer = await asyncio.open_unix_connection(
+                sock=stream_socket, limit=_MAX_LINE_BYTES
+            )
+            resources.callback(to_trainer.close)
+            try:
+                await self._handle_request(from_trainer, to_trainer, memory_fd)
+            except OSError as error:
+                _send_line(to_trainer, SaveEnded(f"in its agent: {limits.explain(error)}"))
+            except (ValueError, RuntimeFault) as error:
+                _send_line(to_trainer, SaveEnded(str(error)))
+
+    async def _handle_request(
+        self,
+        from_trainer: asyncio.StreamReader,
+        to_trainer: asyncio.StreamWriter,
+        memory_fd: int | None,
+    ) -> None:
+        """Read a trainer's request, and return when it is done."""
+        request: TrainerRequest = unpack_line(await from_trainer.readline(), TrainerRequest)
+        if isinstance(request, WaitForSaves):
+            await self._ask_control_plane(request, quiet=True)
+            return
+
+        if isinstance(request, GetLastBegunStep | GetKey | PutKey):
+            passed_on: ControlRequest[Any] = request
+            _send_line(to_trainer, await self._ask_control_plane(passed_on, quiet=True))
+            return
+
+        if isinstance(request, StopHolding):
+            self._held_copies.stop_holding(request.peer, request.role)
+            report = ReportHolding(request.role, request.peer, is_holding=False)
+            answer = await self._ask_control_plane(report, quiet=True)
+            _send_line(to_trainer, answer)
+            return
+
+        if memory_fd is None:
+            # The kernel drops a descriptor that the receiver has no room for.
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        is_kept = bool(request.mark) and self._keep_copy(request, memory_fd)
+        if request.is_held:
+            refusal = SaveEnded("another rank on this host cannot hold its steps")
+            _send_line(to_trainer, SaveAccepted() if is_kept else refusal)
+            return
+
+        writer = self._hand_memory_to_writer(request, memory_fd)
+        ended = await self._run_save(request, writer, partial(_send_line, to_trainer))
+        _send_line(to_trainer, ended)
+        # A trainer that has died cannot report the failure.
+        if ended.error and from_trainer.at_eof():
+            step = request.begin.step
+            text = f"step {step} of {request.trainer_name} is not saved: {ended.error}"
+            self._send_event(MessageEvent(text))
+
+    # -- held steps -------------------------------------------------------------------------------
+
+    def _keep_copy(self, order: SaveOrder, memory_fd: int) -> bool:
+        """Keep the memory of a save beyond its trainer's end. Return False if that is of no use."""
+        is_first = not self._held_copies.has(order.trainer_peer)
+        is_kept = self._held_copies.keep(order, memory_fd)
+        if is_kept and is_first:
+            report = ReportHolding(order.begin.role, order.trainer_peer, is_holding=True)
+            self.spawn(self._tell_master(report), "holding")
+        return is_kept
+
+    async def _tell_master(self, report: ControlRequest[Any]) -> None:
+        with suppress(RuntimeFault):  # This host is out of the job then.
+            await self._ask_control_plane(report, quiet=True)
+
+    async def _write_chosen_step(
+        self, offer: OfferHeldSteps, offered: asyncio.Future[None], holder: ProcessCopies
+    ) -> None:
+        """Offer the steps of an ended rank, set `offered`, and write the master's choice."""
+
+        def show_warning(report: SaveReport) -> None:
+            if isinstance(report, WriterWarning):
+                self._send_event(MessageEvent(report.text))
+
+        with suppress(RuntimeFault):  # This host is out of the job then.
+            token = await self._ask_control_plane(offer, quiet=True)
+            offered.set_result(None)
+            choice = await self._ask_control_plane(GetHeldChoice(token), quiet=True)
+            if choice is None:
+                return
+            copy = next(copy for copy in holder.copies if copy.describe().place == choice.place)
+            begin = replace(copy.order.begin, token=token)
+            order = replace(copy.order, begin=begin, is_held=True, steps_in_progress=[])
+            try:
+                writer = self._hand_memory_to_writer(order, copy.memory.fileno())
+            except OSError as cause:
+                error = f"in the agent of {order.trainer_name}: {limits.explain(cause)}"
+                await self._tell_master(ReportSaveFailed(token, begin.rank, error))
+                return
+            holder.close()  # The successor needs the room.
+            # The master tells the user of the outcome.
+            await self._run_save(order, writer, show_warning)
+
+    # -- writers ----------------------------------------------------------------------------------
+
+    def _hand_memory_to_writer(self, order: SaveOrder, memory_fd: int) -> WriterProcess:
+        """Hand a checkpoint's shared memory to the trainer's idle writer, or to a new one."""
+        path = order.begin.path
+        writer = self._idle_writers.take(memory_fd, path, order.trainer_pid)
+        if writer is None:
+            pid, link = start_writer(memory_fd, path, order.trainer_pid)
+            writer = WriterProcess(pid, link, path, order.trainer_pid)
+        return writer
+
+    async def _run_save(
+        self, order: SaveOrder, writer: WriterProcess, tell_trainer: Callable[[SaveReport], None]
+    ) -> SaveEnded:
+        """Announce a save to the master, wait until the writer process has ended it, and then keep
+        or reap that process.
+        """
+        begin = order.begin
+        with ExitStack() as resources:
+            resources.enter_context(writer.link)
+            # The save of a held step was begun by the master.
+            if not order.is_held:
+                # The trainer goes on only after `begin` is sent. So the master learns of the save
+                # before it can learn of the trainer's death, which travels the same way.
+                asyncio.get_running_loop().call_soon(tell_trainer, SaveAccepted())
+                # All ranks use the token of the rank that began first.
+                begin.token = await self._ask_control_plane(begin, quiet=True)
+
+            error = f"the writer of {order.trainer_name} (process {writer.pid}) has died"
+            try:
+                ended = await self._relay_writer_messages(order, writer.link, tell_trainer)
+            except OSError as cause:
+                ended = None
+                error = f"in the agent of {order.trainer_name}: {limits.explain(cause)}"
+            if ended is not None and ended.writer_stays and self._idle_writers.running:
+                resources.pop_all()
+                self._idle_writers.keep(writer)
+                return ended
+
+        if ended is None:
+            # The other ranks would wait for this one.
+            await self._ask_control_plane(
+                ReportSaveFailed(begin.token, begin.rank, error), quiet=True
+            )
+            outcome = await self._ask_control_plane(
+                GetSaveOutcome(begin.token, begin.rank), quiet=True
+            )
+            ended = SaveEnded(outcome.error)
+        await writer.wait()
+        return ended
+
+    async def _relay_writer_messages(
+        self, order: SaveOrder, link: socket.socket, tell_trainer: Callable[[SaveReport], None]
+    ) -> SaveEnded | None:
+        """Send `order` to a writer process, and forward its messages to the trainer or the control
+        plane. Return its `SaveEnded`, or None if it dies.
+        """
+        from_writer, to_writer = await asyncio.open_unix_connection(
+            sock=link.dup(), limit=_MAX_LINE_BYTES
+        )
+        with closing(to_writer):
+            _send_line(to_writer, order)
+            while True:
+                message = await _receive_from_writer(from_writer)
+                match message:
+                    case None | SaveEnded():
+                        return message
+                    case WriterWarning() | PartDurable():
+                        tell_trainer(message)
+                    case _:
+                        request: ControlRequest[Any] = message
+                        _send_line(to_writer, await self._ask_control_plane(request, quiet=True))
+
+
+async def _receive_from_writer(from_writer: asyncio.StreamReader) -> WriterMessage | None:
+    """Return a writer's next message, or None if no whole one will come."""
+    with suppress(OSError, ValueError, WireError):
+        message: WriterMessage = unpack_line(await from_writer.readline(), WriterMessage)
+        return message
+    return None
+
+
+def _close_holder(holder: ProcessCopies, _writing: asyncio.Task[None]) -> None:
+    holder.close()
+
+
+def _send_line(stream: asyncio.StreamWriter, message: object) -> None:
+    if not stream.is_closing():
+        stream.write(pack_line(message))

@@ -1,0 +1,224 @@
+"""Look at all workers of a job, by asking the inspector of every host at once.
+
+Any agent can do this. A host that does not answer costs a short timeout, and is named in the look.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import time
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from runtime.agent.exits import read_wall_clock
+from runtime.agent.inspection import look_messages
+from runtime.agent.inspection.inspector import HostInspector
+from runtime.base.messages import AnswerT, Request, decode_answer, encode
+from runtime.base.wait_records import OpenWait, complete_waits
+from runtime.calls.discovery.directory import PeerAddress
+from runtime.calls.endpoint import Endpoint
+from runtime.control.client import ControlClient
+from runtime.control.membership.messages import GetMembershipStatus, GetRoleStates, MembershipStatus
+from runtime.control.membership.records import JobNode
+from runtime.control.messages import ListWaits, index_waits_by_worker
+from runtime.diagnosis.look_packing import unpack_look
+from runtime.diagnosis.looks import HostArrivals, JobLook, WorkerActivity, WorkerLook
+from runtime.diagnosis.role_state import RoleState
+from runtime.errors import RuntimeFault
+
+logger = logging.getLogger(__name__)
+
+_MASTER_TIMEOUT_S = 2.0
+_AGENT_TIMEOUT_S = 3.0
+"""How long an agent may take to answer. Its look at its own host takes about a second at most."""
+
+_CLOCK_READINGS = 5
+_MAX_ARRIVALS = 256_000
+"""How many arrivals all workers send together. Decoding them takes about half a second."""
+
+
+class _ClockComparison(NamedTuple):
+    """How far a host's clock is ahead of ours, and by how much that can be wrong."""
+
+    ahead_s: float
+    error_s: float
+
+
+class JobInspector:
+    """Asks the agents of all hosts about their workers.
+
+    Its methods raise `RuntimeFault` if the master does not answer. `host` is this agent's own
+    inspector.
+    """
+
+    def __init__(self, endpoint: Endpoint, control: ControlClient, host: HostInspector) -> None:
+        self._endpoint = endpoint
+        self._control = control
+        self.host = host
+
+    async def fetch_activity(self) -> list[WorkerActivity]:
+        """Return the activity of the workers on all hosts that answer, without disturbing them."""
+        job = await self._fetch_membership()
+        answers = await self._ask_agents(_list_live_nodes(job), look_messages.ListActivity())
+        activities = [activity for answer in answers.values() for activity in answer]
+        return sorted(activities, key=lambda activity: (activity.role, activity.rank))
+
+    async def look(
+        self,
+        workers: Collection[str] | None = None,
+        children: bool = True,
+        *,
+        watchers_only: bool = False,
+    ) -> JobLook:
+        """Look at the workers with these names, or at all. Unknown names are ignored.
+
+        With `children`, also look at the processes that the workers have started. With
+        `watchers_only`, leave a worker alone if its watcher does not answer.
+        """
+        job = await self._fetch_membership()
+        members = [actor for actor in job.members if workers is None or actor.name in workers]
+        names_by_node: dict[int, list[str]] = {}
+        for actor in members:
+            is_on_its_host = actor.state != "expected" and job.nodes[actor.node].state == "up"
+            if is_on_its_host:
+                names_by_node.setdefault(actor.node, []).append(actor.name)
+
+        looks = []
+        for number, names in names_by_node.items():
+            request = look_messages.LookAtWorkers(names, children, watchers_only)
+            looks.append(self._look_at_host(job.nodes[number], request))
+        waits, roles, host_looks = await asyncio.gather(
+            self._fetch_waits_at_master(), self._fetch_roles(), asyncio.gather(*looks)
+        )
+
+        ended = [actor.name for actor in members if actor.state in ("exited", "failed")]
+        looks_by_name: dict[str, WorkerLook] = {}
+        silent_hosts: dict[str, list[str]] = {}
+        for host_look in host_looks:
+            for host, names in host_look.silent_hosts.items():
+                if not set(names) <= set(ended):
+                    silent_hosts[host] = [name for name in names if name not in ended]
+            for worker in host_look.workers:
+                name = worker.activity.name
+                looks_by_name[name] = _add_waits(worker, waits.get(name, ()))
+        in_job_order = [looks_by_name[each.name] for each in members if each.name in looks_by_name]
+        # A worker that has left the job may still have a process, which can hang as it exits.
+        exited = [name for name in ended if name not in looks_by_name]
+        return JobLook(in_job_order, silent_hosts, exited, roles)
+
+    async def fetch_arrivals(self) -> dict[str, HostArrivals]:
+        """Return when the workers have entered their recent collectives, by the name of the host.
+
+        A host that does not answer is missing.
+        """
+        job = await self._fetch_membership()
+        nodes = _list_live_nodes(job)
+        request = look_messages.ListArrivals(_MAX_ARRIVALS // max(1, len(job.members)))
+        # The clocks come first, since decoding the arrivals would lengthen the round trips.
+        clocks = await asyncio.gather(*(self._compare_clock(node) for node in nodes))
+        answers = await self._ask_agents(nodes, request)
+        return {
+            node.name: HostArrivals(answers[node.agent], clock.ahead_s, clock.error_s)
+            for node, clock in zip(nodes, clocks, strict=True)
+            if node.agent in answers and clock is not None
+        }
+
+    async def kill_worker(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
+        """Kill one incarnation of a worker, whose `Death` then has this `cause` and `evidence`.
+
+        Return False if that incarnation does not run any more, or its agent does not answer.
+        """
+        job = await self._fetch_membership()
+        request = look_messages.KillWorker(name, incarnation, cause, evidence)
+        for actor in job.members:
+            if actor.name == name:
+                was_running = await self._ask_agent(job.nodes[actor.node], request)
+                return was_running is True
+        return False
+
+    async def _fetch_membership(self) -> MembershipStatus:
+        return await self._control.ask(GetMembershipStatus(), _MASTER_TIMEOUT_S, quiet=True)
+
+    async def _fetch_waits_at_master(self) -> Mapping[str, Sequence[OpenWait]]:
+        """Return whom the workers wait for at the master, or nothing if it does not answer."""
+        try:
+            shared_waits = await self._control.ask(ListWaits(), _MASTER_TIMEOUT_S, quiet=True)
+        except RuntimeFault as error:
+            logger.info("the master does not list its waits: %s", error)
+            return {}
+        return index_waits_by_worker(shared_waits)
+
+    async def _fetch_roles(self) -> dict[str, RoleState]:
+        """Return the state of each role, or nothing if the master does not answer."""
+        try:
+            states = await self._control.ask(GetRoleStates(), _MASTER_TIMEOUT_S, quiet=True)
+        except RuntimeFault as error:
+            logger.info("the master does not describe the roles: %s", error)
+            return {}
+        return states.roles
+
+    async def _look_at_host(self, node: JobNode, request: look_messages.LookAtWorkers) -> JobLook:
+        packed = await self._ask_agent(node, request)
+        if packed is None:
+            return JobLook([], silent_hosts={node.name: request.names})
+        return unpack_look(packed)
+
+    async def _compare_clock(self, node: JobNode) -> _ClockComparison | None:
+        """Compare a host's clock with ours a few times, and return the most exact result."""
+        if node.agent == self._endpoint.peer:
+            return _ClockComparison(0.0, 0.0)
+
+        estimates = []
+        for _ in range(_CLOCK_READINGS):
+            asked_at = read_wall_clock()
+            started = time.monotonic()
+            their_time = await self._ask_agent(node, look_messages.ReadClock())
+            if their_time is None:
+                return None
+            # The host has read its clock at some moment of the round trip.
+            error_s = (time.monotonic() - started) / 2
+            estimates.append(_ClockComparison(their_time - (asked_at + error_s), error_s))
+        return min(estimates, key=lambda estimate: estimate.error_s)
+
+    async def _ask_agents(
+        self, nodes: Sequence[JobNode], request: Request[AnswerT]
+    ) -> dict[str, AnswerT]:
+        """Ask several hosts at once. Return the answers that arrive, by their agent's peer name."""
+        answers: dict[str, AnswerT] = {}
+
+        async def ask(node: JobNode) -> None:
+            answer = await self._ask_agent(node, request)
+            if answer is not None:
+                answers[node.agent] = answer
+
+        await asyncio.gather(*map(ask, nodes))
+        return answers
+
+    async def _ask_agent(self, node: JobNode, request: Request[AnswerT]) -> AnswerT | None:
+        """Return the answer of a host's inspector, or None if it gives none."""
+        if node.state != "up":
+            return None
+        agent = PeerAddress(node.agent, node.address, "@agent", host=node.name)
+        try:
+            data = await self._endpoint.call(
+                agent, look_messages.METHOD, (encode(request),), timeout=_AGENT_TIMEOUT_S
+            )
+            return decode_answer(request, data)
+        except RuntimeFault as error:
+            logger.info("the inspector of %s gives no answer: %s", node.name, error)
+            return None
+
+
+def _list_live_nodes(job: MembershipStatus) -> list[JobNode]:
+    return [node for node in job.nodes if node.state == "up"]
+
+
+def _add_waits(worker: WorkerLook, waits: Sequence[OpenWait]) -> WorkerLook:
+    if not waits:
+        return worker
+    state = dataclasses.replace(worker.state, waits=complete_waits(worker.state.waits, waits))
+    return replace(worker, state=state)

@@ -1,0 +1,164 @@
+"""Keep the state of one running worker process, and ask it to stop or kill it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import os
+import signal
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from runtime.agent.exits import add_exit_note, is_exiting
+from runtime.agent.inspection.inspected import ServerHealth
+from runtime.control.failures import Death
+from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes import proctable, spawn
+from runtime.processes.cgroups import count_oom_kills
+from runtime.processes.family import Family
+from runtime.processes.jobdir import has_worker_flag, locate_stop_note
+from runtime.processes.stdio.output import Capture
+from runtime.processes.watch import ChildWatcher
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class SupervisedProcess:
+    """One worker process that this agent has started."""
+
+    spec: WorkerSpec
+    capture: Capture
+    exit_watcher: ChildWatcher
+    family: Family
+    oom_kills_at_start: int
+    """How often the kernel had killed for lack of memory when the process was started."""
+    started_at: float = field(default_factory=time.monotonic)
+    kill_timer: asyncio.TimerHandle | None = None
+    """The timer that kills the process if it does not stop in time."""
+    signalled: Sequence[proctable.ProcessInfo] = ()
+    """The processes that were asked to stop: this one and, if it is a shell, its children."""
+    kill_reason: str = ""
+    """Why the agent has killed the process on its own account, such as for its memory limit."""
+    kill_evidence: str = ""
+    """What the agent has seen that supports `kill_reason`."""
+    dismissed: bool = False
+    """True once the process has been asked to stop, or has been killed."""
+    health_watch: asyncio.Task[None] | None = None
+    """The task that probes the process, if it is a server."""
+    server_health: ServerHealth | None = None
+    stopped_at: float | None = None
+    """The monotonic time at which the master's stop reached it, unless it was exiting by then."""
+
+    def ask_to_ignore_job_sigterm(self) -> None:
+        """Make a worker that serves others ignore a SIGTERM that was sent to the whole job."""
+        if not self.dismissed:
+            self._write_stop_note(deadline=0.0, code=0)
+
+    def ask_to_stop(self, grace_s: float, code: int) -> None:
+        """Signal the process to stop, and let it know that it has `grace_s` for that.
+
+        `code` is the job's exit code. If that names a scheduler's warning signal, the process gets
+        this signal instead of SIGTERM.
+        """
+        self._dismiss()
+        if self.exit_watcher.exit is not None:
+            return
+        self._record_stop_time()
+        self._write_stop_note(time.monotonic() + grace_s, code)
+        number = code - 128
+        if number not in spawn.WARNING_SIGNALS:
+            number = signal.SIGTERM
+        elif spawn.has_signal_handler(self.exit_watcher.pid, number) is None:
+            _warn_of_unknown_handlers(number)
+        self.signalled = spawn.ask_to_stop(self.exit_watcher.pid, number)
+
+    def kill(self) -> None:
+        """Kill the process and everything that it has started."""
+        self._dismiss()
+        if self.exit_watcher.exit is None and not self.kill_reason:
+            self._record_stop_time()
+        self.family.kill()
+        self.signalled = ()
+
+    def clean_up(self) -> None:
+        """Cancel the kill timer and the probes of a process that has exited."""
+        self._stop_health_watch()
+        if self.kill_timer is not None:
+            self.kill_timer.cancel()
+
+    def describe_death(self, status: spawn.ExitStatus, job_clock: float) -> Death:
+        """Return the record of the process's exit, which was seen at the time `job_clock`."""
+        host_time = time.monotonic()
+        evidence = self.kill_evidence
+        may_be_oom_kill = status.signal == signal.SIGKILL and not evidence
+        if may_be_oom_kill and count_oom_kills() > self.oom_kills_at_start:
+            evidence = "out of memory: the cgroup's oom_kill count rose"
+        info = self.spec.info
+        has_exited_well = not status.code and not status.signal
+        is_server = self.spec.job.roles[info.role].is_server
+        ended_early = is_server and has_exited_well and not self.dismissed
+        if ended_early:
+            evidence = "a server must run until it is stopped"
+        death = Death(
+            info.name,
+            info.role,
+            info.rank,
+            info.host,
+            self.exit_watcher.pid,
+            incarnation=self.spec.incarnation,
+            code=status.code,
+            signal=status.signal,
+            cause=self.kill_reason or status.cause,
+            at=job_clock,
+            evidence=evidence,
+            host_time=host_time,
+            ended_early=ended_early,
+            has_answered=has_worker_flag(self.spec.address, "answered"),
+            was_serving=has_worker_flag(self.spec.address, "serving"),
+        )
+        return add_exit_note(death, self.spec.address)
+
+    def has_ended_after_stop(self, death: Death) -> bool:
+        """Return whether the process raised or died only after the stop had reached it."""
+        assert death.host_time is not None
+        return self.stopped_at is not None and self.stopped_at <= death.host_time
+
+    def _dismiss(self) -> None:
+        self.dismissed = True
+        self._stop_health_watch()
+
+    def _stop_health_watch(self) -> None:
+        if self.health_watch is not None:
+            self.health_watch.cancel()
+
+    def _record_stop_time(self) -> None:
+        """Record when the stop reached the process, so that a later failure is put down to the
+        stop.
+        """
+        if self.stopped_at is None and not is_exiting(self.exit_watcher.pid):
+            self.stopped_at = time.monotonic()
+
+    def _write_stop_note(self, deadline: float, code: int) -> None:
+        """Write the file that tells the worker when it will be killed, and the job's exit code. A
+        `deadline` of 0 tells it to keep running. `worker/signals.py` reads the file.
+        """
+        path = locate_stop_note(self.spec.address)
+        with suppress(OSError):
+            earlier_deadline = float(os.readlink(path).split()[0])
+            if earlier_deadline:
+                return  # The first deadline stands, since its timer is running.
+        with suppress(OSError):
+            os.symlink(f"{deadline} {code}", f"{path}.new")
+            os.replace(f"{path}.new", path)
+
+
+@functools.cache  # It is said once, and not for each worker.
+def _warn_of_unknown_handlers(number: int) -> None:
+    logger.warning(
+        "/proc does not show whether a worker has a handler for %s here, so it gets SIGTERM",
+        spawn.name_signal(number),
+    )

@@ -1,0 +1,75 @@
+"""Kill the workers whose handlers run longer than their `@rpc(kill_after=)`.
+
+A worker notes its running calls in files (`processes/limited_calls.py`), and a thread writes its
+stack at a signal. So nothing here needs the worker's GIL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+
+from runtime.agent.inspection.inspected import InspectedWorker, WorkerOwner
+from runtime.agent.inspection.signal_stacks import collect_stacks
+from runtime.base.user_program.user_code import is_user_file
+from runtime.diagnosis.activity import AwakeClock
+from runtime.diagnosis.stack_clues import format_place, is_in_debugger
+from runtime.diagnosis.worker_state import ThreadStack
+from runtime.processes import limited_calls
+from runtime.status.watcher_protocol import locate_stack_file
+
+_CHECK_INTERVAL_S = 0.5
+_STACK_TIMEOUT_S = 1.0
+
+
+async def enforce_time_limits(owner: WorkerOwner) -> None:
+    """Watch the limited calls of this host's workers, until this is cancelled."""
+    clock = AwakeClock()  # A job that its scheduler has suspended is not running.
+    while True:
+        await asyncio.sleep(_CHECK_INTERVAL_S)
+        now = time.monotonic()
+        clock.tick(now)
+        kills = []
+        for worker in owner.list_inspected_workers():
+            calls = limited_calls.read_notes(worker.spec.address)
+            overdue = [call for call in calls if clock.measure(call.started_at, now) > call.limit_s]
+            if overdue:
+                # The later ones may only be waiting for the first, as for a lock that it holds.
+                first = min(overdue, key=lambda call: call.started_at)
+                kills.append(_kill_for_call(owner, worker, first))
+        await asyncio.gather(*kills)
+
+
+async def _kill_for_call(
+    owner: WorkerOwner, worker: InspectedWorker, call: limited_calls.LimitedCall
+) -> None:
+    """Kill a worker whose `call` is overdue, and name the line at which that call stands."""
+    spec = worker.spec
+    deadline = asyncio.get_running_loop().time() + _STACK_TIMEOUT_S
+    stacks = await collect_stacks(worker.pid, locate_stack_file(spec), deadline)
+    if call not in limited_calls.read_notes(spec.address):
+        return  # It has ended meanwhile.
+
+    # A call that is being debugged loses its limit, or it would be killed as soon as it goes on.
+    limited_calls.remove_note(spec.address, call)
+    if any(is_in_debugger(stack.frames) for stack in stacks):
+        return
+    cause = describe_overdue_call(call, stacks, spec.entry.target)
+    owner.kill_with_cause(spec.info.name, spec.incarnation, cause, "")
+
+
+def describe_overdue_call(
+    call: limited_calls.LimitedCall, stacks: Sequence[ThreadStack], entry_target: str
+) -> str:
+    """Return the cause of death for a worker with these `stacks`, whose `call` is overdue."""
+    own_place = ""
+    rival_place = ""
+    for stack in stacks:
+        frames = [frame for frame in stack.frames if is_user_file(frame.file, entry_target)]
+        if frames and stack.name == str(call.thread_id):
+            own_place = f", at {format_place(frames[0])}"
+        elif frames and stack.holds_gil:  # The call may be late only for want of the GIL.
+            rival_place = f", while another thread was busy at {format_place(frames[0])}"
+    overrun = f"{call.method}() ran longer than its kill_after of {call.limit_s:g} s"
+    return overrun + own_place + rival_place

@@ -1,0 +1,540 @@
+"""Provide futures and waits that a signal cannot break.
+
+Python runs a signal handler between any two steps of the main thread. The handler may raise, as for
+Ctrl-C, or wait for an event loop itself. The waits of `concurrent.futures` and `threading` hold a
+lock for some of their steps, and whoever ends the wait needs that lock: a loop would stand still
+for good. Here a waiter holds nothing, and each change is one operation on a list or a dictionary.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import concurrent.futures
+import logging
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from concurrent.futures import CancelledError, InvalidStateError
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from runtime.base.concurrency.running_loop import find_running_loop
+from runtime.base.private_names import PYTHON, Feature
+from runtime.base.wait_records import OpenWait, unite_workers
+from runtime.base.waits import AwaitedLister, Wait
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# The keys of `SafeFuture._decisions`, and the marks that may stand under them.
+_START_KEY = "start"
+_OUTCOME_KEY = "outcome"
+_BASE_CLASS_KEY = "base class"
+_IS_WATCHED_KEY = "is watched"
+_CONDITION_KEY = "condition"
+_RUNNING_MARKER = object()
+_CANCELLED_OUTCOME = (None, None)
+"""It has the shape of a result of None, and is told from one by identity."""
+
+_HANDOVER_TIMEOUT_S = 1.0
+"""How long a thread waits for another one that should be ready at once."""
+
+_SAFE_STANDARD_WAITS = Feature(
+    "guarding concurrent.futures.wait and as_completed",
+    PYTHON,
+    "Ctrl-C during such a wait can stall the process, and reports of hangs do not name the wait",
+)
+
+
+def _check_standard_waits() -> bool:
+    """Return whether `concurrent.futures` waits in the way that `SafeFuture` joins in."""
+    finds = _SAFE_STANDARD_WAITS.finds
+    return (
+        finds(concurrent.futures.Future(), "_condition", "_state", "_waiters")
+        and finds(_standard, "PENDING", "FINISHED", "CANCELLED_AND_NOTIFIED", "_Waiter")
+        and finds(_standard._Waiter(), "add_result", "add_exception", "add_cancelled")
+        and finds(_standard._Waiter(), "event._cond._lock", "event._cond._waiters")
+    )
+
+
+_standard: Any = sys.modules[concurrent.futures.Future.__module__]
+_KNOWS_STANDARD_WAITS = _check_standard_waits()
+
+
+def is_main_thread() -> bool:
+    """Return whether signal handlers run on the calling thread."""
+    return threading.get_ident() == threading.main_thread().ident
+
+
+class SafeFuture(concurrent.futures.Future[T]):
+    """A `concurrent.futures.Future` whose users take no lock that the settling thread needs."""
+
+    _list_awaited: AwaitedLister = tuple
+    """Returns what a wait for this pending future is a wait for."""
+
+    def __init__(self) -> None:
+        if not _KNOWS_STANDARD_WAITS:
+            super().__init__()
+        self._standard_waiters: dict[Any, Wait] = {}
+        self._decisions: dict[str, Any] = {}
+        """Whether the work has started, and how it has ended. The first thread to set a key wins.
+
+        The outcome is `_CANCELLED_OUTCOME` or (value, error).
+        """
+        self._callbacks: list[Callable[[Any], object]] = []
+        self._wake_functions: list[Callable[[Any], object]] = []
+        """Functions that wake waiting threads. They may be called more than once."""
+
+    def done(self) -> bool:
+        """Return whether the future has a result or an error, or was cancelled."""
+        return _OUTCOME_KEY in self._decisions
+
+    def cancelled(self) -> bool:
+        """Return whether the future was cancelled."""
+        return self._decisions.get(_OUTCOME_KEY) is _CANCELLED_OUTCOME
+
+    def running(self) -> bool:
+        """Return whether an executor has begun the work. For a call's future this is never true."""
+        return self._decisions.get(_START_KEY) is _RUNNING_MARKER and not self.done()
+
+    def result(self, timeout: float | None = None) -> T:
+        """Wait for the result and return it, or raise the error."""
+        if _OUTCOME_KEY not in self._decisions:
+            self._wait(timeout)
+        outcome = self._decisions[_OUTCOME_KEY]
+        if outcome[1] is None and outcome is not _CANCELLED_OUTCOME:
+            return outcome[0]  # type: ignore[no-any-return]
+        try:
+            raise self.exception()  # type: ignore[misc]
+        finally:
+            del self, outcome  # The error's traceback would otherwise form a cycle.
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Wait until the future is done, and return its error or None."""
+        if _OUTCOME_KEY not in self._decisions:
+            self._wait(timeout)
+        if self.cancelled():
+            raise CancelledError
+        return self._decisions[_OUTCOME_KEY][1]  # type: ignore[no-any-return]
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Call `callback(future)` when the future is done, or at once if it is done already.
+
+        The callback usually runs on the peer loop's thread, so it must be quick. Its errors are
+        logged. Only on the main thread do `SystemExit` and `KeyboardInterrupt` pass, since they may
+        come from a signal.
+        """
+        entry = partial(callback)  # an object of its own, since a callback may be added twice
+        if not self.done():
+            self._callbacks.append(entry)
+            if not self.done():
+                return
+            try:
+                self._callbacks.remove(entry)
+            except ValueError:  # The settling thread has taken it.
+                return
+        self._call_back(entry)
+
+    def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
+        """Set the result or the error. Return False if the future was done or cancelled before."""
+        outcome = (value, error)
+        try:
+            if self._decisions.setdefault(_OUTCOME_KEY, outcome) is not outcome:
+                return False
+            self._wake_waiters_and_run_callbacks()
+        except BaseException:  # a signal
+            if self.done():
+                self._wake_waiters_and_run_callbacks()
+            raise
+        return True
+
+    def set_result(self, result: T) -> None:
+        """Set the result. If this is a call's future, the real answer is then dropped."""
+        if not self.settle(result):
+            raise InvalidStateError(f"{self!r} is done already")
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        """Set the error. If this is a call's future, the real answer is then dropped."""
+        if not self.settle(error=exception):
+            raise InvalidStateError(f"{self!r} is done already")
+
+    def set_running_or_notify_cancel(self) -> bool:
+        """Mark the work as begun, as executors do. Return False if it was cancelled."""
+        if self._decisions.setdefault(_START_KEY, _RUNNING_MARKER) is _RUNNING_MARKER:
+            return True
+        self._complete_cancellation()
+        return False
+
+    def cancel(self) -> bool:
+        """Cancel the future, unless it runs or is done. Return whether it is cancelled."""
+        return cancel_all([self]) or self.cancelled()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name_state()}>"
+
+    def _name_state(self) -> str:
+        if self.cancelled():
+            return "cancelled"
+        return "done" if self.done() else "pending"
+
+    def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
+        """Return whether it is done, whether it is cancelled, its result and its error.
+
+        From Python 3.15 on, `asyncio.wrap_future` reads a future only by this method. The inherited
+        one looks at attributes that are not used here, and would give None for every outcome.
+        """
+        if not self.done():
+            return False, False, None, None
+        if self.cancelled():
+            return True, True, None, None
+        error = self.exception()
+        value = self.result() if error is None else None
+        return True, False, value, error
+
+    # -- for subclasses -----------------------------------------------------------------------
+
+    def _hand_to_loop(self, work: Callable[[], None]) -> bool:
+        """Schedule `work` on the future's event loop, and return whether that was done.
+
+        Return False if the future has no loop, or if this is the loop's own thread.
+        """
+        return False
+
+    def _withdraw(self) -> None:
+        """Stop the work behind a future that has been cancelled. It may be called twice."""
+
+    def _wait(self, timeout: float | None) -> None:
+        if not self._done_within(timeout):
+            raise TimeoutError
+
+    def _may_be_signal(self, error: BaseException) -> bool:
+        """Return whether `error`, raised in user code, may stem from a signal and so must
+        propagate.
+        """
+        return not isinstance(error, Exception) and is_main_thread()
+
+    def _call_back(self, callback: Callable[[Any], object]) -> None:
+        try:
+            callback(self)
+        except BaseException as error:  # not even a callback's `sys.exit()` ends another thread
+            if self._may_be_signal(error):
+                raise
+            logger.exception("a callback of %r raised", self)
+
+    # -- inside -------------------------------------------------------------------------------
+
+    def _done_within(self, seconds: float | None) -> bool:
+        """Wait at most `seconds`, and return whether the future is done."""
+        woken: SimpleQueue[object] = SimpleQueue()
+        wake = woken.put
+        self._wake_functions.append(wake)
+        try:
+            if _OUTCOME_KEY not in self._decisions:
+                _wait_until_woken(woken, seconds)
+        finally:
+            self._wake_functions.remove(wake)
+        return _OUTCOME_KEY in self._decisions
+
+    def _try_record_cancellation(self) -> bool:
+        """Record the cancellation, unless the work has begun or ended. Return whether cancelled."""
+        if self._decisions.setdefault(_START_KEY, _CANCELLED_OUTCOME) is _RUNNING_MARKER:
+            return False
+        return self._decisions.setdefault(_OUTCOME_KEY, _CANCELLED_OUTCOME) is _CANCELLED_OUTCOME
+
+    def _complete_cancellation(self) -> None:
+        if self._try_record_cancellation():
+            self._withdraw()
+            self._wake_waiters_and_run_callbacks()
+
+    def _wake_waiters_and_run_callbacks(self) -> None:
+        """Wake all waiters and run the callbacks. Any thread may call this again."""
+        if not _KNOWS_STANDARD_WAITS:
+            self._settle_base_class()
+        elif self._decisions.setdefault(_IS_WATCHED_KEY, False):
+            if self._condition.acquire(blocking=False):
+                self._notify_standard_waiters(has_lock=True)
+            else:
+                _thread.start_new_thread(self._notify_standard_waiters_later, ())
+        for wake in self._wake_functions.copy():
+            wake(self)
+        while self._callbacks:
+            try:
+                callback = self._callbacks.pop(0)
+            except IndexError:  # Another thread has taken it just now.
+                return
+            self._call_back(callback)
+
+    def _settle_base_class(self) -> None:
+        """Wake the threads in `concurrent.futures.wait` and `as_completed` by public methods."""
+        own_marker = object()
+        if self._decisions.setdefault(_BASE_CLASS_KEY, own_marker) is not own_marker:
+            return
+        value, error = self._decisions[_OUTCOME_KEY]
+        if self.cancelled():
+            super().cancel()
+            super().set_running_or_notify_cancel()
+        elif error is None:
+            super().set_result(value)
+        else:
+            super().set_exception(error)
+
+    # `concurrent.futures.wait` and `as_completed` read `_state` under `_condition`, and then wait
+    # for an event. Where one of their locks is taken, a thread of its own waits for it, not a loop.
+
+    if _KNOWS_STANDARD_WAITS:
+        _state = _standard.PENDING
+
+        @property
+        def _condition(self) -> threading.Condition:  # type: ignore[override]
+            """Return the lock of those two functions. It is made here, since few futures need it.
+
+            Whoever settles the future notifies them only if one has come here before. If it is
+            settled already, this sets the `_state` that they read.
+            """
+            decisions = self._decisions
+            if not decisions.setdefault(_IS_WATCHED_KEY, True):
+                self._state = self._get_final_state()
+            if _CONDITION_KEY not in decisions:
+                decisions.setdefault(_CONDITION_KEY, threading.Condition())
+            condition: threading.Condition = decisions[_CONDITION_KEY]
+            return condition
+
+        @property
+        def _waiters(self) -> _StandardWaiters:  # type: ignore[override]
+            """Return the object in which those two functions enter their waiters."""
+            return _StandardWaiters(self)
+
+    def _get_final_state(self) -> Any:
+        return _standard.CANCELLED_AND_NOTIFIED if self.cancelled() else _standard.FINISHED
+
+    def _notify_standard_waiters_later(self) -> None:
+        # After this time, a signal has left the lock held.
+        self._notify_standard_waiters(self._condition.acquire(timeout=_HANDOVER_TIMEOUT_S))
+
+    def _notify_standard_waiters(self, has_lock: bool) -> None:
+        """Wake the threads in `concurrent.futures.wait` and `as_completed`."""
+        try:
+            was_notified = self._state != _standard.PENDING
+            self._state = self._get_final_state()
+            waiters = {} if was_notified else self._standard_waiters.copy()
+        finally:
+            if has_lock:
+                self._condition.release()
+        for waiter, wait in waiters.items():
+            wait.end()  # A waiter that Ctrl-C has interrupted is never removed.
+            if self.cancelled():
+                notify = waiter.add_cancelled
+            elif self._decisions[_OUTCOME_KEY][1] is None:
+                notify = waiter.add_result
+            else:
+                notify = waiter.add_exception
+            locks = (waiter.event._cond._lock, getattr(waiter, "lock", None))
+            if any(lock is not None and lock.locked() for lock in locks):
+                _thread.start_new_thread(notify, (self,))
+            else:
+                notify(self)
+
+
+class _StandardWaiters:
+    """Stands for a future's list of the waiters of `concurrent.futures.wait` and `as_completed`.
+
+    Those functions call no method of the future, so only this object learns of their waits. They
+    hold the future's `_condition` when they use it.
+    """
+
+    def __init__(self, future: SafeFuture[Any]) -> None:
+        self._future = future
+
+    def append(self, waiter: Any) -> None:
+        """Add a waiter, and register its wait."""
+        # The future will hold the wait, so the wait must not hold the future.
+        future = self._future
+        list_awaited = future._list_awaited
+
+        def list_awaited_while_blocked() -> Sequence[OpenWait]:
+            # The waiter of `as_completed` stays here while the body of its loop runs.
+            is_blocked = bool(waiter.event._cond._waiters)
+            return list_awaited() if is_blocked else ()
+
+        wait = Wait(list_awaited_while_blocked)
+        future._standard_waiters[waiter] = wait
+        if future.done():
+            wait.end()
+
+    def remove(self, waiter: Any) -> None:
+        """Remove a waiter, and end its wait."""
+        self._future._standard_waiters.pop(waiter).end()
+
+
+def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
+    """Cancel futures of one loop. Return whether this has cancelled any.
+
+    On the main thread the loop is asked first to do all of it, callbacks included. So a signal
+    leaves the futures either untouched or cancelled, with all their waiters told.
+    """
+    pending = [future for future in futures if not future.done()]
+    if not pending:
+        return False
+    finished: SimpleQueue[object] = SimpleQueue()
+
+    def decide() -> None:
+        for future in pending:
+            future._try_record_cancellation()
+
+    def finish() -> None:
+        decide()
+        for future in pending:
+            future._complete_cancellation()
+        finished.put(None)
+
+    if is_main_thread() and pending[0]._hand_to_loop(finish):
+        decide()
+        _wait_until_woken(
+            finished, _HANDOVER_TIMEOUT_S
+        )  # Callers expect the callbacks to have run.
+    else:
+        try:
+            finish()
+        except BaseException:  # a signal
+            finish()
+            raise
+    return any(map(SafeFuture.cancelled, pending))
+
+
+def wait_for_all(
+    futures: Sequence[SafeFuture[Any]],
+    timeout: float | None = None,
+    or_until: Callable[[SafeFuture[Any]], bool] | None = None,
+) -> bool:
+    """Wait until all futures are done, or one for which `or_until` is true.
+
+    Return False if the time has run out.
+    """
+    if not futures:
+        return True
+    pending = set(futures)
+    woken: SimpleQueue[object] = SimpleQueue()
+
+    def note_done(future: SafeFuture[Any]) -> None:
+        pending.discard(future)
+        if not pending or (or_until is not None and or_until(future)):
+            woken.put(None)
+
+    try:
+        for future in futures:
+            future._wake_functions.append(note_done)
+            if future.done():
+                note_done(future)
+        with Wait(partial(list_awaited, futures)):
+            return _wait_until_woken(woken, timeout)
+    finally:
+        for future in futures:
+            if note_done in future._wake_functions:
+                future._wake_functions.remove(note_done)
+
+
+def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = None) -> bool:
+    """Wait until one of the futures is done. Return False if the time has run out."""
+    return wait_for_all(futures, timeout, or_until=SafeFuture.done)
+
+
+def list_awaited(futures: Iterable[SafeFuture[Any]]) -> list[OpenWait]:
+    """Return what a wait for `futures` is still a wait for. Any thread may ask."""
+    awaited: list[OpenWait] = []
+    for future in list(futures):
+        if not future.done():
+            awaited += future._list_awaited()
+    return unite_workers(awaited)
+
+
+def _wait_until_woken(woken: SimpleQueue[object], seconds: float | None) -> bool:
+    """Block until something is put into the queue `woken`. Return False on a timeout."""
+    if seconds is not None:
+        seconds = max(0.0, min(seconds, threading.TIMEOUT_MAX))
+    try:
+        woken.get(timeout=seconds)
+    except Empty:
+        return False
+    return True
+
+
+class _TaskFuture(SafeFuture[T]):
+    """The result of a coroutine that runs on another thread's loop. Cancelling it cancels that."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        self._task: asyncio.Task[T] | None = None
+
+    def start(self, work: Coroutine[Any, Any, T]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(self._create_task, work)
+        except RuntimeError:  # The loop is closed.
+            work.close()
+            raise
+
+    def _create_task(self, work: Coroutine[Any, Any, T]) -> None:
+        if self.done():
+            work.close()
+            return
+        self._task = self._loop.create_task(work)
+        self._task.add_done_callback(self._copy_task_outcome)
+
+    def _copy_task_outcome(self, task: asyncio.Task[T]) -> None:
+        self._task = None
+        if task.cancelled():
+            self._complete_cancellation()
+        elif task.exception() is None:
+            self.settle(task.result())
+        else:
+            self.settle(error=task.exception())
+
+    def _hand_to_loop(self, work: Callable[[], None]) -> bool:
+        if find_running_loop() is self._loop or not self._loop.is_running():
+            return False
+        try:
+            self._loop.call_soon_threadsafe(work)
+        except RuntimeError:  # The loop has been closed just now.
+            return False
+        return True
+
+    def _withdraw(self) -> None:
+        with suppress(RuntimeError):  # The task has ended with its loop.
+            self._loop.call_soon_threadsafe(self._cancel_task)
+
+    def _cancel_task(self) -> None:
+        task = self._task
+        self._task = None  # A second cancel would cut the task's clean-up short.
+        if task is not None:
+            task.cancel()
+
+
+def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> SafeFuture[T]:
+    """Start `work` on `loop` from any thread, as `asyncio.run_coroutine_threadsafe` does."""
+    future: _TaskFuture[T] = _TaskFuture(loop)
+    try:
+        future.start(work)
+    except BaseException:
+        future.cancel()
+        raise
+    return future
+
+
+def run(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    """Run `work` on another thread's `loop`, and return its result. An interruption cancels it.
+
+    Raises `concurrent.futures.CancelledError` if the loop has cancelled it.
+    """
+    future: _TaskFuture[T] = _TaskFuture(loop)
+    try:
+        future.start(work)
+        return future.result()
+    except BaseException:
+        future.cancel()
+        raise
+    finally:
+        del future  # or its error, by its traceback, would hold on to itself

@@ -1,0 +1,102 @@
+"""Run functions one after the other, on a thread that exists only while there is work.
+
+This is for work that must finish, such as writing a checkpoint: the interpreter waits for it at
+its exit. Nobody has to close an executor, since an idle one holds no thread. A forked child begins
+with nothing to do, because the parent finishes what it has begun.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import cycle
+from typing import Any, ParamSpec, TypeVar
+
+from runtime.base import limits
+from runtime.base.concurrency.futures import SafeFuture, wait_for_all
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class SerialExecutor:
+    """Runs functions in the order in which they were submitted, from any thread."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._reset()
+
+    def _reset(self) -> None:
+        """Begin without a thread and without work, as a new executor and a forked child do."""
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._queue: deque[tuple[SafeFuture[Any], Callable[[], Any]]] = deque()
+        self._thread: threading.Thread | None = None
+
+    def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> SafeFuture[T]:
+        """Queue a call, and return its future. If that is cancelled in time, it is never made."""
+        if self._pid != os.getpid():
+            self._reset()
+        future: SafeFuture[T] = SafeFuture()
+        if not threading.main_thread().is_alive():
+            # Exit handlers are running, and nobody would wait for a thread that begins now.
+            _call_and_settle_future(future, partial(function, *args, **kwargs))
+            return future
+        with self._lock:
+            if self._thread is None or not self._thread.is_alive():
+                # It is no daemon, since the interpreter's exit must not cut a write off.
+                self._thread = threading.Thread(
+                    target=self._run_queued_calls, name=self._name, daemon=False
+                )
+                limits.start_thread(self._thread)
+            self._queue.append((future, partial(function, *args, **kwargs)))
+        return future
+
+    def _run_queued_calls(self) -> None:
+        """Make the queued calls, and end the thread when there are none left."""
+        while True:
+            with self._lock:
+                if not self._queue:
+                    self._thread = None
+                    return
+                future, call = self._queue.popleft()
+            if future.set_running_or_notify_cancel():
+                _call_and_settle_future(future, call)
+            del future, call  # They may hold all the bytes of a checkpoint.
+
+
+def map_on_threads(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
+    """Yield `function(item)` for each item in order, with up to `threads` calls running at once.
+
+    Unlike a `ThreadPoolExecutor`, this still works while the interpreter exits.
+    """
+    executors = [SerialExecutor("checkpoint") for _ in range(threads)]
+    running: deque[SafeFuture[T]] = deque()
+    try:
+        for executor, item in zip(cycle(executors), items):
+            running.append(executor.submit(function, item))
+            if len(running) == threads:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()
+    finally:
+        wait_for_all(running)
+
+
+def _call_and_settle_future(future: SafeFuture[Any], call: Callable[[], Any]) -> None:
+    """Make `call`, and put its result or its error into `future`."""
+    try:
+        result = call()
+    except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
+        # The frames of an error that is kept would keep a whole checkpoint in memory.
+        traceback.clear_frames(error.__traceback__)
+        if error.__cause__ is not None:
+            traceback.clear_frames(error.__cause__.__traceback__)
+        future.set_exception(error)
+        del future, call  # This frame is one of them, but cannot be cleared while it runs.
+    else:
+        future.set_result(result)

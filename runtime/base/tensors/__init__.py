@@ -1,0 +1,4 @@
+"""Describe sharded tensors, for checkpoints, weights and calls alike.
+
+Begin with `geometry.py`, which computes their boxes. `local_shards.py` finds their memory.
+"""

@@ -1,0 +1,316 @@
+"""Inspect the user's program from inside: its name, its use of a result, and how it ends.
+
+Python lets exit handlers neither read the exit code nor change it. This module does both.
+"""
+
+from __future__ import annotations
+
+import atexit
+import dis
+import functools
+import inspect
+import logging
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn, cast
+
+from runtime.base.private_names import PYTHON, Feature
+from runtime.base.thread_frames import get_current_frames
+from runtime.errors import RuntimeFault
+
+logger = logging.getLogger(__name__)
+
+PACKAGE_FOLDER = os.path.abspath(os.path.join(__file__, "../../..")) + os.sep
+"""The folder of this package. A frame whose file lies elsewhere is not ours."""
+_SUSPENDABLE_CODE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+_RESULT_USE = Feature(
+    "seeing what a program does with a result",
+    PYTHON,
+    "an ignored exit code of submit() does not fail the program, and "
+    "`group = WorkerGroup(...)` does not free the GPUs of the variable's last group first",
+)
+_NORMAL_END = Feature(
+    "recognising a program's normal end",
+    PYTHON,
+    "a program that ends without sys.exit() stops its job as unfinished",
+)
+_OWN_EXIT_STEPS = Feature(
+    "the quick exit of workers",
+    PYTHON,
+    "a worker ends more slowly, its exit handlers have no time limit, and an actor's sys.exit() "
+    "skips them",
+)
+
+
+def find_name() -> str:
+    """Return the name of the script, or of the package that `python -m` runs."""
+    path = PurePath(sys.argv[0] if sys.argv else "")
+    name = path.name.removesuffix(".py")
+    if path.name == "__main__.py":
+        name = path.parent.name
+    if not name or name.startswith("-"):  # the REPL, or `python -c`
+        return "python"
+    return name
+
+
+# -- what the program does with a result -------------------------------------------------------
+
+
+class Variable(NamedTuple):
+    """A variable at the top level of a script or of a notebook's cell."""
+
+    namespace: dict[str, Any]
+    name: str
+
+
+def discards_result() -> bool:
+    """Return whether the user's code ignores the result of its current call into this package.
+
+    That is so if the call is a statement of its own.
+    """
+    if not _can_see_result_use():
+        return False
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+        frame = frame.f_back
+    return frame is not None and _is_discarding(frame)
+
+
+def find_assigned_variable() -> Variable | None:
+    """Return `x` if the top-level statement that this thread runs is `x = call(...)`."""
+    if not _can_see_result_use():
+        return None
+    frame = inspect.currentframe()
+    # Only the frames of functions have this flag.
+    while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        frame = frame.f_back
+    if frame is None:
+        return None
+    name = _find_assigned_name(frame)
+    return None if name is None else Variable(frame.f_locals, name)
+
+
+def clear_last_traceback() -> None:
+    """Free the local variables that a notebook or the REPL keeps of its last uncaught error."""
+    for error in walk_errors(getattr(sys, "last_value", None)):
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            _clear_frame_if_finished(frame)
+
+
+def walk_errors(first: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and all that are linked to it, as causes, contexts or members of a group."""
+    pending = [first]
+    seen: set[int] = set()
+    while pending:
+        error = pending.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        yield error
+        pending += [error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            pending += error.exceptions
+
+
+def _clear_frame_if_finished(frame: FrameType) -> None:
+    # Clearing the frame of a generator or coroutine that is only suspended would close it.
+    if frame.f_code.co_flags & _SUSPENDABLE_CODE_FLAGS:
+        return
+    with suppress(RuntimeError):  # The frame still runs.
+        frame.clear()
+        # Before Python 3.13 this is a copy, which only reading brings up to date.
+        _ = frame.f_locals
+
+
+@functools.cache
+def _can_see_result_use() -> bool:
+    def read_samples() -> bool:
+        uses = []
+
+        def call() -> None:
+            caller = cast("Any", inspect.currentframe()).f_back
+            uses.append((_is_discarding(caller), _find_assigned_name(caller)))
+
+        _run_sample("call(); x = call(); y = [call()]", {"call": call})
+        return uses == [(True, None), (False, "x"), (False, None)]
+
+    return _RESULT_USE.understands_bytecode(read_samples)
+
+
+def _is_discarding(frame: FrameType) -> bool:
+    instruction = _find_next_instruction(frame)
+    return instruction is not None and instruction.opname == "POP_TOP"
+
+
+def _find_assigned_name(frame: FrameType) -> str | None:
+    instruction = _find_next_instruction(frame)
+    if instruction is None or instruction.opname != "STORE_NAME":
+        return None
+    return str(instruction.argval)
+
+
+def _find_next_instruction(frame: FrameType) -> dis.Instruction | None:
+    for instruction in dis.get_instructions(frame.f_code):
+        if instruction.offset > frame.f_lasti and instruction.opname != "EXTENDED_ARG":
+            return instruction
+    return None
+
+
+# -- how the program ends ----------------------------------------------------------------------
+
+
+@dataclass
+class _ExitState:
+    """The process-wide record of how the program has ended, from which its exit code follows."""
+
+    is_watched: bool = False
+    outermost_frame: FrameType | None = None
+    """The main thread's first frame. After its end it shows whether it has returned or raised."""
+    requested_code: int | None = None
+    """The exit code of the last call to `sys.exit`."""
+    code: int | None = None
+    """The exit code that was given to `set_exit_code`."""
+    failures: list[str] = field(default_factory=list)
+
+
+_exit_state = _ExitState()
+# In a forked child the parent's failures are not its own.
+os.register_at_fork(after_in_child=lambda: _exit_state.failures.clear())
+
+
+def watch_exit() -> None:
+    """Enable `find_exit_code` and `fail_at_exit`. Call this before registering exit handlers."""
+    if _exit_state.is_watched:
+        return
+    _exit_state.is_watched = True
+    _record_outermost_frame()
+    atexit.register(_exit_with_failure)
+    original_exit = sys.exit
+
+    @functools.wraps(original_exit)
+    def record_and_exit(status: Any = None, /) -> NoReturn:
+        if threading.current_thread() is threading.main_thread():
+            _exit_state.requested_code = _convert_status_to_exit_code(status)
+            _record_outermost_frame()  # In the REPL each statement has its own.
+        original_exit(status)
+
+    sys.exit = record_and_exit
+
+
+def can_run_exit_steps() -> bool:
+    """Return whether a worker can join its threads and run its exit handlers by itself."""
+    finds = _OWN_EXIT_STEPS.finds
+    return finds(threading, "_shutdown") and finds(atexit, "_run_exitfuncs")
+
+
+def set_exit_code(code: int) -> None:
+    """Record the program's exit code. A worker knows it before it runs the exit handlers."""
+    _exit_state.code = code
+
+
+def find_exit_code() -> int | None:
+    """Return, in an exit handler, the program's exit code.
+
+    It is None after a `SystemExit` that did not come from `sys.exit`, which leaves no trace.
+    """
+    if _exit_state.code is not None:
+        return _exit_state.code
+    frame = _exit_state.outermost_frame
+    if frame is not None and _can_see_normal_end() and _has_returned(frame):
+        return 0
+    # This is the last exception whose traceback was printed. It says nothing of a program that has
+    # returned, since a console or a notebook goes on after an error.
+    if hasattr(sys, "last_value"):
+        return 1
+    return _exit_state.requested_code
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether a block that is left with `error` has failed. `sys.exit(0)` has not."""
+    if isinstance(error, SystemExit):
+        return _convert_status_to_exit_code(error.code) != 0
+    return error is not None
+
+
+def fail_at_exit(reason: str) -> None:
+    """Make the program exit with 1 instead of 0, for a failure that no caller can receive."""
+    _exit_state.failures.append(reason)
+
+
+def get_failure() -> RuntimeFault | None:
+    """Return the reasons that were given to `fail_at_exit` as one error, or None."""
+    if not _exit_state.failures:
+        return None
+    return RuntimeFault("; ".join(_exit_state.failures))
+
+
+def convert_error_to_exit_code(error: BaseException | None) -> int:
+    """Return the exit code of a Python process whose program has raised `error`, or returned."""
+    if error is None:
+        return 0
+    if isinstance(error, SystemExit):
+        return _convert_status_to_exit_code(error.code) & 0xFF
+    if isinstance(error, KeyboardInterrupt):
+        return 128 + signal.SIGINT
+    return 1
+
+
+def _convert_status_to_exit_code(status: object) -> int:
+    """Return the exit code that `sys.exit(status)` asks for."""
+    if status is None:
+        return 0
+    return status if isinstance(status, int) else 1
+
+
+@functools.cache
+def _can_see_normal_end() -> bool:
+    def read_samples() -> bool:
+        namespace: dict[str, Any] = {"get_frame": inspect.currentframe}
+        _run_sample("returned = get_frame()", namespace)
+        with suppress(LookupError):
+            _run_sample("raised = get_frame(); raise LookupError", namespace)
+        return _has_returned(namespace["returned"]) and not _has_returned(namespace["raised"])
+
+    return _NORMAL_END.understands_bytecode(read_samples)
+
+
+def _run_sample(source: str, namespace: dict[str, Any]) -> None:
+    # Given a text, `exec` makes Python forget an unhandled Ctrl-C, and exit with 1 and not 130.
+    exec(compile(source, "<sample>", "exec"), namespace)
+
+
+def _has_returned(frame: FrameType) -> bool:
+    last_instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return last_instruction.startswith("RETURN")
+
+
+def _record_outermost_frame() -> None:
+    frame = get_current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None and frame.f_back is not None:
+        frame = frame.f_back
+    _exit_state.outermost_frame = frame
+
+
+def _exit_with_failure() -> None:
+    """Make the process exit with 1 if `fail_at_exit` was called, and it would exit with 0."""
+    # A worker, which sets the exit code, asks for the failure itself.
+    if not _exit_state.failures or _exit_state.code is not None or find_exit_code():
+        return
+    import ctypes
+
+    logger.error("this program exits with 1: %s", get_failure())
+    # `os._exit` would skip the other exit handlers and leave files unflushed. The C library's
+    # handlers run after all of that, the last registered first.
+    libc = ctypes.CDLL(None)
+    at_c_exit = libc["__cxa_atexit"]
+    at_c_exit(libc._exit, ctypes.c_void_p(1), None)
+    at_c_exit(libc.fflush, None, None)

@@ -1,0 +1,572 @@
+"""Decide when a call may leave for its callee. Each callee has one `Route`.
+
+A call waits on its route for any of five reasons:
+
+- The callee has not been found yet, so there is no link.
+- The send window is full: too many bytes were sent that the callee has not begun to work on.
+- An earlier broadcast is unanswered. A sync `load_weights` has therefore ended before an async
+  `generate` of the same caller begins.
+- Its GPU tensors, or those of an earlier call, have not been copied yet.
+- A future among its arguments, or among those of an earlier call, is not done yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from enum import IntEnum
+from typing import Any
+
+import msgspec
+
+from runtime.calls.discovery.directory import PeerAddress
+from runtime.calls.discovery.locator import Locator
+from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.outgoing import OutgoingCall
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.transport.base import Link, TrafficClass
+from runtime.wire import messages
+
+logger = logging.getLogger(__name__)
+
+Target = str | PeerAddress
+"""A callee: the name of an actor, whose process may change, or the address of one process."""
+
+ConnectFunction = Callable[[PeerAddress, TrafficClass], Link]
+SpawnFunction = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
+TransmitFunction = Callable[[OutgoingCall, Link], None]
+
+SEND_WINDOW_BYTES = 16 * 1024**2
+"""No call leaves while this many bytes are in flight to its callee.
+
+A call may leave even if it is larger than the room that is left. Otherwise a large call, such as
+new weights, could wait for ever behind small calls whose handlers are waiting for those weights.
+"""
+
+
+class MemberState(IntEnum):
+    """How well a callee can answer, as far as this process knows. The lowest is the best."""
+
+    READY = 0
+    STARTING = 1
+    """There is no link to it: it is starting or restarting, or its link has just ended."""
+    UNREADY = 2
+    """It runs, but may answer wrongly or not at all. `readiness.py` has the reasons."""
+    GONE = 3
+    """The last lookup has found that it has ended, and is not restarted."""
+
+
+class FollowUp(msgspec.Struct):
+    """A cast of `Caller.send_follow_up` that is not known to have arrived."""
+
+    next_call_id: int
+    """The calls from this id on were made after the cast."""
+    on_link_lost: Callable[[], None]
+
+
+class Route:
+    """The link to one callee, and the calls that wait to be sent on it.
+
+    Its methods run on the peer loop, except for `is_full`.
+    """
+
+    def __init__(
+        self, name: str, transmit: TransmitFunction, address: PeerAddress | None = None
+    ) -> None:
+        """Create a route to the actor `name` or, with an `address`, to that one process."""
+        self.name = name
+        self.address = address
+        self.is_fixed = address is not None
+        """True if the route leads to one process, and does not follow an actor's restarts."""
+        self.link: Link | None = None
+        self.task: asyncio.Task[None] | None = None
+        """The task that looks up the callee's address, or its exit cause after a lost link."""
+        self.bytes_in_flight = 0
+        """The size of the calls that were sent, and that the callee is not known to have begun."""
+        self.bytes_waiting = 0
+        """The size of the calls that wait on this route."""
+        self.losses_sent = 0
+        """How many of the fence's lost processes were named on `link`."""
+        self.follow_ups: deque[FollowUp] = deque()
+        """The follow-ups on `link` that are not known to have arrived, oldest first."""
+
+        # These are for `balancer.CallBalancer`.
+        self.state = MemberState.STARTING
+        self.is_watched = False
+        """True once the balancer keeps track of the callee. The route is then never removed."""
+        self.next_lookup_at = 0.0
+        self.unconfirmed_cancels = 0
+        """How many calls were given up on `link` without a word from the callee since."""
+        self.concurrency: dict[str, int] = {}
+        """How many calls the callee runs at once, for each method that has a limit."""
+        self.latest_calls: dict[str, deque[OutgoingCall]] = {}
+        """The last few balanced calls of each such method."""
+        self.direct_calls: list[OutgoingCall] = []
+        """The user's calls for this callee alone that have had to wait for its link."""
+        self.last_new_key_id = 0
+        """The id of the last call that has brought the callee a key of an affinity."""
+        self.ready_peer = ""
+        """The last process of the callee that was found ready. A process stays so."""
+
+        self._transmit = transmit
+        self._window_bytes: float = SEND_WINDOW_BYTES
+        self._window_callbacks: list[Callable[[], None]] = []
+
+        # These dicts serve as ordered sets.
+        self._queue: dict[OutgoingCall, None] = {}
+        """The calls that wait for a link or for the send window."""
+        self._open_broadcasts: dict[OutgoingCall, None] = {}
+        self._calls_behind_broadcast: dict[OutgoingCall, None] = {}
+        """The calls that wait until the open broadcasts are answered."""
+        self._calls_behind_gpu_copy: dict[OutgoingCall, None] = {}
+        """The first call whose GPU tensors are not copied yet, and all that were made after it."""
+        self._calls_behind_argument: dict[OutgoingCall, None] = {}
+        """The first call that waits for a future among its arguments, and all later ones."""
+        self._unordered_calls: dict[OutgoingCall, None] = {}
+        """The calls that wait for a future among their arguments, and let later ones pass."""
+
+    def __str__(self) -> str:
+        return f"{self.bytes_in_flight} bytes are under way and {self.bytes_waiting} wait"
+
+    def open(self, link: Link, *, has_window: bool) -> None:
+        """Send on `link` from now on, beginning with the calls that wait."""
+        self.link = link
+        self.losses_sent = 0
+        self.direct_calls.clear()
+        self._window_bytes = SEND_WINDOW_BYTES if has_window else math.inf
+        self._flush_queue()
+        # A handler's calls ignore the send window, so its later ones would overtake these.
+        for call in list(self._queue):
+            if call.options.parent is not None and self.link is link and call in self._queue:
+                self.withdraw(call)
+                self._transmit_and_count_bytes(call, link)
+
+    def is_unused(self) -> bool:
+        """Return whether the route has no link, is getting none, and holds nothing of value."""
+        has_no_link = self.link is None and self.task is None
+        return has_no_link and not self._open_broadcasts and not self.is_watched
+
+    def close(self) -> None:
+        """Forget the link, which has ended, and what was in flight on it."""
+        self.link = None
+        self.bytes_in_flight = 0
+        self.state = MemberState.STARTING
+        self.unconfirmed_cancels = 0
+
+    # -- sending --------------------------------------------------------------------------------
+
+    def send(self, call: OutgoingCall) -> None:
+        """Send `call` now if nothing holds it back, else as soon as it may leave."""
+        if self._calls_behind_argument or call.arguments_ready is not None:
+            self._hold_for_arguments(call)
+        elif self._calls_behind_gpu_copy or call.staging is not None:
+            self._calls_behind_gpu_copy[call] = None
+            self._count_as_waiting(call)
+        else:
+            self._send_or_queue(call)
+
+    def send_ready(self, ready_call: OutgoingCall) -> None:
+        """Send `ready_call`, whose arguments are done now, and the calls that it has held back."""
+        if ready_call in self._unordered_calls:
+            self.withdraw(ready_call)
+            self._send_when_staged(ready_call)
+        while self._calls_behind_argument:
+            call = next(iter(self._calls_behind_argument))
+            if _waits_for_arguments(call):
+                return
+            self.withdraw(call)
+            self._send_when_staged(call)
+
+    def send_staged(self) -> None:
+        """Send, in order, the waiting calls whose GPU tensors have now been copied."""
+        while self._calls_behind_gpu_copy:
+            call = next(iter(self._calls_behind_gpu_copy))
+            if call.staging is not None and not call.staging.done():
+                return
+            self.withdraw(call)
+            self._send_or_queue(call)
+
+    def release(self, call: OutgoingCall) -> None:
+        """Free the share of the send window that `call` has, and send what may now leave."""
+        if call.is_in_flight:
+            call.is_in_flight = False
+            self.bytes_in_flight -= call.size
+        if self._queue or self._window_callbacks:
+            self._flush_queue()
+        if self._calls_behind_gpu_copy:
+            self.send_staged()
+        if self._calls_behind_argument:
+            self.send_ready(call)
+
+    def _hold_for_arguments(self, call: OutgoingCall) -> None:
+        """Keep `call` until its arguments, and those of the calls before it, are done."""
+        # The runtime's own calls pass, since the futures may depend on them.
+        is_runtimes_own = call.method.startswith(RESERVED_PREFIX) and not call.options.is_broadcast
+        if is_runtimes_own:
+            self._send_when_staged(call)
+            return
+        calls = self._calls_behind_argument if call.options.keeps_order else self._unordered_calls
+        # A call that comes from another route keeps its place: later ones may wait for its result.
+        has_moved = bool(call.options.first_id) and call.options.keeps_order
+        if has_moved and calls and not _waits_for_arguments(call):
+            oldest = next(iter(calls))
+            if _get_place(call) < _get_place(oldest):  # This spares a whole burst the sorting.
+                self._send_when_staged(call)
+                return
+        calls[call] = None
+        self._count_as_waiting(call)
+        if has_moved:
+            self._calls_behind_argument = dict.fromkeys(sorted(calls, key=_get_place))
+        if not _waits_for_arguments(call):
+            self.send_ready(call)
+
+    def _send_when_staged(self, call: OutgoingCall) -> None:
+        """Send a call whose arguments are done, unless something else holds it back."""
+        self._calls_behind_gpu_copy[call] = None
+        self.bytes_waiting += call.size
+        self.send_staged()
+
+    def _send_or_queue(self, call: OutgoingCall) -> None:
+        """Send a call whose payload is complete, unless a broadcast or the window holds it back."""
+        if self._open_broadcasts and self._is_behind_broadcast(call):
+            self._calls_behind_broadcast[call] = None
+            self._count_as_waiting(call)
+            return
+        if call.options.is_broadcast:
+            self._open_broadcasts[call] = None
+
+        ignores_window = call.options.parent is not None
+        if self.link and (ignores_window or (not self._queue and self._is_window_open())):
+            self._transmit_and_count_bytes(call, self.link)
+        else:
+            self._queue[call] = None
+            self._count_as_waiting(call)
+
+    def _count_as_waiting(self, call: OutgoingCall) -> None:
+        self.bytes_waiting += call.size
+        is_direct = not call.options.is_balanced and not call.method.startswith(RESERVED_PREFIX)
+        # A call may wait for one thing after another, and the list has to stay in order.
+        is_latest = not self.direct_calls or call.id > self.direct_calls[-1].id
+        if is_direct and is_latest and self.link is None:
+            self.direct_calls.append(call)
+
+    def _is_window_open(self) -> bool:
+        return self.bytes_in_flight < self._window_bytes
+
+    def _transmit_and_count_bytes(self, call: OutgoingCall, link: Link) -> None:
+        call.is_in_flight = True
+        self.bytes_in_flight += call.size
+        self._transmit(call, link)
+
+    def _flush_queue(self) -> None:
+        """Send the queued calls for as long as the send window is open."""
+        while self._queue and self.link is not None:
+            if not self._is_window_open():
+                return
+            call = next(iter(self._queue))
+            self.withdraw(call)
+            self._transmit_and_count_bytes(call, self.link)
+        # Blocked threads wake only at half the window, so that each gets more than one call done.
+        if self._window_callbacks and self.bytes_in_flight * 2 <= self._window_bytes:
+            self._run_window_callbacks()
+
+    # -- broadcasts -----------------------------------------------------------------------------
+
+    def begin_broadcast(self, placeholder: OutgoingCall) -> None:
+        """Hold back later calls for a broadcast that reaches the callee through a relay."""
+        self._open_broadcasts[placeholder] = None
+
+    def end_broadcast(self, call: OutgoingCall, replacement: OutgoingCall | None = None) -> None:
+        """Send the calls that were held back behind the broadcast `call`.
+
+        Do nothing if `call` is not an unanswered broadcast. `replacement` is the direct call that
+        repeats a broadcast whose relay has failed. It leaves first.
+        """
+        if call not in self._open_broadcasts:
+            return
+        if replacement in self._calls_behind_argument and not _waits_for_arguments(replacement):
+            # It waits only behind a call that was made after the broadcast.
+            self.withdraw(replacement)
+            self._send_when_staged(replacement)
+        del self._open_broadcasts[call]
+        held_calls = self._calls_behind_broadcast
+        self._calls_behind_broadcast = {}
+
+        if replacement is not None and replacement in self._calls_behind_gpu_copy:
+            # The replacement still waits for the GPU, so the held calls now wait in that queue,
+            # behind it. They stay counted as waiting.
+            self._calls_behind_gpu_copy = {
+                replacement: None,
+                **held_calls,
+                **self._calls_behind_gpu_copy,
+            }
+            self.send_staged()
+            return
+        if replacement in held_calls:
+            held_calls = {replacement: None, **held_calls}
+        for held_call in held_calls:
+            self.bytes_waiting -= held_call.size
+            self._send_or_queue(held_call)
+
+    def is_clear(self) -> bool:
+        """Return whether all calls have left, and all broadcasts are answered."""
+        return not self.bytes_waiting and not self._open_broadcasts
+
+    def _is_behind_broadcast(self, call: OutgoingCall) -> bool:
+        """Return whether `call` has to wait until one of the open broadcasts is answered."""
+        # The runtime's own calls, such as those of queues, pass: the broadcast may depend on them.
+        if call.method.startswith(RESERVED_PREFIX):
+            return False
+        parent = call.options.parent
+        if parent is None:
+            return True
+        return any(broadcast.options.parent is parent for broadcast in self._open_broadcasts)
+
+    # -- the calls that wait --------------------------------------------------------------------
+
+    def withdraw(self, call: OutgoingCall) -> None:
+        """Remove `call` from this route, if it waits here."""
+        for calls in self._list_waiting_lines():
+            if call in calls:
+                del calls[call]
+                self.bytes_waiting -= call.size
+
+    def withdraw_all(self) -> list[OutgoingCall]:
+        """Remove all calls that wait here, and return them in order."""
+        calls = self._list_waiting_calls()
+        self._queue = {}
+        self._calls_behind_broadcast = {}
+        self._calls_behind_gpu_copy = {}
+        self._calls_behind_argument = {}
+        self._unordered_calls = {}
+        self.direct_calls.clear()
+        self.bytes_waiting = 0
+        self._run_window_callbacks()
+        return calls
+
+    def requeue(self, calls: Iterable[OutgoingCall]) -> None:
+        """Put calls that were sent to a dead process at the front of the queue."""
+        retried = dict.fromkeys(calls)
+        self.bytes_waiting += sum(call.size for call in retried)
+        self._queue = {**retried, **self._queue}
+
+    def explain_delay(self, call: OutgoingCall) -> str:
+        """Explain why `call`, which waits here, has not been sent."""
+        arguments_ready = self.find_awaited_arguments(call)
+        if arguments_ready is not None:
+            whose = "an earlier call's" if call.arguments_ready is not arguments_ready else "an"
+            return f"{whose} argument is not there yet ({arguments_ready._describe()})"
+        if call in self._calls_behind_gpu_copy:
+            return "its tensors, or those of an earlier call, wait for work on this process's GPU"
+        if call in self._calls_behind_broadcast:
+            return f"{self.name} has not answered the broadcast before it"
+        if self.link is None:
+            return f"{self.name} is starting or restarting, waits for room, or is not known yet"
+        return f"{self.name} is behind with what it was sent before"
+
+    def find_awaited_arguments(self, call: OutgoingCall) -> Any:
+        """Return the `arguments_ready` that holds `call` back, or None. Any thread may ask."""
+        candidates = [call]
+        if call in self._calls_behind_argument:
+            first_in_line = list(self._calls_behind_argument)[:1]
+            candidates = [*first_in_line, call]
+        for candidate in candidates:
+            arguments_ready = candidate.arguments_ready
+            if arguments_ready is not None and not arguments_ready.done():
+                return arguments_ready
+        return None
+
+    def list_waiting_casts(self) -> list[OutgoingCall]:
+        """Return the casts among the calls that wait here."""
+        return [call for call in self._list_waiting_calls() if call.options.kind == messages.CAST]
+
+    def _list_waiting_calls(self) -> list[OutgoingCall]:
+        return [call for calls in self._list_waiting_lines() for call in calls]
+
+    def _list_waiting_lines(self) -> tuple[dict[OutgoingCall, None], ...]:
+        """Return the lines in which calls wait, beginning with the one that leaves first."""
+        return (
+            self._queue,
+            self._calls_behind_broadcast,
+            self._calls_behind_gpu_copy,
+            self._calls_behind_argument,
+            self._unordered_calls,
+        )
+
+    # -- the send window ------------------------------------------------------------------------
+
+    def is_full(self) -> bool:
+        """Return whether another call would have to wait for the window. Any thread may ask."""
+        bytes_ahead = self.bytes_in_flight + self.bytes_waiting
+        if self._calls_behind_gpu_copy:
+            # These calls wait for our own GPU, which says nothing about the callee.
+            bytes_ahead -= sum(call.size for call in self._calls_behind_gpu_copy.copy())
+        return bytes_ahead >= self._window_bytes
+
+    def add_window_callback(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once, when the send window may have opened."""
+        self._window_callbacks.append(callback)
+
+    def _run_window_callbacks(self) -> None:
+        callbacks = self._window_callbacks
+        self._window_callbacks = []
+        for callback in callbacks:
+            callback()
+
+
+class RouteTable:
+    """The routes to all callees of this process. It finds their addresses and makes their links.
+
+    Its methods run on the peer loop, except for `find` and `list_full`.
+    """
+
+    def __init__(
+        self,
+        connect: ConnectFunction,
+        locator: Locator,
+        spawn: SpawnFunction,
+        transmit: TransmitFunction,
+        fail: Callable[[OutgoingCall, Exception], None],
+        *,
+        control_only: bool,
+    ) -> None:
+        """Send calls with `transmit`, and pass those that cannot reach their callee to `fail`."""
+        self._connect = connect
+        self._locator = locator
+        self._spawn_task = spawn
+        self._transmit = transmit
+        self._fail_call = fail
+        self._control_only = control_only
+        self._loop = asyncio.get_running_loop()
+        self._routes: dict[str, Route] = {}
+        self.before_opening: Callable[[Route], Awaitable[None]] | None = None
+        """Is awaited when the address of an actor is found, before any call leaves for it."""
+
+    def find(self, name: str) -> Route | None:
+        """Return the route to the actor `name`, if there is one. Any thread may ask."""
+        return self._routes.get(name)
+
+    def list_all(self) -> list[Route]:
+        """Return all routes."""
+        return list(self._routes.values())
+
+    def get_or_create(self, target: Target) -> Route:
+        """Return the route to `target`. Raise `MisuseError` for a name if there is no directory."""
+        key = target.peer if isinstance(target, PeerAddress) else target
+        route = self._routes.get(key)
+        if route is not None:
+            return route
+
+        if isinstance(target, PeerAddress):
+            actor_name = target.peer.rpartition(".")[0] or target.peer
+            route = Route(actor_name, self._transmit, target)
+        elif self._locator.directory is None:
+            raise MisuseError(
+                f"{target!r} is a name, and this endpoint has no directory to look it up in; "
+                "call a PeerAddress"
+            )
+        else:
+            route = Route(target, self._transmit)
+        self._routes[key] = route
+        return route
+
+    def remove(self, route: Route) -> None:
+        """Forget a route that is no longer needed. A later call to its target gets a new one."""
+        key = route.name
+        if route.is_fixed:
+            assert route.address is not None
+            key = route.address.peer
+        self._routes.pop(key, None)
+
+    def connect(self, route: Route) -> None:
+        """Make a link for `route`, unless it has one or a task is already working on that."""
+        if route.link is not None or route.task is not None:
+            return
+        if route.is_fixed:
+            self._open_link(route)
+        else:
+            route.task = self._spawn_task(
+                self._resolve_actor_and_open_link(route), f"find {route.name}"
+            )
+
+    async def _resolve_actor_and_open_link(self, route: Route) -> None:
+        """Look up the actor of `route` and open a link to it, or fail the calls that wait."""
+        error: RuntimeFault | None = None
+        try:
+            while True:
+                route.address = await self._locator.resolve_living(route.name)
+                if self.before_opening is not None:
+                    await self.before_opening(route)
+                if not self._locator.is_dead(route.address.peer):
+                    break
+                route.close()
+        except RuntimeFault as fault:
+            error = fault
+        except Exception as failure:
+            # This is a bug in the directory. It must end the calls of this route, and no others.
+            logger.exception("looking up %s failed", route.name)
+            error = RuntimeFault(f"cannot look up {route.name!r}: {failure!r}")
+        route.task = None
+        if error is None:
+            self._open_link(route)
+        else:
+            self._fail_waiting_calls(route, error)
+
+    def _open_link(self, route: Route) -> None:
+        """Connect to the address of `route`, and send the calls that wait."""
+        address = route.address
+        assert address is not None
+        # The ids of agents, and of other processes that are not workers, begin with "@".
+        is_control = self._control_only or address.peer.startswith("@")
+        traffic_class = TrafficClass.CONTROL if is_control else TrafficClass.RPC
+        try:
+            link = self._connect(address, traffic_class)
+        except RuntimeFault as error:
+            # The call that needs this link is not on the route yet, so fail it one turn later.
+            self._loop.call_soon(self._fail_waiting_calls, route, error)
+        else:
+            route.open(link, has_window=not is_control)
+
+    def _fail_waiting_calls(self, route: Route, error: Exception) -> None:
+        route.state = MemberState.GONE
+        for call in route.withdraw_all():
+            self._fail_call(call, error)
+
+    def list_full(self, names: Sequence[str]) -> list[str]:
+        """Return those of the named actors whose send window is full. Any thread may ask."""
+        full_names = []
+        for name in names:
+            route = self._routes.get(name)
+            if route is not None and route.is_full():
+                full_names.append(name)
+        return full_names
+
+    def add_window_callback(self, names: Sequence[str], callback: Callable[[], None]) -> None:
+        """Call `callback` when the first full window among `names` may have opened.
+
+        If none is full, call it at once.
+        """
+        full_names = self.list_full(names)
+        if full_names:
+            self._routes[full_names[0]].add_window_callback(callback)
+        else:
+            callback()
+
+    def count_unsent_bytes(self) -> int:
+        """Count the bytes of calls that wait on a route or in the queue of a link."""
+        routes = self.list_all()
+        links = {route.link for route in routes if route.link is not None}
+        bytes_on_routes = sum(route.bytes_waiting for route in routes)
+        return bytes_on_routes + sum(link.count_queued_bytes() for link in links)
+
+
+def _get_place(call: OutgoingCall) -> int:
+    """Return a number by which calls sort in the order in which the program has made them."""
+    return call.options.first_id or call.id
+
+
+def _waits_for_arguments(call: OutgoingCall) -> bool:
+    return call.arguments_ready is not None and not call.arguments_ready.done()

@@ -1,0 +1,682 @@
+"""Run the handlers of incoming calls: async ones on an event loop, and sync ones on a thread.
+
+    submit ─┬─ async ── its limit, if it has one ── `_run_async_handler`, a task on the user loop
+            └─ sync ─── the limit of one ────────── `_run_on_thread`, on the handler thread
+
+Both ways lead to `_invoke_handler`, which decodes the arguments and calls the user's function. The
+runtime's own async handlers stay on the peer loop, as do all of an endpoint without a user loop.
+A sync `raw` handler on the peer loop needs no task. If it has to wait, it returns an asyncio future
+of its answer, as a queue's owner does.
+
+A call may be *closed* long before its handler has *ended*. A closed call gets no answer any more,
+but a sync handler cannot be stopped, and counts against its limit until it returns. `callee`
+decides when a call is closed, and sends the answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from threading import get_ident
+from typing import Any, NamedTuple, Protocol
+
+from runtime.base import gpu, limits
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.threads import SyncRunner, ThreadRunner
+from runtime.calls import gpu_staging
+from runtime.calls.handlers.handler_context import current_handler
+from runtime.calls.handlers.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
+from runtime.calls.handlers.method_table import ExportedMethod, find_argument_error
+from runtime.calls.loops import user_loop
+from runtime.calls.loops.mailbox import Mailbox
+from runtime.calls.loops.timers import OverdueWatch
+from runtime.calls.references.arguments import (
+    ON_ARGUMENT_FAILURE,
+    Arguments,
+    AsyncArgumentFetcher,
+    fetch_values,
+)
+from runtime.calls.serving.first_results import FirstResults
+from runtime.calls.serving.stream_producer import END_OF_STREAM, KEEPS_TURN
+from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
+from runtime.wire import codec
+from runtime.wire.carried import find_carried
+
+logger = logging.getLogger(__name__)
+
+LIMIT_NAME = "__limit_name__"
+"""Handlers with the same text in this attribute share one limit, and their threads.
+
+They must have the same `concurrency`, and be all sync or all async.
+"""
+
+_BLOCKED_LOOP_WARNING_S = 10.0
+"""A call that has waited this long for the user loop is reported."""
+
+_CLOSE_TIMEOUT_S = 1.0
+"""How long `close` waits for the cancelled handlers on the user loop."""
+
+_HandlerTasks = dict[asyncio.Future[Any], IncomingCall]
+"""The tasks that run handlers on one loop, or the futures that stand for them, with their calls."""
+
+
+class CallRefused(RuntimeFault):
+    """Wraps an error that reaches the caller as itself, and not as a `RemoteError`.
+
+    It marks failures that the runtime has found, as opposed to what the user's handler raised.
+    """
+
+    def __init__(self, fault: RuntimeFault) -> None:
+        super().__init__(str(fault))
+        self.fault = fault
+
+
+class ExecutionSettings(NamedTuple):
+    """The settings that decide where and how handlers run. `Endpoint` explains each."""
+
+    runner: SyncRunner
+    prepare: Callable[[], None] | None
+    has_user_loop: bool
+    first_results: FirstResults
+    stage: Callable[[codec.Encoded], codec.Encoded]
+
+
+class ExecutionListener(Protocol):
+    """Receives the progress of handlers from a `HandlerExecutor`. `callee.Callee` implements it."""
+
+    def on_handler_started(self, call: IncomingCall) -> None:
+        """Handle the start of a handler whose caller is to be notified of it (`reports_start`)."""
+
+    def on_handler_ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Handle the encoded `value` that a handler has returned, or the `error` that it raised."""
+
+    def reply_from_thread(self, call: IncomingCall, value: Any) -> bool:
+        """Try to answer from the handler's thread. If that works, `on_handler_ended` is skipped."""
+        ...
+
+    def abandon(self, call: IncomingCall) -> None:
+        """Close a call that gets no answer, as when its deadline has passed before it began."""
+
+
+class HandlerExecutor:
+    """Starts the handler of each call in its turn, on the right thread or loop.
+
+    Its methods run on the peer loop, unless they or their section say otherwise.
+    """
+
+    def __init__(
+        self,
+        owner: str,
+        mailbox: Mailbox,
+        settings: ExecutionSettings,
+        listener: ExecutionListener,
+    ) -> None:
+        self._actor_name = owner
+        self._mailbox = mailbox
+        self._loop = mailbox.loop
+        self._runner = settings.runner
+        self._prepare_handler_thread = settings.prepare
+        self._has_user_loop = settings.has_user_loop
+        self._first_results = settings.first_results
+        self._stage = settings.stage
+        self._listener = listener
+        self.sync_limit = ConcurrencyLimit(1)
+        """The limit that all sync handlers share, unless they have a `concurrency` of their own."""
+        self._limit_by_method: dict[str, ConcurrencyLimit] = {}
+        """The limits of the methods that have a `concurrency`, by `_get_limit_name`."""
+        self._thread_pool_by_method: dict[str, ThreadRunner] = {}
+        """The threads of the sync methods that have a `concurrency`, by the same names."""
+        self._user_loop: user_loop.UserLoop | None = None
+        """None until the first call for the user loop has come."""
+        self._posted_call_watch = OverdueWatch(self._loop, self._warn_of_blocked_user_loop)
+        self._posted_calls = self._posted_call_watch.due_times
+        """The calls that the user loop has not begun yet. Removing one also ends its watch."""
+        self._has_warned_of_blocked_loop = False
+        self._peer_loop_tasks: _HandlerTasks = {}
+        self._user_loop_tasks: _HandlerTasks = {}
+        self._argument_fetcher = AsyncArgumentFetcher()
+        self._is_closed = False
+
+    def submit(self, call: IncomingCall) -> None:
+        """Run the handler of `call` as soon as its concurrency limit allows."""
+        method = call.method
+        if not method.is_async and method.thread:
+            self._queue_for_thread(call)
+        elif method.concurrency is None:
+            self._dispatch_to_loop(call)
+        else:
+            name = _get_limit_name(method)
+            limit = self._limit_by_method.get(name)
+            if limit is None:
+                limit = ConcurrencyLimit(method.concurrency)
+                self._limit_by_method[name] = limit
+            limit.enqueue(call)
+            self._start_queued_calls(limit)
+
+    def cancel(self, call: IncomingCall) -> None:
+        """Stop the work for a closed call, as far as that is possible.
+
+        A queued call never starts, an async handler is cancelled, and a generator is closed.
+        """
+        has_left_queue = call.limit is None or not call.limit.claim(call)
+        if call.stream is not None and call.stream.generator is not None:
+            # A sync generator that is making an item is closed later, by `_on_thread_done`.
+            if call.stream.is_paused or not has_left_queue:
+                self._close_generator(call)
+        elif has_left_queue and self._runs_on_user_loop(call.method):
+            if self._user_loop is not None:
+                self._user_loop.post(_cancel_handler_task, call)
+        elif has_left_queue:
+            _cancel_handler_task(call)
+
+    def resume_stream(self, call: IncomingCall) -> None:
+        """Let a paused sync generator go on, if its consumer has taken enough items."""
+        if call.stream.is_paused and call.stream.may_produce:
+            call.stream.is_paused = False
+            self._queue_for_thread(call)
+
+    def has_started(self, call: IncomingCall) -> bool:
+        """Return whether the handler of `call` is running."""
+        return call.state == RUNNING and call not in self._posted_calls
+
+    def is_posted(self, call: IncomingCall) -> bool:
+        """Return whether `call` waits for the user loop to begin it. Any thread may ask."""
+        return call in self._posted_calls
+
+    def list_running(self) -> list[IncomingCall]:
+        """Return the calls that take up a concurrency slot, even if closed. Any thread may ask."""
+        calls: list[IncomingCall] = []
+        for limit in (self.sync_limit, *self._limit_by_method.copy().values()):
+            calls += limit.running.copy()
+        return calls
+
+    def count_queued(self) -> int:
+        """Count the calls that wait for a free concurrency slot or for the user loop."""
+        queued_at_limits = len(self.sync_limit) + sum(map(len, self._limit_by_method.values()))
+        return queued_at_limits + len(self._posted_calls)
+
+    def name_handler(self, call: IncomingCall) -> str:
+        """Return the name by which messages refer to the handler, such as "actor-0.step"."""
+        return f"{self._actor_name}.{call.method.name}"
+
+    async def close(self) -> None:
+        """Stop the thread pools, cancel the async handlers, and wait until these have ended."""
+        self._is_closed = True
+        for pool in self._thread_pool_by_method.values():
+            pool.stop()
+        tasks = list(self._peer_loop_tasks)
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+        if self._user_loop is not None:
+            # The wait has a limit, since a handler may be blocking that loop.
+            tasks_ended = asyncio.wrap_future(self._user_loop.cancel_handler_tasks())
+            await asyncio.wait([tasks_ended], timeout=_CLOSE_TIMEOUT_S)
+            tasks_ended.cancel()
+
+    def _report_start_failure(self, call: IncomingCall, error: Exception) -> None:
+        fault = RuntimeFault(f"{self.name_handler(call)}() cannot begin: {limits.explain(error)}")
+        self._listener.on_handler_ended(call, None, CallRefused(fault))
+
+    # -- calling the handler, on the thread and in the context that it runs in ------------------
+
+    def _prepare_thread(self, call: IncomingCall) -> None:
+        """Prepare the calling thread for the user's code of `call`."""
+        if self._prepare_handler_thread is not None and not call.method.on_peer_loop:
+            self._prepare_handler_thread()
+
+    def _decode_arguments(self, call: IncomingCall) -> Arguments:
+        """Take the payload out of `call`, and return the arguments in it."""
+        body, buffers = call.payload
+        call.payload = None
+        try:
+            return codec.decode_arguments(body, buffers, pickle=call.method.pickle)
+        except WireError as error:
+            text = f"{self.name_handler(call)}(): its arguments cannot be read there: {error}"
+            raise CallRefused(ArgumentError(text)) from error
+
+    def _awaits_arguments(self, call: IncomingCall) -> bool:
+        """Return whether futures, in `call` or in an earlier one, may delay its async handler."""
+        if call.method.raw or call.method.on_peer_loop:
+            return False
+        _, buffers = call.payload
+        return find_carried(buffers) is not None or call.peer in self._argument_fetcher.call_counts
+
+    async def _fetch_arguments(self, call: IncomingCall) -> Arguments:
+        """Return the arguments of an async handler, with values in place of futures."""
+        args, kwargs = self._decode_arguments(call)
+        try:
+            return await self._argument_fetcher.fetch_values(call.peer, args, kwargs)
+        except BaseException:
+            on_failure = getattr(call.method.function, ON_ARGUMENT_FAILURE, None)
+            if on_failure is not None:
+                on_failure(kwargs)
+            raise
+
+    def _invoke_handler(self, call: IncomingCall, arguments: Arguments | None = None) -> Any:
+        """Call the handler of `call`, and return what that returns.
+
+        Unless `arguments` are given, they are decoded, and the futures among them are waited for.
+        """
+        method = call.method
+        if arguments is None:
+            body, buffers = call.payload
+            if method.raw:
+                call.payload = None
+                return method.function(codec.Encoded(body, buffers))
+            arguments = self._decode_arguments(call)
+            if buffers and find_carried(buffers) is not None:
+                arguments = fetch_values(*arguments)
+
+        args, kwargs = arguments
+        try:
+            return method.function(*args, **kwargs)
+        except TypeError as error:
+            # Arguments that do not fit are found by calling, since binding them first would slow
+            # every call. If none of the function has run, the traceback ends in this frame.
+            if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
+                raise
+            argument_error = find_argument_error(self._actor_name, method, args, kwargs)
+            if argument_error is None:
+                raise
+            raise CallRefused(argument_error) from None
+
+    def _encode_result(
+        self, call: IncomingCall, value: Any, wait_for_gpu: bool = True
+    ) -> codec.Encoded:
+        """Encode and copy a handler's result, which the handler may then change.
+
+        Raise `CallRefused` if it cannot be sent.
+        """
+        # Every result passes here, before the next handler of its thread begins.
+        if self._first_results.is_watching:
+            self._first_results.note_result(call.method)
+        if call.method.raw and type(value) is codec.Encoded:
+            return value
+        try:
+            payload = codec.encode(
+                value,
+                pickle=call.method.pickle,
+                what="its result",
+                wait_for_gpu=wait_for_gpu,
+                for_staging=True,
+                carries_futures=True,
+            )
+            return self._stage(payload) if payload.buffers else payload
+        except MisuseError as error:
+            raise self._build_unsendable_result_error(call, error) from error
+
+    async def _encode_result_async(self, call: IncomingCall, value: Any) -> codec.Encoded:
+        """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
+        payload = self._encode_result(call, value, wait_for_gpu=False)
+        staging = gpu_staging.find_staging(payload.buffers) if payload.buffers else None
+        if staging is None:
+            return payload
+        try:
+            await asyncio.wrap_future(staging)
+        except MisuseError as error:
+            raise self._build_unsendable_result_error(call, error) from error
+        return gpu_staging.complete_payload(payload)
+
+    def _build_unsendable_result_error(self, call: IncomingCall, error: MisuseError) -> CallRefused:
+        return CallRefused(MisuseError(f"{self.name_handler(call)}(): {error}"))
+
+    # -- dispatching to an event loop -----------------------------------------------------------
+
+    def _runs_on_user_loop(self, method: ExportedMethod) -> bool:
+        runs_on_a_loop = method.is_async or not method.thread
+        return self._has_user_loop and runs_on_a_loop and not method.on_peer_loop
+
+    def _start_queued_calls(self, limit: ConcurrencyLimit) -> None:
+        """Start as many queued calls as the concurrency limit `limit` allows."""
+        while not self._is_closed:
+            call = limit.find_startable()
+            if call is None:
+                return
+            if limit.start(call):
+                self._dispatch_to_loop(call)
+
+    def _dispatch_to_loop(self, call: IncomingCall) -> None:
+        """Start the handler of `call` on the peer loop, or post it to the user loop."""
+        call.state = RUNNING
+        if not self._runs_on_user_loop(call.method):
+            self._start_on_loop(call, self._loop, self._peer_loop_tasks)
+            return
+        try:
+            self._post_to_user_loop(call)
+        except (OSError, RuntimeError) as error:
+            # The first call creates the user loop and its thread, which a limit may forbid.
+            self._posted_calls.pop(call, None)
+            if call.limit is not None:
+                call.limit.finish(call)
+            self._report_start_failure(call, error)
+
+    def _post_to_user_loop(self, call: IncomingCall) -> None:
+        if self._user_loop is None:
+            self._user_loop = user_loop.get()
+        self._posted_call_watch.add(call, _BLOCKED_LOOP_WARNING_S)
+        self._user_loop.post(self._start_on_user_loop, call)
+
+    def _warn_of_blocked_user_loop(self, call: IncomingCall) -> None:
+        """Warn once that some code blocks the user loop so that calls cannot start, and name it."""
+        assert self._user_loop is not None
+        if self._has_warned_of_blocked_loop or self._is_closed:
+            return
+        self._has_warned_of_blocked_loop = True
+        logger.warning(
+            "%s() has waited for %g s to begin, since other async code of this process does not "
+            "await. Move what blocks into asyncio.to_thread() or a plain method. It is in:\n%s",
+            self.name_handler(call),
+            _BLOCKED_LOOP_WARNING_S,
+            self._user_loop.format_stack().rstrip(),
+        )
+
+    def _release_concurrency_slot(self, call: IncomingCall, limit: ConcurrencyLimit) -> None:
+        limit.finish(call)
+        self._start_queued_calls(limit)
+
+    # -- on the handler's event loop ------------------------------------------------------------
+
+    def _run_on_peer_loop(self, work: Callable[..., None], *args: Any) -> None:
+        with suppress(Closed):  # The handler has outlived its endpoint.
+            self._mailbox.run(work, *args)
+
+    def _start_on_user_loop(self, call: IncomingCall) -> None:
+        """Start a call that was posted to the user loop, unless it has been closed meanwhile."""
+        assert self._user_loop is not None
+        if self._user_loop.is_lent and gpu.get_selected() is None:
+            # An async `run` may have set a device, and the handler's `to_thread` has to follow.
+            gpu.adopt_main_threads_choice()
+        if call.state == CLOSED:
+            self._clean_up_ended_call(call)
+        else:
+            self._start_on_loop(call, self._user_loop, self._user_loop_tasks)
+
+    def _start_on_loop(
+        self, call: IncomingCall, loop: asyncio.AbstractEventLoop, tasks: _HandlerTasks
+    ) -> None:
+        """Create the task of an async handler, or run a sync one with `thread=False` at once."""
+        # Each call has a context of its own: what a handler sets must not leak into the next.
+        context = copy_context()
+        if not call.method.is_async and call.stream is None:
+            context.run(self._run_sync_handler_on_loop, call)
+            return
+        name = f"rpc {call.method.name}"
+        task = asyncio.Task(self._run_async_handler(call), loop=loop, name=name, context=context)
+        call.task = task
+        tasks[task] = call
+        task.add_done_callback(self._on_task_done)
+
+    def _mark_handler_started(self, call: IncomingCall) -> None:
+        self._posted_calls.pop(call, None)
+        current_handler.set(call)
+        if call.reports_start:
+            self._run_on_peer_loop(self._listener.on_handler_started, call)
+
+    async def _run_async_handler(self, call: IncomingCall) -> None:
+        """Run an async handler to its end, and report its result or its error."""
+        value: Any = None
+        error: BaseException | None = None
+        self._mark_handler_started(call)
+        try:
+            self._prepare_thread(call)
+            arguments = None
+            has_buffers = bool(call.payload[1])
+            # The tests in line spare most calls a function call.
+            if (has_buffers or self._argument_fetcher.call_counts) and self._awaits_arguments(call):
+                arguments = await self._fetch_arguments(call)
+            work = self._invoke_handler(call, arguments)
+            del arguments  # The handler may free them before it ends.
+            if call.stream is not None:
+                encode = partial(self._encode_result_async, call)
+                await call.stream.produce_all(work, encode, self._run_on_peer_loop)
+            else:
+                value = await self._encode_result_async(call, await work)
+        except BaseException as raised:
+            # Whatever the handler raises is for its caller. Our own cancellation ends here, too.
+            if _is_from_signal(raised):
+                raise
+            error = raised
+        self._report_outcome(call, value, error)
+        del error  # Its traceback holds this frame, and with it the arguments, in a cycle.
+
+        # The callback would cost a turn of the loop. But it stays where the call has a slot to
+        # pass on, since the next handler must not begin in the context of this one.
+        if call.limit is None:
+            call.task.remove_done_callback(self._on_task_done)
+            self._forget_task(call.task)
+
+    def _run_sync_handler_on_loop(self, call: IncomingCall) -> None:
+        """Run a sync handler on an event loop, and report its result or its error."""
+        call.thread = get_ident()
+        self._mark_handler_started(call)
+        value: Any = None
+        error: BaseException | None = None
+        try:
+            self._prepare_thread(call)
+            result = self._invoke_handler(call)
+            if call.method.raw and isinstance(result, asyncio.Future):
+                self._answer_when_done(call, result)
+                return
+            value = self._encode_result(call, result)
+        except BaseException as raised:
+            if _is_from_signal(raised):
+                raise
+            error = raised
+        finally:
+            call.thread = 0
+        self._report_outcome(call, value, error)
+        del error  # See `_run_async_handler`.
+        self._clean_up_ended_call(call)
+
+    def _answer_when_done(self, call: IncomingCall, answer: asyncio.Future[codec.Encoded]) -> None:
+        """Let the future `answer` stand for the task of `call`, so that cancelling reaches it.
+
+        The future belongs to the peer loop. A `RuntimeFault` that is set on it reaches the caller
+        as it is, without a `RemoteError` around it.
+        """
+
+        def report_answer(done: asyncio.Future[codec.Encoded]) -> None:
+            self._forget_task(done)
+            if done.cancelled():
+                self._listener.abandon(call)
+                return
+            error = done.exception()
+            if error is None:
+                self._listener.on_handler_ended(call, done.result(), None)
+            else:
+                refusal = CallRefused(error) if isinstance(error, RuntimeFault) else error
+                self._listener.on_handler_ended(call, None, refusal)
+
+        call.task = answer
+        self._peer_loop_tasks[answer] = call
+        answer.add_done_callback(report_answer)
+
+    def _report_outcome(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Pass the outcome of a handler to the listener, by the quickest way from this loop."""
+        if self._mailbox.is_loop_thread():
+            self._listener.on_handler_ended(call, value, error)
+            return
+        # A lone answer is quicker without the peer loop. Many are quicker in one message of it.
+        is_alone = (
+            len(self._user_loop_tasks) <= 1
+            and not self._posted_calls
+            and not self._mailbox.count_pending()
+        )
+        if value is not None and is_alone and self._listener.reply_from_thread(call, value):
+            return
+        self._run_on_peer_loop(self._listener.on_handler_ended, call, value, error)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            # Keep asyncio from logging it. It can only be a signal, which was raised already.
+            task.exception()
+        self._forget_task(task)
+
+    def _forget_task(self, task: asyncio.Future[Any]) -> None:
+        tasks = self._peer_loop_tasks if task in self._peer_loop_tasks else self._user_loop_tasks
+        self._clean_up_ended_call(tasks.pop(task))
+
+    def _clean_up_ended_call(self, call: IncomingCall) -> None:
+        """Forget a call whose handler has ended, and give its concurrency slot to the next call."""
+        call.task = None
+        self._posted_calls.pop(call, None)  # It may have been closed before it began.
+        if call.limit is not None:
+            self._run_on_peer_loop(self._release_concurrency_slot, call, call.limit)
+
+    # -- sync handlers, which run on threads ----------------------------------------------------
+
+    def _queue_for_thread(self, call: IncomingCall) -> None:
+        """Queue a sync handler, or the next step of a sync generator, for its thread."""
+        limit, runner = self._get_limit_and_runner(call.method)
+        if call.state == CLOSED:
+            return
+        call.state = QUEUED
+        limit.enqueue(call)
+        try:
+            runner.submit(partial(self._run_on_thread, limit, call))
+        except limits.ThreadLimitError as error:
+            limit.claim(call)
+            self._report_start_failure(call, error)
+
+    def _get_limit_and_runner(self, method: ExportedMethod) -> tuple[ConcurrencyLimit, SyncRunner]:
+        """Return the concurrency limit and the thread runner of a sync method.
+
+        The method's first call may create them.
+        """
+        concurrency = method.concurrency
+        if concurrency is None or concurrency == 1:
+            return self.sync_limit, self._runner
+        name = _get_limit_name(method)
+        if name not in self._thread_pool_by_method:
+            self._limit_by_method[name] = ConcurrencyLimit(concurrency)
+            self._thread_pool_by_method[name] = ThreadRunner(f"rpc-{name}", threads=concurrency)
+        return self._limit_by_method[name], self._thread_pool_by_method[name]
+
+    def _run_on_thread(self, limit: ConcurrencyLimit, call: IncomingCall) -> None:
+        """Run one call, or one step of a generator, and report its outcome.
+
+        This runs on a handler thread. It does nothing if the call was removed from the queue.
+        """
+        if not limit.start(call):
+            return
+        call.thread = get_ident()
+        value = None
+        error = None
+        report = self._on_thread_done
+        # Unmapping large arguments takes a while, so keep them until the answer has left.
+        _arguments = call.payload
+        try:
+            if call.deadline is None or call.deadline > self._loop.time():
+                if call.reports_start:
+                    self._mailbox.post(self._listener.on_handler_started, call)
+                context = copy_context() if call.stream is None else call.stream.context
+                value = context.run(self._run_sync_handler, call)
+            else:
+                # The peer loop has had no time to take the expired call out of the queue.
+                report = self._on_deadline_expired
+        except BaseException as raised:  # noqa: BLE001 - what a handler raises is for its caller
+            error = raised
+        call.thread = 0
+        limit.finish(call)
+
+        # With no call waiting, this thread has the time to send the answer itself.
+        if value is not None and not len(limit) and self._listener.reply_from_thread(call, value):
+            return
+        try:
+            self._mailbox.post(report, call, value, error)
+        except Closed:
+            logger.debug("%s ended after its process's node", self.name_handler(call))
+        try:
+            # The call is answered, but this thread, which may be the main one, has to stop too.
+            if isinstance(error, (SystemExit, KeyboardInterrupt)):
+                raise error
+        finally:
+            del error  # See `_run_async_handler`.
+
+    def _run_sync_handler(self, call: IncomingCall) -> Any:
+        """Return the encoded result of a sync handler, or the next item of a sync generator."""
+        current_handler.set(call)
+        # This is done for each item of a generator, since any thread of a pool may make the next.
+        self._prepare_thread(call)
+        if call.stream is None:
+            return self._encode_result(call, self._invoke_handler(call))
+        invoke = partial(self._invoke_handler, call)
+        produce_next = partial(call.stream.produce_next, invoke, partial(self._encode_result, call))
+        if getattr(call.method.function, KEEPS_TURN, False):
+            self._produce_all_items(call, produce_next)
+            return END_OF_STREAM
+        return produce_next()
+
+    def _produce_all_items(self, call: IncomingCall, produce_next: Callable[[], Any]) -> None:
+        """Run a sync generator until it ends, or until its call is closed."""
+        try:
+            while call.state != CLOSED:
+                item = produce_next()
+                if item is END_OF_STREAM:
+                    return
+                self._mailbox.post(call.stream.put, item)
+        finally:
+            if call.stream.generator is not None:
+                call.stream.generator.close()
+
+    def _on_thread_done(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Handle the outcome of `_run_on_thread`: answer the call, or go on with its stream."""
+        stream = call.stream
+        if value is END_OF_STREAM:
+            self._listener.on_handler_ended(call, None, error)
+        elif stream is None or error is not None:
+            self._listener.on_handler_ended(call, value, error)
+        elif call.state == CLOSED:
+            self._close_generator(call)
+        else:
+            stream.put(value)
+            if stream.may_produce:
+                self._queue_for_thread(call)
+            else:
+                stream.is_paused = True
+
+    def _on_deadline_expired(
+        self, call: IncomingCall, value: Any, error: BaseException | None
+    ) -> None:
+        self._listener.abandon(call)
+
+    def _close_generator(self, call: IncomingCall) -> None:
+        """Close the sync generator of `call` on its own thread, since that runs the user's code."""
+        call.stream.is_paused = False
+        _, runner = self._get_limit_and_runner(call.method)
+        runner.submit(partial(self._close_generator_on_thread, call))
+
+    def _close_generator_on_thread(self, call: IncomingCall) -> None:
+        try:
+            self._prepare_thread(call)
+            call.stream.context.run(call.stream.generator.close)
+        except Exception:  # The user's code has failed, and no caller is left to be told.
+            logger.exception("closing the generator of %s failed", self.name_handler(call))
+
+
+def _get_limit_name(method: ExportedMethod) -> str:
+    return getattr(method.function, LIMIT_NAME, method.name)
+
+
+def _cancel_handler_task(call: IncomingCall) -> None:
+    if call.task is not None:
+        call.task.cancel()
+
+
+def _is_from_signal(error: BaseException) -> bool:
+    """Return whether `error` is Ctrl-C or SIGTERM, which was meant for the program.
+
+    A signal can hit a handler while the main thread runs the user loop for an async `run`.
+    """
+    is_sigterm = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
+    if not is_sigterm and not isinstance(error, KeyboardInterrupt):
+        return False
+    return futures.is_main_thread() and user_loop.is_running_here()

@@ -1,0 +1,44 @@
+"""Look at the results of a process's handlers for as long as somebody needs to know of them.
+
+That is only after a start. Later results cost one test of `is_watching`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+
+from runtime.calls.handlers.method_table import ExportedMethod
+from runtime.calls.handlers.readiness import Readiness
+from runtime.calls.serving.lost_weights import LostWeights
+
+
+class FirstResults:
+    """Reports the first result of a user's handler, and passes results on to `LostWeights`."""
+
+    def __init__(self, actor_name: str, readiness: Readiness) -> None:
+        self.is_watching = False
+        self._lost_weights = LostWeights(actor_name, readiness)
+        self._on_first_result: Callable[[], None] | None = None
+        self._lock = threading.Lock()
+
+    def call_at_first_result(self, callback: Callable[[], None]) -> None:
+        """Have `callback` called once, on the handler's thread, before the first result is sent."""
+        self._on_first_result = callback
+        self.is_watching = True
+
+    def expect_broadcasts(self, load_methods: Iterable[str]) -> None:
+        """Watch until each of `load_methods` has run, since this process was restarted."""
+        self._lost_weights.expect(load_methods)
+        self.is_watching = True
+
+    def note_result(self, method: ExportedMethod) -> None:
+        """Record that a handler has returned a result. Any thread may call this."""
+        if not method.is_users:
+            return
+        with self._lock:
+            if self._on_first_result is not None:
+                self._on_first_result()
+                self._on_first_result = None
+            self._lost_weights.note_result(method.name)
+            self.is_watching = bool(self._lost_weights.load_methods)

@@ -1,0 +1,316 @@
+"""List, commit and delete the saved states in one store.
+
+The parts of a save lie in a folder with a name of its own. The manifest is written after them and
+removed before them, and without it the step does not exist. So the store's lock is not needed, as
+long as one job at a time saves here. All calls block, and raise `OSError` if the store fails.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from runtime.base.concurrency.serial import map_on_threads
+from runtime.checkpoint import retention
+from runtime.checkpoint.format.blobs import CHECKSUMS, FORMAT, make_room_for_table, seal
+from runtime.checkpoint.format.layout import (
+    MANIFEST_NAME,
+    PARTS_FOLDER_NAME,
+    name_manifest,
+    name_part,
+    name_parts_folder,
+)
+from runtime.checkpoint.format.saved import SavedStep
+from runtime.control.commits.messages import BeginSave
+from runtime.errors import CheckpointCorrupt, CheckpointError
+from runtime.storage.caches import wait_until_visible
+from runtime.storage.store import Store, map_small_reads, put
+
+log = logging.getLogger(__name__)
+
+_FILE_TEMPLATE = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
+"""A manifest's file: JSON whose second line is the manifest, and whose first has its checksum."""
+_HEAD_PATTERN = re.compile(rb'\n\{"format": \d+, "generation": (\d+),( "held": true,)?')
+_MANIFEST_HEAD_BYTES = 256
+"""That pattern lies within so many bytes. A whole manifest of many ranks has megabytes."""
+_MAX_CONCURRENT_REQUESTS = 16
+
+
+def list_steps(store: Store) -> list[int]:
+    """Return the steps that have a manifest, in ascending order."""
+    matches = map(MANIFEST_NAME.fullmatch, store.list_files())
+    return sorted(int(match[1]) for match in matches if match)
+
+
+def read(store: Store, step: int) -> dict[str, Any]:
+    """Read and check the manifest of a step.
+
+    Raise `FileNotFoundError` if there is none, `CheckpointCorrupt` if it is damaged, and
+    `CheckpointError` if a later version of this package has written it.
+    """
+    name = name_manifest(step)
+    stored = store.read(name)
+    _, _, after_checksum = stored.partition(b"\n")
+    body, _, _ = after_checksum.partition(b"\n")
+    if stored != _wrap_with_checksum(body):
+        raise CheckpointCorrupt(f"step {step}: {store.path}/{name} is damaged", step, name)
+    manifest: dict[str, Any] = json.loads(body)
+    if manifest["format"] not in CHECKSUMS:
+        raise CheckpointError(
+            f"{store.path}/{name} has format {manifest['format']}: upgrade peer-runtime", step, name
+        )
+    if manifest["step"] != step or not PARTS_FOLDER_NAME.fullmatch(manifest["folder"]):
+        raise CheckpointCorrupt(
+            f"{store.path}/{name} is that of step {manifest['step']}: give it its name back",
+            step,
+            name,
+        )
+    return manifest
+
+
+def compute_part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
+    """Return the size that each part must have, by the name of its file."""
+    sizes = Counter[str]()
+    for extents in manifest["blobs"].values():
+        for rank, offset, length in extents:
+            name = name_part(rank)
+            sizes[name] = max(sizes[name], offset + length)
+    return sizes
+
+
+class CommittedStep(NamedTuple):
+    """The result of a commit."""
+
+    size: int
+    """The bytes in all of the step's parts."""
+    expired_count: int
+
+
+def commit(
+    store: Store, manifest: Mapping[str, Any], keep_last_n: int | None, *, is_held: bool = False
+) -> CommittedStep:
+    """Commit a step by writing its summary and its manifest, and remove the expired steps.
+
+    The ranks' parts must be durable already. An earlier step of the same number is replaced. After
+    a `CheckpointError` there is no new manifest; after an `OSError` that is not known.
+
+    A step that `is_held` comes from the memory of ranks that have ended. It may be the state that
+    made them crash, so it neither replaces a written step nor counts toward `keep_last_n`.
+    """
+    wait_until_visible(store.path, partial(_check_parts, store, manifest), CheckpointError)
+    step = manifest["step"]
+    heads = _read_heads(store)
+    generations = {other: head.generation for other, head in heads.items() if not head.is_held}
+    if is_held and step in generations:
+        written = read(store, step)
+        if written["ranks"] != manifest["ranks"]:
+            raise CheckpointError(f"another written step {step} exists already, and stays", step)
+        # The ranks have held what they had just written or restored, so nothing is lost.
+        remove_orphaned_parts(store, lambda other: other == step)
+        return CommittedStep(compute_part_sizes(written).total(), expired_count=0)
+    generation = retention.choose_generation(step, generations)
+    held_field = {"held": True} if is_held else {}
+    manifest = {"format": FORMAT, "generation": generation, **held_field, **manifest}
+    # The state of a single rank was checked before it was copied (`lone_shards.py`).
+    if len(manifest["ranks"]) > 1:
+        # This comes first, or a part on another host's disk would be reported as damaged.
+        _check_parts(store, manifest)
+        saved = SavedStep(store, manifest)
+        fault = saved.find_fault()
+        if fault is not None:
+            raise CheckpointError(fault, step)
+        manifest = _store_summary(store, manifest, saved.summary_text)
+    _publish_manifest(store, manifest)
+    generations[step] = generation
+
+    expired: list[int] = []
+    if keep_last_n is not None:
+        with warn_if_cleanup_fails(store):
+            # A higher step stays, since these ranks may have begun anew by mistake.
+            expired = [other for other, head in heads.items() if head.is_held and other < step]
+            if not is_held:
+                is_good = cache(lambda other: other == step or _is_restorable(store, other))
+                expired += retention.choose_expired(step, generations, keep_last_n, is_good)
+            for expired_step in expired:
+                store.remove(name_manifest(expired_step))
+    remove_orphaned_parts(store, lambda other: other in (step, *expired))
+
+    highest = max({step, *heads}.difference(expired))
+    if highest > step:
+        log.warning(
+            f"step {step} is saved, but restore() takes the highest: "
+            f"`peer-runtime ckpt rm {store.path} {highest}` removes that"
+        )
+    return CommittedStep(compute_part_sizes(manifest).total(), len(expired))
+
+
+def _store_summary(store: Store, manifest: Mapping[str, Any], summary: bytes) -> dict[str, Any]:
+    """Write a step's summary as the part of one more rank, and return the manifest that names it.
+
+    It is not in the manifest itself, since only a restore in another layout needs to read it.
+    """
+    stored = make_room_for_table(summary)
+    blob = seal(stored)
+    rank = len(manifest["ranks"])
+    put(store.open_subfolder(manifest["folder"]), name_part(rank), [stored])
+    extents = {**manifest["blobs"], blob: [[rank, 0, len(stored)]]}
+    return {**manifest, "blobs": extents, "summary": blob}
+
+
+def _publish_manifest(store: Store, manifest: Mapping[str, Any]) -> None:
+    """Write a step's manifest, unless the part files that it names have been removed."""
+    name = name_manifest(manifest["step"])
+    text = _wrap_with_checksum(json.dumps(manifest).encode())
+    # A writer may freeze here, and wake when its successor has cleared its parts away and saved
+    # the step anew. S3 then finds the manifest changed, and has the parts checked again. On a file
+    # system, what was staged among the parts is gone with them, and replaces nothing.
+    staging = store
+    if store.is_file_system:
+        staging = store.open_subfolder(manifest["folder"])
+        staging.create()  # If the parts are gone already, their check is to say so.
+    with store.lock(), staging.stage(name, [text]) as staged:
+        store.publish(staged, name, confirm=partial(_check_parts, store, manifest))
+    try:
+        # Without the lock, another job may have cleared the parts away just now.
+        _check_parts(store, manifest)
+    except CheckpointError:
+        if not _is_orphaned(store, manifest["step"], manifest["folder"]):
+            store.remove(name)
+        raise
+
+
+def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
+    """Raise `CheckpointError` unless this host sees all that the ranks have written."""
+    parts = store.open_subfolder(manifest["folder"])
+    sizes = compute_part_sizes(manifest)
+
+    def check(name: str) -> None:
+        with suppress(FileNotFoundError):
+            if parts.stat(name).size >= sizes[name]:
+                return
+        raise CheckpointError(
+            f"{parts.path}/{name} was written, but cannot be seen from here. All hosts need the "
+            "same file system or S3, a mount may cache its listings for a minute at most (rclone: "
+            "--dir-cache-time), and no other job may save on this path"
+        )
+
+    list(map_on_threads(check, sizes, _MAX_CONCURRENT_REQUESTS))
+
+
+def check_step_is_visible(store: Store, save: BeginSave) -> None:
+    """Raise `FileNotFoundError` if this host does not yet see what another rank has committed.
+
+    The step may have expired since, which takes a later one, and removes its folder of parts.
+    """
+    if all(step < save.step for step in list_steps(store)):
+        raise FileNotFoundError(name_manifest(save.step))
+    parts = store.open_subfolder(name_parts_folder(save.step, save.token))
+    if parts.exists():
+        parts.stat(name_part(save.world))  # The summary is the last part that was written.
+
+
+class _ManifestHead(NamedTuple):
+    """What the first bytes of a manifest say about how long its step stays."""
+
+    generation: int | None = None
+    is_held: bool = False
+
+
+def _read_heads(store: Store) -> dict[int, _ManifestHead]:
+    steps = list_steps(store)
+    heads = map_small_reads(store, partial(_read_head, store), steps)
+    return dict(zip(steps, heads, strict=True))
+
+
+def _read_head(store: Store, step: int) -> _ManifestHead:
+    try:
+        head = store.read(name_manifest(step), 0, _MANIFEST_HEAD_BYTES)
+    except OSError:
+        return _ManifestHead()  # An old manifest that cannot be read must not fail a new save.
+    match = _HEAD_PATTERN.search(head)
+    if match is None:
+        return _ManifestHead()
+    return _ManifestHead(int(match[1]), is_held=match[2] is not None)
+
+
+def _is_restorable(store: Store, step: int) -> bool:
+    """Return whether a step looks restorable, and so counts toward `keep_last_n`.
+
+    The bytes of its tensors are not read.
+    """
+    try:
+        manifest = read(store, step)
+        # Steps with a generation were checked at their commit.
+        return "generation" in manifest or SavedStep(store, manifest).find_fault() is None
+    except (FileNotFoundError, PermissionError, CheckpointCorrupt):
+        return False
+    except CheckpointError:
+        return True  # A later version of this package has saved it, and can read it.
+
+
+def delete(store: Store, step: int) -> None:
+    """Remove a step: first its manifest, and then its parts."""
+    store.remove(name_manifest(step))
+    remove_orphaned_parts(store, lambda other: other == step)
+
+
+def remove_orphaned_parts(store: Store, is_over: Callable[[int], bool]) -> None:
+    """Remove the folders of parts that no manifest names.
+
+    `is_over` tells whether nobody is saving a step any more. The parts of other steps stay.
+    """
+    with warn_if_cleanup_fails(store):
+        with store.lock():
+            for folder, step in _list_possibly_orphaned_folders(store):
+                if is_over(step) and _is_orphaned(store, step, folder):
+                    # Without this, a power loss could bring back a manifest without its parts.
+                    store.sync()
+                    store.open_subfolder(folder).remove_all()
+        store.sweep(lambda name: bool(MANIFEST_NAME.fullmatch(name)))
+
+
+def _list_possibly_orphaned_folders(store: Store) -> list[tuple[str, int]]:
+    """Return the folders of parts that may be orphaned, each with its step."""
+    matches = map(PARTS_FOLDER_NAME.fullmatch, store.list_folders())
+    step_by_folder = {match[0]: int(match[1]) for match in matches if match}
+    folder_counts = Counter(step_by_folder.values())
+    committed_steps = set(list_steps(store))
+    # The only folder of a committed step is the one that its manifest names.
+    return [
+        (folder, step)
+        for folder, step in step_by_folder.items()
+        if folder_counts[step] > 1 or step not in committed_steps
+    ]
+
+
+def _is_orphaned(store: Store, step: int, folder: str) -> bool:
+    """Return whether a folder of parts is certainly not the one that the step's manifest names.
+
+    This reads the manifest itself, since a network file system's listing may be out of date.
+    """
+    try:
+        return bool(read(store, step)["folder"] != folder)
+    except FileNotFoundError:
+        return True
+    except CheckpointError:
+        return False
+
+
+@contextmanager
+def warn_if_cleanup_fails(store: Store) -> Iterator[None]:
+    """Log a failure of the block instead of raising it, since cleaning up must not fail a save."""
+    try:
+        yield
+    except (OSError, CheckpointError) as error:
+        log.warning("%s: cannot clear away what is not needed: %s", store.path, error)
+
+
+def _wrap_with_checksum(body: bytes) -> bytes:
+    return _FILE_TEMPLATE % (sha256(body).hexdigest().encode(), body)

@@ -1,0 +1,218 @@
+"""Bring restored tensors to the devices of those that an object's `state_dict()` shows.
+
+The tensors are read into host memory, so an object is not changed before all bytes are checked.
+They go to the device just before its `load_state_dict`. A small object gets new tensors. A large
+one would then be on the GPU twice, so it gets its own tensors back, filled with the saved values.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from runtime.base.tensors.local_shards import (
+    is_sharded,
+    is_storage_freed,
+    is_tensor,
+    is_torch_instance,
+)
+from runtime.base.tensors.memory_layouts import MemoryLayout, group_overlapping
+from runtime.checkpoint.snapshot import LARGE_BYTES
+from runtime.checkpoint.tensors import shard_of
+
+
+@dataclass(frozen=True)
+class LiveValue:
+    """The value that the running program has at one place of the state.
+
+    `load_plan` belongs to the object whose `state_dict()` has the value. Without a plan, the value
+    only says on which device the restored one belongs.
+    """
+
+    value: Any = None
+    load_plan: ObjectLoadPlan | None = None
+
+    def get_child(self, key: Any) -> LiveValue:
+        """Return the live value at a key or a position of this one, or an empty one."""
+        if isinstance(self.value, Mapping):
+            # torch.distributed.checkpoint has made text of all keys.
+            is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
+            if is_number and key not in self.value:
+                key = int(key)
+            return LiveValue(self.value.get(key), self.load_plan)
+        if isinstance(self.value, list | tuple | deque) and self.value and isinstance(key, int):
+            if key < len(self.value):
+                return LiveValue(self.value[key], self.load_plan)
+            # A history was longer when it was saved. Its further items go where the last one is.
+            return LiveValue(self.value[-1])
+        return LiveValue()
+
+    def is_on_device(self) -> bool:
+        """Return whether this is a tensor in the memory of a GPU or another accelerator."""
+        # A lazy module makes its parameters itself, on their device.
+        if not is_tensor(self.value) or is_torch_instance(self.value, "UninitializedTensorMixin"):
+            return False
+        return self.value.device.type not in ("cpu", "meta")
+
+    def matches(self, shape: list[int], dtype: Any) -> bool:
+        """Return whether this is a tensor on a device, with that shape and dtype."""
+        return self.is_on_device() and (list(self.value.shape), self.value.dtype) == (shape, dtype)
+
+
+class DeviceMemory:
+    """The device memory that one restore may write to, with the saved tensor that belongs there."""
+
+    def __init__(self) -> None:
+        self.spare_bytes = LARGE_BYTES
+        """The device memory that a restore may use beside the state: that of its largest tensor."""
+        self._claims: list[tuple[MemoryLayout, Mapping[str, Any]]] = []
+        """The memory of each claim, with the saved tensor that belongs there."""
+        self._claimed_bytes = Counter[tuple[Any, int]]()
+        """The claimed bytes of each storage, by its device and address."""
+        self._claimed_addresses: set[tuple[Any, int]] = set()
+
+    def claim(self, local: Any, leaf: Mapping[str, Any]) -> None:
+        """Record that the saved tensor `leaf` is to be restored into the memory of `local`."""
+        if local.device.type == "cpu" or not local.numel():
+            return
+        self.spare_bytes = max(self.spare_bytes, local.nbytes)
+        self._claims.append((MemoryLayout.from_tensor(local), leaf))
+        address = (local.device, local.data_ptr())
+        if address not in self._claimed_addresses:  # tied tensors count once
+            self._claimed_addresses.add(address)
+            self._claimed_bytes[local.device, local.untyped_storage().data_ptr()] += local.nbytes
+
+    def is_borrowed(self, local: Any) -> bool:
+        """Return whether this is a view of memory of which the state has only a part.
+
+        Such memory has another owner, like a data set on the GPU whose rows a replay buffer keeps.
+        Ask after the last `claim`.
+        """
+        storage = local.untyped_storage()
+        return bool(self._claimed_bytes[local.device, storage.data_ptr()] < storage.nbytes())
+
+    def is_contested(self, local: Any) -> bool:
+        """Return whether different saved tensors would be restored into this tensor's memory.
+
+        Call this only after the last `claim`.
+        """
+        return (str(local.device), local.data_ptr()) in self._contested_addresses
+
+    @cached_property
+    def _contested_addresses(self) -> set[tuple[str, int]]:
+        """Find the device and the address of each claim that overlaps one with other content."""
+        contested = set()
+        for positions in group_overlapping(layout for layout, _ in self._claims):
+            group = [self._claims[position] for position in positions]
+            # Tied weights overlap too, but have the same memory and content.
+            if any(claim != group[0] for claim in group):
+                contested |= {(layout.device, layout.address) for layout, _ in group}
+        return contested
+
+
+class StagedTensor:
+    """A saved tensor that is read into host memory (`host`) before an object loads it.
+
+    `own` is the object's present tensor, whose device memory it may reuse.
+    """
+
+    def __init__(self, host: Any, own: Any) -> None:
+        self.host = host
+        self.own = own.detach()
+        self.local = shard_of(own, (), warns=False).local
+        self.is_in_place = False
+
+    def hand_out(self) -> Any:
+        """Return the tensor to pass to `load_state_dict`, on the device of the object's own."""
+        import torch
+
+        if self.is_in_place:
+            return self.own.detach()
+        if not is_sharded(self.own):
+            return self.host.to(self.own.device)
+        tensor = torch.empty_like(self.own)
+        shard_of(tensor, (), warns=False).local.copy_(self.host)
+        return tensor
+
+    def is_intact(self) -> bool:
+        """Return whether the memory of `own` still has the saved bytes."""
+        import torch
+
+        now = torch.empty_like(self.host).copy_(self.local)
+        # As bytes, because a NaN is not equal to itself.
+        return bool(now.view(-1).view(torch.uint8).equal(self.host.view(-1).view(torch.uint8)))
+
+
+class ObjectLoadPlan:
+    """The planned call of one object's `load_state_dict`, with the tensors that it will get."""
+
+    def __init__(self, memory: DeviceMemory) -> None:
+        self._memory = memory
+        self._staged_tensors: list[StagedTensor] = []
+
+    def stage(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
+        """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
+        staged = StagedTensor(host, own)
+        self._memory.claim(staged.local, leaf)
+        self._staged_tensors.append(staged)
+        return staged
+
+    def run(self, load: Callable[[], object]) -> None:
+        """Call `load` to restore the object, reusing its device memory if the tensors are large."""
+        is_small = (
+            sum(staged.host.nbytes for staged in self._staged_tensors) <= self._memory.spare_bytes
+        )
+        if is_small or not self._try_loading_in_place(load):
+            load()
+
+    def _try_loading_in_place(self, load: Callable[[], object]) -> bool:
+        """Load through the object's own tensors. If that fails, they get their old values back."""
+        chosen = [
+            staged for staged in self._staged_tensors if self._may_overwrite_live_tensor(staged)
+        ]
+        old_values = [staged.local.cpu() for staged in chosen]
+        has_worked = False
+        try:
+            for staged in chosen:
+                staged.local.copy_(staged.host)
+                staged.is_in_place = True
+            load()
+            # An object that clears its tensors before it copies has cleared what it was given.
+            has_worked = all(
+                is_storage_freed(staged.local) or staged.is_intact() for staged in chosen
+            )
+        finally:
+            if not has_worked:
+                for staged, old in zip(chosen, old_values, strict=True):
+                    staged.is_in_place = False
+                    if not is_storage_freed(staged.local):
+                        staged.local.copy_(old)
+        return has_worked
+
+    def _may_overwrite_live_tensor(self, staged: StagedTensor) -> bool:
+        local = staged.local
+        if not local.numel() or not _is_dense(local) or self._memory.is_contested(local):
+            return False
+        # The rest of a shard's memory is padding.
+        return is_sharded(staged.own) or not self._memory.is_borrowed(local)
+
+
+def can_be_filled(tensor: Any) -> bool:
+    """Return whether an object's tensor can be overwritten with saved values, not replaced."""
+    if is_sharded(tensor):
+        return True
+    is_ordinary_tensor = type(tensor).__name__ in ("Tensor", "Parameter") and not tensor.is_nested
+    if not is_ordinary_tensor or str(tensor.layout) != "torch.strided":
+        return False
+    return not (
+        tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or is_storage_freed(tensor)
+    )
+
+
+def _is_dense(tensor: Any) -> bool:
+    """Return whether the elements neither overlap nor leave gaps, in any order of dimensions."""
+    by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    return bool(tensor.permute(by_stride).is_contiguous())

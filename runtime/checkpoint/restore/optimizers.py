@@ -1,0 +1,339 @@
+"""Match an optimizer's saved state with its parameters, and make the tensors for that state.
+
+torch matches by position. Here names come first: where the parameters lay in the saved state, or
+else the optimizer's own `param_names`. A `LookupError` says what does not fit.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+from runtime.base.private_names import Feature
+from runtime.base.tensors.local_shards import (
+    identify_memory,
+    is_sharded,
+    is_torch_instance,
+    is_wrapper,
+)
+from runtime.checkpoint.restore.objects import ObjectPlan, Template
+from runtime.checkpoint.snapshot import strip_compile_prefix
+from runtime.errors import join_names
+
+log = logging.getLogger(__name__)
+
+_MOMENT_KEYS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
+
+_LOAD_HOOK_ATTRIBUTES = (
+    "_optimizer_load_state_dict_pre_hooks",
+    "_optimizer_load_state_dict_post_hooks",
+)
+_STATE_IN_PLACE = Feature(
+    "restoring optimizers in place", "torch", "a restore may hold a second copy of their state"
+)
+
+
+class ParameterTarget(NamedTuple):
+    """Describes how to restore one parameter's optimizer state, which a new optimizer lacks."""
+
+    parameter: Any
+    same_shape: tuple[str, ...]
+    """The entries that must have the parameter's shape."""
+    is_cast: bool
+    """True if loading converts those entries to the parameter's dtype."""
+    find_ranks: Callable[[], frozenset[int]] | None
+    """A function that finds the ranks which saved the same parameters, if names can tell."""
+
+
+class SavedOptimizer(NamedTuple):
+    """The description of an optimizer in an index."""
+
+    groups: list[Mapping[str, Any]]
+    """Its `param_groups`, with values that are still nodes."""
+    state_keys: list[Any]
+    """The keys of its `state`. `torch.distributed.checkpoint` has made text of them."""
+    parameters: list[list[str | None]]
+    """For each group, the names of its parameters in the saved state. Empty if none had one."""
+    find_ranks: Callable[[], frozenset[int]]
+    """A function that finds the ranks which saved the same `parameters`."""
+
+
+def plan_optimizer(
+    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
+) -> ObjectPlan:
+    """Plan to restore an optimizer. `names` maps each restored tensor's memory to its names."""
+    own_groups = optimizer.param_groups
+    own_sizes = [len(group["params"]) for group in own_groups]
+    saved_sizes = [len(group["params"]) for group in saved.groups]
+    if own_sizes != saved_sizes:
+        raise LookupError(f"has groups of {own_sizes} parameters, but was saved with {saved_sizes}")
+    _refuse_state_of_other_algorithm(optimizer, saved.groups)
+
+    orders, is_identified = _match_parameters(optimizer, saved, names)
+    if is_torch_instance(optimizer, "LBFGS") and orders[0] != sorted(orders[0]):
+        raise LookupError("has its parameters in another order than its saved history")
+
+    # List the saved keys in the order of the parameters here.
+    flat_keys = []
+    for group, order in zip(saved.groups, orders, strict=True):
+        flat_keys += [group["params"][position] for position in order]
+    flat_parameters = _list_params(own_groups)
+    parameters = dict(zip(map(str, flat_keys), flat_parameters, strict=True))
+
+    def load(state: dict[str, Any]) -> None:
+        """Give the optimizer its state, with each group in the order of its own parameters."""
+        # `torch.distributed.checkpoint` has made text of the numbers that are the state's keys.
+        numbers = {str(key): key for key in flat_keys}
+        by_number = {
+            numbers.get(str(key), key): value for key, value in state.get("state", {}).items()
+        }
+        for group, own, order in zip(state["param_groups"], own_groups, orders, strict=True):
+            group["params"] = [group["params"][position] for position in order]
+            if "param_names" in own:
+                group["param_names"] = list(own["param_names"])
+            elif "param_names" in group:
+                group["param_names"] = [group["param_names"][position] for position in order]
+        optimizer.load_state_dict(state | {"state": by_number})
+
+    moments = _MOMENT_KEYS if _is_torch_optimizer(optimizer) else ()
+    is_cast = not _has_custom_loading(optimizer)
+    find_ranks = saved.find_ranks if is_identified else None
+    targets = Template(
+        (key, ParameterTarget(parameters[str(key)], moments, is_cast, find_ranks))
+        for key in saved.state_keys
+        if str(key) in parameters
+    )
+    return ObjectPlan(Template(state=targets), _read_live_state(optimizer, flat_keys), load)
+
+
+def _list_params(groups: Sequence[Mapping[str, Any]]) -> list[Any]:
+    """Return the "params" of all groups: tensors in an optimizer, and keys in its state dict."""
+    return list(chain.from_iterable(group["params"] for group in groups))
+
+
+def make_like(tensor: Any, dtype: Any) -> Any:
+    """Make a DTensor of the same shape and sharding."""
+    import torch
+
+    # Optimizers call zeros_like, which a subclass such as torchao's answers with a plain tensor.
+    is_subclass = is_sharded(tensor) and is_wrapper(tensor._local_tensor)
+    make = torch.zeros_like if is_subclass else torch.empty_like
+    return make(tensor, dtype=dtype, requires_grad=False)
+
+
+def make_on_parameter_mesh(
+    parameter: Any, shape: list[int], dtype: Any, split_dims: list[int]
+) -> Any:
+    """Make a DTensor of another shape on a parameter's mesh, such as one number for each row.
+
+    It is sharded along `split_dims`, as when it was saved, in the way that the parameter is now.
+    """
+    from torch.distributed.tensor import Replicate, Shard, empty
+
+    placements: list[Any] = []
+    for placement in parameter.placements:
+        dim = None
+        if not placement.is_replicate():
+            dim = _find_matching_state_dim(
+                placement.dim % parameter.ndim, parameter.shape, shape, split_dims
+            )
+        if dim is None:
+            placements.append(Replicate())
+        elif hasattr(placement, "split_factor") and shape[dim] == parameter.shape[placement.dim]:
+            placements.append(type(placement)(dim, split_factor=placement.split_factor))
+        else:
+            placements.append(Shard(dim))
+    return empty(shape, dtype=dtype, device_mesh=parameter.device_mesh, placements=placements)
+
+
+def _find_matching_state_dim(
+    dim: int, parameter_shape: Sequence[int], shape: list[int], split_dims: list[int]
+) -> int | None:
+    """Return the dimension of an optimizer state tensor that matches the parameter's `dim`.
+
+    Only `split_dims` are candidates. Return None if none of them matches.
+    """
+    has_same_ndim = len(shape) == len(parameter_shape)
+    for state_dim in split_dims:
+        is_as_long = shape[state_dim] == parameter_shape[dim]
+        if is_as_long and (state_dim == dim or not has_same_ndim):
+            return state_dim
+    # State that is kept by blocks has no dimension as long as the parameter's.
+    for state_dim in split_dims:
+        if shape[state_dim] not in parameter_shape:
+            return state_dim
+    return None
+
+
+def _match_parameters(
+    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
+) -> tuple[list[list[int]], bool]:
+    """Return each parameter's position in the saved optimizer, for each parameter group.
+
+    The second result says whether names sufficed to match them.
+    """
+    sizes = [len(group["params"]) for group in saved.groups]
+    own_names = []
+    for group in optimizer.param_groups:
+        memories = map(identify_memory, group["params"])
+        own_names.append([names.get(memory, set()) for memory in memories])
+
+    # The best guide is where the parameters lie in the state.
+    if list(map(len, saved.parameters)) == sizes and any(map(any, own_names)):
+        orders, renamed = _match_parameters_by_name(saved.parameters, own_names)
+        restored_names = set().union(*names.values())
+        for before, now in renamed:
+            # If both are restored, this cannot be the same tensor under a new name.
+            if before in restored_names:
+                raise LookupError(f"was saved for {before}, but has {min(now)} in its place")
+        # Weights may come from another entry of the state, such as an average of the model.
+        _warn_of_renamed([pair for pair in renamed if not _has_same_last_key(*pair)])
+        are_all_named = all(map(all, saved.parameters)) and all(map(all, own_names))
+        return orders, are_all_named and not renamed
+
+    # The next best is the optimizer's own `param_names`, and the last is the position.
+    by_position = [list(range(size)) for size in sizes]
+    if not all("param_names" in group for group in (*saved.groups, *optimizer.param_groups)):
+        if any(map(any, saved.parameters)) and _has_equal_shapes(optimizer):
+            log.warning(
+                "the optimizer's state goes to its parameters by position, since their model is "
+                "not restored with it. Restore both in one call, and it goes by their names"
+            )
+        return by_position, False
+    saved_labels = [
+        list(map(_strip_wrapper_prefixes, group["param_names"])) for group in saved.groups
+    ]
+    own_labels = []
+    for group in optimizer.param_groups:
+        own_labels.append([{_strip_wrapper_prefixes(name)} for name in group["param_names"]])
+    flat_labels = list(chain.from_iterable(saved_labels))
+    if len(set(flat_labels)) < len(flat_labels):  # as when each of several models has a "weight"
+        return by_position, False
+    orders, renamed = _match_parameters_by_name(saved_labels, own_labels)
+    _warn_of_renamed(renamed)
+    return orders, False
+
+
+def _has_same_last_key(saved_name: str, own_names: set[str]) -> bool:
+    """Return whether a name such as `state['model']['0.weight']` ends like one of `own_names`."""
+    last_key = saved_name[saved_name.rfind("[") :]
+    return any(name.endswith(last_key) for name in own_names)
+
+
+def _warn_of_renamed(renamed: Sequence[tuple[str, set[str]]]) -> None:
+    if not renamed:
+        return
+    before, now = renamed[0]
+    log.warning(
+        "the optimizer's parameter %r gets the state that was saved for %r, by its position. "
+        "If that is another parameter, give the optimizer its parameters in the saved order",
+        min(now),
+        before,
+    )
+
+
+def _has_equal_shapes(optimizer: Any) -> bool:
+    """Return whether two parameters have one shape, so that swapped states would not show."""
+    shapes = [parameter.shape for parameter in _list_params(optimizer.param_groups)]
+    return len(set(shapes)) < len(shapes)
+
+
+def _match_parameters_by_name(
+    saved_names: Sequence[Sequence[str | None]], own_names: Sequence[Sequence[set[str]]]
+) -> tuple[list[list[int]], list[tuple[str, set[str]]]]:
+    """Match parameters by name, and the rest in their order.
+
+    Return the saved position of each parameter by group, and the pairs of a saved name and
+    different own names that were matched by order.
+    """
+    # Find the group and the position in which each name was saved.
+    saved_places = {}
+    for number, group_names in enumerate(saved_names):
+        for position, saved_name in enumerate(group_names):
+            if saved_name is not None:
+                saved_places[saved_name] = (number, position)
+
+    orders = []
+    renamed = []
+    for number, group in enumerate(own_names):
+        # First match the parameters whose names were saved.
+        own_by_saved_position: dict[int, int] = {}
+        for own_position, names in enumerate(group):
+            for name in sorted(names & saved_places.keys())[:1]:
+                saved_number, position = saved_places[name]
+                if saved_number != number:
+                    raise LookupError(
+                        f"has {name} in group {number}, but it was saved in group {saved_number}"
+                    )
+                own_by_saved_position.setdefault(position, own_position)
+
+        # Then pair the rest in their order.
+        order = {own_position: position for position, own_position in own_by_saved_position.items()}
+        left_saved = [
+            position for position in range(len(group)) if position not in own_by_saved_position
+        ]
+        left_own = [position for position in range(len(group)) if position not in order]
+        for position, own_position in zip(left_saved, left_own, strict=True):
+            order[own_position] = position
+            before = saved_names[number][position]
+            if before is not None and group[own_position]:
+                renamed.append((before, group[own_position]))
+        orders.append([order[own_position] for own_position in range(len(group))])
+    return orders, renamed
+
+
+def _strip_wrapper_prefixes(name: str) -> str:
+    """Leave out what DDP and `torch.compile` add to a parameter's name."""
+    return strip_compile_prefix(name).removeprefix("module.")
+
+
+def _refuse_state_of_other_algorithm(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
+    """Refuse the state of another algorithm, with which the next step would fail."""
+    if not _is_torch_optimizer(optimizer) or _has_custom_loading(optimizer):
+        return
+    if all(optimizer.defaults.keys() <= group.keys() for group in groups):
+        return
+    # torch fills in the settings that an older version did not have. Ask it which those are.
+    probe = object.__new__(type(optimizer))
+    filled = [dict(group, params=[]) for group in groups]
+    probe.__setstate__(
+        {"defaults": dict(optimizer.defaults), "state": defaultdict(dict), "param_groups": filled}
+    )
+    # Loading adds "differentiable" to the defaults of every optimizer.
+    needed = optimizer.defaults.keys() - {"differentiable"}
+    missing = set()
+    for group in filled:
+        missing |= needed - group.keys()
+    if missing:
+        raise LookupError(
+            f"is {type(optimizer).__name__}, but was saved by another kind of optimizer, without "
+            f"{join_names(sorted(missing), 5)}: leave it out of the state to start it anew"
+        )
+
+
+def _is_torch_optimizer(optimizer: Any) -> bool:
+    return bool(type(optimizer).__module__.startswith("torch.optim"))
+
+
+def _has_custom_loading(optimizer: Any) -> bool:
+    """Return whether user code takes part in `load_state_dict`, as to keep moments in fp32."""
+    loader_module = getattr(optimizer.load_state_dict, "__module__", None) or ""
+    is_replaced = "load_state_dict" in vars(optimizer) or not loader_module.startswith("torch.")
+    if is_replaced or not _STATE_IN_PLACE.finds(optimizer, *_LOAD_HOOK_ATTRIBUTES):
+        return True
+    return any(getattr(optimizer, name) for name in _LOAD_HOOK_ATTRIBUTES)
+
+
+def _read_live_state(optimizer: Any, saved_keys: list[Any]) -> dict[str, Any]:
+    """Return an optimizer's present state, with the `saved_keys` for its parameters."""
+    try:
+        own = dict(optimizer.state_dict())
+    except Exception:  # noqa: BLE001 - ZeroRedundancyOptimizer can load, but shows nothing unasked
+        return {"param_groups": optimizer.param_groups}
+    own_keys = _list_params(own.get("param_groups", []))
+    renamed = dict(zip(own_keys, saved_keys, strict=False))
+    own["state"] = {renamed.get(key, key): value for key, value in own.get("state", {}).items()}
+    return own

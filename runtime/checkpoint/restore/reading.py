@@ -1,0 +1,95 @@
+"""Read the chunks of a saved tensor into the memory of a shard."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.local_shards import LocalShard
+from runtime.checkpoint.format import blobs
+from runtime.checkpoint.format.blobs import BlobRange
+from runtime.checkpoint.format.saved import SavedStep, SavedTensor, TensorChunk
+
+PutValues = Callable[[Any, Any], object]
+"""A function that takes a view of a shard and its saved values, valid only during the call."""
+
+
+def read_whole(step: SavedStep, tensor: SavedTensor) -> Any:
+    """Read one tensor into new memory on the CPU."""
+    import torch
+
+    whole = torch.empty(tensor.shape, dtype=getattr(torch, tensor.dtype), device="cpu")
+    step.blobs.fetch(list_shard_ranges(LocalShard.whole(whole), tensor.chunks, whole.dtype))
+    return whole
+
+
+def copy_values(into: Any, values: Any) -> None:
+    """Copy saved values into a tensor or an array."""
+    if isinstance(into, np.ndarray):
+        into[...] = values
+        return
+    import torch
+
+    with torch.inference_mode() if into.is_inference() else nullcontext():
+        into.copy_(values)
+
+
+def list_shard_ranges(
+    shard: LocalShard, chunks: Iterable[TensorChunk], dtype: Any, put: PutValues = copy_values
+) -> list[BlobRange]:
+    """List the ranges of blobs that fill a shard. `dtype` is the saved one, torch's or numpy's."""
+    views = shard.list_views()
+    ranges: list[BlobRange] = []
+    for chunk in chunks:
+        for box, view in views:
+            common = chunk.box.intersect(box)
+            if common is None:
+                continue
+            into = view if common == box else view[common.slices(within=box)]
+            ranges += list_row_ranges(chunk, common, into, dtype, put)
+    return ranges
+
+
+def list_row_ranges(
+    chunk: TensorChunk, box: Box, into: Any, dtype: Any, put: PutValues
+) -> Iterator[BlobRange]:
+    """Yield the ranges that hold the rows of `chunk` which reach into `box`."""
+    if not box.shape:
+        # A scalar is read as one row of one element.
+        box = Box.whole([1])
+        chunk = chunk._replace(box=box)
+        into = into[None]
+
+    rows, *columns = box.slices(within=chunk.box)
+    row_shape = chunk.box.shape[1:]
+    row_bytes = math.prod(row_shape) * dtype.itemsize
+    if box.shape[1:] == row_shape:
+        columns = []
+
+    def take(part: Any, data: memoryview) -> None:
+        """Turn the bytes of some rows into values, and put the wanted columns into `part`."""
+        values: Any
+        if isinstance(dtype, np.dtype):
+            values = np.frombuffer(data, dtype)
+        else:
+            import torch
+
+            values = torch.frombuffer(data, dtype=dtype)
+        values = values.reshape(-1, *row_shape)
+        if columns:
+            values = values[:, *columns]
+        put(part, values)
+
+    row_count = box.shape[0]
+    rows_at_once = max(1, blobs.SPAN_BYTES // row_bytes)
+    for first in range(0, row_count, rows_at_once):
+        count = min(rows_at_once, row_count - first)
+        part = into if count == row_count else into[first : first + count]
+        start = chunk.at + (rows.start + first) * row_bytes
+        yield BlobRange(chunk.blob, start, start + count * row_bytes, partial(take, part))

@@ -1,0 +1,401 @@
+"""Restore a saved state into the program's dicts, lists and objects, on any number of ranks.
+
+A rank goes by its own index; by rank 0's if it did not exist then; and by one of its pipeline stage
+if the stages lie on other ranks now. First the index is compared with the state, which gives a
+plan. Then the tensors are read (`filling.py`), and last the plan's `Finish` puts all values in
+their places. So what does not fit is refused before anything changes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+
+from runtime.base.tensors.local_shards import (
+    LocalShard,
+    identify_memory,
+    is_tensor,
+    is_torch_instance,
+)
+from runtime.checkpoint import quantized_state, stale_copies
+from runtime.checkpoint.format import positions
+from runtime.checkpoint.format.index import (
+    ARRAYS,
+    DICTS,
+    SCALARS,
+    Leaf,
+    MisfitError,
+    NeedsBlobError,
+    Path,
+    decode_inline_value,
+    format_path,
+    is_flat_list,
+    make_dict,
+    open_node,
+)
+from runtime.checkpoint.format.saved import SavedStep
+from runtime.checkpoint.restore import objects, optimizers
+from runtime.checkpoint.restore.devices import LiveValue, ObjectLoadPlan
+from runtime.checkpoint.restore.filling import Finish, TensorFiller
+from runtime.checkpoint.restore.objects import ObjectPlan, Template
+from runtime.checkpoint.restore.optimizers import ParameterTarget, SavedOptimizer
+from runtime.checkpoint.restore.sources import ChunkChooser
+from runtime.checkpoint.snapshot import find_stateful, name_tensor
+from runtime.checkpoint.tensors import list_parts
+from runtime.errors import CheckpointError, join_names
+from runtime.storage.store import Store
+
+
+class StateRestorer:
+    """Restores one step as rank `rank` of `world`.
+
+    Its methods raise `CheckpointError`, and `OSError` if the store fails.
+    """
+
+    def __init__(self, store: Store, manifest: Mapping[str, Any], rank: int, world: int) -> None:
+        self._step = SavedStep(store, manifest)
+        self._world = world
+        self._index_rank = rank if rank < len(self._step.ranks) else 0
+        """The saved rank whose index this rank goes by."""
+        self.tree = self._step.read_index(self._index_rank)
+        chooser = ChunkChooser(self._step, self._index_rank, world, layers=set())
+        self._tensor_filler = TensorFiller(self._step, chooser)
+        self._target_tensors: list[tuple[Path, Any]] = []
+        """The tensors that are filled in place, among which optimizers find their parameters."""
+        self._postponed_optimizer_plans: list[Callable[[], None]] = []
+        """The functions that plan the optimizers, once all other tensors are known."""
+
+    def restore(self, target: Any) -> Any:
+        """Restore the step into `target`, as `CheckpointManager.restore` describes."""
+        if self._world != len(self._step.ranks):
+            self._select_index_of_own_pipeline_stage(target)
+            positions.mark_differing(self.tree, self._step.list_positions)
+
+        # A dict as the target selects the top-level keys that are read.
+        kind, saved = open_node(self.tree)
+        is_selection = isinstance(target, Mapping) and target and find_stateful(target) is None
+        with self._convert_misfit_errors():
+            if kind in DICTS and is_selection:
+                _refuse_missing_keys([key for key in target if key not in saved], saved, ())
+                selected = {key: saved[key] for key in target}
+                finish = self._plan_dict(self.tree, selected, target, (), LiveValue(target))
+            else:
+                finish = self._plan_node(self.tree, target, (), LiveValue(target))
+        self.fetch()
+        return finish()
+
+    def plan_value(self, node: Any, path: Path, live: LiveValue) -> Finish:
+        """Plan to read one node into new memory. Its tensors go to the devices of `live`."""
+        with self._convert_misfit_errors():
+            return self._plan_node(node, None, path, live)
+
+    def fill(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
+        """Plan to fill one shard of a tensor."""
+        with self._convert_misfit_errors():
+            self._tensor_filler.fill_in_place(shard, leaf, path)
+
+    def fetch(self) -> None:
+        """Read the bytes of all tensors and arrays that have been planned."""
+        with self._convert_misfit_errors():
+            stale_copies.refuse_gathered_parameters(self._target_tensors)
+            while self._postponed_optimizer_plans:
+                self._postponed_optimizer_plans.pop(0)()
+            self._target_tensors.clear()
+            self._tensor_filler.fetch()
+
+    def _select_index_of_own_pipeline_stage(self, target: Any) -> None:
+        """Switch to the index of a saved rank that had this rank's pipeline stage, if needed.
+
+        That is the first rank which saved all layers of the modules in `target`.
+        """
+        layers = set(objects.list_module_paths(target))
+        if not layers:
+            return
+        if not layers <= self._step.list_paths(self._index_rank):
+            ranks = self._step.find_ranks_with(layers)
+            if ranks:
+                self._index_rank = ranks[0]
+                self.tree = self._step.read_index(self._index_rank)
+        self._tensor_filler = TensorFiller(
+            self._step, ChunkChooser(self._step, self._index_rank, self._world, layers)
+        )
+
+    @contextmanager
+    def _convert_misfit_errors(self) -> Iterator[None]:
+        """Turn a `MisfitError` of the block into a `CheckpointError` that names the step."""
+        try:
+            yield
+        except MisfitError as error:
+            step = self._step
+            message = f"step {step.number} in {step.path} does not fit: {error}"
+            raise CheckpointError(message, step.number) from None
+
+    def _plan_node(self, node: Any, target: Any, path: Path, live: LiveValue) -> Finish:
+        """Plan to restore one node of the index, in place into `target` where that is possible."""
+        # Plain data that has no target needs no plan.
+        if target is None or isinstance(target, ParameterTarget):
+            try:
+                value = decode_inline_value(node)
+                return lambda: value
+            except NeedsBlobError:
+                pass
+        owner = find_stateful(target)
+        if owner is not None:
+            return self._plan_object(node, owner, target, path)
+        if isinstance(target, list) and is_flat_list(node) and not _holds_weights(target):
+            return partial(_replace_items, target, node)
+
+        kind, content = open_node(node)
+        if kind == "tensor":
+            if is_tensor(target):
+                _refuse_tensor_subclass_target(target, path)
+                self._target_tensors.append((path, target))
+            return self._tensor_filler.plan_tensor(content, target, path, live)
+        if kind in ARRAYS:
+            return self._tensor_filler.plan_array(kind, content, target, path)
+        if kind in DICTS and "subclass" in node and is_tensor(target):
+            return self._plan_subclass(node, target, path)
+        if (
+            kind in DICTS
+            and quantized_state.RECIPE in content
+            and isinstance(target, ParameterTarget)
+        ):
+            return self._plan_quantized_state(content, target.parameter, path)
+
+        _refuse_kind_mismatch(kind, content, target, path)
+        if kind in DICTS:
+            return self._plan_dict(node, content, target, path, live)
+        if kind == "deque":
+            items = self._plan_list("list", content, (), path, live)
+            into = target if isinstance(target, deque) else deque(maxlen=node["maxlen"])
+            return partial(_refill_deque, into, items)
+        if kind in ("list", "tuple"):
+            own = target if isinstance(target, list | tuple) else ()
+            return self._plan_list(kind, content, own, path, live)
+        return partial(decode_inline_value, node)
+
+    def _plan_dict(
+        self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue
+    ) -> Finish:
+        """Plan to restore a dict, in place if the target is mutable, and else as a new one."""
+        if isinstance(target, Mapping):
+            own = target
+        else:
+            # All entries of a parameter's state belong to that parameter.
+            shared_target = target if isinstance(target, ParameterTarget) else None
+            own = dict.fromkeys(saved, shared_target)
+        parts = self._plan_children(objects.restore_integer_keys(own, saved), own, path, live)
+        is_kept = isinstance(target, MutableMapping) and not isinstance(target, Template)
+
+        # This is no refusal, since a newer program may have added an entry with its default.
+        unsaved = [repr(key) for key in own if key not in parts]
+        if is_kept and unsaved:
+            self._tensor_filler.warn_later(
+                "unsaved",
+                f"{format_path(path)} was saved without {join_names(unsaved, 5)}, which restore() "
+                "leaves unchanged. Take such entries out of the dict, and add any new ones "
+                "after restore()",
+            )
+
+        def finish() -> Any:
+            values = {key: part() for key, part in parts.items()}
+            into = target if is_kept else make_dict(node)
+            for key, value in values.items():
+                into[key] = value
+            return into
+
+        return finish
+
+    def _plan_list(
+        self, kind: str, saved: dict[int, Any], target: Any, path: Path, live: LiveValue
+    ) -> Finish:
+        """Plan to restore a list or a tuple. A target that is a list is updated in place."""
+        own: dict[int, Any]
+        if isinstance(target, ParameterTarget):
+            own = dict.fromkeys(saved, target)
+        else:
+            own = dict(enumerate(target))
+        parts = self._plan_children(saved, own, path, live)
+
+        def finish() -> Any:
+            items = [part() for part in parts.values()]
+            if isinstance(target, list):
+                items = _replace_items(target, items)
+            return tuple(items) if kind == "tuple" else items
+
+        return finish
+
+    def _plan_children(
+        self, saved: dict[Any, Any], own: Mapping[Any, Any], path: Path, live: LiveValue
+    ) -> dict[Any, Finish]:
+        """Plan each saved child of a container, with the target's child of the same key."""
+        missing = [key for key in own if key not in saved and _holds_weights(own[key])]
+        _refuse_missing_keys(missing, saved, path)
+        return {
+            key: self._plan_node(item, own.get(key), (*path, key), live.get_child(key))
+            for key, item in saved.items()
+        }
+
+    def _plan_subclass(self, node: Any, target: Any, path: Path) -> Finish:
+        """Plan to fill the inner tensors of a subclass, such as a quantized weight."""
+        saved = open_node(node)[1]
+        parts, context = list_parts(target) or ({}, "")
+        if type(target).__name__ != node["subclass"] or parts.keys() != saved.keys():
+            raise MisfitError(
+                f"{format_path(path)} was saved as a {node['subclass']} of "
+                f"{join_names(list(saved))}, but is a {type(target).__name__} here: "
+                "convert the model in the same way first"
+            )
+        # The text of an object without __repr__ has its address, and so says nothing.
+        if context != node["context"] and " at 0x" not in context:
+            self._tensor_filler.warn_later(
+                "subclass",
+                f"{format_path(path)} was saved with {node['context']}, but has {context} here",
+            )
+        self._plan_children(saved, parts, path, LiveValue())
+        return lambda: target
+
+    def _plan_quantized_state(self, saved: dict[str, Any], parameter: Any, path: Path) -> Finish:
+        """Plan to make a tensor of an optimizer's state anew from its parts."""
+        recipe = decode_inline_value(saved[quantized_state.RECIPE])
+        assemble = quantized_state.plan_assembly(recipe, parameter, path)
+        parts = self._plan_node(saved["parts"], None, (*path, "parts"), LiveValue())
+        return lambda: assemble(parts())
+
+    def _plan_object(self, node: Any, owner: Any, target: Any, path: Path) -> Finish:
+        """Plan to read the state of `owner`, and to call its `load_state_dict` at the end."""
+        kind, saved = open_node(node)
+        description = _describe_node_kind(kind, saved)
+        if kind not in DICTS and objects.needs_dict(owner):
+            raise MisfitError(
+                f"{format_path(path)} was saved as {description}, "
+                f"but is a {type(owner).__name__} here: "
+                "leave it out of the state that you restore"
+            )
+        pending: list[Callable[[], None]] = []
+
+        def plan(make_plan: Callable[[], ObjectPlan]) -> None:
+            try:
+                object_plan = make_plan()
+            except LookupError as error:
+                raise MisfitError(f"{format_path(path)} {error}") from error
+            load_plan = ObjectLoadPlan(self._tensor_filler.device_memory)
+            state = self._plan_node(
+                node, object_plan.template, path, LiveValue(object_plan.live, load_plan)
+            )
+            pending.append(partial(load_plan.run, lambda: object_plan.load(state())))
+
+        # An optimizer is planned last, since it looks for its parameters among the other tensors.
+        if is_torch_instance(owner, "Module") and kind in DICTS:
+            plan(lambda: objects.plan_module(owner, saved, node.get("versions", {})))
+        elif is_torch_instance(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:
+            self._postponed_optimizer_plans.append(
+                partial(plan, lambda: self._plan_optimizer_by_parameter_names(node, owner, path))
+            )
+        else:
+            plan(lambda: objects.plan_other_object(owner))
+
+        def finish() -> Any:
+            # The call is dropped once it is made, since it holds the object's old tensors.
+            if pending:
+                with _add_note_to_errors(
+                    f"{format_path(path)} was given the {description} that was saved"
+                ):
+                    pending.pop()()
+            return target
+
+        return finish
+
+    def _plan_optimizer_by_parameter_names(
+        self, node: Any, optimizer: Any, path: Path
+    ) -> ObjectPlan:
+        """Plan to restore an optimizer, finding its parameters among the restored tensors."""
+        content = open_node(node)[1]
+        parameters = node.get("parameters", [])
+        saved = SavedOptimizer(
+            groups=[open_node(group)[1] for group in content["param_groups"]],
+            state_keys=list(open_node(content.get("state", []))[1]),
+            parameters=parameters,
+            find_ranks=cache(lambda: self._step.summary.find_optimizer_ranks(path, parameters)),
+        )
+
+        names = defaultdict[Any, set[str]](set)
+        if parameters:
+            for target_path, tensor in self._target_tensors:
+                names[identify_memory(tensor)].add(name_tensor(target_path))
+            names.pop(None, None)
+        return optimizers.plan_optimizer(optimizer, saved, names)
+
+
+@contextmanager
+def _add_note_to_errors(note: str) -> Iterator[None]:
+    """Add a note to an error of the block, to say where in the state it arose."""
+    try:
+        yield
+    except Exception as error:
+        error.add_note(note)
+        raise
+
+
+def _describe_node_kind(kind: str, content: Any) -> str:
+    """Name the kind of a node for a message."""
+    if kind:
+        return kind
+    return "None" if content is None else type(content).__name__
+
+
+def _refuse_kind_mismatch(kind: str, content: Any, target: Any, path: Path) -> None:
+    """Refuse to replace tensors or objects by a value of another kind."""
+    if kind in DICTS:
+        fits = isinstance(target, Mapping)
+    else:
+        fits = kind in ("list", "tuple") and isinstance(target, list | tuple)
+    if not fits and kind != "deque" and _holds_weights(target):
+        own_kind = "dict" if isinstance(target, Template) else type(target).__name__
+        raise MisfitError(
+            f"{format_path(path)} was saved as {_describe_node_kind(kind, content)}, "
+            f"but is a {own_kind} here"
+        )
+
+
+def _refuse_tensor_subclass_target(target: Any, path: Path) -> None:
+    if list_parts(target) is not None:
+        raise MisfitError(
+            f"{format_path(path)} was saved as a plain tensor, "
+            f"but is a {type(target).__name__} here: "
+            "restore first, and convert it afterwards"
+        )
+
+
+def _refuse_missing_keys(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> None:
+    if keys:
+        raise MisfitError(
+            f"{format_path(path)} was saved without {join_names(list(map(repr, keys)), 5)}; "
+            f"it has {join_names(list(map(repr, saved)), 8)}"
+        )
+
+
+def _holds_weights(value: Any) -> bool:
+    """Return whether a value holds tensors, arrays or objects, which must not stay unread."""
+    if isinstance(value, Mapping):
+        return any(map(_holds_weights, value.values()))
+    if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):
+        return not SCALARS.issuperset(map(type, value)) and any(map(_holds_weights, value))
+    return is_tensor(value) or isinstance(value, np.ndarray) or find_stateful(value) is not None
+
+
+def _replace_items(into: list[Any], items: list[Any]) -> list[Any]:
+    into[:] = items
+    return into
+
+
+def _refill_deque(into: deque[Any], items: Finish) -> deque[Any]:
+    # The old items leave the GPU before the new ones arrive.
+    into.clear()
+    into.extend(items())
+    return into

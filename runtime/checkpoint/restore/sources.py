@@ -1,0 +1,338 @@
+"""Choose the saved chunks from which one rank fills a tensor.
+
+With the layout that saved, a rank reads back what it wrote. With another one it needs chunks of
+other ranks, and takes them all from one copy of the tensor. If the ranks saved different tensors
+at that path, as pipeline stages do, it must be known which one is meant.
+
+All work that grows with the number of ranks is done once for the tensors that were saved alike.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from runtime.base.tensors.geometry import Box, find_flaws
+from runtime.base.tensors.local_shards import LocalShard
+from runtime.checkpoint.format.coverage import ChunkReference, TensorCopy
+from runtime.checkpoint.format.index import INDEX, LOCATED, Leaf, MisfitError, Path, format_path
+from runtime.checkpoint.format.saved import SavedStep, TensorChunk
+from runtime.checkpoint.restore.namesakes import find_namesake
+
+
+class _Selection(NamedTuple):
+    """The chunks of one copy that reach into a rank's shard."""
+
+    copy: TensorCopy
+    chunks: tuple[ChunkReference, ...]
+
+
+class _Candidates:
+    """The saved copies that could be a tensor. The first is the one from which it is filled."""
+
+    def __init__(self, copies: list[TensorCopy], world: int) -> None:
+        self.chosen = copies[0]
+        self.flaw = self.chosen.find_flaw()
+        self._copies = copies
+        self._world = world
+        self._selections: dict[tuple[Box, ...], list[_Selection]] = {}
+
+    def select(self, boxes: Sequence[Box]) -> list[_Selection]:
+        """Return the chosen copy's chunks within `boxes`, and then those that may differ.
+
+        Among these, the copies on other meshes come first. Replicas of one content count once.
+        """
+        key = tuple(boxes)
+        if key not in self._selections:
+            chosen = _Selection(self.chosen, self.chosen.select_chunks(boxes))
+            others: dict[tuple[Any, ...], _Selection] = {}
+            for copy in sorted(self._copies[1:], key=self._is_on_chosen_mesh):
+                other = _Selection(copy, copy.select_chunks(boxes))
+                if other.chunks != chosen.chunks:
+                    others.setdefault((self._is_on_chosen_mesh(copy), other.chunks), other)
+            self._selections[key] = [chosen, *others.values()]
+        return self._selections[key]
+
+    @cached_property
+    def split_dims(self) -> list[int]:
+        """Return the dimensions in which a chunk of the chosen copy is shorter than the tensor."""
+        dims = set()
+        for chunk in self.chosen.chunks:
+            for dim, length in enumerate(chunk.box.shape):
+                if length != self.chosen.shape[dim]:
+                    dims.add(dim)
+        return sorted(dims)
+
+    @cached_property
+    def have_pipeline_stages_moved(self) -> bool:
+        """Return whether a job that has shrunk must have given its ranks other stages.
+
+        All stages of a job have the same number of data-parallel replicas. If that would no longer
+        hold with each rank in the stage that it saved, some ranks are in another one now.
+        """
+        # By a stage's values, the meshes that saved them. In format 2 their ranks stand for them.
+        saved = defaultdict[Any, set[Any]](set)
+        remaining = defaultdict[Any, set[Any]](set)
+        for copy in self._copies:
+            replica = copy.mesh or copy.ranks
+            saved[copy.chunks].add(replica)
+            if max(copy.ranks) < self._world:
+                remaining[copy.chunks].add(replica)
+
+        saved_counts = {len(replicas) for replicas in saved.values()}
+        # Copies that all differ may be replicas that train apart, and a job can do with fewer.
+        if len(saved_counts) > 1 or saved_counts == {1}:
+            return False
+        remaining_counts = {len(remaining[stage]) for stage in saved}
+        return len(remaining_counts) > 1
+
+    def _is_on_chosen_mesh(self, copy: TensorCopy) -> bool:
+        return copy.mesh == self.chosen.mesh
+
+
+class ChunkChooser:
+    """Chooses which saved chunks a restoring rank reads for each tensor.
+
+    The rank follows the index of the saved rank `own`. `layers` are the paths of the tensors in its
+    modules, which identify its pipeline stage.
+    """
+
+    def __init__(self, step: SavedStep, own: int, world: int, layers: set[Path]) -> None:
+        self._step = step
+        self._layer_paths = layers
+        self._index_rank = own
+        self._world = world
+        self._is_same_world_size = world == len(step.ranks)
+        self._restored: dict[Path, Leaf] = {}
+        """The leaves of all that this rank restores."""
+        self._unsharded_blobs = defaultdict[str, list[Path]](list)
+        """The names of the blobs from which plain tensors are read, each with their paths."""
+        self._candidates: dict[tuple[Any, ...], _Candidates] = {}
+        self._warnings: dict[str, str] = {}
+        """The first warning of each kind."""
+
+    def choose(
+        self,
+        leaf: Leaf,
+        path: Path,
+        shard: LocalShard,
+        find_ranks: Callable[[], frozenset[int]] | None = None,
+        is_new: bool = False,
+    ) -> Sequence[TensorChunk]:
+        """Return chunks that cover `shard` exactly once. Raises `MisfitError`.
+
+        `find_ranks` tells which ranks can have saved this tensor. `is_new` says that
+        the program shows nothing in its place, and so just asks for what `own` has saved.
+        """
+        self._restored[path] = leaf
+        boxes = [box for box, _ in shard.list_views()]
+        if not boxes:
+            return []
+        own_chunks = self._list_own_chunks(leaf)
+        is_own_enough = _is_covered(boxes, own_chunks)
+
+        # A plain tensor is always this rank's own, whatever the other ranks have saved.
+        is_unsharded = "mesh" not in leaf and shard.mesh is None
+        if is_own_enough and is_unsharded and own_chunks[0].box.shape == tuple(leaf["shape"]):
+            self._unsharded_blobs[leaf["chunks"][0]["blob"]].append(path)
+            return own_chunks
+
+        # With the layout that saved, a rank reads back what it wrote.
+        is_same_mesh = is_new or leaf.get("mesh") in (None, shard.mesh)
+        is_same_place = self._is_same_world_size and is_same_mesh
+        if is_own_enough and (is_same_place or len(self._step.ranks) == 1):
+            return own_chunks
+
+        # Otherwise all chunks come from one copy, which must be whole.
+        ranks = find_ranks() if find_ranks else None
+        candidates = self._find_candidates(leaf, path, ranks)
+        chosen = candidates.chosen
+        if candidates.flaw is not None:
+            raise MisfitError(chosen.describe(path, candidates.flaw))
+        selection, *others = candidates.select(boxes)
+        chunks = self._step.locate_chunks(path, selection.chunks)
+
+        # On the same ranks, the mesh says which stage this is.
+        if is_same_place and chosen.mesh is not None:
+            others = [other for other in others if other.copy.mesh == chosen.mesh]
+        other = self._find_differing_copy(path, chunks, others)
+        if other is not None:
+            if shard.mesh is None:
+                is_likely_own = is_new or (self._is_same_world_size and chosen.mesh is not None)
+            else:
+                is_same_shard = is_same_mesh and [chunk.box for chunk in own_chunks] == boxes
+                is_likely_own = is_same_shard and not candidates.have_pipeline_stages_moved
+            self._refuse_or_warn_of_differing_copies(path, chosen, other, is_likely_own)
+        return chunks
+
+    def list_split_dims(self, leaf: Leaf, path: Path) -> list[int] | None:
+        """Return the dimensions along which a tensor was sharded, or None if it was plain."""
+        if "split" in leaf:
+            return sorted({dim for dim in leaf["split"] if dim is not None})
+        # Format 2 and torch's writer show it only by the chunks, which may all be others'.
+        chunks: Sequence[TensorChunk] = self._list_own_chunks(leaf)
+        is_whole = len(chunks) == 1 and list(chunks[0].box.shape) == leaf["shape"]
+        if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
+            return None
+        return self._find_candidates(leaf, path, None).split_dims or None
+
+    def was_interleaved(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
+        """Return whether format 2 has stored this very shard as if it were one box.
+
+        Such boxes leave a gap in the tensor, so they cannot be mistaken for real ones.
+        """
+        if "mesh" in leaf or not shard.interleaved or not self._is_same_world_size:
+            return False
+        as_one_box = Box(tuple(shard.offset), tuple(shard.local.shape))
+        if [chunk.box for chunk in self._list_own_chunks(leaf)] != [as_one_box]:
+            return False
+        return self._find_candidates(leaf, path, None).flaw is not None
+
+    def was_misplaced(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
+        """Return whether an earlier version has stored this shard of FSDP2 as its literal tiles."""
+        is_same_layout = leaf.get("mesh") == shard.mesh and leaf.get("split") == list(shard.split)
+        if LOCATED in leaf or not shard.literal_tiles or not is_same_layout:
+            return False
+        saved = [chunk.box for chunk in self._list_own_chunks(leaf)]
+        is_literal = saved == [tile.box for tile in shard.literal_tiles]
+        is_as_large = sum(box.size for box in saved) == shard.local.numel()
+        if not is_literal or not is_as_large or saved == [box for box, _ in shard.list_views()]:
+            return False
+        self._warnings.setdefault(
+            "offsets",
+            f"{format_path(path)} was saved by an earlier version, and is taken to come from "
+            "FSDP2. If distribute_tensor() had made it, restore it into a plain tensor instead",
+        )
+        return True
+
+    def list_warnings(self) -> list[str]:
+        """Return warnings about what the ranks have saved and this rank does not get."""
+        if self._is_same_world_size:
+            self._note_stages_with_same_names()
+        else:
+            self._note_tensors_of_other_ranks()
+            self._note_manual_sharding()
+        return list(self._warnings.values())
+
+    def _refuse_or_warn_of_differing_copies(
+        self, path: Path, chosen: TensorCopy, other: TensorCopy, is_likely_own: bool
+    ) -> None:
+        """Raise because two saved copies of a tensor differ, and either could be meant.
+
+        Only warn if this rank seems to have kept its pipeline stage.
+        """
+        difference = (
+            f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as "
+            f"{format_path(path)}"
+        )
+        if chosen.mesh is not None and chosen.mesh == other.mesh:
+            difference += ", though they are replicas"
+        elif not is_likely_own:
+            raise MisfitError(
+                f"{difference}, as pipeline stages or groups of experts do, and it is not known "
+                "which belong on this rank. Restore it on the ranks and the mesh that saved it. "
+                "To change them, give each stage's tensors names of their own"
+            )
+        self._warnings.setdefault("copies", f"{difference}. These are rank {chosen.ranks[0]}'s")
+
+    def _note_stages_with_same_names(self) -> None:
+        """Prepare a warning if nothing but its mesh says which stage's values this rank gets."""
+        namesake = find_namesake(self._step, self._index_rank, self._restored)
+        if namesake is None:
+            return
+        rank, path = namesake
+        self._warnings.setdefault(
+            "copies",
+            f"ranks {self._index_rank} and {rank} saved different values under the same names, "
+            f"such as {format_path(path)}, as pipeline stages or groups of experts do. "
+            f"These are rank {self._index_rank}'s, which is wrong if it runs another stage now. "
+            "To have that checked, give each stage's tensors names of their own",
+        )
+
+    def _note_tensors_of_other_ranks(self) -> None:
+        """Prepare a warning of tensors that the last rank saved and this rank will not restore.
+
+        There is none if the last rank was in another pipeline stage.
+        """
+        if self._step.ranks[-1][INDEX] == self._step.ranks[self._index_rank][INDEX]:
+            return
+        last_rank_paths = self._step.list_paths(-1)
+        extra_paths = last_rank_paths - self._step.list_paths(self._index_rank)
+        if extra_paths and self._layer_paths <= last_rank_paths:
+            self._warnings["entries"] = (
+                f"only rank {self._index_rank}'s entries are read; "
+                f"others have also {min(map(format_path, extra_paths))}"
+            )
+
+    def _note_manual_sharding(self) -> None:
+        """Prepare a warning of plain tensors that differed between the ranks that saved them.
+
+        A restore with another number of ranks loses some of these values.
+        """
+        saved_by = self._step.ranks
+        for name, paths in self._unsharded_blobs.items():
+            if len({ids.get(name) for ids in saved_by}) == 1:
+                continue
+            if name.endswith("large") or any(map(self._is_differing_matrix, paths)):
+                self._warnings[name] = (
+                    f"plain tensors in {format_path(paths[0][:1])} "
+                    f"differ between the {len(saved_by)} ranks "
+                    f"that saved them. These are rank {self._index_rank}'s: "
+                    "only DTensors are put together"
+                )
+
+    def _is_differing_matrix(self, path: Path) -> bool:
+        """Return whether the first or the last rank has saved another matrix than this one.
+
+        Small vectors and scalars, such as running means and random states, differ in most jobs.
+        """
+        own = self._restored[path]
+        if len(own["shape"]) < 2 or path not in self._step.read_leaves(self._index_rank):
+            return False  # Arrays are restored too, but only tensors are listed for other ranks.
+        own_chunks = self._list_own_chunks(own)
+        for rank in (0, len(self._step.ranks) - 1):
+            leaf = self._step.read_leaves(rank).get(path)
+            if leaf is None:
+                continue
+            if (leaf["dtype"], leaf["shape"]) != (own["dtype"], own["shape"]):
+                return True
+            if not leaf["chunks"] and "mesh" not in leaf:
+                continue  # This is an empty shard in format 2, of which this rank has all rows.
+            chunks = self._step.list_chunks(rank, leaf)
+            if not self._step.are_equal(own["dtype"], own_chunks, chunks):
+                return True
+        return False
+
+    def _list_own_chunks(self, leaf: Leaf) -> tuple[TensorChunk, ...]:
+        return self._step.list_chunks(self._index_rank, leaf)
+
+    def _find_candidates(self, leaf: Leaf, path: Path, ranks: frozenset[int] | None) -> _Candidates:
+        """Return the saved copies that could be the tensor `leaf`, with this rank's own first."""
+        groups = self._step.summary.find_groups(path, leaf["dtype"], tuple(leaf["shape"]))
+        mesh = leaf.get("mesh")
+        key = (groups, ranks, mesh)
+        if key not in self._candidates:
+            copies = self._step.list_copies(path, groups, ranks)
+            copies.sort(key=lambda copy: (self._index_rank not in copy.ranks, copy.mesh != mesh))
+            self._candidates[key] = _Candidates(copies, self._world)
+        return self._candidates[key]
+
+    def _find_differing_copy(
+        self, path: Path, chunks: Sequence[TensorChunk], others: list[_Selection]
+    ) -> TensorCopy | None:
+        """Return the first of `others` whose values are not those of `chunks`."""
+        for copy, references in others:
+            other_chunks = self._step.locate_chunks(path, references)
+            if not self._step.are_equal(copy.dtype, chunks, other_chunks):
+                return copy
+        return None
+
+
+def _is_covered(boxes: list[Box], chunks: Sequence[TensorChunk]) -> bool:
+    """Return whether `chunks` cover each of `boxes` exactly once."""
+    saved = [chunk.box for chunk in chunks]
+    if saved == boxes:
+        return True
+    return not any(any(find_flaws(box, saved)) for box in boxes)

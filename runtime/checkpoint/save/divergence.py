@@ -1,0 +1,57 @@
+"""Tell from a rank's copy of its state whether the training has diverged, without importing torch.
+
+Such a held step is not written, since a resume from it would push out the good checkpoints.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from itertools import chain
+
+import numpy as np
+
+from runtime.checkpoint.format.blobs import strip_table
+from runtime.checkpoint.format.index import INDEX, format_path, walk
+from runtime.checkpoint.snapshot import name_tensor
+from runtime.errors import CheckpointError
+
+_BITS_OF_INFINITIES = {
+    "bfloat16": ("2", 0x7F80, 0xFF80),
+    "float16": ("2", 0x7C00, 0xFC00),
+    "float32": ("4", 0x7F80 << 16, 0xFF80 << 16),
+    "float64": ("8", 0x7FF0 << 48, 0xFFF0 << 48),
+}
+"""The size of a value, and the bits of +inf and -inf. Bits also serve where numpy has no dtype."""
+_RUNNING_STATISTICS = ("running_mean", "running_var")
+
+
+def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int]]) -> None:
+    """Raise `CheckpointError` if a trained tensor has NaN or +inf. Masks are made of -inf.
+
+    An optimizer's parameters and state are trained, as are BatchNorm's statistics. Other tensors
+    may be meant to be non-finite. If the state has no optimizer, NaN counts in all but scalars.
+    """
+    start, size = blobs[INDEX]
+    nodes = dict(walk(json.loads(bytes(strip_table(memory[start : start + size])))))
+    optimizers = {path: node["parameters"] for path, node in nodes.items() if "parameters" in node}
+    parameters = {name for group in chain(*optimizers.values()) for name in group}
+
+    for path, node in nodes.items():
+        is_in_optimizer = any(path[: len(optimizer)] == optimizer for optimizer in optimizers)
+        is_statistic = bool(path) and path[-1] in _RUNNING_STATISTICS
+        is_trained = is_in_optimizer or is_statistic or name_tensor(path) in parameters
+        tensor = node.get("tensor", {})
+        may_be_trained = not optimizers and bool(tensor.get("shape"))
+        if tensor.get("dtype") not in _BITS_OF_INFINITIES or not (is_trained or may_be_trained):
+            continue
+        width, positive, negative = _BITS_OF_INFINITIES[tensor["dtype"]]
+        highest_positive = positive - 1 if is_trained else positive
+        for chunk in tensor["chunks"]:
+            start = blobs[chunk["blob"]][0] + chunk["at"]
+            bits = np.frombuffer(memory, f"u{width}", math.prod(chunk["shape"]), start)
+            # The bits of a NaN are above those of the infinity with the same sign.
+            has_positive = bits.view(f"i{width}").max(initial=0) > highest_positive
+            if has_positive or bits.max(initial=0) > negative:
+                raise CheckpointError(f"{format_path(path)} has become NaN or infinite")

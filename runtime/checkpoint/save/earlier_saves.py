@@ -1,0 +1,77 @@
+"""Wait for the saves that trainers began before they died.
+
+A writer outlives its trainer. If a restarted rank did not wait for it, some ranks could see its
+step and others not, and they would go on from different steps.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Callable
+
+from runtime.agent.checkpoints.save_messages import pack_line
+from runtime.base import waits
+from runtime.base.wait_records import OpenWait
+from runtime.checkpoint.identity import SaverIdentity, identify_saver
+from runtime.control.commits.messages import WaitForSaves
+from runtime.errors import CheckpointError
+from runtime.processes import descriptors
+from runtime.processes.writers import has_orphaned_writer
+
+AGENT_DID_NOT_ACCEPT = "its agent has died, or has too many open files: raise `ulimit -n`"
+"""The explanation for a connection that the agent has reset without reading it."""
+
+_WAIT_TIMEOUT_S = 1800.0
+_POLL_INTERVAL_S = 0.05
+
+
+def wait_for_earlier_saves(path: str) -> None:
+    """Return when no save of a dead trainer is being written to `path` any more."""
+    saver = identify_saver()
+    if saver.agent_socket:
+        has_answered = _wait_for_saves_of_job(saver, path)
+        if not has_answered:
+            # An agent that has ended meanwhile refuses a second connection, which is an answer.
+            has_answered = _wait_for_saves_of_job(saver, path)
+        if not has_answered:
+            raise CheckpointError(f"{path}: cannot wait for earlier saves: {AGENT_DID_NOT_ACCEPT}")
+    # Other writers were started outside of a job, or by an earlier attempt of torchrun.
+    _wait_while_busy(lambda: has_orphaned_writer(path), path)
+
+
+def _wait_for_saves_of_job(saver: SaverIdentity, path: str) -> bool:
+    """Wait for the saves that the agent knows of. Return False if it has not read the request."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        try:
+            connection.connect(saver.agent_socket)
+        except (ConnectionError, FileNotFoundError):
+            return True  # An agent that has ended has no saves.
+        request = WaitForSaves(path=path, role=saver.role)
+        try:
+            connection.sendall(descriptors.NO_DESCRIPTOR + pack_line(request))
+            # The agent answers by closing the connection.
+            poller = select.poll()
+            poller.register(connection, select.POLLIN)
+            _wait_while_busy(lambda: not poller.poll(1000), path)
+            connection.recv(1)
+        except ConnectionError:
+            return False
+    return True
+
+
+def _wait_while_busy(is_busy: Callable[[], bool], path: str) -> None:
+    """Poll until `is_busy` is false. Warn of a long wait, and give up at the timeout."""
+    started = time.monotonic()
+    subject = f"a save of an earlier process to {path}"
+    with waits.Wait(lambda: [OpenWait("checkpoint", subject)]) as wait:
+        while is_busy():
+            waited_s = time.monotonic() - started
+            if waited_s > _WAIT_TIMEOUT_S:
+                raise CheckpointError(
+                    f"{path}: an earlier save is still being written after {_WAIT_TIMEOUT_S:g} s"
+                )
+            if waited_s > waits.WARN_AFTER_S and wait.subject is None:
+                wait.warn(subject)
+            time.sleep(_POLL_INTERVAL_S)

@@ -1,0 +1,75 @@
+"""Allocate the shared memory for the copy of a state, and pin it if the state is on a GPU."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import weakref
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from runtime.base import syscalls
+from runtime.transport.staging import MemoryPin, reserve
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.snapshot import Snapshot
+
+
+class StagingMemory:
+    """A file in memory (`fd`) with its mapping (`view`).
+
+    The constructor raises `OSError` if the host has too little memory. The agent tells a whole
+    copy from a torn one by the *mark* in the last bytes (`agent/checkpoints/held_copies.py`).
+    """
+
+    def __init__(self, size: int, local_ranks: int = 1) -> None:
+        self.fd = syscalls.memfd_create("checkpoint")
+        close = weakref.finalize(self, os.close, self.fd)
+        close.atexit = False
+        try:
+            reserve(self.fd, size, local_ranks)
+        except BaseException:
+            # The error's traceback holds this object, and other ranks may need the pages.
+            close()
+            raise
+        self.view = memoryview(mmap.mmap(self.fd, size))
+        self._has_pages = False
+        self._pin = MemoryPin("checkpoints")
+        self._mark_size = 0
+
+    def fill(self, snapshot: Snapshot, mark: str = "") -> None:
+        """Copy a snapshot of the state into this memory, and return when the copy is complete.
+
+        The memory must have room for the `mark` behind the state.
+        """
+        self.remove_mark()
+        if snapshot.gpus:
+            self._pin.try_once(self.view, snapshot.gpus[0])
+        if self._pin.is_held:
+            # Pinning has made the pages, and `map_pages` must not replace this mapping.
+            self._has_pages = True
+        new_file = None if self._has_pages else self.fd
+        snapshot.copy_into(self.view, new_file, pinned=self._pin.is_held)
+        if mark:
+            self._mark_size = len(mark)
+            os.pwrite(self.fd, mark.encode(), len(self.view) - len(mark))
+
+    def remove_mark(self) -> None:
+        """Show the agent that this memory no longer has the state that it was told of."""
+        if self._mark_size:
+            os.pwrite(self.fd, bytes(self._mark_size), len(self.view) - self._mark_size)
+            self._mark_size = 0
+
+    def release(self) -> None:
+        """Give the pages back for good, though the agent or a forked child has the file open."""
+        self._pin.release()
+        self.view = memoryview(b"")
+        self._mark_size = 0
+        os.ftruncate(self.fd, 0)
+
+    def map_pages(self) -> None:
+        """Map what the first save has written, so that the next copy meets no page fault."""
+        if not self._has_pages:
+            with suppress(OSError):
+                self.view = memoryview(mmap.mmap(self.fd, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE))
+        self._has_pages = True

@@ -1,0 +1,528 @@
+"""Stage a state: copy it into shared memory, and hand that to a writer process (`writer.py`).
+
+This is the trainer's side of a save. In a job the agent starts the writer
+(`agent/checkpoints/saves.py`), and elsewhere the trainer does. The memory is used again for the
+next save, since new pages cost several times as much as the copy.
+
+A held step is copied in the same way, and the agent only keeps it. From the first of those on, two
+copies take turns. So one is whole while the other is overwritten, and ranks that are one step apart
+have a step in common.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import socket
+import threading
+import weakref
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from runtime.agent.checkpoints.save_messages import (
+    PartDurable,
+    SaveEnded,
+    SaveOrder,
+    SaveReport,
+    StopHolding,
+    TrainerRequest,
+    WriterWarning,
+    pack_line,
+    unpack_line,
+)
+from runtime.base import limits, waits
+from runtime.base.concurrency.aio import signal_first_done
+from runtime.base.concurrency.futures import SafeFuture, wait_for_any
+from runtime.base.wait_records import OpenWait
+from runtime.calls.identity import count_local_ranks
+from runtime.checkpoint import claims
+from runtime.checkpoint.identity import SaverIdentity, identify_saver
+from runtime.checkpoint.role_folders import Roles
+from runtime.checkpoint.save import background_saves
+from runtime.checkpoint.save.earlier_saves import AGENT_DID_NOT_ACCEPT, wait_for_earlier_saves
+from runtime.checkpoint.save.memory import StagingMemory
+from runtime.control.commits.messages import BeginSave, GetLastBegunStep, describe_save_wait
+from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
+from runtime.errors import CheckpointError, MisuseError, Timeout, WireError
+from runtime.processes import descriptors
+from runtime.processes.writers import start_writer
+from runtime.storage.store import StoreAddress
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.snapshot import Snapshot
+
+log = logging.getLogger(__name__)
+
+_SPARE_BYTES = 1 << 20
+"""Extra memory, so that a state which grows a little does not need new memory."""
+_MARK_BYTES = 12
+_SEND_TIMEOUT_S = 60.0
+"""How long to wait while this user has too many descriptors on their way to other processes."""
+
+
+class Stage:
+    """A milestone of a save, such as being durable. To wait for it, `await` it or call `result`.
+
+    An error that is raised here is not raised again by the manager's `wait`.
+    """
+
+    def __init__(self, step: int, reached: SafeFuture[None], save: SafeFuture[None]) -> None:
+        self._step = step
+        self._reached = reached
+        self._save = save
+
+    def done(self) -> bool:
+        """Return whether the save has reached this point, or has ended before it."""
+        return self._reached.done() or self._save.done()
+
+    def result(self, timeout: float | None = None) -> None:
+        """Wait until the save reaches this point. Raise its error if it fails before."""
+        with waits.Wait(self._list_awaited):
+            wait_for_any([self._reached, self._save], timeout)
+        if not self.done():
+            raise Timeout(
+                f"after {timeout:g} s the checkpoint is still being written",
+                waited_s=timeout or 0.0,
+            )
+        if not self._reached.done():
+            background_saves.forget(self._save)
+            self._save.result()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        with waits.Wait(self._list_awaited, is_task=True):
+            yield from signal_first_done(self._reached, self._save).wait().__await__()
+        self.result()
+
+    def _list_awaited(self) -> list[OpenWait]:
+        return [] if self.done() else [describe_save_wait(self._step)]
+
+
+class _HeldStage(Stage):
+    """A milestone that a held step does not reach while its trainer runs."""
+
+    def __init__(self, step: int) -> None:
+        super().__init__(step, SafeFuture(), SafeFuture())
+
+    def done(self) -> bool:
+        raise MisuseError(
+            f"step {self._step} is only held in memory, and is not written while the ranks run: "
+            "save it with durable=True to wait for it"
+        )
+
+    def result(self, timeout: float | None = None) -> None:
+        self.done()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        self.done()
+        yield
+
+
+class SaveHandle(NamedTuple):
+    """The progress of one `save`. Await a stage, or call its `result(timeout)` or `done()`.
+
+    `staged` is reached when the state is copied, which is before `save` returns. `durable` is
+    reached when this rank's part is written, and `committed` when the whole step is. For a held
+    step, these two raise `MisuseError`.
+    """
+
+    step: int
+    staged: Stage
+    durable: Stage
+    committed: Stage
+
+
+def make_held_handle(step: int) -> SaveHandle:
+    """Return the handle of a save that was not to be durable."""
+    staged = SafeFuture[None]()
+    staged.set_result(None)
+    return SaveHandle(step, Stage(step, staged, staged), _HeldStage(step), _HeldStage(step))
+
+
+class SaveOptions(NamedTuple):
+    """Where and how a manager has a state saved. `SaveOrder` describes the fields."""
+
+    address: StoreAddress
+    roles: Roles | None
+    keep_last_n: int | None
+    metadata: str
+    notes: str
+
+
+class SaveResult(NamedTuple):
+    """What one rank's save has done to the store."""
+
+    stored_bytes: int
+    expired_count: int
+
+
+class _StartedSave(NamedTuple):
+    """A save that was handed to a writer. `ended` is done when it has succeeded or failed."""
+
+    step: int
+    ended: SafeFuture[None]
+
+
+class Stager:
+    """Stages the saves of this process to one path, one at a time. `get_stager` returns it."""
+
+    def __init__(self, path: str) -> None:
+        self.last_save: _StartedSave | None = None
+        self._path = path
+        self.last_step: int | None = None
+        """The step of the last save, whether that was held or written."""
+        self.has_stopped_holding = False
+        self._is_holding = False
+        self._generation = 0
+        self._memories: list[StagingMemory] = []
+        """The copies of the state, oldest first."""
+        self._memory_being_written: StagingMemory | None = None
+        self._lock = threading.RLock()
+
+    def wait(self) -> None:
+        """Wait until the last save has succeeded or failed."""
+        # Another thread may start a save meanwhile.
+        while self.last_save is not None and not self.last_save.ended.done():
+            self._wait_for_save(self.last_save)
+
+    def note_step(self, step: int) -> None:
+        """Count a save. Each that goes back, or repeats a step, begins a new generation."""
+        if self.last_step is not None and step <= self.last_step:
+            self._generation += 1
+        self.last_step = step
+
+    def save(
+        self,
+        snapshot: Snapshot,
+        step: int,
+        options: SaveOptions,
+        alone: bool,
+        run_in_background: Callable[[Callable[[], SaveResult]], SafeFuture[None]],
+    ) -> SaveHandle:
+        """Wait for the last save, copy a state, and hand it to a writer.
+
+        `run_in_background` gets the function that follows the writer to the end of the save.
+        """
+        saver = _identify_joint_saver(alone)
+        staged = SafeFuture[None]()
+        durable = SafeFuture[None]()
+
+        with self._lock, ExitStack() as resources:
+            self.wait()
+            order = self._make_save_order(snapshot, step, options, saver)
+            order.steps_in_progress = list_steps_in_progress(self._path)
+            try:
+                memory = self._copy_for_writer(snapshot, order, saver)
+                receive = _hand_over_to_writer(order, saver, memory, resources)
+            except OSError as error:
+                raise self._make_save_error(step, limits.explain(error)) from error
+            self._memory_being_written = memory
+            # From here on the background thread owns the connection.
+            connection = resources.pop_all()
+            follow = partial(
+                self._handle_writer_reports, step, receive, connection, memory, durable
+            )
+            ended = run_in_background(follow)
+            self.last_save = _StartedSave(step, ended)
+
+        staged.set_result(None)
+        # Nothing sets this stage's own future, so only the end of the save reaches it.
+        committed = Stage(step, SafeFuture(), ended)
+        return SaveHandle(step, Stage(step, staged, ended), Stage(step, durable, ended), committed)
+
+    def hold(self, snapshot: Snapshot, step: int, options: SaveOptions, alone: bool) -> None:
+        """Copy a state, and have the agent keep it. If that fails, warn and stop holding steps."""
+        saver = _identify_joint_saver(alone)
+        with self._lock, ExitStack() as resources:
+            if self.last_step is None:
+                # The copy that a predecessor has left takes room until it is written.
+                wait_for_earlier_saves(self._path)
+            self._is_holding = True
+            _holding_stagers.add(self)
+            order = self._make_save_order(snapshot, step, options, saver, is_held=True)
+            try:
+                memory = self._copy_into_oldest_memory(snapshot, order.mark)
+                _hand_over_to_writer(order, saver, memory, resources)
+                memory.map_pages()
+                return
+            except OSError as error:
+                reason = limits.explain(error)
+            self._stop_holding(saver, reason)
+
+    def drop_held_steps(self) -> None:
+        """Keep the agent from writing the copies. Their memory serves the next saves."""
+        with self._lock:
+            self.wait()
+            for memory in self._memories:
+                memory.remove_mark()
+
+    @contextmanager
+    def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
+        """Copy a state into the reused staging memory, for a caller that stores the copy itself."""
+        with self._lock:
+            self.wait()
+            memory = self._copy_into_oldest_memory(snapshot)
+            # No held step is in it, so the next save is to take it again.
+            self._memories.reverse()
+            try:
+                yield memory.view
+            finally:
+                memory.map_pages()
+
+    def _wait_for_save(self, save: _StartedSave) -> None:
+        subject = f"step {save.step} to be saved to {self._path}"
+        with waits.Wait(lambda: [describe_save_wait(save.step)]) as wait:
+            if wait_for_any([save.ended], waits.WARN_AFTER_S):
+                return
+            if identify_saver().world > 1:
+                hint = f"the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
+                wait.warn(subject, f"{subject}: {hint}")
+            else:
+                wait.warn(subject)
+            wait_for_any([save.ended], None)
+
+    def _make_save_order(
+        self,
+        snapshot: Snapshot,
+        step: int,
+        options: SaveOptions,
+        saver: SaverIdentity,
+        *,
+        is_held: bool = False,
+    ) -> SaveOrder:
+        """Describe the next save for its writer."""
+        self.note_step(step)
+        has_agent = bool(saver.agent_socket)
+        begin = BeginSave(
+            token=secrets.token_hex(6),
+            path=self._path,
+            role=saver.role,
+            step=step,
+            world=saver.world,
+            rank=saver.rank if has_agent else 0,
+        )
+        return SaveOrder(
+            begin=begin,
+            address=options.address,
+            roles=options.roles,
+            keep_last_n=options.keep_last_n,
+            metadata=options.metadata,
+            job=claims.identify_job(),
+            notes=options.notes,
+            blobs=snapshot.blobs,
+            steps_in_progress=[],
+            env=dict(os.environ),
+            has_agent=has_agent,
+            trainer_name=saver.name,
+            trainer_pid=os.getpid(),
+            trainer_peer=saver.peer,
+            is_held=is_held,
+            generation=self._generation,
+            mark=secrets.token_hex(_MARK_BYTES // 2) if self._is_holding else "",
+        )
+
+    def _copy_for_writer(
+        self, snapshot: Snapshot, order: SaveOrder, saver: SaverIdentity
+    ) -> StagingMemory:
+        """Copy a state that is to be written. Held steps give way if it lacks room."""
+        try:
+            return self._copy_into_oldest_memory(snapshot, order.mark)
+        except OSError as error:
+            if not self._is_holding:
+                raise
+            reason = limits.explain(error)
+        self._stop_holding(saver, reason)
+        order.mark = ""
+        return self._copy_into_oldest_memory(snapshot)
+
+    def _copy_into_oldest_memory(self, snapshot: Snapshot, mark: str = "") -> StagingMemory:
+        """Copy a state over the oldest copy that no writer reads, or into new memory."""
+        memory = None
+        copy_count = 2 if self._is_holding else 1
+        if len(self._memories) >= copy_count:
+            memory = next(old for old in self._memories if old is not self._memory_being_written)
+            if len(memory.view) < snapshot.size + _MARK_BYTES:
+                # Otherwise the old and the new memory would have to fit side by side.
+                self._release_memory(memory)
+                memory = None
+        if memory is None:
+            memory = StagingMemory(snapshot.size + _SPARE_BYTES, count_local_ranks())
+            self._memories.insert(0, memory)
+
+        memory.fill(snapshot, mark)
+        self._memories.remove(memory)
+        self._memories.append(memory)
+        return memory
+
+    def _release_memory(self, memory: StagingMemory) -> None:
+        self._memories.remove(memory)
+        # Otherwise nobody else keeps the file, but a caller of `copy` may still have a view of it.
+        if self._is_holding:
+            memory.release()
+
+    def _stop_holding(self, saver: SaverIdentity, reason: str) -> None:
+        """Go back to one copy, which durable saves need, and warn unless another rank does."""
+        free = [memory for memory in self._memories if memory is not self._memory_being_written]
+        if len(self._memories) > 1:
+            self._release_memory(free[0])
+        for memory in self._memories:
+            memory.remove_mark()
+        self._is_holding = False
+        self.has_stopped_holding = True
+        is_first_to_stop = True
+        with suppress(OSError, WireError):
+            is_first_to_stop = ask_agent(saver, StopHolding(saver.role, saver.peer), bool)
+        if is_first_to_stop:
+            log.warning(
+                "held steps need two copies of the state, and are skipped from now on, so a "
+                "failure goes back to the last written step in %s: %s",
+                self._path,
+                reason,
+            )
+
+    def _handle_writer_reports(
+        self,
+        step: int,
+        receive: Callable[[], SaveReport],
+        connection: ExitStack,
+        memory: StagingMemory,
+        durable: SafeFuture[None],
+    ) -> SaveResult:
+        """Handle the writer's reports until the save has ended, and then take the memory back."""
+        stored_bytes = 0
+        with connection:
+            connection.callback(self._take_memory_back, memory)
+            report = receive()
+            while not isinstance(report, SaveEnded):
+                match report:
+                    case WriterWarning():
+                        log.warning("%s", report.text)
+                    case PartDurable():
+                        stored_bytes = report.size
+                        durable.set_result(None)
+                report = receive()
+        if report.error:
+            raise self._make_save_error(step, report.error)
+        return SaveResult(stored_bytes, report.expired)
+
+    def _take_memory_back(self, memory: StagingMemory) -> None:
+        memory.map_pages()
+        self._memory_being_written = None
+
+    def _make_save_error(self, step: int, reason: str) -> CheckpointError:
+        return CheckpointError(f"cannot save step {step} in {self._path}: {reason}", step)
+
+
+_stagers = weakref.WeakValueDictionary[tuple[int, str], Stager]()
+"""The stagers by process id and path. The child of a fork must not use its parent's memory."""
+
+_holding_stagers: set[Stager] = set()
+"""These stay without a manager. The agent keeps their memory, so new ones would only add to it."""
+
+dcp_writers = weakref.WeakKeyDictionary[object, tuple[str, int]]()
+"""The path and the step of each writer that `torch.distributed.checkpoint` may be using."""
+
+
+def get_stager(path: str) -> Stager:
+    """Return this process's stager for `path`. It keeps its memory while somebody holds it."""
+    return _stagers.setdefault((os.getpid(), path), Stager(path))
+
+
+def list_steps_in_progress(path: str) -> list[int]:
+    """Return the steps that this process may be saving to `path`."""
+    steps = [step for step_path, step in dcp_writers.copy().values() if step_path == path]
+    last_save = get_stager(path).last_save
+    if last_save is not None and not last_save.ended.done():
+        steps.append(last_save.step)
+    return steps
+
+
+def fetch_last_begun_step(path: str) -> int | None:
+    """Return the step of the last durable save that a rank of this role has begun, if any has."""
+    saver = identify_saver()
+    if not saver.agent_socket:
+        return None
+    try:
+        step: int | None = ask_agent(saver, GetLastBegunStep(path, saver.role), int | None)
+    except (OSError, WireError) as error:
+        raise CheckpointError(f"{path}: cannot ask its agent for the last save: {error}") from error
+    return step
+
+
+def _identify_joint_saver(alone: bool) -> SaverIdentity:
+    """Return this process as one of the ranks of a save. Refuse ranks that cannot save together."""
+    saver = identify_saver()
+    if alone:
+        saver = saver._replace(rank=0, world=1)
+    if saver.world > 1 and saver.is_own_group:
+        # The master commits the steps of each role, so these ranks would replace each other's.
+        raise MisuseError(
+            f"these {saver.world} ranks are not of one role, as actors never are, so save() "
+            "cannot join their parts: call torch.distributed.checkpoint.save(state, "
+            "storage_writer=manager.dcp_writer(step)) on all of them. One rank that has the "
+            "whole state can save(..., alone=True)"
+        )
+    if saver.world > 1 and not saver.agent_socket:
+        raise MisuseError(
+            f"{saver.world} ranks can save together only in a job: call runtime.init() first, "
+            "or start them with peer-runtime launch. One rank that has the whole state (no "
+            "shards of FSDP2 or tensor parallelism) can save(..., alone=True)"
+        )
+    return saver
+
+
+def ask_agent(saver: SaverIdentity, request: TrainerRequest, answer_type: object) -> Any:
+    """Send a request to this host's agent, and return the answer. Raise `OSError`, `WireError`."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(None)
+        connection.connect(saver.agent_socket)
+        connection.sendall(descriptors.NO_DESCRIPTOR + pack_line(request))
+        with connection.makefile("rb") as lines:
+            return unpack_line(lines.readline(), answer_type)
+
+
+def _hand_over_to_writer(
+    order: SaveOrder, saver: SaverIdentity, memory: StagingMemory, resources: ExitStack
+) -> Callable[[], SaveReport]:
+    """Send the memory and the order to the agent, or to a new writer. Raise `OSError`.
+
+    Return the function that receives the next report. `resources` gets what has to be closed.
+    """
+    # `settimeout(None)` overrides a default timeout that the program may have set.
+    if order.has_agent:
+        connection = resources.enter_context(socket.socket(socket.AF_UNIX))
+        connection.settimeout(None)
+        connection.connect(saver.agent_socket)
+        descriptors.send(connection, memory.fd, _SEND_TIMEOUT_S)
+    else:
+        pid, connection = start_writer(memory.fd, order.begin.path, os.getpid())
+        resources.callback(_reap_writer, pid)
+        resources.enter_context(connection)
+        connection.settimeout(None)
+    connection.sendall(pack_line(order))
+    lines = resources.enter_context(connection.makefile("rb"))
+
+    def receive() -> SaveReport:
+        try:
+            report: SaveReport = unpack_line(lines.readline(), SaveReport)
+            return report
+        except ConnectionResetError:
+            if order.has_agent:
+                return SaveEnded(AGENT_DID_NOT_ACCEPT)
+        except (OSError, WireError):
+            pass
+        return SaveEnded("its agent has died" if order.has_agent else "its writer has died")
+
+    # The trainer may go on, and die, only once the agent has accepted the save.
+    if order.has_agent:
+        answer = receive()
+        if isinstance(answer, SaveEnded):
+            raise OSError(answer.error)
+    return receive
+
+
+def _reap_writer(pid: int) -> None:
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)

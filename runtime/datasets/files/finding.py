@@ -1,0 +1,453 @@
+"""Choose a dataset's files among those that its paths stand for, and note what is doubtful.
+
+Stored positions hold only for the same files. So a doubtful file, such as a README among texts or
+a second link to the same data, is taken with a warning instead of being dropped. For the same
+reason the `_FALLBACK_ENDINGS` count only in a folder that has no file with a usual ending.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from runtime.datasets.files import storage
+from runtime.datasets.files.splits import DatasetSplit, find_splits
+from runtime.datasets.files.storage import Listing
+from runtime.errors import DatasetError, MisuseError, join_names, suggest_name
+
+_EXTENSIONS_BY_FORMAT = {
+    "arrow": "arrows?|feather|ipc",
+    "csv": "csv|tsv",
+    "jsonl": "jsonl|ndjson",
+    "parquet": "parquet|parq|pq",
+    "text": "txt|text",
+    "tfrecord": "tfrecords?|tfrec",
+}
+_FALLBACK_ENDINGS = {"jsonl": "json"}
+_COMPRESSION_EXTENSIONS = "gz|zst|bz2|xz"
+_FALLBACK_COMPRESSION_EXTENSIONS = "gzip|zstd"
+_HF_METADATA_FILE_PATTERN = re.compile(
+    r"(config|dataset_dict|dataset_infos?|state)\.json|cache-[0-9a-f]{16}.*\.arrow"
+)
+"""Matches the metadata and cache files that Hugging Face's `datasets` writes beside the data."""
+_DOCUMENTATION_FILE_PATTERN = re.compile(
+    r"(readme|licen[cs]e|copying|notice|changelog|citation|requirements)(\.(txt|md|rst))?",
+    re.IGNORECASE,
+)
+_SIDECAR_EXTENSION_PATTERN = re.compile(
+    r"\.(crc|idx|index|lock|md5|metadata|sha\d+)$", re.IGNORECASE
+)
+_HUB_DATASET_NAME_PATTERN = re.compile(r"[\w-]+/[\w-]+")
+_MAX_FILES_IN_MESSAGE = 4
+"""The most files that one message names."""
+
+
+@dataclass
+class DatasetFiles:
+    """The files of a dataset with their sizes, in their order."""
+
+    files: dict[str, int] = field(default_factory=dict)
+    left_out: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    """The files that were not taken, by reason. A reason is a phrase such as "of another split"."""
+    warnings: list[str] = field(default_factory=list)
+
+    def summarize(self, samples: int) -> str:
+        """Describe in one line what was taken, and what was left out."""
+        summary = _format_count(samples, "sample")
+        if self.files:
+            summary += (
+                f" in {_format_count(len(self.files), 'file')} ({_format_file_names(self.files)})"
+            )
+        for reason, files in self.left_out.items():
+            summary += (
+                f"; left out {_format_count(len(files), 'file')} {reason} "
+                f"({_format_file_names(files)})"
+            )
+        return summary
+
+
+def find_files(
+    paths: Sequence[str],
+    format: str,
+    split: str | Sequence[str] | None = None,
+    *,
+    needed: bool = True,
+) -> DatasetFiles:
+    """Find the files of a format that `paths` stand for: files, folders and patterns.
+
+    Raises `DatasetError` for a path that has none, unless they are not `needed` yet.
+    """
+    requested_splits = _check_split(split)
+    needed = needed or requested_splits is not None
+    result = DatasetFiles()
+    listings = []
+    for path in paths:
+        listings += _list_expanded_paths(path)
+    candidates = [_find_candidate_files(listing, format, result) for listing in listings]
+    for listing, files in zip(listings, candidates, strict=True):
+        if files:
+            continue
+        if needed:
+            raise DatasetError(_explain_missing_files(listing, format), listing.path)
+        if any(candidates):
+            result.warnings.append(_explain_missing_files(listing, format))
+
+    splits = _find_all_splits(listings, candidates)
+    if requested_splits is not None and requested_splits != ["all"]:
+        _refuse_missing_splits(requested_splits, splits, paths)
+        if splits:
+            candidates = [
+                _keep_requested_splits(files, splits, requested_splits, result)
+                for files in candidates
+            ]
+
+    times_listed = Counter[str]()
+    for listing, files in zip(listings, candidates, strict=True):
+        if listing.is_folder:
+            files = _prefer_usual_endings(files, format, result)
+            _warn_of_several_configs(listing, files, splits, result)
+        result.files.update({file: listing.sizes[file] for file in files})
+        times_listed.update(files)
+
+    _remove_taken_from_left_out(result)
+    if requested_splits is None:
+        _warn_of_mixed_splits(splits, result)
+    _warn_of_files_left_out(format, result)
+    _warn_of_doubtful_files(times_listed, result)
+    return result
+
+
+# -- which files have the format --------------------------------------------------------------
+
+
+def _list_expanded_paths(path: str) -> list[Listing]:
+    """List the files of a path, with one listing for each path that its braces expand to.
+
+    Raise `DatasetError` if only some of those paths exist.
+    """
+    listings = storage.list_files(path)
+    missing = [listing.path for listing in listings if not listing.sizes]
+    if 0 < len(missing) < len(listings):
+        raise DatasetError(
+            f"{path} lacks {len(missing)} of its {len(listings)} members: "
+            f"{join_names(missing, _MAX_FILES_IN_MESSAGE)}",
+            missing[0],
+        )
+    return listings
+
+
+def _find_candidate_files(listing: Listing, format: str, result: DatasetFiles) -> list[str]:
+    """Return the listed files that may be data, in natural order. Only a folder's are filtered."""
+    files = sorted(listing.sizes, key=_make_natural_sort_key)
+    if not listing.is_folder:
+        return files
+    ending = _compile_extension_pattern(format, fallbacks=True)
+    saved = _read_save_to_disk_file_names(listing) if format == "arrow" else {}
+    candidates = []
+    for file in files:
+        folder, name = os.path.split(file)
+        parts = _make_relative(listing.root, file).split("/")
+        if any(part.startswith(".") for part in parts):
+            continue  # Nobody takes `.git` for data, and on disk it is not even listed.
+        if any(part.startswith(("_", "~$")) for part in parts):
+            # Spark's `_temporary` and Excel's lock files are such.
+            result.left_out["with a hidden name"].append(file)
+        elif _HF_METADATA_FILE_PATTERN.fullmatch(name):
+            result.left_out["of metadata or caches"].append(file)
+        elif not ending.search(name):
+            result.left_out["with another ending"].append(file)
+        elif folder in saved and name not in saved[folder]:
+            result.left_out["that state.json does not list"].append(file)
+        else:
+            candidates.append(file)
+    return candidates
+
+
+def _make_natural_sort_key(name: str) -> tuple[str, str]:
+    """Make the key by which `part-9` comes before `part-10`."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name), name
+
+
+def _compile_extension_pattern(format: str, *, fallbacks: bool) -> re.Pattern[str]:
+    endings = _EXTENSIONS_BY_FORMAT[format]
+    compressed = _COMPRESSION_EXTENSIONS
+    if fallbacks:
+        endings += "|" + _FALLBACK_ENDINGS.get(format, endings)
+        compressed += "|" + _FALLBACK_COMPRESSION_EXTENSIONS
+    return re.compile(rf"\.({endings})(-\d+-of-\d+)?(\.({compressed}))?$", re.IGNORECASE)
+
+
+def _read_save_to_disk_file_names(listing: Listing) -> dict[str, set[str]]:
+    """Return, by folder, the files that the last `save_to_disk` wrote. Older ones may remain."""
+    saved = {}
+    for path, size in listing.sizes.items():
+        folder, name = os.path.split(path)
+        if name != "state.json" or f"{folder}/dataset_info.json" not in listing.sizes:
+            continue
+        with storage.open_file(path, size) as file:
+            try:
+                saved[folder] = {entry["filename"] for entry in json.load(file)["_data_files"]}
+            except (ValueError, KeyError, TypeError):
+                raise DatasetError(
+                    f"{path} does not list the files as save_to_disk does: save the dataset "
+                    "again, or name its files by a pattern",
+                    path,
+                ) from None
+        missing = sorted(name for name in saved[folder] if f"{folder}/{name}" not in listing.sizes)
+        if missing:
+            raise DatasetError(f"{path} lists files that are missing: {join_names(missing)}", path)
+    return saved
+
+
+def _prefer_usual_endings(files: list[str], format: str, result: DatasetFiles) -> list[str]:
+    ending = _compile_extension_pattern(format, fallbacks=False)
+    usual = [file for file in files if ending.search(file)]
+    if not usual:
+        return files
+    result.left_out["with another ending"] += [file for file in files if not ending.search(file)]
+    return usual
+
+
+def _explain_missing_files(listing: Listing, format: str) -> str:
+    """Explain why a path has no file of the format, and guess what the user meant."""
+    message = f"{listing.path}: there is no {format} file"
+    if _HUB_DATASET_NAME_PATTERN.fullmatch(listing.path) and not os.path.exists(
+        listing.path.partition("/")[0]
+    ):
+        return (
+            f"{message}, and no such folder. If that is a name on Hugging Face's hub, give "
+            "datasets.load_dataset(name, split=...) to runtime.data.loader"
+        )
+    if not listing.sizes:
+        return message
+    others = _format_file_names(sorted(listing.sizes))
+    for other in _EXTENSIONS_BY_FORMAT:
+        ending = _compile_extension_pattern(other, fallbacks=False)
+        if other not in (format, "text") and any(map(ending.search, listing.sizes)):
+            return f"{message}, but {others}; is the format {other!r}?"
+    return f"{message}, but {others}; a pattern such as '*.data' takes files with any ending"
+
+
+def _remove_taken_from_left_out(result: DatasetFiles) -> None:
+    """Remove from `result.left_out` the files that were taken through another path."""
+    for reason, files in list(result.left_out.items()):
+        result.left_out[reason] = [
+            file for file in dict.fromkeys(files) if file not in result.files
+        ]
+        if not result.left_out[reason]:
+            del result.left_out[reason]
+
+
+# -- splits -----------------------------------------------------------------------------------
+
+
+def _check_split(split: object) -> list[str] | None:
+    """Return the names that the argument `split` stands for, or raise `MisuseError`."""
+    if split is None:
+        return None
+    # `datasets.Split.TRAIN` is no string, but prints as one.
+    raw_names = split if isinstance(split, list | tuple) else str(split).split("+")
+    names = [str(name).strip() for name in raw_names]
+    if not names or not all(re.fullmatch(r"[\w.-]+", name) for name in names):
+        raise MisuseError(
+            f"split={split!r}: give a name such as 'train', a list of names, or 'all'. For a part "
+            "of a split, load it with Hugging Face's datasets and give that to runtime.data.loader"
+        )
+    return names
+
+
+def _find_all_splits(
+    listings: list[Listing], candidates: list[list[str]]
+) -> dict[str, DatasetSplit]:
+    """Find the split of each file that has one.
+
+    Folders above a path count only where the path's own names tell nothing, and only as far as
+    the paths differ: `a/train` and `a/test` are two splits, but `/home/dev` makes none.
+    """
+    files_by_root = defaultdict[str, list[str]](list)
+    beside_by_root = defaultdict[str, set[str]](set)
+    for listing, files in zip(listings, candidates, strict=True):
+        files_by_root[listing.root] += files
+        beside_by_root[listing.root].update(
+            _make_relative(listing.root, file) for file in listing.sizes
+        )
+
+    def find_below(root: str, files: list[str]) -> dict[str, DatasetSplit]:
+        by_name = {_make_relative(root, file): file for file in files}
+        named = find_splits(list(by_name), beside_by_root[root])
+        return {by_name[name]: split for name, split in named.items()}
+
+    common_root = _find_common_folder([f"{root}/" for root in files_by_root])
+    splits = {}
+    files_without_split = []
+    for root, files in files_by_root.items():
+        own_splits = find_below(root, files)
+        splits.update(own_splits)
+        if not own_splits:
+            files_without_split += files
+    return splits | find_below(common_root, files_without_split)
+
+
+def _refuse_missing_splits(
+    requested_splits: list[str], splits: dict[str, DatasetSplit], paths: Sequence[str]
+) -> None:
+    """Raise `DatasetError` if no file belongs to one of the wanted splits."""
+    # As on the hub, files without any splits are all for training.
+    present = sorted({split.name for split in splits.values()}) or ["train"]
+    for name in requested_splits:
+        if name in present:
+            continue
+        hint = "no name of a file tells of a split"
+        if splits:
+            hint = f"there are {join_names(present)}"
+        subject = join_names(list(paths), _MAX_FILES_IN_MESSAGE)
+        raise DatasetError(
+            f"{subject} has no split {name!r}{suggest_name(name, present)}: {hint}",
+            paths[0],
+        )
+
+
+def _keep_requested_splits(
+    files: list[str],
+    splits: dict[str, DatasetSplit],
+    requested_splits: list[str],
+    result: DatasetFiles,
+) -> list[str]:
+    """Return the files of the wanted splits, and note the others as left out."""
+    kept = []
+    for file in files:
+        if file not in splits:
+            result.left_out["of no split"].append(file)
+        elif splits[file].name not in requested_splits:
+            result.left_out["of another split"].append(file)
+        else:
+            kept.append(file)
+    return kept
+
+
+# -- warnings ---------------------------------------------------------------------------------
+
+
+def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], result: DatasetFiles) -> None:
+    """Warn if the files belong to several splits, and the user has chosen none."""
+    files_by_split = defaultdict[str, list[str]](list)
+    for file in result.files:
+        files_by_split[splits[file].name if file in splits else "no split"].append(file)
+    if len(files_by_split) < 2 or set(files_by_split) == {"train", "no split"}:
+        return
+    parts = [f"{name} ({_format_file_names(files, 2)})" for name, files in files_by_split.items()]
+    names = sorted(set(files_by_split) - {"no split"})
+    example = "train" if "train" in names else names[0]
+    result.warnings.append(
+        f"its files are of several splits, and all are taken: {join_names(parts, 8)}. Choose with "
+        f"split={example!r}, or write split='all' if you mean that"
+    )
+
+
+def _warn_of_several_configs(
+    listing: Listing, files: list[str], splits: dict[str, DatasetSplit], result: DatasetFiles
+) -> None:
+    """Warn if a folder of the hub has several configs, all of which are taken."""
+    configs = sorted({splits[file].config or "." for file in files if file in splits})
+    if len(configs) > 1:
+        result.warnings.append(
+            f"{listing.path} has several configs, and all are taken: {join_names(configs, 8)}. "
+            "Give the folder of one, or a list of those that you mean"
+        )
+
+
+def _warn_of_files_left_out(format: str, result: DatasetFiles) -> None:
+    """Warn of files that were left out but may be data."""
+    usual_endings = _EXTENSIONS_BY_FORMAT[format]
+    endings = usual_endings + "|" + _FALLBACK_ENDINGS.get(format, usual_endings)
+    near_ending = re.compile(rf"\.({endings})(?![a-z])", re.IGNORECASE)
+    near = [
+        file
+        for file in result.left_out.get("with another ending", ())
+        if near_ending.search(os.path.basename(file))
+        and not _SIDECAR_EXTENSION_PATTERN.search(file)
+    ]
+    if near:
+        result.warnings.append(
+            f"files that look like data are left out for their ending: {_format_file_names(near)}. "
+            "A pattern or a list takes exactly the files that it names"
+        )
+    unnamed = result.left_out.get("of no split")
+    if unnamed:
+        result.warnings.append(
+            f"files whose names tell of no split are left out: {_format_file_names(unnamed)}. "
+            "To take them, name the files that you mean, without split="
+        )
+
+
+def _warn_of_doubtful_files(times_listed: Counter[str], result: DatasetFiles) -> None:
+    """Warn of files that were taken but are listed twice, are no data, or are copies."""
+    repeated = [file for file, times in times_listed.items() if times > 1]
+    if repeated:
+        result.warnings.append(
+            f"files that are listed more than once count once: {_format_file_names(repeated)}. "
+            "runtime.data.blend gives some data more weight"
+        )
+    no_data = [
+        file for file in result.files if _is_documentation_or_metadata(os.path.basename(file))
+    ]
+    if no_data:
+        result.warnings.append(
+            f"files that seem to be no data are read as samples: {_format_file_names(no_data)}. "
+            "Give a pattern that leaves them out"
+        )
+    doubles = [_format_file_names(pair) for pair in _find_duplicate_files(result.files)]
+    if doubles:
+        result.warnings.append(
+            "some data seems to be taken twice, through a link or a compressed copy: "
+            f"{'; '.join(doubles[:2])}{'; and more' if len(doubles) > 2 else ''}. "
+            "Give a folder or a pattern that has it once"
+        )
+
+
+def _is_documentation_or_metadata(name: str) -> bool:
+    return bool(
+        _DOCUMENTATION_FILE_PATTERN.fullmatch(name) or _HF_METADATA_FILE_PATTERN.fullmatch(name)
+    )
+
+
+def _find_duplicate_files(files: dict[str, int]) -> Iterable[list[str]]:
+    """Yield pairs of files that seem to hold the same data, through a link or a compressed copy."""
+    files_of_size = Counter(files.values())
+    first_names: dict[str, str] = {}
+    for file, size in files.items():
+        # Following links is slow on a network's disk, and needless for a size that occurs once.
+        may_be_linked = files_of_size[size] > 1 and os.path.isabs(file)
+        target = os.path.realpath(file) if may_be_linked else file
+        unpacked = re.sub(
+            rf"\.({_COMPRESSION_EXTENSIONS}|{_FALLBACK_COMPRESSION_EXTENSIONS})$", "", target
+        )
+        first = first_names.setdefault(unpacked, file)
+        if first != file:
+            yield [first, file]
+
+
+# -- names in messages ------------------------------------------------------------------------
+
+
+def _make_relative(root: str, file: str) -> str:
+    return file.removeprefix(root).lstrip("/")
+
+
+def _find_common_folder(files: Iterable[str]) -> str:
+    # `commonpath` would spoil the two slashes of a URL.
+    return os.path.commonprefix(list(files)).rpartition("/")[0]  # noqa: RUF071
+
+
+def _format_file_names(files: Collection[str], limit: int = _MAX_FILES_IN_MESSAGE) -> str:
+    """Name some of the files, without the folder that they have in common."""
+    folder = _find_common_folder(files)
+    return join_names([_make_relative(folder, file) for file in files], limit)
+
+
+def _format_count(number: int, thing: str) -> str:
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"

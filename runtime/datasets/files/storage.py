@@ -1,0 +1,173 @@
+"""List and open files, on disk or on S3."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
+from functools import cache
+from typing import IO, NamedTuple
+
+from runtime import config
+from runtime.datasets.files.braces import expand_braces
+from runtime.errors import DatasetError
+from runtime.storage.folder import FolderStore
+from runtime.storage.paths import OTHER_ADDRESS_ADVICE, is_url, resolve_address
+from runtime.storage.s3 import S3Store
+from runtime.storage.store import Store
+
+_MAX_SEPARATE_S3_LISTINGS = 8
+"""If a brace pattern expands to more S3 paths than this, one listing of the bucket serves all."""
+
+
+class Listing(NamedTuple):
+    """The files that a path stands for, and their sizes. All of them lie below `root`."""
+
+    path: str
+    root: str
+    sizes: dict[str, int]
+    is_folder: bool
+
+
+def list_files(path: str) -> list[Listing]:
+    """List a file, a folder or a pattern. A brace pattern gives a listing for each member."""
+    with _convert_os_errors(path):
+        # A name that has braces in it means itself, if it exists.
+        literal = _list_bucket(path) if is_url(path) else _list_disk(path)
+        if literal.sizes:
+            return [literal]
+        members = expand_braces(path)
+        if members == [path]:
+            return [literal]
+        if not is_url(path):
+            return [_list_disk(member) for member in members]
+        keys = None
+        shared = _cut_at_wildcards(path.partition("{")[0])
+        if len(members) > _MAX_SEPARATE_S3_LISTINGS and re.match(r"\w+:/+[^/]+/", shared):
+            bucket, prefix = _split_url(shared)
+            keys = bucket.list_sizes(prefix)
+        return [_list_bucket(member, keys) for member in members]
+
+
+def _cut_at_wildcards(pattern: str) -> str:
+    return re.split(r"[*?\[]", pattern)[0]
+
+
+def _list_disk(original_path: str) -> Listing:
+    """List a local file, folder or pattern."""
+    path = original_path
+    if not os.path.exists(path):
+        path = os.path.expandvars(os.path.expanduser(path))
+    is_folder = os.path.isdir(path)
+    if is_folder:
+        root = path
+        below = glob.glob("**", root_dir=path, recursive=True)
+        names = [os.path.join(path, name) for name in below]
+    elif os.path.exists(path):
+        root = os.path.dirname(path)
+        names = [path]
+    else:
+        root = os.path.dirname(_cut_at_wildcards(path))
+        names = glob.glob(path, recursive=True)
+    sizes = {os.path.abspath(name): _read_size(name) for name in names if not os.path.isdir(name)}
+    return Listing(original_path, os.path.abspath(root), sizes, is_folder)
+
+
+def _read_size(path: str) -> int:
+    try:
+        return os.path.getsize(path)
+    except FileNotFoundError:
+        # A link to nowhere, or a file that has just gone. Opening it tells, if it is data at all.
+        return 0
+
+
+def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
+    """List a path on S3. `keys` is a listing that includes it, if there is one already."""
+    if not url.lower().startswith("s3"):
+        raise DatasetError(f"{url} {OTHER_ADDRESS_ADVICE}", url)
+    bucket, key = _split_url(url)
+    fixed = _cut_at_wildcards(key)
+    if keys is None:
+        keys = bucket.list_sizes(fixed)
+
+    folder = f"{key.rstrip('/')}/".lstrip("/")
+    is_folder = False
+    if key in keys:
+        root = key.rpartition("/")[0]
+        names = [key]
+    elif key == fixed or any(name.startswith(folder) for name in keys):  # such as "run[1]"
+        is_folder = True
+        root = folder
+        names = [name for name in keys if name.startswith(folder)]
+    else:
+        root = fixed.rpartition("/")[0]
+        names = [name for name in keys if _matches_pattern(name.split("/"), key.split("/"))]
+    sizes = {f"{bucket.path}/{name}": keys[name] for name in names}
+    return Listing(url, f"{bucket.path}/{root}".rstrip("/"), sizes, is_folder)
+
+
+def _matches_pattern(parts: list[str], pattern: list[str]) -> bool:
+    """Return whether the segments of a key match those of a pattern, in which ** matches many."""
+    if not parts or not pattern:
+        return parts == pattern
+    if pattern[0] == "**":
+        return any(
+            _matches_pattern(parts[skipped:], pattern[1:]) for skipped in range(len(parts) + 1)
+        )
+    return fnmatchcase(parts[0], pattern[0]) and _matches_pattern(parts[1:], pattern[1:])
+
+
+def _split_url(url: str) -> tuple[S3Store, str]:
+    """Return the bucket and the key that a URL names."""
+    name, _, key = url.partition(":")[2].lstrip("/").partition("/")
+    address = resolve_address(f"s3://{name}", "s3", config.read_config().storage, None, None)
+    return _open_bucket(address), key
+
+
+_open_bucket = cache(S3Store)
+"""Returns this process's one store for a bucket, so that its connections are used again."""
+
+
+def _locate(path: str) -> tuple[Store, str]:
+    """Return the store that has a file, and the file's name in it."""
+    return _split_url(path) if is_url(path) else (FolderStore(""), path)
+
+
+@contextmanager
+def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
+    """Open a file, or raise `DatasetError` if its size is no longer `size`.
+
+    Each request to S3 asks for at least `ahead` bytes.
+    """
+    store, name = _locate(path)
+    with _convert_os_errors(path), store.open(name, ahead) as file:
+        if file.seek(0, os.SEEK_END) != size:
+            raise DatasetError(
+                f"{path} has changed since it was registered; register the dataset again", path
+            )
+        file.seek(0)
+        yield file
+
+
+def read_stamp(path: str) -> tuple[int | str, ...]:
+    """Return a file's size, followed by values that change whenever it is written."""
+    store, name = _locate(path)
+    with _convert_os_errors(path):
+        return store.read_stamp(name)
+
+
+@contextmanager
+def _convert_os_errors(path: str) -> Iterator[None]:
+    """Turn an `OSError` of the block into a `DatasetError`."""
+    try:
+        yield
+    except OSError as error:
+        raise make_dataset_error(error, path) from error
+
+
+def make_dataset_error(error: OSError, path: str) -> DatasetError:
+    """Return the error that tells the user of a failed access to a dataset's file."""
+    return DatasetError(f"{error.filename or path}: {error.strerror or error}", path)

@@ -1,0 +1,4 @@
+"""Make the batches of a `DataLoader` ahead of time, in other processes.
+
+Begin with `offload.py`.
+"""

@@ -1,0 +1,161 @@
+"""Collect a job's events, curves and times from the files of its agents, also after its end.
+
+Hosts may share their log folder or not. So each file is looked for on this machine, then on a host
+that knows the job, and only then on its own host. `job_client.py` offers these functions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+from runtime.base.messages import Request
+from runtime.base.version import VERSION
+from runtime.errors import RuntimeFault
+from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
+from runtime.launcher.admin.host_search import (
+    fetch_record,
+    find_admin_host,
+    load_learned_hosts,
+    store_learned_hosts,
+)
+from runtime.status import jobs
+from runtime.status.history.curves import JobCurves, join_curves, select_curves
+from runtime.status.history.event_log import JobEvent, merge_events, parse_events
+from runtime.status.history.history_files import name_agent
+from runtime.status.history.time_records import JobTimes
+from runtime.status.messages import (
+    CurvesAnswer,
+    CurvesRequest,
+    EventsAnswer,
+    EventsRequest,
+    TimesAnswer,
+    TimesRequest,
+)
+from runtime.status.records import JobHost, JobRecord
+
+T = TypeVar("T", EventsAnswer, CurvesAnswer, TimesAnswer)
+
+_MAX_CONCURRENT_LOGINS = 8
+
+
+async def fetch_events(job: JobRecord) -> list[JobEvent]:
+    """Return the job's events, with the oldest first.
+
+    A host whose events cannot be read gives one event of the kind "gap", which says why.
+    """
+    collector = _FileCollector(job, EventsRequest)
+    await collector.run()
+    if not collector.answers and job.version != VERSION:
+        text = f"no event log was found; the job's version, {job.version}, may keep none"
+        return [JobEvent("gap", text, at=job.started)]
+
+    logs = [parse_events(answer.content) for answer in collector.answers.values()]
+    for host, problem in collector.list_problems():
+        text = f"the events of {host.name} cannot be read: {problem}"
+        logs.append([JobEvent(kind="gap", text=text, host=host.name)])
+
+    events = merge_events(logs)
+    for event in events:
+        event.at = event.at or job.started  # It is not known when a gap began.
+    return events
+
+
+async def fetch_metrics(job: JobRecord) -> JobCurves:
+    """Return curves of what the lowest ranks of each role have reported."""
+    collector = _FileCollector(job, CurvesRequest)
+    await collector.run()
+    answers = collector.answers.values()
+    joined = join_curves(curve for answer in answers for curve in answer.curves)
+    curves, omitted_count = select_curves(joined)
+    omitted_count += sum(answer.omitted for answer in answers)
+    problems = [
+        f"the curves of {host.name} cannot be read: {problem}"
+        for host, problem in collector.list_problems()
+    ]
+    return JobCurves(curves, omitted_count, problems)
+
+
+async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
+    """Return the accounts of the workers' time. Only a timeline needs their runs."""
+    collector = _FileCollector(job, lambda agent: TimesRequest(agent, with_runs))
+    await collector.run()
+    files = [answer.times for answer in collector.answers.values() if answer.times is not None]
+    problems = [
+        f"the times of {host.name} cannot be read: {problem}"
+        for host, problem in collector.list_problems()
+    ]
+    for host in collector.list_hosts():
+        answer = collector.answers.get(_name_agent_of(host))
+        if host.ranks and answer is not None and answer.times is None:
+            problems.append(f"{host.name} has stored no times")
+    return JobTimes(files, problems)
+
+
+class _FileCollector(Generic[T]):
+    """Asks for one file of each agent of a job. `make_request` gets the agent's name."""
+
+    def __init__(self, job: JobRecord, make_request: Callable[[str], Request[T]]) -> None:
+        self._job = job
+        self._make_request: Callable[[str], Request[T]] = make_request
+        self._login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+        self._problems: dict[str, str] = {}
+        self.answers: dict[str, T] = {}
+        """By the agent's name, the answer for each file that was found."""
+
+    async def run(self) -> None:
+        """Find as many of the files as possible."""
+        self._job = await load_learned_hosts(self._job)
+        here = self._job.hosts[0]._replace(machine=socket.gethostname())
+        with suppress(RuntimeFault):
+            await self._ask_host(here, self._list_missing_hosts())
+        if self._list_missing_hosts() or self._job.is_open:
+            with suppress(RuntimeFault):
+                await self._ask_host_that_knows_job()
+        missing = self._list_missing_hosts()
+        await asyncio.gather(*map(self._ask_for_own_file, missing))
+
+    def list_hosts(self) -> Sequence[JobHost]:
+        """Return the job's hosts, with those that were learned of on the way."""
+        return self._job.hosts
+
+    def list_problems(self) -> list[tuple[JobHost, str]]:
+        """Return each host whose file was not found, with the reason."""
+        missing = self._list_missing_hosts()
+        return [(host, self._problems[_name_agent_of(host)]) for host in missing]
+
+    def _list_missing_hosts(self) -> list[JobHost]:
+        return [host for host in self._job.hosts if _name_agent_of(host) not in self.answers]
+
+    async def _ask_host_that_knows_job(self) -> None:
+        """Learn of the hosts that have joined, and fetch the files that this host can see."""
+        async with connect_admin(await find_admin_host(self._job)) as admin:
+            record = await fetch_record(self._job, admin)
+            if record is not None:
+                self._job = await store_learned_hosts(self._job, jobs.merge(record, self._job))
+            await self._ask_for_files(admin, self._list_missing_hosts())
+
+    async def _ask_for_own_file(self, host: JobHost) -> None:
+        problem = f"they are not in {host.log_dir}"
+        try:
+            await self._ask_host(host, [host])
+        except RuntimeFault as error:
+            problem = str(error)
+        self._problems[_name_agent_of(host)] = problem
+
+    async def _ask_host(self, host: JobHost, owners: Sequence[JobHost]) -> None:
+        async with connect_admin(host, self._login_limit) as admin:
+            await self._ask_for_files(admin, owners)
+
+    async def _ask_for_files(self, admin: AdminConnection, owners: Sequence[JobHost]) -> None:
+        for agent in map(_name_agent_of, owners):
+            answer = await admin.ask(self._make_request(agent))
+            if answer.is_found:
+                self.answers[agent] = answer
+
+
+def _name_agent_of(host: JobHost) -> str:
+    return name_agent(host.machine, host.process)

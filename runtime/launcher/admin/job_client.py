@@ -1,0 +1,651 @@
+"""Operates on a job from outside: finds it, queries its state, reads its logs, and stops it.
+
+The commands (`commands.py`) and the Python API (`api/run.py`) both use these functions. Everything
+goes through the admin endpoints of the job's hosts. No host waits for another, and a host that
+cannot be asked is reported with the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from runtime.base.concurrency import aio
+from runtime.base.messages import Request
+from runtime.base.version import VERSION
+from runtime.control.failures import STOPPED
+from runtime.diagnosis.look_packing import unpack_look
+from runtime.diagnosis.looks import JobLook
+from runtime.diagnosis.verdicts import Verdict
+from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault, join_names
+from runtime.job.role_names import is_name_of_role
+from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
+from runtime.launcher.admin.history_client import fetch_events as fetch_events
+from runtime.launcher.admin.history_client import fetch_metrics as fetch_metrics
+from runtime.launcher.admin.history_client import fetch_times as fetch_times
+from runtime.launcher.admin.host_search import (
+    fetch_record,
+    find_admin_host,
+    load_learned_hosts,
+    run_on_admin_host,
+    store_learned_hosts,
+)
+from runtime.launcher.connections.dial import build_remote_shell, derive_remote_shell
+from runtime.launcher.connections.ssh import DialSettings
+from runtime.plan.plan import Host
+from runtime.processes.disks import run_in_home, run_on_disk
+from runtime.status import jobs, logfiles
+from runtime.status.logfiles import LogPiece, LogQuery
+from runtime.status.messages import (
+    LogsRequest,
+    LookRequest,
+    NodesRequest,
+    OutcomeRequest,
+    ProcessesRequest,
+    RecordRequest,
+    RestartRequest,
+    StatusRequest,
+    StopJobRequest,
+    VerdictRequest,
+)
+from runtime.status.outcome import decode_outcome
+from runtime.status.overview import build_job_status
+from runtime.status.records import (
+    EndedJob,
+    JobHost,
+    JobRecord,
+    JobStatus,
+    MissingJob,
+    RemoteShell,
+)
+from runtime.status.report import Outcome, get_own_command
+
+_MAX_CONCURRENT_LOGINS = 8
+_MAX_CONCURRENT_QUERIES = 32
+_RECORDS_TIMEOUT_S = 15.0
+"""The time limit for reading the files without which a command cannot work."""
+_TIMEOUT_PER_RECORD_S = 0.1
+"""A search through the records of all jobs has this much longer for each of them."""
+_SHORT_WAIT_S = 2.0
+"""The length of one short wait: for a job's processes to exit, or for an optional file."""
+_POLL_INTERVAL_S = 0.2
+_STOP_MARGIN_S = 8.0
+"""How long a job may take to end beyond the time that its workers were given."""
+
+T = TypeVar("T")
+JobState = JobStatus | EndedJob | MissingJob
+"""The state of a job as seen from outside: it runs, it has ended, or it cannot be found."""
+ShowLogCallback = Callable[[str, LogPiece | RuntimeFault], Awaitable[None]]
+"""A callback that gets a host's name and either a piece of its logs or the error of reading them.
+"""
+
+
+# Finding a job
+
+
+async def read_records(
+    read: Callable[..., T], *args: Any, timeout_s: float = _RECORDS_TIMEOUT_S
+) -> T:
+    """Call a function that reads files about jobs. Raise `RuntimeFault` if their disk hangs."""
+    try:
+        return await run_on_disk(read, *args, timeout_s=timeout_s)
+    except OSError as error:
+        raise RuntimeFault(
+            f"cannot read the home directory or the log folder: {error.strerror}; "
+            "a job can still be ended by signalling its launcher"
+        ) from None
+
+
+async def search_records(search: Callable[..., T], *args: Any) -> T:
+    """Do what `read_records` does, for a function that may read the records of all jobs."""
+    record_count = await read_records(jobs.count_known)
+    timeout_s = _RECORDS_TIMEOUT_S + record_count * _TIMEOUT_PER_RECORD_S
+    return await read_records(search, *args, timeout_s=timeout_s)
+
+
+async def find_job(id_or_name: str | None, *, must_be_unique: bool = False) -> JobRecord:
+    """Return the newest matching job that runs, or else the newest matching job.
+
+    Raise `MisuseError` if none matches, or if several running jobs have the given name. With
+    `must_be_unique`, several running jobs are also an error when no name is given.
+    """
+    matches = await search_records(jobs.find_matching, id_or_name)
+    newest = matches[0]
+    if len(matches) == 1:
+        return newest
+    may_choose = id_or_name is None and not must_be_unique
+    if may_choose and isinstance(await query_state(newest), JobStatus):
+        return newest
+
+    running = []
+    for job, state in zip(matches, await query_states(matches), strict=True):
+        if isinstance(state, JobStatus):
+            running.append(job)
+    if len(running) > 1 and not may_choose:
+        raise MisuseError(jobs.describe_ambiguity(id_or_name, running))
+    return running[0] if running else newest
+
+
+async def fetch_job_from(
+    id_or_name: str | None, host_name: str, shell: RemoteShell
+) -> tuple[JobRecord, JobHost | None]:
+    """Fetch a job's record from another machine. Raise `RuntimeFault`.
+
+    Return the record, and the newest of its hosts that is that machine, if there is one.
+    """
+    asked_host = JobHost(host_name, "", way=shell, machine=host_name)
+    try:
+        async with connect_admin(asked_host) as admin:
+            answer = await admin.ask(RecordRequest(id_or_name))
+    except RuntimeFault as error:
+        raise RuntimeFault(f"host {host_name}: {error}") from None
+    job = jobs.decode_record(answer.record)
+    machine = answer.machine or host_name
+
+    # We run the commands that lead to a host, so we take none from another machine.
+    hosts = []
+    answering_host = None
+    for host in job.hosts:
+        if machine in (host.machine, host.name):
+            answering_host = host._replace(way=shell)
+            hosts.append(answering_host)
+        else:
+            hosts.append(host._replace(way=derive_remote_shell(asked_host, host.machine)))
+    return job._replace(hosts=tuple(hosts)), answering_host
+
+
+async def find_job_via(id_or_name: str | None, host_name: str) -> JobRecord:
+    """Find a job at one of its hosts, and store its record here. Raise `RuntimeFault`."""
+    shell = None
+    with suppress(RuntimeFault):
+        # If we know the job, use the ssh options of its launch.
+        matches = await search_records(jobs.find_matching, id_or_name)
+        shell = derive_remote_shell(matches[0].hosts[0], host_name)
+    if shell is None:
+        shell = build_remote_shell(Host(host_name), DialSettings(sys.executable, os.getcwd()))
+    job, _ = await fetch_job_from(id_or_name, host_name, shell)
+    with suppress(OSError, ConfigError):
+        await run_in_home(partial(jobs.register_or_extend, job), _SHORT_WAIT_S)
+    return await load_learned_hosts(job)
+
+
+async def refresh_record(job: JobRecord) -> JobRecord:
+    """Return the job's newest record. Raise `RuntimeFault` if the job cannot be asked."""
+    async with connect_admin(await find_admin_host(job)) as admin:
+        return await _fetch_newest_record(job, admin)
+
+
+async def _fetch_newest_record(job: JobRecord, admin: AdminConnection) -> JobRecord:
+    """Update the record from the connected host: hosts may have joined, and workers moved."""
+    remote_record = await fetch_record(job, admin)
+    newest = jobs.merge(remote_record or job, job)
+    # Only the master keeps its stored record up to date, so also ask the control plane.
+    if newest.can_move and job.version == VERSION:
+        with suppress(RuntimeFault):
+            answer = await admin.ask_agent(NodesRequest())
+            if answer is not None:
+                newest = jobs.apply_nodes(newest, answer.nodes)
+    return await store_learned_hosts(job, newest)
+
+
+async def _try_optional_file_access(work: Callable[..., T], *args: Any) -> T | None:
+    """Call a function that uses optional files. Return None if their disk fails or hangs."""
+    with suppress(OSError):
+        return await run_on_disk(work, *args, timeout_s=_SHORT_WAIT_S)
+    return None
+
+
+# Its state and its end
+
+
+async def query_states(records: Sequence[JobRecord]) -> list[JobState]:
+    """Query the state of several jobs concurrently."""
+    login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+    # With a thousand at once, their files would be late, and the hosts of ended jobs be asked.
+    turns = asyncio.Semaphore(_MAX_CONCURRENT_QUERIES)
+
+    async def query_in_turn(job: JobRecord) -> JobState:
+        async with turns:
+            return await query_state(job, login_limit=login_limit)
+
+    return await asyncio.gather(*map(query_in_turn, records))
+
+
+async def query_state(
+    job: JobRecord,
+    on_status: Callable[[JobStatus], bool] | None = None,
+    interval_s: float = 1.0,
+    login_limit: asyncio.Semaphore | None = None,
+    *,
+    with_details: bool = False,
+) -> JobState:
+    """Return the status of a job that runs, or how it has ended, or why that is not known.
+
+    While the job runs and `on_status` returns true, query it again every `interval_s` seconds.
+    `with_details` adds the use of GPUs, and whom the workers that stand still are waiting for.
+    """
+    stored_end = await _try_optional_file_access(jobs.read_outcome, job)
+    if stored_end is not None:
+        return stored_end
+    if job.is_from_log_folder:
+        return MissingJob("lost", "its log folder has no outcome: it was killed, or still runs")
+
+    async def watch(admin: AdminConnection) -> JobState:
+        """Query one host until `on_status` has seen enough, or the host's agent is gone."""
+        nonlocal job
+        mismatch = job.describe_mismatch(admin.host.name)
+        if mismatch:
+            if await admin.has_processes():
+                return MissingJob("unknown", mismatch)
+            return await _fetch_job_outcome(job, admin)
+        while (answer := await admin.ask_agent(StatusRequest(with_details))) is not None:
+            job = await store_learned_hosts(job, jobs.apply_nodes(job, answer.job.nodes))
+            status = build_job_status(job, answer, datetime.now(UTC).timestamp())
+            if on_status is None or not on_status(status):
+                return status
+            await admin.has_processes(interval_s)  # This pause ends early if the job ends.
+        return await _fetch_job_outcome(job, admin)
+
+    state: JobState
+    try:
+        state = await run_on_admin_host(job, watch, login_limit)
+    except RuntimeFault as error:
+        state = MissingJob("unknown", _explain_unreachable(job, error))
+    may_run_elsewhere = state.stage == "unknown" and job.is_open and job.version == VERSION
+    if may_run_elsewhere:
+        assert isinstance(state, MissingJob)
+        command = f"{get_own_command()} status {job.job_id} --host HOST"
+        reason = f"{state.reason}. If a host has joined it, ask there: {command}"
+        return state._replace(reason=reason)
+    return state
+
+
+def _explain_unreachable(job: JobRecord, error: RuntimeFault) -> str:
+    first_host = job.host_names[0]
+    subject = "its hosts" if job.can_move else first_host
+    reason = f"{subject} cannot be asked ({error}); whether the job runs is not known"
+    mismatch = job.describe_mismatch(first_host)
+    if mismatch:
+        reason += f"; {mismatch}"
+    return reason
+
+
+async def _fetch_job_outcome(job: JobRecord, admin: AdminConnection) -> EndedJob | MissingJob:
+    """Return the job's outcome from the files of a host whose agent does not answer, or else say
+    why it is not known.
+    """
+    host = admin.host
+    # The agent may be about to write the outcome, so give it time to exit.
+    is_agent_alive = await admin.has_processes(2 * _SHORT_WAIT_S)
+    answer = await admin.ask(OutcomeRequest(job.peer))
+    if answer.outcome is not None and answer.at is not None:
+        end = EndedJob(decode_outcome(answer.outcome), answer.at)
+        await _try_optional_file_access(jobs.remember_outcome, job, end.outcome, end.at)
+        return end
+    if is_agent_alive:
+        pid, _ = host.process
+        reason = f"its agent (process {pid} on {host.name}) lives, but does not answer"
+        return MissingJob("unknown", reason)
+    reason = f"its control plane is gone; how it ended is not in {host.log_dir} on {host.name}"
+    return MissingJob("lost", reason)
+
+
+async def wait_until_gone(admin: AdminConnection) -> None:
+    """Wait until no process of the job is left on the connected host."""
+    while await admin.has_processes(_SHORT_WAIT_S):
+        pass
+
+
+async def wait_for_end(job: JobRecord) -> EndedJob | MissingJob:
+    """Wait until the job has ended. Raise `RuntimeFault` if it cannot be asked."""
+    stored_end = await _try_optional_file_access(jobs.read_outcome, job)
+    if stored_end is not None:
+        return stored_end
+
+    async def wait_on_host(admin: AdminConnection) -> EndedJob | MissingJob:
+        await wait_until_gone(admin)
+        return await _fetch_job_outcome(job, admin)
+
+    return await run_on_admin_host(job, wait_on_host)
+
+
+# Why it stands still or has ended
+
+
+async def fetch_verdict_or_end(job: JobRecord, *, fresh: bool) -> Verdict | EndedJob | MissingJob:
+    """Return the verdict on a running job, or else its end. A `MissingJob` is a lost one.
+
+    Raise `RuntimeFault` if it is not known whether the job runs.
+    """
+    try:
+        return await fetch_verdict(job, fresh)
+    except RuntimeFault:
+        state = await query_state(job)
+        if isinstance(state, JobStatus):
+            raise
+    if isinstance(state, MissingJob) and state.stage == "unknown":
+        raise RuntimeFault(f"job {job.job_id}: {state.reason}")
+    return state
+
+
+# Looking into it
+
+
+async def fetch_look(
+    job: JobRecord,
+    workers: Sequence[str] | None = None,
+    *,
+    children: bool = True,
+    watchers_only: bool = False,
+) -> JobLook:
+    """Look at the workers with these names, or at all, and at their `children`.
+
+    With `watchers_only`, leave a worker alone if its watcher thread does not answer.
+
+    Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
+    """
+    names = None if workers is None else list(workers)
+    return unpack_look(await ask_running_job(job, LookRequest(names, children, watchers_only)))
+
+
+async def fetch_verdict(job: JobRecord, fresh: bool) -> Verdict:
+    """Return the verdict that stands or, with `fresh`, one from new looks at the workers.
+
+    Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
+    """
+    return await ask_running_job(job, VerdictRequest(fresh))
+
+
+async def ask_running_job(job: JobRecord, request: Request[T]) -> T:
+    """Send a request to one of the job's agents, and return the answer.
+
+    Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
+    """
+
+    async def ask(admin: AdminConnection) -> T | EndedJob | MissingJob:
+        mismatch = job.describe_mismatch(admin.host.name)
+        if mismatch and await admin.has_processes():
+            return MissingJob("unknown", mismatch)
+        answer = await admin.ask_agent(request)
+        if answer is None:
+            return await _fetch_job_outcome(job, admin)
+        return answer
+
+    stored_end = await _try_optional_file_access(jobs.read_outcome, job)
+    if stored_end is not None:
+        raise Closed(f"job {job.job_id} has ended")
+    result = await run_on_admin_host(job, ask)
+    if isinstance(result, EndedJob):
+        raise Closed(f"job {job.job_id} has ended")
+    if isinstance(result, MissingJob):
+        raise RuntimeFault(f"job {job.job_id} is {result.stage}: {result.reason}")
+    return result
+
+
+# Restarting and stopping it
+
+
+async def restart(job: JobRecord, role: str | None, *, is_for_edit: bool = False) -> None:
+    """Restart the workers of a role, or all workers, and return when the old ones are gone.
+
+    Raise `Closed` if the job ends first.
+    """
+    host = await find_admin_host(job)
+    mismatch = job.describe_mismatch(host.name)
+    if mismatch:
+        raise MisuseError(mismatch)
+    async with connect_admin(host) as admin:
+        before = await admin.ask_agent(StatusRequest())
+        old_peers = {actor.peer for actor in before.job.members} if before else set()
+        await admin.ask_agent(RestartRequest(role, is_for_edit))
+        while (answer := await admin.ask_agent(StatusRequest())) is not None:
+            actors = [actor for actor in answer.job.members if role in (None, actor.role)]
+            # A new worker may have failed already, and wait for its own restart.
+            if not any(actor.start_pending and actor.peer in old_peers for actor in actors):
+                return
+            await asyncio.sleep(_POLL_INTERVAL_S)
+    raise Closed(f"job {job.job_id} has ended")
+
+
+def compute_stop_timeout(job: JobRecord, force: bool) -> float:
+    """Return the seconds that a job gets to end: first its workers, then its checkpoint writers."""
+    if force:
+        return _SHORT_WAIT_S
+    return job.shutdown_timeout_s + job.drain_timeout_s + _STOP_MARGIN_S
+
+
+async def stop(
+    job: JobRecord,
+    reason: str,
+    *,
+    force: bool,
+    is_unresponsive: bool = False,
+    on_long_write: Callable[[], None] = lambda: None,
+) -> dict[str, list[str]]:
+    """End the job. Return for each host what is left of the job there, or why that is not known.
+
+    `force` kills the workers, and then any agent that does not exit. Without it, an agent that does
+    not answer raises `RuntimeFault`. A job that `is_unresponsive` is not asked at all.
+    `on_long_write` is called if the wait goes beyond the time limit, since a held step is written.
+    """
+    was_request_delivered = False
+    answer = None
+    if not is_unresponsive:
+        try:
+            async with connect_admin(await find_admin_host(job)) as admin:
+                answer = await admin.ask_agent(StopJobRequest(reason, bool(force)))
+                was_request_delivered = True
+                job = await _fetch_newest_record(job, admin)
+        except RuntimeFault:
+            if not force:
+                raise
+    job = await load_learned_hosts(job)
+    lost_indices = answer.lost if answer else []
+    hosts = [
+        host for index, host in enumerate(job.hosts) if not host.lost and index not in lost_indices
+    ]
+    login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + compute_stop_timeout(job, force)
+
+    async def describe_leftovers(host: JobHost) -> list[str]:
+        """Wait for the job's processes on one host, and describe each that stays."""
+        try:
+            async with connect_admin(host, login_limit) as admin:
+                processes = await _wait_for_processes(admin, deadline, then_kill=force)
+        except RuntimeFault as error:
+            # A host that has joined may have no ssh server. The master tells it to stop.
+            if host.joined and was_request_delivered:
+                return []
+            return [f"{error}; what is left there is not known"]
+        return [f"process {pid} ({name}) is still there" for pid, name in processes]
+
+    leftovers = await asyncio.gather(*map(describe_leftovers, hosts))
+    if any(leftovers) and not force and _is_draining(await query_state(job)):
+        # The agents give up by themselves when the write makes no more progress.
+        on_long_write()
+        await query_state(job, _is_draining)
+        deadline = clock() + _STOP_MARGIN_S
+        leftovers = await asyncio.gather(*map(describe_leftovers, hosts))
+
+    was_already_gone = was_request_delivered and answer is None
+    is_first_host_clean = not any(leftovers[:1])
+    if not was_already_gone and is_first_host_clean:
+        state = await query_state(job)
+        if state.stage == "lost":
+            # We have killed its agent, which therefore could not store the outcome.
+            outcome = Outcome(STOPPED, reason, job.job_id, job.name)
+            await _try_optional_file_access(jobs.remember_outcome, job, outcome)
+    return {host.name: lines for host, lines in zip(hosts, leftovers, strict=True)}
+
+
+def _is_draining(state: JobState) -> bool:
+    """Return whether a job's workers have all ended, and its agents still wait for checkpoints."""
+    return isinstance(state, JobStatus) and state.stage in ("finished", "failed")
+
+
+async def _wait_for_processes(
+    admin: AdminConnection, deadline: float, *, then_kill: bool
+) -> list[tuple[int, str]]:
+    """Wait until `deadline` for the job's processes on a host to exit. Return those that stay."""
+    clock = asyncio.get_running_loop().time
+    answer = await admin.ask(ProcessesRequest(_SHORT_WAIT_S))
+    while answer.processes and clock() < deadline:
+        answer = await admin.ask(ProcessesRequest(_SHORT_WAIT_S))
+    if answer.processes and then_kill:
+        answer = await admin.ask(ProcessesRequest(_SHORT_WAIT_S, kill=True))
+    return answer.processes
+
+
+# Its logs
+
+
+async def read_logs(
+    job: JobRecord, query: LogQuery, show: ShowLogCallback, *, follow: bool = False
+) -> None:
+    """Pass the workers' output to `show`. With `follow`, go on until the job has ended."""
+    await _LogCollector(job, query, show, follow).run()
+
+
+class _LogCollector:
+    """Reads a job's logs from all its hosts, including hosts that join meanwhile."""
+
+    def __init__(
+        self, job: JobRecord, query: LogQuery, show: ShowLogCallback, follow: bool
+    ) -> None:
+        self._job = job
+        self._query = query
+        self._show = show
+        # A log folder does not show whether its job still runs.
+        self._is_following = follow and not job.is_from_log_folder
+        self._login_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+        self._exit_stack = AsyncExitStack()
+        self._readers: list[asyncio.Task[None]] = []
+        self._ranks_with_reader: set[tuple[str, str, int]] = set()
+        """The host name, role and rank of each log for which a reader has been started."""
+        self._source_by_file: dict[tuple[str, int, int, str], JobHost] = {}
+        """The one host from which each file is shown. With a shared disk, several hosts see it."""
+        self._workers_elsewhere: list[str] = []
+        """The workers whose logs this machine does not see."""
+
+    async def run(self) -> None:
+        """Start a reader for each host, and wait until all have finished."""
+        async with self._exit_stack:
+            await self._start_new_readers()
+            try:
+                end = await run_on_admin_host(self._job, self._start_readers_as_hosts_change)
+                if isinstance(end, MissingJob):
+                    await self._show("the job", RuntimeFault(end.reason))
+            except RuntimeFault as error:
+                if self._is_following:
+                    await self._show("the job", error)
+            self._is_following = False
+            await asyncio.gather(*self._readers)
+        if self._job.is_from_log_folder and self._workers_elsewhere:
+            workers = join_names(self._workers_elsewhere)
+            problem = f"the folder lacks the output of {workers}, whose host may have its own"
+            await self._show("the job", RuntimeFault(problem))
+
+    async def _start_readers_as_hosts_change(
+        self, admin: AdminConnection
+    ) -> EndedJob | MissingJob | None:
+        """Start readers for new hosts and moved workers: once, or until a followed job ends."""
+        if not self._is_following:
+            await self._update_record(admin)
+            return None
+        is_running = True
+        while is_running:
+            is_running = await admin.has_processes(_SHORT_WAIT_S / 2)
+            await self._update_record(admin)
+        return await _fetch_job_outcome(self._job, admin)
+
+    async def _update_record(self, admin: AdminConnection) -> None:
+        newest = await _fetch_newest_record(self._job, admin)
+        if newest != self._job:
+            self._job = newest
+            await self._start_new_readers()
+
+    async def _start_new_readers(self) -> None:
+        for source in await read_records(self._choose_new_hosts_to_read):
+            reader = aio.background(self._read_host_logs(source), source.name)
+            self._readers.append(await self._exit_stack.enter_async_context(reader))
+
+    def _choose_new_hosts_to_read(self) -> list[JobHost]:
+        """Return the hosts to read from, each with its ranks that have no reader yet. This blocks.
+
+        This machine stands in for every host whose files it can see.
+        """
+        local_logs = logfiles.list_attempts(self._job.log_dir)
+        local_ranks: list[tuple[str, int]] = []
+        sources = []
+        for host in self._job.hosts:
+            ranks = self._claim_unread_ranks(host)
+            first_logs = {(role, rank, host.since.get(f"{role}-{rank}", 0)) for role, rank in ranks}
+            if first_logs <= local_logs:
+                local_ranks += ranks
+            else:
+                sources.append(host._replace(ranks=tuple(ranks)))
+                unseen = sorted(first_logs - local_logs)
+                self._workers_elsewhere += [f"{role}-{rank}" for role, rank, _ in unseen]
+        if local_ranks:
+            first_host = self._job.hosts[0]
+            here = first_host._replace(ranks=tuple(local_ranks), machine=socket.gethostname())
+            sources.insert(0, here)
+        return sources
+
+    def _claim_unread_ranks(self, host: JobHost) -> list[tuple[str, int]]:
+        """Return a host's selected ranks that have no reader yet, and mark them as covered."""
+        ranks = []
+        for role, rank in host.ranks:
+            is_selected = self._is_role_selected(role) and self._query.rank in (None, rank)
+            if is_selected and (host.name, role, rank) not in self._ranks_with_reader:
+                self._ranks_with_reader.add((host.name, role, rank))
+                ranks.append((role, rank))
+        return ranks
+
+    def _is_role_selected(self, role: str) -> bool:
+        """Return whether the query names a role. A role's exact name selects no other."""
+        if self._query.role in (None, role):
+            return True
+        assert self._query.role is not None
+        return is_name_of_role(self._query.role, role) and self._query.role not in self._job.roles
+
+    async def _read_host_logs(self, source: JobHost) -> None:
+        """Show the logs of one host batch by batch, or show why they cannot be read."""
+        query = self._query
+        if query.role not in self._job.roles:  # It stands for the roles in `source.ranks`.
+            query = query._replace(role=None)
+        try:
+            async with connect_admin(source, self._login_semaphore) as admin:
+                positions = None
+                while True:
+                    # Note this before the read, so that one more read follows the job's end.
+                    was_following = self._is_following
+                    batch = await admin.ask(LogsRequest(query, positions, source.ranks))
+                    positions = batch.positions
+                    for piece in batch.pieces:
+                        await self._show_piece_unless_duplicate(source, piece)
+                    if batch.more:
+                        await asyncio.sleep(0)
+                    elif was_following:
+                        await asyncio.sleep(_POLL_INTERVAL_S)
+                    else:
+                        return
+        except RuntimeFault as error:
+            await self._show(source.name, error)
+
+    async def _show_piece_unless_duplicate(self, source: JobHost, piece: LogPiece) -> None:
+        """Show a piece of a log under the name of its worker's host, unless the same file is
+        already being read through another host.
+        """
+        file = (piece.role, piece.rank, piece.attempt, piece.stream)
+        if self._source_by_file.setdefault(file, source) is source:
+            host_name = self._job.find_host_of(piece.role, piece.rank, piece.attempt)
+            await self._show(host_name or source.name, piece)

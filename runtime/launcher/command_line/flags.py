@@ -1,0 +1,434 @@
+"""Declares the launcher's flags: how each is spelled, what its value may be, and what it does.
+
+The names are torchrun's first, then DeepSpeed's and mpirun's, then our own. `options.py` derives
+the parser, the environment variables, the suggestions for typos and the help from this one table.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from runtime.base.checks import parse_memory_limit, parse_seconds, parse_size
+from runtime.launcher.command_line.flag_values import (
+    MAX_PORT,
+    PREFIX_FIELDS,
+    make_choice_parser,
+    make_int_parser,
+    parse_count,
+    parse_endpoint,
+    parse_env_assignment,
+    parse_interfaces,
+    parse_job_id,
+    parse_local_ranks,
+    parse_log_prefix,
+    parse_module_names,
+    parse_nnodes,
+    parse_nproc,
+    parse_path,
+    parse_port_range,
+    parse_positive_int,
+    parse_rdzv_conf,
+    parse_shell_words,
+    parse_start_method,
+    parse_text,
+    parse_torchrun_log_prefix,
+)
+from runtime.launcher.command_line.overrides import Override
+from runtime.plan.hang_policy import HANG_ACTIONS
+
+_MASK_BIT_BY_STREAM = {"stdout": 1, "stderr": 2}
+
+
+class StreamSelection(NamedTuple):
+    """The value of `--redirects` or `--tee`: a bit mask of output streams for each local rank.
+
+    As in torchrun, 0 is no stream, 1 is stdout, 2 is stderr and 3 is both.
+    """
+
+    default: int = 0
+    by_local_rank: Mapping[int, int] = {}
+
+    @classmethod
+    def parse(cls, text: str) -> StreamSelection:
+        """Parse one mask for all workers, or `LOCAL_RANK:MASK` pairs. Raise `ValueError`."""
+        masks = ("0", "1", "2", "3")
+        if text in masks:
+            return cls(int(text))
+        by_local_rank: dict[int, int] = {}
+        for pair in text.split(","):
+            rank, _, mask = pair.partition(":")
+            if not rank.isdecimal() or mask not in masks:
+                raise ValueError(
+                    "must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…"
+                )
+            by_local_rank[int(rank)] = int(mask)
+        return cls(0, by_local_rank)
+
+    def get_mask(self, local_rank: int) -> int:
+        """Return the bit mask of the streams that are selected for one worker."""
+        return self.by_local_rank.get(local_rank, self.default)
+
+
+def select_console_streams(
+    local_rank: int,
+    redirects: StreamSelection | None,
+    tee: StreamSelection | None,
+    shown_ranks: frozenset[int] | None,
+) -> frozenset[str]:
+    """Return the names of the streams that a worker shows on the console, by torchrun's rules.
+
+    A redirected stream goes only to its file, unless `tee` selects it too. If `shown_ranks` is
+    given, other local ranks show nothing.
+    """
+    if shown_ranks is not None and local_rank not in shown_ranks:
+        return frozenset()
+    hidden_mask = 0
+    if redirects is not None:
+        hidden_mask = redirects.get_mask(local_rank)
+    if tee is not None:
+        hidden_mask &= ~tee.get_mask(local_rank)
+    return frozenset(name for name, bit in _MASK_BIT_BY_STREAM.items() if not hidden_mask & bit)
+
+
+class Flag(NamedTuple):
+    """One flag of the command line."""
+
+    names: str
+    """All spellings of the flag, separated by spaces."""
+    help: str
+    metavar: str = ""
+    convert: Callable[[str], Any] | None = None
+    """The parser of the flag's value. A flag without one is a switch, which takes no value."""
+    dest: str = ""
+    """The field of `LaunchOptions` to set, if it is not named after the flag."""
+    switch_value: Any = True
+    """The value that a switch gives to its field."""
+    many: bool = False
+    """Repeating the flag adds to its value. For other flags, the last use wins."""
+
+    @property
+    def spellings(self) -> list[str]:
+        """Return all spellings of the flag."""
+        return self.names.split()
+
+    @property
+    def long_spellings(self) -> list[str]:
+        """Return the spellings that begin with two dashes."""
+        return [name for name in self.spellings if name.startswith("--")]
+
+    @property
+    def field(self) -> str:
+        """Return the name of the option that the flag sets."""
+        return self.dest or self.long_spellings[0].removeprefix("--").replace("-", "_")
+
+
+FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
+    "What runs": (
+        Flag("-m --module", "the program is a module, as with python -m"),
+        Flag("--entry", "a function or a class", "PKG.MOD:OBJ", parse_text, dest="entry_text"),
+        Flag("--job", "a job of several roles", "FILE", parse_path, dest="job_file"),
+        Flag(
+            "--set",
+            "change a value of the job file, such as config.lr=1e-5; +KEY adds one; repeatable",
+            "KEY=VALUE",
+            Override.parse,
+            dest="overrides",
+            many=True,
+        ),
+        Flag("--no-python", "the program is an executable, not a Python script"),
+        Flag("--run-path", "as torchrun's: the program is a script, despite -m or --no-python"),
+        Flag("--as-torchrun", "read the line as torchrun does, and start only this node"),
+        Flag(
+            "--as-deepspeed",
+            "as deepspeed: use all GPUs, pass --local_rank, set its variables",
+        ),
+        Flag("--as-ray", "the program is written for Ray: run it once, with our `ray`"),
+        Flag("--python", "the interpreter of the workers (this one)", "PATH", parse_path),
+        Flag("--workdir", "the directory that workers start in (this one)", "DIR", parse_path),
+    ),
+    "How many": (
+        Flag(
+            "--nproc-per-node --num-gpus",
+            "workers on a host (its slots, else 1)",
+            "N|gpu|cpu|auto",
+            parse_nproc,
+        ),
+        Flag("--nnodes --num-nodes", "hosts, or the fewest and most", "N|MIN:MAX", parse_nnodes),
+        Flag(
+            "-n -np --np",
+            "workers in all, instead of --nproc-per-node",
+            "N",
+            parse_positive_int,
+            dest="total",
+        ),
+        Flag("--role", "name of the role (default)", "NAME", parse_text),
+        Flag("--standalone", "one host, with a rendezvous of its own"),
+        Flag("--node-rank", "this node's place, when each is started by hand", "N", parse_count),
+    ),
+    "Where": (
+        Flag("--hosts", "hosts with their slots; gpu[01-04]:8 is four", "H1:8,H2:8", parse_text),
+        Flag("-H --hostfile", "one host a line: host slots=8, host:8", "FILE", parse_path),
+        Flag("-i --include", "only these hosts, or these slots of them", "H1@H2:0,2", parse_text),
+        Flag("-e --exclude", "leave out these hosts or slots", "H1@H2:0,2", parse_text),
+        Flag(
+            "--launcher",
+            "local: only this machine; ssh: each by ssh; "
+            "slurm: by srun, and where there is no allocation submit",
+            "local|ssh|slurm",
+            make_choice_parser("local", "ssh", "slurm"),
+        ),
+        Flag(
+            "--iface --local-addr",
+            "interfaces, networks or addresses that hosts talk by (found by trying)",
+            "NAME|CIDR|ADDR,…",
+            parse_interfaces,
+            dest="iface",
+        ),
+        Flag(
+            "--witness",
+            "a third host, without workers, so that a job of two outlives the first",
+            "HOST",
+            parse_text,
+        ),
+        Flag("--spares", "keep the last N hosts free, to replace lost ones", "N", parse_count),
+        Flag(
+            "--join-timeout",
+            "let hosts join, and wait so long for one that is needed (by hand: 600)",
+            "SECONDS",
+            parse_seconds,
+        ),
+        Flag(
+            "--connect-timeout",
+            "how long each host has to answer at the start (30)",
+            "SECONDS",
+            parse_seconds,
+        ),
+        Flag("--sync", "copy this directory's changed files to the hosts first", "DIR", parse_path),
+        Flag("--ssh-port", "port of ssh on the hosts", "PORT", make_int_parser(1, MAX_PORT)),
+        Flag("--ssh-config", "ssh's configuration file, instead of the user's", "FILE", parse_path),
+        Flag(
+            "--ssh-args",
+            "more options of ssh: --ssh-args='-i KEY -J GATE'",
+            "WORDS",
+            parse_shell_words,
+        ),
+        Flag(
+            "--slurm-args",
+            "more options of sbatch: --slurm-args='-p gpu -t 4:00:00'",
+            "WORDS",
+            parse_shell_words,
+        ),
+    ),
+    "Rendezvous": (
+        Flag("--rdzv-id --job-id", "id of the job (a new one)", "ID", parse_job_id, dest="job_id"),
+        Flag("--master-addr", "address that rank 0 of a role listens on", "ADDR", parse_text),
+        Flag("--master-port", "port of rank 0 (a free one)", "PORT", make_int_parser(0, MAX_PORT)),
+        Flag("--port-range", "free ports are looked for here", "LOW:HIGH", parse_port_range),
+        Flag(
+            "--rdzv-backend",
+            "as torchrun's; with c10d, --node-rank is ignored",
+            "NAME",
+            make_choice_parser("c10d", "static", "etcd", "etcd-v2"),
+        ),
+        Flag(
+            "--rdzv-endpoint",
+            "where nodes that are started by hand meet (port 29400)",
+            "HOST:PORT",
+            parse_endpoint,
+        ),
+        Flag(
+            "--rdzv-conf",
+            "as torchrun's: join_timeout, last_call_timeout, is_host",
+            "K=V,…",
+            parse_rdzv_conf,
+        ),
+    ),
+    "Environment of the workers": (
+        Flag(
+            "-x --env",
+            "set a variable, or pass this shell's on; repeatable",
+            "NAME[=VALUE]",
+            parse_env_assignment,
+            many=True,
+        ),
+        Flag(
+            "--env-file",
+            "variables from a file of NAME=VALUE lines; repeatable",
+            "FILE",
+            parse_path,
+            dest="env_files",
+            many=True,
+        ),
+        Flag(
+            "--config-file",
+            "accelerate's config, with its sizes; accelerate's options may stand beside it",
+            "FILE",
+            parse_path,
+            dest="accelerate_config",
+        ),
+        Flag("--virtual-local-rank", "each worker sees only its own GPU, and has LOCAL_RANK=0"),
+        Flag(
+            "--numa-binding",
+            "bind each worker to the cores near its GPU: node, socket, exclusive or core-complex",
+            "MODE",
+            make_choice_parser("node", "socket", "exclusive", "core-complex"),
+        ),
+        Flag(
+            "--no-local-rank --use-env",
+            "the script needs no --local_rank: do not warn, and with --as-deepspeed pass none",
+            dest="expects_local_rank",
+            switch_value=False,
+        ),
+        Flag("--init-process-group", "set up torch.distributed before a script runs"),
+        Flag(
+            "--preload",
+            "modules imported once, before workers are forked; `none` turns it off; repeatable",
+            "MODULE,…",
+            parse_module_names,
+            many=True,
+        ),
+        Flag(
+            "--start-method",
+            "how workers start (fork)",
+            "fork|spawn",
+            parse_start_method,
+        ),
+        Flag(
+            "--memory-limit",
+            "kill a worker that uses more of the host's memory than this, such as 8GB",
+            "SIZE",
+            parse_memory_limit,
+        ),
+    ),
+    "Between processes": (
+        Flag(
+            "--transport",
+            "calls within a host: by the quickest way (auto), or all by ZeroMQ",
+            "auto|zmq",
+            make_choice_parser("auto", "zmq"),
+        ),
+        Flag(
+            "--arena",
+            "memory for large arguments and results within a host (a quarter); 0: none",
+            "8GiB|512MiB|…",
+            parse_size,
+        ),
+    ),
+    "Output": (
+        Flag("--log-dir", "where the log files go", "DIR", parse_path),
+        Flag(
+            "-r --redirects", "streams that go to files only", "0-3|RANK:N,…", StreamSelection.parse
+        ),
+        Flag(
+            "-t --tee",
+            "streams that go to files and the console",
+            "0-3|RANK:N,…",
+            StreamSelection.parse,
+        ),
+        Flag(
+            "--local-ranks-filter",
+            "only these local ranks on the console",
+            "0,1",
+            parse_local_ranks,
+        ),
+        Flag("--tag-output", "a prefix before each line on the console (default)"),
+        Flag(
+            "--no-tag-output", "print lines without a prefix", dest="tag_output", switch_value=False
+        ),
+        Flag("--timestamp --timestamp-output", "the time in the prefix", dest="timestamp"),
+        Flag("--log-prefix", f"another prefix, of {PREFIX_FIELDS}", "TEMPLATE", parse_log_prefix),
+        Flag(
+            "--log-line-prefix-template",
+            "the same, with torchrun's ${role_name} and ${hostname}",
+            "TEMPLATE",
+            parse_torchrun_log_prefix,
+            dest="log_prefix",
+        ),
+        Flag(
+            "-v --verbose",
+            "say more of what the launcher does",
+            dest="verbosity",
+            switch_value=1,
+            many=True,
+        ),
+        Flag("-q --quiet", "say less", dest="verbosity", switch_value=-1, many=True),
+    ),
+    "Failures and the end": (
+        Flag(
+            "--max-restarts",
+            "how often all workers start anew when one fails (0)",
+            "N",
+            parse_count,
+        ),
+        Flag(
+            "--monitor-interval",
+            "accepted as in torchrun, and ignored: exits are seen at once",
+            "SECONDS",
+            parse_seconds,
+        ),
+        Flag(
+            "--shutdown-timeout",
+            "grace between the request to stop and the kill (10)",
+            "SECONDS",
+            parse_seconds,
+        ),
+        Flag(
+            "--timeout", "end the job after so long, with exit code 124", "SECONDS", parse_seconds
+        ),
+        Flag(
+            "--hang-timeout",
+            "a role hangs when it makes no progress for so long; 0: never (learned, at least 60)",
+            "SECONDS",
+            parse_seconds,
+        ),
+        Flag(
+            "--on-hang",
+            "say who is waited for (report); with --hang-timeout, also restart that worker, "
+            "or end the job with exit code 124",
+            "|".join(HANG_ACTIONS),
+            make_choice_parser(*HANG_ACTIONS),
+        ),
+        Flag(
+            "--drain-timeout",
+            "time to save after SIGTERM or SIGUSR1, and to finish writing at the job's end (60)",
+            "SECONDS",
+            parse_seconds,
+        ),
+    ),
+    "The launcher itself": (
+        Flag("--name", "the job's name in other commands (the program's)", "NAME", parse_text),
+        Flag(
+            "--stdin",
+            "the worker that reads the launcher's input (rank 0)",
+            "ROLE-RANK|none",
+            parse_text,
+        ),
+        Flag(
+            "--config",
+            "settings (./runtime.toml, if there)",
+            "FILE",
+            parse_path,
+            dest="config_file",
+        ),
+        Flag("--detach", "leave the job running when the launcher has started it"),
+        Flag("--dashboard", "serve a web page about the job on this machine, while it runs"),
+        Flag("--dry-run", "print the plan and start nothing"),
+        Flag("--json", "with --dry-run, print the plan as JSON"),
+        Flag("-h --help", "show examples and the common options", switch_value="short"),
+        Flag("--help-all", "show all options", dest="help", switch_value="full"),
+    ),
+}
+FLAGS = tuple(itertools.chain.from_iterable(FLAGS_BY_SECTION.values()))
+
+
+def _index_flags_by_spelling() -> dict[str, Flag]:
+    flags_by_name: dict[str, Flag] = {}
+    for flag in FLAGS:
+        flags_by_name |= dict.fromkeys(flag.spellings, flag)
+    return flags_by_name
+
+
+FLAGS_BY_NAME = _index_flags_by_spelling()
+"""Each flag under every one of its spellings."""

@@ -1,0 +1,292 @@
+"""Runs a `Launcher` in a terminal: shows its events and its outcome, and handles signals.
+
+The first signal asks the job to stop, the second kills it, and the third does not wait for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+
+from runtime.base.concurrency import aio
+from runtime.base.logs import configure_logging
+from runtime.base.text.phrases import format_count, format_duration
+from runtime.errors import RuntimeFault, join_names
+from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.display.cause_first import CauseFirstQueue
+from runtime.launcher.display.console import Console
+from runtime.launcher.display.tracebacks import TracebackFolder
+from runtime.launcher.run import Launcher
+from runtime.launcher.session import LaunchEvent
+from runtime.launcher.step_key import Dismissed
+from runtime.processes import spawn
+from runtime.processes.stdio.ptys import TerminalSize, can_redraw, measure_terminal
+from runtime.status import report
+from runtime.status.records import JobRecord
+
+_STOP_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    *spawn.WARNING_SIGNALS,
+)
+_REMAINING_WORKERS_INTERVAL_S = 2.0
+"""While the job stops, the workers that still run are listed at most this often."""
+_ERASE_BARS_S = 0.1
+"""The time that the console's thread gets to erase the bars before Ctrl-Z stops the process."""
+_CTRL_C_EXIT_CODE = 128 + signal.SIGINT
+_LONG_JOB_S = 600.0
+"""The last screen of a longer job says where its time went."""
+_TIMES_TIMEOUT_S = 5.0
+_DEFAULT_WIDTH = 100
+_MAX_WIDTH = 120
+
+
+def add_terminal_to_options(options: LaunchOptions) -> LaunchOptions:
+    """Return `options` with what the workers must know about this process's terminal."""
+    fds = {"stdout": 1, "stderr": 2}
+    return replace(
+        options,
+        colour=os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ,
+        terminal_streams=frozenset(name for name, fd in fds.items() if can_redraw(fd)),
+        terminal_size=_measure_own_terminal(),
+    )
+
+
+async def run_in_terminal(
+    launcher: Launcher, on_begun: Callable[[JobRecord], str] | None = None
+) -> int:
+    """Run the job, write all its output, and return its exit code. Call it on the main thread.
+
+    `on_begun` is called once, when the job has begun. It returns a message for the user.
+    If Ctrl-C has stopped the job, raise `KeyboardInterrupt` instead of returning.
+    """
+    terminal = _Terminal(launcher, on_begun)
+    code = await terminal.run()
+    if terminal.has_seen_ctrl_c and code == _CTRL_C_EXIT_CODE:
+        raise KeyboardInterrupt
+    return code
+
+
+class _Terminal:
+    """The console output and the signal handlers of one launch."""
+
+    def __init__(self, launcher: Launcher, on_begun: Callable[[JobRecord], str] | None) -> None:
+        self._launcher = launcher
+        self._on_begun = on_begun
+        self._console = Console()
+        self._events = CauseFirstQueue(self._show_event)
+        self._tracebacks = TracebackFolder(self._events.put)
+        self._running_workers: set[str] = set()
+        self._signal_count = 0
+        self._has_scheduler_warning = False
+        self._signal_received = asyncio.Event()
+        self.has_seen_ctrl_c = False
+
+    async def run(self) -> int:
+        """Run the job, show how it ended, and return its exit code."""
+        loop = asyncio.get_running_loop()
+        configure_logging(self._launcher.config.log, lambda line: self._print(f"runtime: {line}"))
+        started_at = loop.time()
+        self._install_signal_handlers(loop)
+        try:
+            async with aio.background(self._report_remaining_workers(), "remaining workers"):
+                outcome = await self._launcher.run(self._handle_event)
+            self._show_held_events()
+            if outcome is None:
+                self._console.write("stdout", f"{self._launcher.job.job_id}\n".encode())
+                self._print_unless_quiet(_describe_detached_job(self._launcher.job))
+                return 0
+            if not self._launcher.shows_outcome:
+                return outcome.code
+            duration_s = loop.time() - started_at
+            if duration_s > _LONG_JOB_S and self._launcher.knows_whole_job:
+                await self._show_times()
+            duration = format_duration(duration_s)
+            self._print(report.format_failure_box(outcome, _measure_failure_box_width(), duration))
+            if not outcome.code:
+                self._print_unless_quiet(_describe_finished_job(outcome, duration))
+            return outcome.code
+        except Dismissed as dismissal:
+            await self._handle_event(LaunchEvent("message", str(dismissal)))
+            return 0
+        finally:
+            self._show_held_events()
+            # The job is over, so a signal now only ends the wait for a slow reader.
+            for number in _STOP_SIGNALS:
+                loop.add_signal_handler(number, self._signal_received.set)
+            await self._console.close(hurry=self._signal_received)
+
+    async def _show_times(self) -> None:
+        """Print where each role's time has gone, unless the hosts take long to tell."""
+        from runtime.launcher.admin.history_client import (
+            fetch_times,  # Short jobs do not need these.
+        )
+        from runtime.status.history.why_screen import format_times
+
+        if self._launcher.options.verbosity < 0 or self._signal_count > 1:
+            return
+        job = self._launcher.job
+        try:
+            async with asyncio.timeout(_TIMES_TIMEOUT_S):
+                lines = format_times(await fetch_times(job))
+        except (TimeoutError, RuntimeFault):
+            lines = [f"`{report.get_own_command()} why {job.job_id}` says where the time went"]
+        if lines:
+            self._print("runtime: " + "\n".join(lines) + "\n")
+
+    def _install_signal_handlers(self, loop: asyncio.AbstractEventLoop) -> None:
+        is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+        for number in _STOP_SIGNALS:
+            if number != signal.SIGHUP or not is_under_nohup:
+                loop.add_signal_handler(number, self._handle_stop_signal, number)
+        loop.add_signal_handler(signal.SIGTSTP, self._handle_ctrl_z)
+        if self._launcher.options.terminal_streams:
+            loop.add_signal_handler(signal.SIGWINCH, self._handle_resize)
+
+    async def _handle_event(self, event: LaunchEvent) -> None:
+        """Have an event shown, and wait if it has filled the console with output."""
+        self._tracebacks.put(event)
+        if event.data:
+            await self._console.drain()
+
+    def _show_held_events(self) -> None:
+        self._tracebacks.flush()
+        self._events.flush()
+
+    def _show_event(self, event: LaunchEvent) -> None:
+        """Print an event's output or text, and keep track of the workers that run."""
+        if event.data:
+            self._console.write("stdout" if event.kind == "stdout" else "stderr", event.data)
+        elif event.open_rows is not None:
+            self._console.show_open_rows(event.open_rows)
+        elif event.kind == "started":
+            self._running_workers.add(event.name)
+        elif event.kind == "exited":
+            self._running_workers.discard(event.name)
+        elif event.kind == "message":
+            self._print(f"runtime: {event.text}\n")
+        elif event.kind == "verdict":
+            self._print(event.text)
+        elif event.text and not event.is_repeat:
+            self._print_unless_quiet(f"runtime: {event.text}\n")
+
+        # A host that joins a job hears only that its workers have started.
+        if event.kind in ("begun", "started") and self._on_begun is not None:
+            self._print(f"runtime: {self._on_begun(self._launcher.job)}\n")
+            self._on_begun = None
+
+    def _handle_stop_signal(self, number: signal.Signals) -> None:
+        """Stop the job, more forcefully with each signal."""
+        self._show_held_events()
+        is_ctrl_c = number is signal.SIGINT
+        self.has_seen_ctrl_c |= is_ctrl_c
+        if self._has_scheduler_warning and not is_ctrl_c:
+            return  # A scheduler may signal several times. The workers keep their time to save.
+        is_from_slurm = number == signal.SIGTERM and "SLURM_JOB_ID" in os.environ
+        if is_from_slurm or number in spawn.WARNING_SIGNALS:
+            self._has_scheduler_warning = True
+        self._signal_count += 1
+        self._signal_received.set()
+
+        name = "Ctrl-C" if is_ctrl_c else number.name
+        reason = f"stopped by {name}"
+        if number is signal.SIGHUP:
+            reason = "stopped: the terminal was closed"
+        grace_s = self._launcher.options.notice
+        if is_ctrl_c or number is signal.SIGHUP:
+            grace_s = self._launcher.options.shutdown_timeout
+        self._launcher.stop(reason, 128 + number, force=self._signal_count > 1, grace_s=grace_s)
+
+        if self._signal_count == 1:
+            subject = "the job" if self._launcher.is_first else "this host's workers"
+            how_to_kill = "Ctrl-C" if self._has_scheduler_warning else "again"
+            self._print(
+                f"runtime: {name}: stopping {subject}, for at most {grace_s:g} s "
+                f"({how_to_kill}: kill it now)\n"
+            )
+        elif self._signal_count == 2:
+            self._print("runtime: killing the job\n")
+        else:
+            self._launcher.abandon()
+
+    def _handle_resize(self) -> None:
+        self._launcher.resize(_measure_own_terminal())
+        self._console.redraw_bars()
+
+    def _handle_ctrl_z(self) -> None:
+        """Suspend this process, but first clear the place where the shell will write."""
+        if not self._launcher.options.terminal_streams:
+            self._suspend()
+            return
+        self._console.set_bars_hidden(True)
+        asyncio.get_running_loop().call_later(_ERASE_BARS_S, self._suspend)
+
+    def _suspend(self) -> None:
+        """Stop this process until the shell continues it, and let the job go on."""
+        self._launcher.suspend()
+        os.kill(os.getpid(), signal.SIGSTOP)
+        self._launcher.resume()
+        self._console.set_bars_hidden(False)
+        if self._launcher.options.terminal_streams:
+            self._handle_resize()  # Meanwhile only the shell was told of a new size.
+
+    async def _report_remaining_workers(self) -> None:
+        """List the workers that still run after a signal, whenever that list has changed."""
+        await self._signal_received.wait()
+        last_reported: list[str] = []
+        while True:
+            await asyncio.sleep(_REMAINING_WORKERS_INTERVAL_S)
+            remaining = sorted(self._running_workers)
+            if remaining and remaining != last_reported:
+                last_reported = remaining
+                self._print(f"runtime: {report.describe_waiting(remaining)}\n")
+
+    def _print_unless_quiet(self, text: str) -> None:
+        if self._launcher.options.verbosity >= 0:
+            self._print(text)
+
+    def _print(self, text: str) -> None:
+        """Write a message of the launcher itself. These go to standard error."""
+        self._console.write("stderr", text.encode(errors="backslashreplace"))
+
+
+def _describe_finished_job(outcome: report.Outcome, duration: str) -> str:
+    text = f"runtime: job {outcome.job_id} ({outcome.job_name}) finished in {duration}"
+    if outcome.restarts:
+        text += f", {format_count(outcome.restarts, 'restart')}"
+    return text + "\n"
+
+
+def _describe_detached_job(job: JobRecord) -> str:
+    """Describe where a detached job runs, and how to watch and stop it."""
+    command = report.get_own_command()
+    log_location = job.log_dir
+    if len(job.hosts) > 1:
+        log_location += " on each host"
+    lines = [
+        f"runtime: job {job.job_id} runs on {join_names(job.host_names)} by itself",
+        f"  logs    {log_location}",
+        f"  see it  {command} status {job.job_id}",
+        f"          {command} logs -f {job.job_id}",
+        f"  end it  {command} stop {job.job_id}",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _measure_own_terminal() -> TerminalSize:
+    return measure_terminal(2 if can_redraw(2) else 1)
+
+
+def _measure_failure_box_width() -> int:
+    """Return the number of columns that the failure box may use."""
+    try:
+        columns = os.get_terminal_size(sys.stderr.fileno()).columns
+    except (OSError, ValueError):
+        return _DEFAULT_WIDTH
+    return min(columns or _DEFAULT_WIDTH, _MAX_WIDTH)

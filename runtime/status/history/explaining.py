@@ -1,0 +1,143 @@
+"""Make the verdict on a job that has ended, from its outcome and its events (`event_log.py`)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from runtime.base.messages import decode
+from runtime.base.user_program.user_code import is_user_file
+from runtime.control.failures import HOST_LOST, Death
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
+from runtime.diagnosis.worker_state import StackFrame
+from runtime.errors import WireError
+from runtime.status.history.event_log import JobEvent
+from runtime.status.records import EndedJob, MissingJob
+from runtime.status.report import Outcome, describe_cause
+
+_STALL_VERDICTS = ("busy", "stall", "hang", *DEADLOCK_KINDS)
+_RAISER_PATTERN = r"(?:\(raised in|\(\) failed in) (\S+)(?:\)\n\nRemote traceback:| on \S+ \(pid)"
+"""How `RemoteError` and Ray's `RayTaskError` name the raiser, before they give its traceback."""
+_FRAME_PATTERN = r'File "(.+)", line (\d+), in (.+)(?:\n    (.+))?'
+
+
+def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
+    """Return the verdict on a job that has ended or is lost. `events` may be incomplete."""
+    if isinstance(end, MissingJob):
+        outcome = Outcome(HOST_LOST, "is lost", detail=end.reason)
+    else:
+        outcome = end.outcome
+    if not outcome.code:
+        return Verdict("none", summary=outcome.summary)
+
+    stall = _find_last_stall(events)
+    if outcome.failures:
+        return _explain_failure(outcome, stall)
+    if stall is not None:
+        note = f"the job has ended in this state: {outcome.summary} (exit code {outcome.code})"
+        return replace(stall, notes=[note, *stall.notes])
+
+    notes = [outcome.detail] if outcome.detail else []
+    return Verdict(
+        "none" if outcome.was_stopped else "failed", summary=outcome.summary, notes=notes
+    )
+
+
+def _find_last_stall(events: Sequence[JobEvent]) -> Verdict | None:
+    """Return the last verdict that the job stands still, unless it has got over that since."""
+    stall = None
+    for event in events:
+        if event.kind == "verdict" and event.verdict is not None:
+            stall = event.verdict if event.verdict.verdict in _STALL_VERDICTS else None
+        elif stall is not None and _ends_stall(event, stall):
+            stall = None
+    return stall
+
+
+def _ends_stall(event: JobEvent, stall: Verdict) -> bool:
+    """Return whether the job moves again, or whoever has held it up has a new process."""
+    if event.kind == "moving again":
+        return True
+    if event.kind != "start":
+        return False
+    culprits = [culprit.worker for culprit in stall.culprits]
+    if culprits:
+        return event.worker in culprits
+    return event.role in stall.roles
+
+
+def _explain_failure(outcome: Outcome, stall: Verdict | None) -> Verdict:
+    """Blame the first failure. If the job stood still when that happened, add what was seen."""
+    first = outcome.failures[0]
+    culprit = _blame_failure(first)
+    verdict = Verdict("failed", [culprit], summary=outcome.summary, roles=[first.role])
+    if raiser := _find_remote_raiser(first):
+        verdict.culprits.insert(0, raiser)
+    if outcome.detail:
+        verdict.notes.append(outcome.detail)
+    if stall is None:
+        return verdict
+
+    for seen in stall.culprits:
+        if seen.worker == first.name and not first.error:
+            # It has left no traceback, so only the look at it knows where it was.
+            detail = f"until then {', '.join(filter(None, (seen.state, seen.detail)))}"
+            if first.hung_at is None:
+                detail = f"{culprit.detail}; {detail}"
+            verdict.culprits = [replace(seen, state=culprit.state, detail=detail)]
+    verdict.waits = stall.waits
+    verdict.seconds = stall.seconds
+    return verdict
+
+
+def _blame_failure(failure: Death) -> Culprit:
+    """Return a worker that has failed as a culprit, with its line if the failure tells that."""
+    culprit = Culprit(failure.name, failure.host, failure.pid or None, _name_end_state(failure))
+    if failure.hung_at is not None:
+        culprit.detail = failure.evidence
+        file, _, line = failure.hung_at.rpartition(":")
+        if line.isdecimal():
+            culprit.file = file
+            culprit.line = int(line)
+        return culprit
+
+    cause = describe_cause(failure) if failure.exception else failure.cause
+    culprit.detail = "; ".join(filter(None, (cause, failure.evidence)))
+    frames = (failure.error or failure.exit_trace).get("frames", ())
+    with suppress(WireError):
+        culprit.set_frames(decode(frames, tuple[StackFrame, ...]))
+    return culprit
+
+
+def _find_remote_raiser(failure: Death) -> Culprit | None:
+    """Return the worker in which a `RemoteError` began, if one has ended the failed worker."""
+    # An error that has passed through several workers has a part for each, and the last is the
+    # first raiser's.
+    *earlier_parts, last_part = re.split(_RAISER_PATTERN, failure.error.get("message", ""))
+    # An error that the first one has led to may have been raised in another worker.
+    remote_traceback, *_ = re.split(r"\n\n(?:During handling|The above exception)", last_part)
+    frames = tuple(
+        StackFrame(file, int(line), function, code, is_user=True)
+        for file, line, function, code in re.findall(_FRAME_PATTERN, remote_traceback)
+        if is_user_file(file)
+    )
+    if not earlier_parts or not frames:
+        return None
+    raiser = Culprit(earlier_parts[-1], "", None, "raised the error")
+    raiser.set_frames(frames[::-1])
+    return raiser
+
+
+def _name_end_state(failure: Death) -> str:
+    if failure.hung_at is not None:
+        return "hung"
+    if failure.lost:
+        return "lost"
+    if failure.exception:
+        return "crashed"
+    if not failure.pid:
+        return "not started"
+    return "killed" if failure.signal else "exited"

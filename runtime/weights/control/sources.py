@@ -1,0 +1,105 @@
+"""Choose from where a replica fetches the newest publication: the senders, or a twin."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cached_property
+from typing import NamedTuple
+
+from runtime.weights.control.messages import WeightSource
+from runtime.weights.control.publications import Publication
+from runtime.weights.control.records import AttemptRecord, Need, ReplicaRecord, Weights
+
+MAX_GROUPS_AT_SENDERS = 8
+"""How many side groups may pull from the senders before further replicas are sent elsewhere."""
+MAX_PULLS_PER_TWIN = 2
+"""How many replicas may pull from one twin at a time."""
+
+
+class SourceChoice(NamedTuple):
+    """The sources of one attempt. The fields are those of an `AttemptRecord`."""
+
+    sources: tuple[WeightSource, ...]
+    twin: str
+    group_count: int
+
+
+class SourceSupply:
+    """Who holds the publication `newest`, and how busy each of them is.
+
+    It serves one pass over the waiting replicas, and must be told of each attempt that starts.
+    """
+
+    def __init__(self, weights: Weights, newest: Publication) -> None:
+        self._weights = weights
+        self._newest = newest
+        self._groups_at_senders = 0
+        self._pulls_by_twin = Counter[str]()
+        self._fetching_by_layouts: dict[str, list[ReplicaRecord]] = {}
+        for name, attempt in weights.attempts.items():
+            self.add_attempt(weights.replicas[name], attempt)
+
+    def add_attempt(self, replica: ReplicaRecord, attempt: AttemptRecord) -> None:
+        """Count the load of a running attempt. One that has stalled takes nobody's place."""
+        if attempt.is_stalled:
+            return
+        if attempt.twin:
+            self._pulls_by_twin[attempt.twin] += 1
+        else:
+            self._groups_at_senders += attempt.group_count
+        if attempt.publication == self._newest.number:
+            self._fetching_by_layouts.setdefault(replica.layouts, []).append(replica)
+
+    def choose(self, replica: ReplicaRecord, need: Need) -> SourceChoice | None:
+        """Return the nearest sources that have room for a replica, or None if there are none."""
+        senders = self._newest.sources
+        if senders and all(host in need.hosts for host in self._newest.hosts):
+            return self._choose_senders(need)
+
+        twins = self._list_twins_with_room(replica)
+        neighbors = [twin for twin in twins if _is_on_hosts(twin, need.hosts)]
+        if neighbors:
+            return self._choose_twin(neighbors, need)
+        if senders and self._groups_at_senders < MAX_GROUPS_AT_SENDERS:
+            return self._choose_senders(need)
+        if twins:
+            return self._choose_twin(twins, need)
+        return None
+
+    def is_busy_for(self, replica: ReplicaRecord) -> bool:
+        """Return whether a replica that has got no sources will get some once they have room."""
+        return bool(self._newest.sources) or replica.layouts in self._holders_by_layouts
+
+    def list_fetching_twins(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
+        """Return the twins that are fetching the publication, and so may soon be sources."""
+        return self._fetching_by_layouts.get(replica.layouts, [])
+
+    @cached_property
+    def _holders_by_layouts(self) -> dict[str, list[ReplicaRecord]]:
+        """Return the replicas from which twins can fetch the publication."""
+        holders: dict[str, list[ReplicaRecord]] = {}
+        for replica in self._weights.replicas.values():
+            if replica.shared and replica.publication == self._newest.number:
+                holders.setdefault(replica.layouts, []).append(replica)
+        return holders
+
+    def _list_twins_with_room(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
+        twins = self._holders_by_layouts.get(replica.layouts, [])
+        # A twin gets no room during a pass, so the next replica need not look at a full one.
+        twins[:] = [twin for twin in twins if self._pulls_by_twin[twin.name] < MAX_PULLS_PER_TWIN]
+        return twins
+
+    def _choose_senders(self, need: Need) -> SourceChoice:
+        # A host needs a side group unless it has all the senders.
+        hosts_with_group = [host for host in set(need.hosts) if (host,) != self._newest.hosts]
+        return SourceChoice(self._newest.sources, twin="", group_count=len(hosts_with_group))
+
+    def _choose_twin(self, twins: list[ReplicaRecord], need: Need) -> SourceChoice:
+        least_busy = min(twins, key=lambda twin: self._pulls_by_twin[twin.name])
+        return SourceChoice(least_busy.shared, least_busy.name, group_count=len(set(need.hosts)))
+
+
+def _is_on_hosts(twin: ReplicaRecord, hosts: tuple[str, ...]) -> bool:
+    """Return whether each rank of a twin is on the host that `hosts` has at its place."""
+    places = zip(twin.shared, hosts, strict=True)
+    return all(source.participant.host == host for source, host in places)

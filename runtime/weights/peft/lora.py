@@ -1,0 +1,233 @@
+"""List the weights that a model of peft would have after `merge_and_unload()`, without changing it.
+
+Each rank keeps only its own boxes of the merged weights. Under FSDP2 the ranks gather the adapters,
+which are small, and never a weight of the base model.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Mapping
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from peft import PeftMixedModel, PeftModel
+from peft.tuners.lora import LoraLayer
+from peft.tuners.tuners_utils import BaseTunerLayer
+from peft.utils import ModulesToSaveWrapper
+
+from runtime.base.tensors.local_shards import find_local_shard, find_storage, is_sharded
+from runtime.base.tensors.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
+from runtime.errors import MisuseError
+from runtime.weights.modules import NamedWeights, list_submodules, list_weights
+from runtime.weights.shards import TensorShard
+
+logger = logging.getLogger(__name__)
+
+_ADVICE = "leave out merge_lora, and give a copy that peft has merged to publish(tensors=...)"
+
+_BOXES_PER_SAMPLE = 5
+"""Samples of all boxes would slow an update by 4 to 7 %. A block has 7 linear layers, or 4."""
+_VALUES_PER_SAMPLE = 512
+_LOST_SHARE_TO_WARN = 0.1
+_warned_models: WeakSet[torch.nn.Module] = WeakSet()
+
+
+def list_merged_weights(model: torch.nn.Module, dtype: torch.dtype | None) -> NamedWeights:
+    """List the base model's weights by their own names, with the active adapters added.
+
+    This is a collective if the adapters are sharded. Merged tensors are new ones in host memory,
+    and have all the bits that `dtype` can send.
+    """
+    listed = list_weights(model, writable=False)
+    submodules = list_submodules(model)
+    kept_children = {}
+    for prefix, module in submodules:
+        child = _find_kept_child(prefix, module)
+        if child is not None:
+            kept_children[prefix] = child
+    if not kept_children:
+        raise MisuseError("merge_lora=True, but the model has no adapter of peft: leave it out")
+
+    all_names = [*listed.values, *listed.unsent_buffers]
+    plain_names = {name: _find_plain_name(name, kept_children) for name in all_names}
+    merged = listed.rename({name: plain for name, plain in plain_names.items() if plain})
+
+    # Adapters of several parameters of one module are layers that wrap each other.
+    layers_by_weight: dict[str, list[Any]] = {}
+    for prefix, module in submodules:
+        if isinstance(module, LoraLayer):
+            layer_name = _find_plain_name(prefix, kept_children)
+            if layer_name is not None:
+                name = layer_name + getattr(module, "parameter_name", "weight")
+                layers_by_weight.setdefault(name, []).append(module)
+
+    # Tied weights stay tied if their adapters are tied too.
+    values_by_memories: dict[object, Any] = {}
+    rounding = _RoundingLoss()
+    for name, layers in layers_by_weight.items():
+        if name not in merged.values:
+            raise _build_refusal(name, f"is no weight of its {type(layers[0]).__name__}")
+        weight = merged.values[name]
+        tensors = [tensor for layer in layers for tensor in layer.parameters()]
+        memories = (
+            name if is_sharded(weight) else (id(weight), frozenset(map(find_storage, tensors)))
+        )
+        if memories not in values_by_memories:
+            values_by_memories[memories] = _add_adapters(name, weight, layers, dtype, rounding)
+        merged.values[name] = values_by_memories[memories]
+    rounding.warn_once(model)
+    return merged
+
+
+def _find_kept_child(prefix: str, module: Any) -> str | None:
+    """Return the path to the module that takes a wrapper's place, or None if this is no wrapper."""
+    if isinstance(module, PeftModel) and module.active_peft_config.is_prompt_learning:
+        raise MisuseError("merge_lora=True, but a learned prompt cannot be merged into weights")
+    if isinstance(module, PeftModel | PeftMixedModel):
+        return PEFT_PREFIX
+    if isinstance(module, LoraLayer):
+        return "base_layer."
+    if isinstance(module, ModulesToSaveWrapper):
+        trained = [name for name in module.active_adapters if name in module.modules_to_save]
+        if module.disable_adapters or not trained:
+            return "original_module."
+        return f"modules_to_save.{trained[0]}."
+    if isinstance(module, BaseTunerLayer):
+        kind = f"{type(module).__module__}.{type(module).__name__}"
+        raise _build_refusal(prefix.removesuffix("."), f"is a {kind}, and not LoRA")
+    return None
+
+
+def _find_plain_name(name: str, kept_children: Mapping[str, str]) -> str | None:
+    """Return a name as the base model has it, or None for one that only a wrapper has."""
+    # From the innermost module outwards, so that the prefixes in front of it stay as they are.
+    parts = name.removesuffix(".").split(".")
+    for count in reversed(range(len(parts))):
+        prefix = "".join(f"{part}." for part in parts[:count])
+        child = kept_children.get(prefix)
+        if child is not None:
+            if not name.startswith(prefix + child):
+                return None
+            name = prefix + name.removeprefix(prefix + child)
+    return name
+
+
+def _add_adapters(
+    name: str, weight: Any, layers: list[Any], dtype: torch.dtype | None, rounding: _RoundingLoss
+) -> Any:
+    """Return this rank's shards of `weight` plus what the adapters of `layers` add to it."""
+    if name_dtype(weight.dtype) not in PLAIN_FLOATS:
+        raise _build_refusal(name, "is quantized, as in QLoRA", "publish with adapter_only=True")
+    adapters = [(layer, adapter) for layer in layers for adapter in _list_adapters(name, layer)]
+    if not adapters:
+        return weight
+
+    shard = find_local_shard(weight, repr(name), "pass")
+    exact_dtype = torch.promote_types(weight.dtype, torch.float32)
+    totals = {box: view.to(exact_dtype, copy=True) for box, view in shard.list_views()}
+    for layer, adapter in adapters:
+        delta = _compute_delta(layer, adapter)
+        if delta.shape != weight.shape:
+            raise _build_refusal(name, "is packed or grouped, so its adapter has another shape")
+        for box, total in totals.items():
+            total += delta[box.slices()].to(total.device)
+
+    if not totals:
+        return weight  # This rank's shard is empty.
+    if not shard.fits_placements:
+        return weight  # The sender refuses this, as it does without an adapter.
+    for box, view in shard.list_views():
+        rounding.add_sample(view, totals[box], dtype or weight.dtype)
+    kept_dtype = torch.promote_types(weight.dtype, dtype or weight.dtype)
+    return [
+        TensorShard(total.to(kept_dtype).cpu(), box.offset, shard.shape)
+        for box, total in totals.items()
+    ]
+
+
+def _list_adapters(name: str, layer: Any) -> list[str]:
+    """List the adapters that a layer's forward adds to its weight as that is now."""
+    if layer.merged and layer.disable_adapters:
+        raise MisuseError(f"the adapter of {name!r} is merged and disabled: call unmerge_adapter()")
+    if layer.merged or layer.disable_adapters:
+        return []
+    adapters = [adapter for adapter in layer.active_adapters if adapter in layer.r]
+    for adapter in adapters:
+        if adapter in layer.lora_variant or layer.lora_bias.get(adapter):
+            raise _build_refusal(name, "has a variant of LoRA, such as use_dora or lora_bias")
+    if getattr(layer.get_base_layer(), "groups", 1) != 1:
+        raise _build_refusal(name, "belongs to a grouped convolution")
+    return adapters
+
+
+def _build_refusal(name: str, problem: str, advice: str = _ADVICE) -> MisuseError:
+    return MisuseError(f"cannot merge the adapters, since {name!r} {problem}: {advice}")
+
+
+def _compute_delta(layer: Any, adapter: str) -> torch.Tensor:
+    """Return the whole of what one adapter adds to its weight, by peft's own formula."""
+    gathered = {
+        f"layer.{key}": parameter.to(parameter.device_mesh.device_type).full_tensor()
+        for key, parameter in layer.named_parameters()
+        if is_sharded(parameter) and not key.startswith("base_layer.")
+    }
+    formula = _DeltaFormula(layer)
+    delta: torch.Tensor = torch.func.functional_call(formula, gathered, adapter, tie_weights=False)
+    return delta
+
+
+class _RoundingLoss:
+    """Estimates the share of the adapters that is lost when merged weights are sent in 16 bits.
+
+    It projects the change that receivers see onto the true one. So rounding that is as often up as
+    down, which a model without adapters has too, counts as no loss.
+    """
+
+    def __init__(self) -> None:
+        self._samples: dict[torch.dtype, list[torch.Tensor]] = {}
+        """By the dtype that is sent. Each has a row of base values, and one of merged values."""
+        self._box_numbers = itertools.count()
+
+    def add_sample(self, base: torch.Tensor, merged: torch.Tensor, sent_dtype: torch.dtype) -> None:
+        if sent_dtype.itemsize > 2 or next(self._box_numbers) % _BOXES_PER_SAMPLE:
+            return
+        # An odd step does not stay in the same few columns.
+        step = (base.numel() // _VALUES_PER_SAMPLE) | 1
+        rows = [base.flatten()[::step], merged.flatten()[::step]]
+        self._samples.setdefault(sent_dtype, []).append(torch.stack(rows).cpu())
+
+    def warn_once(self, model: torch.nn.Module) -> None:
+        if model in _warned_models:
+            return
+        for sent_dtype, samples in self._samples.items():
+            exact = torch.cat(samples, dim=1)
+            rounded = exact.to(sent_dtype).to(exact.dtype)
+            true_change = exact[1] - exact[0]
+            seen_change = rounded[1] - rounded[0]
+            # A new adapter adds nothing. That gives NaN here, and so no warning.
+            lost_share = 1 - seen_change.dot(true_change) / true_change.dot(true_change)
+            if lost_share > _LOST_SHARE_TO_WARN:
+                _warned_models.add(model)
+                logger.warning(
+                    "merge_lora=True: rounding to %s loses about %.0f %% of what the adapters add "
+                    "to the weights, so receivers stay closer to the base model than the trainer "
+                    "is. The loss shrinks as the adapters grow. To avoid it, publish with "
+                    "adapter_only=True, or send and receive float32",
+                    name_dtype(sent_dtype),
+                    100 * lost_share,
+                )
+                return
+
+
+class _DeltaFormula(torch.nn.Module):
+    """Lets `functional_call`, which only calls modules, run `get_delta_weight` of a layer."""
+
+    def __init__(self, layer: torch.nn.Module) -> None:
+        super().__init__()
+        self.layer: Any = layer
+
+    def forward(self, adapter: str) -> Any:
+        return self.layer.get_delta_weight(adapter)

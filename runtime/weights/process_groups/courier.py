@@ -1,0 +1,157 @@
+"""Run a sender's courier: the child process that owns its NCCL communicators.
+
+`courier_backend.py` says why it exists. Each side group has a connection to the sender, and two
+threads: one carries out the requests, and the other aborts NCCL when the connection is shut.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import select
+import signal
+import socket
+from contextlib import suppress
+
+import torch
+
+from runtime.base.concurrency.threads import start_daemon
+from runtime.processes.spawn import WARNING_SIGNALS
+from runtime.transport.staging import MemoryPin
+from runtime.weights.process_groups.courier_messages import (
+    Connect,
+    CourierAnswer,
+    CourierConnection,
+    GetStoreKey,
+    SendRound,
+    SetStoreKey,
+    UseMemory,
+    receive_descriptor,
+)
+from runtime.weights.process_groups.group_backend import TensorMessage, WaitingStore
+from runtime.weights.process_groups.nccl_backend import NcclBackend
+
+
+def main(lifeline_descriptor: int) -> None:
+    """Serve the connections that the sender hands over, until the sender has ended."""
+    # A sender that is asked to stop may still serve its last version.
+    for number in (signal.SIGINT, signal.SIGTERM, *WARNING_SIGNALS):
+        signal.signal(number, signal.SIG_IGN)
+    # The thread that has started this process blocks all signals, and that is inherited.
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+
+    lifeline = socket.socket(fileno=lifeline_descriptor)
+    with suppress(OSError):
+        while True:
+            end = socket.socket(fileno=receive_descriptor(lifeline))
+            start_daemon("runtime-courier-group", _CourierGroup(CourierConnection(end)).run)
+    # The other threads may be inside NCCL, where Python's own exit would crash or hang.
+    os._exit(0)
+
+
+def _find_gpu(uuid: str) -> torch.device:
+    for index in range(torch.cuda.device_count()):
+        if str(torch.cuda.get_device_properties(index).uuid) == uuid:
+            return torch.device("cuda", index)
+    raise RuntimeError("the sender's CUDA_VISIBLE_DEVICES no longer has its GPU")
+
+
+class _SendersStore(WaitingStore):
+    """The part of torch's `Store` that NCCL uses while it connects. The sender does the work."""
+
+    def __init__(self, connection: CourierConnection) -> None:
+        super().__init__()
+        self._connection = connection
+
+    def set(self, key: str, value: bytes) -> None:  # type: ignore[override]
+        self._connection.send(SetStoreKey(key, value))
+
+    def get(self, key: str) -> bytes:
+        self._connection.send(GetStoreKey(key))
+        answer = self._connection.receive()
+        assert isinstance(answer, SetStoreKey)
+        return answer.value
+
+
+class _CourierGroup:
+    """The sender's end of one side group."""
+
+    def __init__(self, connection: CourierConnection) -> None:
+        self._connection = connection
+        self._store = _SendersStore(connection)
+        self._backend: NcclBackend | None = None
+        self._device = torch.device("cuda")
+        self._pin = MemoryPin("side groups")
+        self._host_bytes = torch.empty(0, dtype=torch.uint8)
+        self._gpu_bytes = self._host_bytes
+
+    def run(self) -> None:
+        """Carry out the sender's requests until one fails, or the connection is shut."""
+        aborter = start_daemon("runtime-courier-abort", self._abort_when_shut)
+        try:
+            while True:
+                self._serve_next_request()
+        except Exception as error:  # noqa: BLE001 - the sender is told, and other groups go on
+            with suppress(OSError):
+                self._connection.send(CourierAnswer(failure=str(error) or repr(error)))
+
+        # The sender shuts the connection when it learns of a failure.
+        aborter.join()
+        if self._backend is not None:
+            self._backend.destroy()
+        self._pin.release()
+        self._connection.close()
+
+    def _serve_next_request(self) -> None:
+        match self._connection.receive():
+            case Connect() as request:
+                self._connect(request)
+                self._connection.send(CourierAnswer())
+            case UseMemory(size_bytes):
+                self._map_memory(size_bytes)
+            case SendRound() as request:
+                self._send_round(request)
+                self._connection.send(CourierAnswer())
+
+    def _connect(self, request: Connect) -> None:
+        self._device = _find_gpu(request.gpu)
+        torch.cuda.set_device(self._device)
+        self._backend = NcclBackend(
+            self._store, request.rank, request.size, request.timeout_s, self._device
+        )
+        self._backend.connect()
+
+    def _map_memory(self, size_bytes: int) -> None:
+        self._pin.release()
+        descriptor = receive_descriptor(self._connection.socket)
+        try:
+            memory = memoryview(mmap.mmap(descriptor, size_bytes))
+        finally:
+            os.close(descriptor)
+        self._pin = MemoryPin("side groups")
+        self._pin.try_once(memory, self._device)
+        self._host_bytes = torch.frombuffer(memory, dtype=torch.uint8)
+        self._gpu_bytes = torch.empty(size_bytes, dtype=torch.uint8, device=self._device)
+
+    def _send_round(self, request: SendRound) -> None:
+        assert self._backend is not None
+        total_bytes = sum(request.sizes)
+        gpu_bytes = self._gpu_bytes[:total_bytes]
+        gpu_bytes.copy_(self._host_bytes[:total_bytes])
+        copied = torch.cuda.current_stream(self._device).record_event()
+
+        parts = gpu_bytes.split_with_sizes(request.sizes)
+        messages = [
+            TensorMessage(rank, part, is_send=True)
+            for rank, part in zip(request.ranks, parts, strict=True)
+        ]
+        for posted in self._backend.post(messages, copied):
+            self._backend.wait(posted)
+
+    def _abort_when_shut(self) -> None:
+        poller = select.poll()
+        poller.register(self._connection.socket, select.POLLRDHUP)
+        poller.poll()
+        if self._backend is not None:
+            with suppress(RuntimeError):
+                self._backend.abort()

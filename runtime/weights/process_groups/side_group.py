@@ -1,0 +1,401 @@
+"""Move tensors in a process group beside the default one, which a member's death cannot hang.
+
+gloo and NCCL may wait for a dead peer until their time limit, and nothing interrupts them. So the
+caller never enters them, and a group has three threads:
+
+- The *poster* connects, and then begins each round.
+- The *waiter* waits for each round, and closes the group if one takes too long.
+- The *closer* sleeps until the group is closed. It aborts the backend, and only then fails the open
+  rounds. A thread that is left behind in the backend touches no tensor, and ends at its time limit.
+"""
+
+from __future__ import annotations
+
+import atexit
+import copy
+import functools
+import logging
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+from typing import Any
+
+import torch
+
+from runtime.base import waits
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.text.phrases import fold_names
+from runtime.base.wait_records import OpenWait
+from runtime.calls.context import get_current, get_identity
+from runtime.calls.discovery.directory import CAUSE_UNKNOWN, get_actor_name
+from runtime.calls.endpoint import Endpoint
+from runtime.config import read_config
+from runtime.errors import MisuseError, PeerLostError
+from runtime.weights.control.messages import Participant, SideGroupSpec
+from runtime.weights.process_groups.courier_backend import CourierBackend
+from runtime.weights.process_groups.gloo_backend import GlooBackend
+from runtime.weights.process_groups.group_backend import PostedWork, SideGroupBackend, TensorMessage
+from runtime.weights.process_groups.group_store import GroupStore
+from runtime.weights.process_groups.nccl_backend import NcclBackend, is_nccl_usable
+from runtime.worker.watcher.hidden_threads import HiddenThread
+
+logger = logging.getLogger(__name__)
+
+_EXIT_JOIN_TIMEOUT_S = 1.0
+"""How long an exiting process waits for the threads of its closed groups."""
+_INTERPRETER_EXIT_S = 5.0
+"""How long Python may take to exit after its exit handlers have run."""
+
+_running_groups: set[SideGroup] = set()
+"""The groups that still have a thread."""
+_watched_endpoints: weakref.WeakSet[Endpoint] = weakref.WeakSet()
+
+
+def describe_participant(device: torch.device, *, may_use_nccl: bool = True) -> Participant:
+    """Describe this process as a member of side groups whose tensors are on `device`."""
+    endpoint = get_current().endpoint
+    gpu = ""
+    if device.type == "cuda" and may_use_nccl and _is_nccl_allowed() and is_nccl_usable():
+        # A device's number depends on the process's mask. Its UUID does not.
+        gpu = str(torch.cuda.get_device_properties(device).uuid)
+    return Participant(
+        peer=endpoint.peer,
+        address=endpoint.address.address,
+        host=get_identity().info.host,
+        role=endpoint.role,
+        gpu=gpu,
+    )
+
+
+@functools.cache
+def _is_nccl_allowed() -> bool:
+    """Return whether the settings allow NCCL. One member that forbids it makes a group use gloo."""
+    return read_config().weights.backend != "gloo"
+
+
+def uses_nccl(members: Sequence[Participant]) -> bool:
+    """Return whether each member has a GPU of its own, which NCCL insists on."""
+    gpus = {member.gpu for member in members}
+    return "" not in gpus and len(gpus) == len(members)
+
+
+@dataclass(eq=False)
+class _ExchangeRound:
+    """The messages of one `exchange`."""
+
+    messages: list[TensorMessage]
+    ready: Any
+    """The CUDA event after which the tensors may be used, or None in host memory."""
+    posted: SafeFuture[list[PostedWork]] = field(default_factory=SafeFuture)
+    finished: SafeFuture[None] = field(default_factory=SafeFuture)
+
+    def list_ranks(self) -> list[int]:
+        """Return the members at the other ends of the messages."""
+        return [message.rank for message in self.messages]
+
+
+class SideGroup:
+    """This process's end of the group `spec`. It connects in the background.
+
+    `device` is the one that this process has given to `describe_participant`. The group closes
+    itself when a member dies, and when connecting or a message takes longer than `stall_timeout_s`.
+    An idle group has no time limit. Its owner must close it.
+
+    With `use_courier`, this end only sends, from host memory, and leaves NCCL to a child process.
+    """
+
+    def __init__(
+        self,
+        spec: SideGroupSpec,
+        device: torch.device,
+        stall_timeout_s: float,
+        *,
+        use_courier: bool = False,
+    ) -> None:
+        context = get_current()
+        self.spec = spec
+        self.device = torch.device("cpu")
+        """Where the tensors of `exchange` must lie."""
+        self.backend_name = "NCCL" if uses_nccl(spec.members) else "gloo"
+        self._endpoint = context.endpoint
+        self._stall_timeout_s = stall_timeout_s
+        self._ranks = {member.peer: rank for rank, member in enumerate(spec.members)}
+        if device == torch.device("cuda"):
+            device = torch.device("cuda", torch.cuda.current_device())
+        self._own_device = device
+
+        self._connected: SafeFuture[None] = SafeFuture()
+        self._closed: SafeFuture[PeerLostError] = SafeFuture()
+        """Gives the first reason for closing. From then on, no round begins or succeeds."""
+        self._quiet: SafeFuture[None] = SafeFuture()
+        """Is done when the group is closed, and the backend uses no tensor of a round any more."""
+        self._destroyed: SafeFuture[None] = SafeFuture()
+        """Is done when all threads have left torch for good."""
+        self._open_rounds: dict[_ExchangeRound, None] = {}
+        self._tried_ranks: set[int] = set()
+        self._reached_ranks: set[int] = set()
+        """The members with which a round has begun, and those with which one has finished."""
+        self._rounds_to_post: SimpleQueue[_ExchangeRound | None] = SimpleQueue()
+        self._rounds_to_await: SimpleQueue[_ExchangeRound | None] = SimpleQueue()
+        self._wait_ends_at = 0.0
+        """When the waiter returns from the backend at the latest."""
+
+        # Members connect within the time limit or not at all, so nobody needs an older key.
+        self._store = GroupStore(context, spec.id, self._closed, lifetime_s=2 * stall_timeout_s)
+        own_rank = self._ranks[self._endpoint.peer]
+        backend_arguments = (self._store, own_rank, len(spec.members), stall_timeout_s)
+        self._backend: SideGroupBackend
+        if self.backend_name == "gloo":
+            self._backend = GlooBackend(*backend_arguments)
+        elif use_courier:
+            self._backend = CourierBackend(*backend_arguments, spec.members[own_rank].gpu)
+        else:
+            self.device = device
+            self._backend = NcclBackend(*backend_arguments, device)
+
+        self._poster_and_waiter: list[HiddenThread] = []
+        self._start()
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether this end is open. It notices a closed other end only in a round."""
+        return not self._closed.done()
+
+    @property
+    def has_reached_members(self) -> bool:
+        """Return whether a round has finished, and one with each member that was in any."""
+        return bool(self._reached_ranks) and self._reached_ranks == self._tried_ranks
+
+    def exchange(
+        self,
+        sends: Iterable[tuple[str, torch.Tensor]],
+        receives: Iterable[tuple[str, torch.Tensor]],
+    ) -> SafeFuture[None]:
+        """Begin a round, and return at once. Each entry is a member's `peer` and a flat tensor.
+
+        Between two members, messages are matched in their order, and both must give the same size.
+        On a GPU the round begins after the work that is queued on the caller's current stream.
+
+        The future cannot be cancelled, and fails with `PeerLostError` if the group closes. Once it
+        is done, in either way, the tensors are the caller's again.
+        """
+        messages = self._build_messages(receives, is_send=False)
+        messages += self._build_messages(sends, is_send=True)
+        ready = None
+        if self.device.type == "cuda":
+            ready = torch.cuda.current_stream(self.device).record_event()
+        round_ = _ExchangeRound(messages, ready)
+        round_.finished.set_running_or_notify_cancel()
+
+        self._tried_ranks.update(round_.list_ranks())
+        self._open_rounds[round_] = None
+        if self.is_open:
+            self._rounds_to_await.put(round_)
+            self._rounds_to_post.put(round_)
+        else:
+            self._quiet.add_done_callback(lambda _: self._fail_open_rounds())
+        return round_.finished
+
+    def close(self, reason: str) -> None:
+        """Close this end, and fail its open rounds. Any thread may call this, also repeatedly.
+
+        When it returns, no tensor is read or written any more. Only the peer loop does not wait
+        for that: there, the futures of the rounds tell.
+        """
+        self._closed.settle(PeerLostError(reason, cause=CAUSE_UNKNOWN))
+        if self._open_rounds and not self._endpoint.mailbox.is_loop_thread():
+            with waits.Wait(lambda: [OpenWait("other", "the abort of a transfer of tensors")]):
+                self._quiet.result()
+            self._fail_open_rounds()
+
+    def _build_messages(
+        self, entries: Iterable[tuple[str, torch.Tensor]], *, is_send: bool
+    ) -> list[TensorMessage]:
+        """Check the entries of a round, and leave out those without a byte."""
+        messages = []
+        for peer, tensor in entries:
+            if peer not in self._ranks or peer == self._endpoint.peer:
+                raise MisuseError(f"{peer!r} is no other member of the side group {self.spec.id}")
+            if tensor.device != self.device or not tensor.is_contiguous():
+                raise MisuseError(f"this side group needs contiguous tensors on {self.device}")
+            if tensor.numel():
+                messages.append(TensorMessage(self._ranks[peer], tensor, is_send))
+        return messages
+
+    def _start(self) -> None:
+        """Start the threads, and watch for the deaths of members."""
+        self._start_thread(self._close_when_told)
+        try:
+            _running_groups.add(self)
+            for work in (self._connect_and_post, self._await_rounds):
+                self._poster_and_waiter.append(self._start_thread(work))
+        except BaseException:
+            self.close("the threads of the side group could not be started")
+            raise
+
+        if self._endpoint not in _watched_endpoints:
+            self._endpoint.add_death_callback(_close_groups_of_dead_peer)
+            _watched_endpoints.add(self._endpoint)
+        for peer in self._ranks:
+            if self._endpoint.caller.is_dead(peer):
+                self._close_for_death(peer, "it had ended before")
+
+    def _start_thread(self, work: Callable[[], None]) -> HiddenThread:
+        def run() -> None:
+            if self._own_device.type == "cuda":
+                torch.cuda.set_device(self._own_device)
+            with waits.in_background():
+                work()
+
+        return HiddenThread(run)
+
+    # -- the poster -------------------------------------------------------------------------------
+
+    def _connect_and_post(self) -> None:
+        """Connect, and then post the rounds in their order until the group is closed."""
+        try:
+            self._backend.connect()
+        except Exception as error:  # noqa: BLE001 - torch passes the store's errors on
+            self._close_for_failure(self._ranks.values(), f"could not connect: {error}")
+            return
+        self._connected.settle()
+        while self.is_open:
+            self._post_round(self._rounds_to_post.get())
+
+    def _post_round(self, round_: _ExchangeRound | None) -> None:
+        # A group that is closed after this check has its backend aborted, which ends the round.
+        if round_ is None or not self.is_open:
+            return
+        try:
+            posted = self._backend.post(round_.messages, round_.ready) if round_.messages else []
+        except Exception as error:  # noqa: BLE001 - the round's future raises it
+            self._close_for_failure(round_.list_ranks(), f"failed: {error}")
+        else:
+            round_.posted.settle(posted)
+
+    # -- the waiter -------------------------------------------------------------------------------
+
+    def _await_rounds(self) -> None:
+        """Wait for the connection, and then finish the rounds until the group is closed."""
+        self._await_poster(self._connected, self._ranks.values(), "could not connect")
+        while self.is_open:
+            self._await_round(self._rounds_to_await.get())
+
+    def _await_round(self, round_: _ExchangeRound | None) -> None:
+        if round_ is None:
+            return
+        self._await_poster(round_.posted, round_.list_ranks(), "could not move a round")
+        if not round_.posted.done():
+            return
+        for posted in round_.posted.result():
+            self._wait_ends_at = time.monotonic() + self._stall_timeout_s
+            try:
+                self._backend.wait(posted)
+            except Exception as error:  # noqa: BLE001 - the round's future raises it
+                self._close_for_failure(posted.ranks, f"failed: {error}")
+            # To torch, a kernel that an abort has ended may look like one that has finished.
+            if not self.is_open:
+                return
+        self._open_rounds.pop(round_, None)
+        self._reached_ranks.update(round_.list_ranks())
+        round_.finished.settle()
+
+    def _await_poster(self, step: SafeFuture[Any], ranks: Iterable[int], problem: str) -> None:
+        """Wait until the poster has taken `step`. Close the group if that takes too long."""
+        if not futures.wait_for_any([step, self._closed], self._stall_timeout_s):
+            self._close_for_failure(ranks, f"{problem} within {self._stall_timeout_s:g} s")
+
+    # -- the closer -------------------------------------------------------------------------------
+
+    def _close_for_death(self, peer: str, cause: str) -> None:
+        member = self.spec.members[self._ranks[peer]]
+        reason = f"{get_actor_name(peer)} is gone ({cause})"
+        self._closed.settle(build_loss_error(member, reason, cause))
+
+    def _close_for_failure(self, ranks: Iterable[int], problem: str) -> None:
+        """Close the group for a `problem` that one of the members `ranks` has caused."""
+        members = [self.spec.members[rank] for rank in sorted(set(ranks))]
+        suspects = [member for member in members if member.peer != self._endpoint.peer]
+        names = fold_names(get_actor_name(member.peer) for member in suspects)
+        reason = f"the {self.backend_name} group with {names} {problem}"
+        if len(suspects) == 1:
+            self._closed.settle(build_loss_error(suspects[0], reason, CAUSE_UNKNOWN))
+        else:
+            self._closed.settle(PeerLostError(reason, cause=CAUSE_UNKNOWN))
+
+    def _close_when_told(self) -> None:
+        """Sleep until the group is closed. Then end its rounds, and free all that it holds."""
+        self._closed.result()
+        self._rounds_to_post.put(None)
+        self._rounds_to_await.put(None)
+
+        # A backend that still connects has no round, and its abort may take long.
+        was_connected = self._connected.done()
+        if was_connected:
+            self._abort_backend()
+        self._quiet.settle()
+        self._fail_open_rounds()
+        self._store.delete_own_keys()
+        if not was_connected:
+            self._abort_backend()
+
+        for thread in self._poster_and_waiter:
+            thread.join(threading.TIMEOUT_MAX)
+        for rounds in (self._rounds_to_post, self._rounds_to_await):
+            while not rounds.empty():
+                rounds.get()
+        self._backend.destroy()
+        _running_groups.discard(self)
+        self._destroyed.settle()
+
+    def _abort_backend(self) -> None:
+        try:
+            self._backend.abort()
+        except RuntimeError as error:
+            logger.warning("a side group could not be aborted: %s", error)
+
+    def _fail_open_rounds(self) -> None:
+        for round_ in list(self._open_rounds):
+            # Each future gets an error of its own, since raising one ties frames to it.
+            round_.finished.settle(error=copy.copy(self._closed.result()))
+            self._open_rounds.pop(round_, None)
+
+
+def build_loss_error(member: Participant, reason: str, cause: str) -> PeerLostError:
+    """Build the error that says that `member` is gone or out of reach."""
+    rank = get_actor_name(member.peer).rpartition("-")[2]
+    return PeerLostError(
+        reason, member.peer, member.role, int(rank) if rank.isdecimal() else -1, member.host, cause
+    )
+
+
+def _close_groups_of_dead_peer(peer: str, cause: str) -> None:
+    for group in list(_running_groups):
+        if peer in group._ranks:
+            group._close_for_death(peer, cause)
+
+
+def _close_groups_at_exit() -> None:
+    """Close all groups, and wait for the threads that could wake up while Python exits.
+
+    Python ends such a thread by unwinding its stack, which in torch's frames aborts the process.
+    A thread that sleeps in gloo until the process is gone does no harm.
+    """
+    groups = list(_running_groups)
+    for group in groups:
+        group._closed.settle(PeerLostError("this process exits", cause=CAUSE_UNKNOWN))
+    futures.wait_for_all([group._destroyed for group in groups], _EXIT_JOIN_TIMEOUT_S)
+    for group in sorted(groups, key=lambda group: group._wait_ends_at):
+        seconds_left = group._wait_ends_at - time.monotonic()
+        if seconds_left < _INTERPRETER_EXIT_S:
+            futures.wait_for_all([group._destroyed], seconds_left + _EXIT_JOIN_TIMEOUT_S)
+
+
+atexit.register(_close_groups_at_exit)
+# A forked child has none of the threads, and the sockets are still its parent's.
+os.register_at_fork(after_in_child=_running_groups.clear)

@@ -1,0 +1,467 @@
+"""Carry out one attempt of an update on one rank: plan, pin, receive, unpin and confirm.
+
+Three rules keep a replica from reporting a version that it does not wholly have:
+
+- A rank gives up its old version before it reports its pins, and nobody writes before all have.
+- A rank confirms only if each source that it has read says afterwards that its pin has held.
+- A rank takes the new version only when the master says that all ranks have confirmed.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from runtime.base import waits
+from runtime.base.tensors.geometry import Box
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault, Timeout
+from runtime.weights.checksums import find_disagreement, select_doubtful
+from runtime.weights.control.messages import (
+    AttemptReport,
+    ConfirmUpdate,
+    ReportPinned,
+    ReportProgress,
+    SideGroupSpec,
+    UpdateOrder,
+    WeightSource,
+)
+from runtime.weights.control.name_runs import shorten_names
+from runtime.weights.control.sender_lists import complete_group
+from runtime.weights.messages import (
+    GetChecksums,
+    GetOffer,
+    GetSamples,
+    Offer,
+    PinReceipt,
+    ResumeLane,
+    SendLanes,
+)
+from runtime.weights.process_groups.side_group import SideGroup
+from runtime.weights.receive.destinations import (
+    LoaderDestination,
+    ModelDestination,
+    TransferDestination,
+)
+from runtime.weights.receive.held_pins import HeldPins
+from runtime.weights.receive.kept_plans import KeptPlan
+from runtime.weights.receive.receiver_state import HeldVersion, ReceiverState, WatchedPeers
+from runtime.weights.receive.receiving import GroupLanes, IncomingTransfer, list_checked_pieces
+from runtime.weights.receive.update_waits import (
+    AttemptFailed,
+    AttemptWaiter,
+    UpdateWaiter,
+    tell_master,
+)
+from runtime.weights.shards import LocalTensors
+
+_REPORTS_PER_STALL_TIMEOUT = 6
+_MASTER_ANSWER_S = 5.0
+"""How long the master may take to answer when its own limit for a step has passed."""
+
+
+class UpdateAttempt:
+    """This rank's part in fetching what `order` names. Call `run` once."""
+
+    def __init__(self, state: ReceiverState, order: UpdateOrder, update: UpdateWaiter) -> None:
+        self._state = state
+        self._connections = state.connections
+        self._name = state.options.name
+        self._order = order
+        self._update = update
+        self._waiter = AttemptWaiter(self._name, update)
+        self._pins = HeldPins(self._name, order, self._waiter, update.stall_timeout_s)
+        self._peers = [source.participant.peer for source in order.sources]
+        self._replica_peers = tuple(member.peer for member in order.replica)
+        self._open_group_id = ""
+        """The side group that must be closed if the attempt fails, since it may be in mid-round."""
+        self._used_group: SideGroup | None = None
+        self._has_begun_writing = False
+        self._reported_at = time.monotonic()
+        """When the sources and the master have last heard that this rank makes progress."""
+
+    def run(self) -> AttemptReport:
+        """Return how the attempt has ended for the replica: "ok" or "retry". Raise for a refusal.
+
+        However this ends, nothing is written afterwards, and no pin is left.
+        """
+        try:
+            confirmation = self._fetch_or_explain()
+            report = self._update.ask_master(confirmation, self._choose_limit_for_other_ranks())
+        except BaseException as error:
+            self._give_up(error)
+            raise
+
+        if self._used_group is not None:
+            self._state.note_use_of_group(self._used_group, report.reason)
+        if report.outcome == "refused":
+            error_class = RuntimeFault if self._has_begun_writing else MisuseError
+            raise error_class(report.reason)
+        if report.outcome == "ok":
+            order = self._order
+            self._state.received_bytes = confirmation.received_bytes
+            self._state.held = HeldVersion(order.publication, order.version, self._replica_peers)
+        return report
+
+    def _fetch_or_explain(self) -> ConfirmUpdate:
+        """Fetch this rank's pieces, and return the request that says whether it has them all."""
+        with self._connections.lock, torch.no_grad():
+            try:
+                return self._fetch()
+            except (AttemptFailed, Closed) as error:
+                # Such errors form cycles with the frames that hold the tensors. Those would keep
+                # the model's memory until the next garbage collection, also after it was moved.
+                traceback.clear_frames(error.__traceback__)
+                if isinstance(error, Closed):
+                    raise
+                return ConfirmUpdate(self._name, self._order.attempt, error.report)
+            finally:
+                self._let_go()
+
+    def _fetch(self) -> ConfirmUpdate:
+        """Take all steps up to the confirmation. Raise `AttemptFailed` if one does not succeed."""
+        self._watch(self._peers)
+        # The offers tell whether the whole model is to be written, or only its adapter.
+        offers = self._fetch_offers()
+        tensors = self._locate_tensors(offers)
+        # This comes before the pins, so that two twins never wait for each other.
+        self._state.stop_sharing(self._waiter)
+        plan, receipts = self._plan_and_pin(tensors)
+        group_spec = self._wait_for_other_ranks(plan, receipts)
+
+        self._has_begun_writing = True
+        self._state.checks.check_no_forward_runs(self._state.options.weights)
+        destination = self._choose_destination(tensors, plan)
+        checksums = self._receive(plan, destination, group_spec)
+        mismatch = self._compare_checksums(plan, checksums)
+        self._state.watch(None)  # A source may leave the job as soon as it has answered.
+        self._pins.end()
+        if mismatch is not None:  # The pins have held, so no later attempt would fare better.
+            raise AttemptFailed(mismatch, "refused")
+        self._check_values(plan, tensors, destination)
+
+        shared = None
+        if tensors is not None and self._state.options.share and self._order.has_twins:
+            shared = self._state.share(tensors, self._order)
+        size_bytes = plan.transfer.size_bytes
+        return ConfirmUpdate(self._name, self._order.attempt, AttemptReport(), size_bytes, shared)
+
+    # -- before a byte moves ----------------------------------------------------------------------
+
+    def _locate_tensors(self, offers: list[Offer]) -> LocalTensors | None:
+        """Find the model's memory anew, since its parameters may have been replaced or moved."""
+        announced = self._state.identity
+        try:
+            tensors = self._state.locate_tensors()
+        except MisuseError as error:
+            raise self._build_refusal(str(error)) from None
+        checked_buffers = None
+        for offer in offers:
+            if tensors is not None and offer.unsent_buffers != checked_buffers:
+                checked_buffers = offer.unsent_buffers
+                self._state.checks.check_unsent_buffers(tensors, checked_buffers)
+        if self._state.identity != announced:
+            # The master has chosen the sources for the old layout and device.
+            raise AttemptFailed(f"the tensors of {self._own_name} have changed")
+        return tensors
+
+    def _plan_and_pin(self, tensors: LocalTensors | None) -> tuple[KeptPlan, dict[str, PinReceipt]]:
+        """Return the plan, and the receipts of the sources that it needs, which stay pinned."""
+        mapped = self._find_mapped_sources()
+        try:
+            plans = self._state.plans
+            plan = plans.provide_plan(
+                self._order.sources, tensors, mapped, self._order.turn, self._note_progress
+            )
+        except MisuseError as error:
+            raise self._build_refusal(str(error)) from None
+
+        # Sources that the plan does not need are pinned too, for their samples.
+        lanes = plan.encoded_lanes
+        receipts = self._pins.take({self._peers[i]: lanes[i] for i in lanes.keys() - mapped})
+        self._compare_samples(plan, receipts)
+        needed_peers = [self._peers[index] for index in lanes]
+        self._watch(needed_peers)
+        self._pins.keep_only(needed_peers)
+
+        # A sender that has released its copy has a new one by now.
+        for source in filter(self._may_be_mapped, self._order.sources):
+            peer = source.participant.peer
+            self._connections.map(peer, receipts[peer].mapping, plans.get_offer(source))
+        if self._find_mapped_sources() != mapped:
+            raise AttemptFailed(f"the copies that {self._own_name} can map have changed")
+        return plan, {peer: receipts[peer] for peer in needed_peers}
+
+    def _fetch_offers(self) -> list[Offer]:
+        """Ask for the layouts that are not known yet, and try to map the copies that are new."""
+        plans = self._state.plans
+        asked: dict[str, WeightSource] = {}
+        asked_digests = set()
+        for source in self._order.sources:
+            peer = source.participant.peer
+            # The description of an adapter can change while its layout stays.
+            is_known = plans.has_offer(source) and self._state.adapter is None
+            lacks_offer = not is_known and source.layout_digest not in asked_digests
+            is_new = self._may_be_mapped(source) and not self._connections.has_tried_mapping(peer)
+            if lacks_offer or is_new:
+                asked[peer] = source
+                asked_digests.add(source.layout_digest)
+
+        offers = self._ask_for_offers(asked, GetOffer())
+        if offers:
+            self._state.note_adapter(offers.values())
+
+        # Many sources share an inventory, so each new one is fetched from only one of them.
+        peer_by_inventory = {plans.add_offer(offer): peer for peer, offer in offers.items()}
+        peer_by_inventory.pop(None, None)
+        chosen = {peer: asked[peer] for peer in peer_by_inventory.values()}
+        for offer in self._ask_for_offers(chosen, GetOffer(with_inventory=True)).values():
+            plans.add_offer(offer)
+            self._note_progress()
+
+        for peer, offer in offers.items():
+            plans.add_offer(offer)
+            if self._may_be_mapped(asked[peer]):
+                self._connections.map(peer, offer.mapping, plans.get_offer(asked[peer]))
+            self._note_progress()
+        return list(offers.values())
+
+    def _ask_for_offers(
+        self, source_by_peer: dict[str, WeightSource], request: GetOffer
+    ) -> dict[str, Offer]:
+        requests = {peer: self._pins.ask(peer, request) for peer in source_by_peer}
+        offers = {}
+        for peer, offer in self._waiter.wait_for_answers(requests).items():
+            if offer is None or offer.layout_digest != source_by_peer[peer].layout_digest:
+                reason = f"the version is no longer held by {get_actor_name(peer)}"
+                raise AttemptFailed(reason, useless_sources=[peer])
+            offers[peer] = offer
+        return offers
+
+    def _compare_samples(self, plan: KeptPlan, receipts: dict[str, PinReceipt]) -> None:
+        """Refuse the version if two sources hold clearly different values in one box."""
+        digests = [receipts[peer].sample_digests for peer in self._peers]
+        doubtful = select_doubtful(plan.shared_boxes, digests)
+        if not doubtful:
+            return
+        kinds_by_source = defaultdict[int, set[int]](set)
+        for shared in doubtful:
+            for stack in (shared.first, shared.second):
+                kinds_by_source[stack.source].add(stack.kind)
+
+        requests = {}
+        for source, kinds in kinds_by_source.items():
+            peer = self._peers[source]
+            requests[peer] = self._pins.ask(peer, GetSamples(self._order.attempt, sorted(kinds)))
+        answers = self._waiter.wait_for_answers(requests)
+        samples = {source: answers[self._peers[source]] for source in kinds_by_source}
+        names = [get_actor_name(peer) for peer in self._peers]
+        disagreement = find_disagreement(doubtful, samples, names)
+        if disagreement is not None:
+            raise self._build_refusal(disagreement)
+
+    def _may_be_mapped(self, source: WeightSource) -> bool:
+        is_on_this_host = source.participant.host == self._state.identity.participant.host
+        return is_on_this_host and not self._order.is_from_twin
+
+    def _find_mapped_sources(self) -> set[int]:
+        """Return the places in the order of the sources whose copies are mapped."""
+        return {
+            index
+            for index, peer in enumerate(self._peers)
+            if self._may_be_mapped(self._order.sources[index])
+            and self._connections.get_mapped_tensors(peer) is not None
+        }
+
+    def _wait_for_other_ranks(
+        self, plan: KeptPlan, receipts: dict[str, PinReceipt]
+    ) -> SideGroupSpec | None:
+        """Give up the old version, and wait until all ranks have their pins. Return the group."""
+        group_indices = sorted(plan.transfer.lanes.keys() - self._find_mapped_sources())
+        group_peers = tuple(self._peers[index] for index in group_indices)
+        if group_peers:
+            self._open_group_id = self._connections.find_open_group(
+                map(receipts.__getitem__, group_peers)
+            )
+        runs = shorten_names(map(get_actor_name, group_peers))
+        request = ReportPinned(
+            self._name, self._order.attempt, AttemptReport(), runs, self._open_group_id
+        )
+
+        # The other ranks may write as soon as the master has this, even if its answer is lost.
+        held_before = self._state.held
+        self._state.held = None
+        answer = self._update.ask_master(request, self._choose_limit_for_other_ranks())
+        if answer.report.outcome != "ok":
+            self._state.held = held_before
+            self._open_group_id = ""
+            raise AttemptFailed(answer.report.reason, answer.report.outcome)
+        return complete_group(answer, self._order)
+
+    def _choose_limit_for_other_ranks(self) -> float:
+        """Return how long to wait at the master. A short timeout does not cut a slower rank off."""
+        return max(self._update.seconds_left, self._update.stall_timeout_s + _MASTER_ANSWER_S)
+
+    # -- moving the bytes -------------------------------------------------------------------------
+
+    def _choose_destination(
+        self, tensors: LocalTensors | None, plan: KeptPlan
+    ) -> TransferDestination:
+        if tensors is not None:
+            return ModelDestination(tensors)
+        load = self._state.options.load
+        assert load is not None
+        device = self._state.identity.device
+        watches_loader = self._state.watches_loader
+        return LoaderDestination(load, plan.transfer.batches, device, watches_loader=watches_loader)
+
+    def _receive(
+        self, plan: KeptPlan, destination: TransferDestination, group_spec: SideGroupSpec | None
+    ) -> Mapping[int, Sequence[int]]:
+        """Write all pieces. With `verify`, return the checksums of what each source has sent."""
+        mapped_sources = self._find_mapped_sources()
+        mapped = {}
+        group_peers = {}
+        for index in plan.transfer.lanes:
+            tensors = self._connections.get_mapped_tensors(self._peers[index])
+            if index in mapped_sources and tensors is not None:
+                mapped[index] = tensors
+            else:
+                group_peers[index] = self._peers[index]
+
+        group = None
+        if group_peers:
+            assert group_spec is not None
+            self._open_group_id = group_spec.id
+            device = self._state.identity.device
+            group = self._connections.join_group(group_spec, device, self._update.stall_timeout_s)
+            self._used_group = group
+        buffers = self._connections.provide_buffers(group.device if group else torch.device("cpu"))
+        verify = self._state.options.verify
+        transfer = IncomingTransfer(
+            plan.transfer, destination, mapped, buffers, self._note_progress, verify=verify
+        )
+
+        if group is not None:
+            # If memory is short, this fails before any source waits in NCCL for its first message.
+            lanes = GroupLanes(group_peers, group, self._waiter, self._resume_lanes)
+            transfer.post_first_rounds(lanes)
+            for peer in group_peers.values():
+                sending = self._pins.ask(peer, SendLanes(self._order.attempt, group.spec))
+                self._waiter.fail_on_error(sending, peer)
+        try:
+            transfer.run()
+            self._open_group_id = ""  # No round is open, so the group can serve the next update.
+        finally:
+            destination.wait_for_gpus()
+        return transfer.checksums
+
+    def _resume_lanes(self, peers: list[str], number: int) -> None:
+        """Wait until the sources `peers` send round `number`, which slower ranks may put off."""
+        request = ResumeLane(self._order.attempt, number)
+        while peers:
+            requests = {peer: self._pins.ask(peer, request) for peer in peers}
+            answers = self._waiter.wait_for_answers(requests)
+            peers = [peer for peer, has_resumed in answers.items() if not has_resumed]
+            # A source refuses if the rank that it waits for has stalled.
+            self._note_progress()
+
+    def _note_progress(self) -> None:
+        """Keep the hang monitor, the sources and the master from taking this rank for stalled."""
+        waits.progress.items_moved += 1
+        self._waiter.check()
+        now = time.monotonic()
+        if now - self._reported_at > self._update.stall_timeout_s / _REPORTS_PER_STALL_TIMEOUT:
+            self._reported_at = now
+            self._pins.renew()
+            tell_master(self._state.context, ReportProgress(self._name, self._order.attempt))
+
+    def _compare_checksums(
+        self, plan: KeptPlan, checksums: Mapping[int, Sequence[int]]
+    ) -> str | None:
+        """Describe the first piece that differs from its source's, or return None."""
+        requests = {}
+        for source in checksums:
+            request = GetChecksums(self._order.attempt, plan.encoded_lanes[source])
+            requests[source] = self._pins.ask(self._peers[source], request)
+
+        for source, answer in requests.items():
+            peer = self._peers[source]
+            expected = self._waiter.wait_for_work(answer, [peer], is_slow=True)
+            self._note_progress()
+            for place, (own, other) in enumerate(zip(checksums[source], expected, strict=True)):
+                if own != other:
+                    checked = list_checked_pieces(plan.transfer, source)
+                    names, box = next(itertools.islice(checked, place, None))
+                    return self._describe_mismatch(names, box, peer)
+        return None
+
+    def _check_values(
+        self, plan: KeptPlan, tensors: LocalTensors | None, destination: TransferDestination
+    ) -> None:
+        """Warn if the model may not have the senders' values, although all bytes have arrived."""
+        checks = self._state.checks
+        if isinstance(destination, LoaderDestination):
+            checks.check_loader_used_all(destination.list_ignored_names())
+            self._state.watches_loader = False
+        if tensors is None:
+            return
+        weights = self._state.options.weights
+        checks.check_no_forward_runs(weights)
+        if tensors.adapter is None:  # Otherwise a merged one has been refused.
+            checks.check_no_merged_adapter(weights)
+        checks.check_float32_is_kept(tensors.layout, plan.sent_dtypes)
+        # A buffer may be a mask, which is meant to be infinite.
+        parameters = [tensor for tensor in tensors.layout if not tensor.is_buffer]
+        float16_names = {tensor.name for tensor in parameters if tensor.dtype == "float16"}
+        checks.check_no_overflow(tensors, float16_names & plan.sent_dtypes.keys())
+        checks.remember_values(weights)
+
+    def _describe_mismatch(self, names: list[str], box: Box, peer: str) -> str:
+        tensor = repr(names[0])
+        if len(names) > 1:
+            tensor = f"one of {len(names)} tensors from {names[0]!r} to {names[-1]!r}"
+        return (
+            f"the weights {self._name!r} have not arrived intact at {self._own_name}: the "
+            f"{list(box.shape)} elements at {list(box.offset)} of {tensor} differ "
+            f"from those of {get_actor_name(peer)}. Does other code write to the model meanwhile?"
+        )
+
+    # -- failures ---------------------------------------------------------------------------------
+
+    @property
+    def _own_name(self) -> str:
+        return get_actor_name(self._state.identity.participant.peer)
+
+    def _watch(self, source_peers: list[str]) -> None:
+        peers = frozenset((*source_peers, *self._replica_peers))
+        self._state.watch(WatchedPeers(peers, self._waiter))
+
+    def _build_refusal(self, reason: str) -> AttemptFailed:
+        message = f"{self._own_name} cannot receive the weights {self._name!r}: {reason}"
+        return AttemptFailed(message, "refused")
+
+    def _let_go(self) -> None:
+        """Stop the rounds that are still open, and end the pins that are still held."""
+        try:
+            self._connections.close_group(self._open_group_id, f"{self._own_name} has given up")
+        finally:
+            self._pins.keep_only(())
+            self._state.watch(None)
+
+    def _give_up(self, error: BaseException) -> None:
+        """Tell the other ranks, without waiting, that this one raises `error`."""
+        cause = f"{type(error).__name__}: {error}".removesuffix(": ")
+        reason = (
+            f"the update of the weights {self._name!r} has failed in {self._own_name} ({cause})"
+        )
+        # The others try again with a rank that was only interrupted, since that may come back.
+        is_fault = isinstance(error, Exception)
+        is_passing = isinstance(error, Timeout | Closed | PeerLostError)
+        report = AttemptReport("refused" if is_fault and not is_passing else "retry", reason)
+        tell_master(self._state.context, ConfirmUpdate(self._name, self._order.attempt, report))

@@ -1,0 +1,147 @@
+"""Say where the pieces of a transfer are written: into a model, or into batches for `load=`."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import torch
+
+from runtime.base import gpu, torch_versions
+from runtime.errors import MisuseError
+from runtime.weights.planning.plan import LoadBatch
+from runtime.weights.receive.loader_use import NamedTensors, find_ignored_tensors
+from runtime.weights.shards import LocalTensors, allocate_tensors
+
+WeightLoader = Callable[[NamedTensors], object]
+"""An engine's own function that takes whole tensors with their names."""
+
+
+class TransferDestination(Protocol):
+    """The tensors into which one transfer writes."""
+
+    def provide_tensors(self, round_number: int) -> LocalTensors:
+        """Return the tensors in which the pieces of a round lie."""
+
+    def complete_rounds(self, count: int) -> None:
+        """Take note that all pieces of the first `count` rounds have been written."""
+
+    def wait_for_gpus(self) -> None:
+        """Wait until the writes that this thread has queued on a GPU have happened."""
+
+
+class ModelDestination:
+    """Has all pieces written in place."""
+
+    def __init__(self, tensors: LocalTensors) -> None:
+        self._tensors = tensors
+        gpu.wait_for_offloading(view for _, view in tensors.list_views())
+
+    def provide_tensors(self, round_number: int) -> LocalTensors:
+        """Return the model's tensors."""
+        return self._tensors
+
+    def complete_rounds(self, count: int) -> None:
+        """Do nothing, since the pieces are where they belong."""
+
+    def wait_for_gpus(self) -> None:
+        """Wait for the current stream of each GPU that has a part of the model."""
+        if self._tensors.device.type != "cuda":
+            return
+        for device in {view.device for _, view in self._tensors.list_views() if view.is_cuda}:
+            torch.cuda.current_stream(device).synchronize()
+
+
+class LoaderDestination:
+    """Has the pieces written into new tensors on `device`, and gives each full batch to `load`.
+
+    With `watches_loader`, it notes which tensors `load` does not read.
+    """
+
+    def __init__(
+        self,
+        load: WeightLoader,
+        batches: Sequence[LoadBatch],
+        device: torch.device,
+        *,
+        watches_loader: bool = False,
+    ) -> None:
+        self._unread_storages: dict[str, weakref.ref[torch.UntypedStorage]] = {}
+        self._watches_loader = watches_loader
+        self._load = load
+        self._device = device
+        self._open_batches = deque(batches)
+        self._tensors_by_rounds: dict[range, LocalTensors] = {}
+
+    def provide_tensors(self, round_number: int) -> LocalTensors:
+        """Return the tensors of the round's batch, which are allocated at their first use."""
+        batch = next(batch for batch in self._open_batches if round_number in batch.rounds)
+        if batch.rounds not in self._tensors_by_rounds:
+            self._tensors_by_rounds[batch.rounds] = allocate_tensors(batch.layout, self._device)
+        return self._tensors_by_rounds[batch.rounds]
+
+    def complete_rounds(self, count: int) -> None:
+        """Give `load` the batches that are whole now."""
+        while self._open_batches and self._open_batches[0].rounds.stop <= count:
+            self._load_batch(self._open_batches.popleft())
+
+    def wait_for_gpus(self) -> None:
+        """Wait for all streams of the GPU, since `load` may have used any."""
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)
+
+    def list_ignored_names(self) -> list[str]:
+        """List the tensors that `load` has neither read nor kept. Ask after the transfer."""
+        return [name for name, storage in self._unread_storages.items() if storage() is None]
+
+    def _load_batch(self, batch: LoadBatch) -> None:
+        tensors = self._tensors_by_rounds.pop(batch.rounds, None)
+        if tensors is None:  # No tensor of the batch has an element.
+            tensors = allocate_tensors(batch.layout, self._device)
+        if self._device.type == "cuda":
+            # `load` may read the tensors on a stream of its own.
+            torch.cuda.current_stream(self._device).synchronize()
+        named = [(name, views[0]) for name, views in tensors.views.items()]
+        if self._watches_loader:
+            self._watch_loader(named)
+        else:
+            self._call_loader(named)
+
+    def _watch_loader(self, named: NamedTensors) -> None:
+        # `load` may swap a tensor's storage, so take them first.
+        storages = {name: weakref.ref(tensor.untyped_storage()) for name, tensor in named}
+        # Compiled code would be compiled anew for each tensor that is watched.
+        with torch_versions.suspend_compiling() as is_suspended:
+            if not is_suspended:
+                self._call_loader(named)
+                return
+            for name in find_ignored_tensors(named, self._call_loader):
+                self._unread_storages[name] = storages[name]
+
+    def _call_loader(self, named: NamedTensors) -> None:
+        try:
+            result = self._load(named)
+        finally:
+            # The next batch gets this memory, which a stream of `load` may still be reading. This
+            # also waits for a round that is under way, at most until its side group is aborted.
+            self.wait_for_gpus()
+        _check_load_has_run(result)
+
+
+def _check_load_has_run(result: object) -> None:
+    """Refuse a `load` that has only returned its work, since the model would keep old weights."""
+    if inspect.iscoroutine(result):
+        result.close()  # Else Python also warns that it was never awaited.
+        raise MisuseError(
+            f"load= has returned the coroutine {result.__qualname__}(), so nothing was loaded. "
+            "Wait for it inside load: with update_async(), write "
+            "asyncio.run_coroutine_threadsafe(coroutine, loop).result()"
+        )
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise MisuseError(
+            f"load= has returned the generator {result.__qualname__}(), which nobody runs: give a "
+            "function that has loaded the tensors when it returns"
+        )

@@ -1,0 +1,88 @@
+"""Take, renew and end the pins that one attempt of a receiver has at its sources."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.messages import Request
+from runtime.errors import Closed
+from runtime.weights.control.messages import UpdateOrder
+from runtime.weights.messages import Pin, PinReceipt, RenewPin, Unpin
+from runtime.weights.receive.update_waits import AttemptFailed, AttemptWaiter, name_peers
+from runtime.weights.send.source import ask_source
+
+T = TypeVar("T")
+
+
+class HeldPins:
+    """The pins of one attempt. While a pin holds, its source keeps the publication unchanged."""
+
+    def __init__(
+        self, name: str, order: UpdateOrder, waiter: AttemptWaiter, stall_timeout_s: float
+    ) -> None:
+        self._name = name
+        self._attempt = order.attempt
+        self._is_from_twin = order.is_from_twin
+        self._source_by_peer = {source.participant.peer: source for source in order.sources}
+        self._waiter = waiter
+        self._stall_timeout_s = stall_timeout_s
+        self._pinned_peers: set[str] = set()
+
+    def ask(self, peer: str, request: Request[T]) -> SafeFuture[T]:
+        """Send a request to one of the sources, and return the future of its answer."""
+        participant = self._source_by_peer[peer].participant
+        return ask_source(participant, self._name, request, None, is_twin=self._is_from_twin)
+
+    def take(self, encoded_lane_by_peer: Mapping[str, bytes]) -> dict[str, PinReceipt]:
+        """Pin every source, and return the receipts. Raise `AttemptFailed` if one refuses."""
+        requests = {}
+        for peer, source in self._source_by_peer.items():
+            lane = encoded_lane_by_peer.get(peer, b"")
+            self._pinned_peers.add(peer)  # first, since a signal may come at any line
+            requests[peer] = self.ask(
+                peer, Pin(self._attempt, source.copy, self._stall_timeout_s, lane)
+            )
+        answers = self._waiter.wait_for_answers(requests)
+
+        receipts = {peer: answer for peer, answer in answers.items() if answer is not None}
+        refusing_peers = answers.keys() - receipts.keys()
+        if refusing_peers:
+            reason = f"the version is no longer held by {name_peers(refusing_peers)}"
+            raise AttemptFailed(reason, useless_sources=sorted(refusing_peers))
+        return receipts
+
+    def keep_only(self, peers: Collection[str]) -> None:
+        """End all pins but those at `peers`, without waiting for answers."""
+        for peer in self._pinned_peers.difference(peers):
+            with suppress(Closed):  # The sources drop the pins of a process that has left.
+                self.ask(peer, Unpin(self._attempt))
+            self._pinned_peers.discard(peer)
+
+    def renew(self) -> None:
+        """Tell the sources that the attempt makes progress."""
+        for peer in self._pinned_peers:
+            renewal = self.ask(peer, RenewPin(self._attempt))
+            renewal.add_done_callback(partial(self._fail_if_broken, peer))
+
+    def end(self) -> None:
+        """End the pins. Raise `AttemptFailed` unless each has held from beginning to end."""
+        requests = {peer: self.ask(peer, Unpin(self._attempt)) for peer in self._pinned_peers}
+        answers = self._waiter.wait_for_answers(requests)
+        self._pinned_peers.clear()
+
+        broken_peers = [peer for peer, has_held in answers.items() if not has_held]
+        if broken_peers:
+            raise AttemptFailed(_describe_broken_pins(broken_peers))
+
+    def _fail_if_broken(self, peer: str, renewal: SafeFuture[bool]) -> None:
+        # `end` would find this, too, but only after a transfer that is of no use.
+        if not renewal.cancelled() and renewal.exception() is None and not renewal.result():
+            self._waiter.fail(_describe_broken_pins([peer]))
+
+
+def _describe_broken_pins(peers: Collection[str]) -> str:
+    return f"{name_peers(peers)} did not keep the version until the transfer had ended"

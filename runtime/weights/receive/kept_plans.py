@@ -1,0 +1,156 @@
+"""Keep a receiver's offers and plans, so that an update of unchanged layouts computes nothing."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from runtime.base.text.phrases import format_count
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.weights.checksums import SharedBoxes, find_shared_boxes
+from runtime.weights.control.messages import WeightSource
+from runtime.weights.messages import Offer
+from runtime.weights.planning.lanes import encode_lane
+from runtime.weights.planning.layouts import (
+    Inventory,
+    RankLayout,
+    StackedLayout,
+    decode_inventory,
+    decode_layout,
+)
+from runtime.weights.planning.offers import OfferIndex, find_dropped_parameters
+from runtime.weights.planning.plan import TransferPlan, make_plan
+from runtime.weights.shards import LocalTensors
+
+logger = logging.getLogger(__name__)
+
+_MAX_PLANS = 2
+"""A replica may change between the senders and a twin."""
+
+
+@dataclass(frozen=True)
+class KeptPlan:
+    """A plan, with all that is derived from it. Sources are known by their place in the order."""
+
+    transfer: TransferPlan
+    encoded_lanes: dict[int, bytes]
+    shared_boxes: list[SharedBoxes]
+    """The boxes that several sources hold, and in which they must agree."""
+    sent_dtypes: dict[str, str]
+    """The offered dtype of each tensor that the receiver has in another one."""
+
+
+class _PlanKey(NamedTuple):
+    """All that a plan depends on."""
+
+    offer_digests: tuple[str, ...]
+    wanted_digest: str
+    mapped: frozenset[int]
+    turn: int
+
+
+class KeptPlans:
+    """The layouts that sources have offered, by their digest, and the last plans made of them."""
+
+    def __init__(self) -> None:
+        self._layout_by_digest: dict[str, StackedLayout] = {}
+        self._inventory_by_digest: dict[str, Inventory] = {}
+        self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
+        self._has_warned = False
+
+    def has_offer(self, source: WeightSource) -> bool:
+        """Return whether the layout of `source` is known."""
+        return source.layout_digest in self._layout_by_digest
+
+    def get_offer(self, source: WeightSource) -> StackedLayout:
+        """Return the layout of `source`, which must be known."""
+        return self._layout_by_digest[source.layout_digest]
+
+    def add_offer(self, offer: Offer) -> str | None:
+        """Keep the layout of an offer. Return the digest of an inventory that is needed first."""
+        if offer.layout_digest in self._layout_by_digest:
+            return None
+        layout = decode_layout(offer.layout)
+        inventory = self._inventory_by_digest.get(layout.inventory_digest)
+        if inventory is None:
+            if not layout.inventory:
+                return layout.inventory_digest
+            inventory = decode_inventory(layout.inventory)
+            self._inventory_by_digest[layout.inventory_digest] = inventory
+        self._layout_by_digest[offer.layout_digest] = StackedLayout(inventory, layout.kinds)
+        return None
+
+    def provide_plan(
+        self,
+        sources: Sequence[WeightSource],
+        wanted: LocalTensors | None,
+        mapped: Collection[int],
+        turn: int,
+        note_progress: Callable[[], None] = lambda: None,
+    ) -> KeptPlan:
+        """Return the plan for these arguments of `make_plan`, and make it if it is not kept."""
+        offer_digests = tuple(source.layout_digest for source in sources)
+        wanted_digest = "" if wanted is None else wanted.digest
+        key = _PlanKey(offer_digests, wanted_digest, frozenset(mapped), turn)
+        plan = self._plan_by_key.pop(key, None)
+        if plan is None:
+            plan = self._make_plan(sources, wanted, key, note_progress)
+        self._plan_by_key[key] = plan  # The last one is the one that was used last.
+        self._forget_unused()
+        return plan
+
+    def clear(self) -> None:
+        """Forget all offers and plans."""
+        self._plan_by_key.clear()
+        self._layout_by_digest.clear()
+        self._inventory_by_digest.clear()
+
+    def _make_plan(
+        self,
+        sources: Sequence[WeightSource],
+        wanted: LocalTensors | None,
+        key: _PlanKey,
+        note_progress: Callable[[], None],
+    ) -> KeptPlan:
+        offers = [self.get_offer(source) for source in sources]
+        names = [get_actor_name(source.participant.peer) for source in sources]
+        layout = None if wanted is None else wanted.layout
+        index = OfferIndex(offers, names, note_progress)
+        transfer = make_plan(
+            index, layout, mapped=key.mapped, turn=key.turn, note_progress=note_progress
+        )
+        if layout is not None:
+            self._warn_of_dropped_parameters(index, layout)
+        encoded_lanes = {source: encode_lane(lane) for source, lane in transfer.lanes.items()}
+        sent_dtypes = {}
+        for tensor in layout or ():
+            holding = index.holdings.get(tensor.name)
+            if holding is not None and holding.holders[0].kind.dtype != tensor.dtype:
+                sent_dtypes[tensor.name] = holding.holders[0].kind.dtype
+        return KeptPlan(transfer, encoded_lanes, find_shared_boxes(index, layout), sent_dtypes)
+
+    def _warn_of_dropped_parameters(self, index: OfferIndex, wanted: RankLayout) -> None:
+        """Warn once if parts of the receiver's layers stay behind. That may be meant, so go on."""
+        dropped = [] if self._has_warned else find_dropped_parameters(index, wanted)
+        if dropped:
+            self._has_warned = True
+            logger.warning(
+                "the receiver's layers lack %s that the senders have in them, such as %r. What "
+                "training changes there does not arrive: publish with merge_lora=True, or "
+                "give the receiver the same layers",
+                format_count(len(dropped), "parameter"),
+                dropped[0],
+            )
+
+    def _forget_unused(self) -> None:
+        while len(self._plan_by_key) > _MAX_PLANS:
+            del self._plan_by_key[next(iter(self._plan_by_key))]
+        used_digests = {digest for key in self._plan_by_key for digest in key.offer_digests}
+        for digest in self._layout_by_digest.keys() - used_digests:
+            del self._layout_by_digest[digest]
+        used_ids = {id(layout.inventory) for layout in self._layout_by_digest.values()}
+        for digest, inventory in list(self._inventory_by_digest.items()):
+            if id(inventory) not in used_ids:
+                del self._inventory_by_digest[digest]

@@ -1,0 +1,245 @@
+"""Hold what a receiver keeps from one update to the next, and keep that true when peers die."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+import torch
+
+from runtime.base import gpu
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.concurrency.threads import start_daemon
+from runtime.calls.context import Context
+from runtime.calls.discovery.directory import CAUSE_LEFT, get_actor_name
+from runtime.errors import MisuseError
+from runtime.weights.control.messages import CloseReceiver, Participant, UpdateOrder, WeightSource
+from runtime.weights.control.sender_lists import KnownSenders
+from runtime.weights.messages import AdapterDescription, Offer
+from runtime.weights.process_groups.side_group import SideGroup, describe_participant
+from runtime.weights.receive.connections import SourceConnections
+from runtime.weights.receive.destinations import WeightLoader
+from runtime.weights.receive.kept_plans import KeptPlans
+from runtime.weights.receive.update_waits import AttemptWaiter, tell_master
+from runtime.weights.send.source import SourceServer
+from runtime.weights.shards import LocalTensors, Weights, locate_tensors
+from runtime.weights.value_checks import ReceiverChecks
+
+logger = logging.getLogger(__name__)
+
+_CLEAN_EXIT_CAUSES = (CAUSE_LEFT, "exit 0")
+_MAX_FAILED_CONNECTS = 2
+"""After so many NCCL groups in a row have carried nothing, a receiver uses gloo."""
+
+
+class ReceiverOptions(NamedTuple):
+    """The checked arguments of a `WeightReceiver`. It has either `weights` or `load`."""
+
+    name: str
+    weights: Weights | None
+    load: WeightLoader | None
+    verify: bool
+    share: bool
+    on_behalf_of: str = ""
+
+
+class ReceiverIdentity(NamedTuple):
+    """What the master is told about a receiver, as of the last look at its tensors."""
+
+    participant: Participant
+    device: torch.device
+    layout_digest: str
+    """It is empty for a receiver with `load=`, which has no layout of its own."""
+
+
+class HeldVersion(NamedTuple):
+    """A publication that the processes `peers` of a replica have wholly received."""
+
+    publication: int
+    version: int
+    peers: tuple[str, ...]
+
+
+class WatchedPeers(NamedTuple):
+    """The processes without which a running attempt cannot succeed, and the attempt's waiter."""
+
+    peers: frozenset[str]
+    waiter: AttemptWaiter
+
+
+class ReceiverState:
+    """The version, the plans and the connections of one receiver."""
+
+    def __init__(self, context: Context, options: ReceiverOptions) -> None:
+        self.context = context
+        self.options = options
+        self.senders = KnownSenders()
+        self.plans = KeptPlans()
+        self.checks = ReceiverChecks(options.name)
+        self.watches_loader = options.load is not None
+        """Whether to look for tensors that `load` ignores. That slows it, so it is done once."""
+        self.connections = SourceConnections()
+        self.held: HeldVersion | None = None
+        """What this rank has. It is None from before the first write until all have confirmed."""
+        self.adapter: AdapterDescription | None = None
+        """The adapter that the senders offer, or None while they offer whole models."""
+        self.received_bytes = 0
+        self.backend_name = ""
+        """The backend of the side group that was used last: "NCCL", "gloo", or "" for none."""
+        self.is_closed = False
+        self.closing_notice: SafeFuture[None] | None = None
+        """Is done when the master knows of `close`."""
+        self.identity: ReceiverIdentity
+        """It is set by `locate_tensors`."""
+        self._model_digests: dict[str, str] = {}
+        """The digest of the whole model, by that of its adapter."""
+        self._failed_connects = 0
+        self._cause_by_ended_peer: dict[str, str] = {}
+        self._watched: WatchedPeers | None = None
+        self._twin_server: SourceServer | None = None
+
+    def find_whole_version(self) -> HeldVersion | None:
+        """Return what this rank has, unless a rank with which it has received that has died."""
+        held = self.held
+        if held is None:
+            return None
+        for peer in held.peers:
+            # A rank whose program has returned has not taken its part from anybody.
+            if self._cause_by_ended_peer.get(peer, CAUSE_LEFT) not in _CLEAN_EXIT_CAUSES:
+                return None
+        return held
+
+    def locate_tensors(self) -> LocalTensors | None:
+        """Find the model's memory as it is now, and update `identity`. Return None for `load=`."""
+        tensors = None
+        if self.options.weights is None:
+            gpu_index = gpu.get_current()
+            device = torch.device("cpu") if gpu_index is None else torch.device("cuda", gpu_index)
+            digest = ""
+        else:
+            tensors = self._locate_weights(self.options.weights)
+            device = tensors.device
+            digest = self._model_digests.get(tensors.digest, tensors.digest)
+        self._set_identity(device, digest)
+        return tensors
+
+    def _locate_weights(self, weights: Weights) -> LocalTensors:
+        if self.adapter is None:
+            return locate_tensors(weights, writable=True)
+        if not isinstance(weights, torch.nn.Module) or "peft" not in sys.modules:
+            raise MisuseError(
+                "the senders publish only an adapter: give the receiver a model of peft, or "
+                "publish with merge_lora=True"
+            )
+        from runtime.weights.peft.adapters import locate_receiving_adapter  # This imports peft.
+
+        tensors = locate_receiving_adapter(weights, self.adapter)
+        # The master finds twins by their digests. A new receiver has that of its whole model, so
+        # this one keeps it too. A quantized model cannot be located whole, and has its adapter's.
+        if tensors.digest not in self._model_digests:
+            self._model_digests[tensors.digest] = tensors.digest
+            with suppress(MisuseError):
+                self._model_digests[tensors.digest] = locate_tensors(weights, writable=True).digest
+        return tensors
+
+    def note_adapter(self, offers: Iterable[Offer]) -> None:
+        """Take note of whether the sources hold only an adapter, and of its description."""
+        parts = [offer.adapter for offer in offers if offer.adapter is not None]
+        if bool(parts) != (self.adapter is not None):
+            self.plans.clear()  # A source whose layout is known is not asked what it holds.
+        adapter = AdapterDescription()
+        for part in parts:
+            adapter.layers |= part.layers
+            adapter.base_samples |= part.base_samples
+        self.adapter = adapter if parts else None
+
+    def note_use_of_group(self, group: SideGroup, failure: str) -> None:
+        """Take note of an attempt's side group, and turn to gloo if NCCL cannot connect."""
+        self.backend_name = group.backend_name
+        if group.backend_name != "NCCL":
+            return
+        # NCCL connects two members only at their first message, which may come in a late round.
+        if group.has_reached_members:
+            self._failed_connects = 0
+            return
+        if any(member.peer in self._cause_by_ended_peer for member in group.spec.members):
+            return
+
+        self._failed_connects += 1
+        if self._failed_connects == _MAX_FAILED_CONNECTS:
+            self._set_identity(self.identity.device, self.identity.layout_digest)
+            logger.warning(
+                "the weights %r come by gloo from now on, which is slower, since NCCL has failed "
+                "to connect %d times: %s. Launch with -x NCCL_DEBUG=INFO to see why. Raise "
+                "RUNTIME_WEIGHTS_STALL_TIMEOUT_S if it is only slow, or set "
+                "RUNTIME_WEIGHTS_BACKEND=gloo to go without it",
+                self.options.name,
+                _MAX_FAILED_CONNECTS,
+                failure.strip().rstrip("."),
+            )
+
+    def _set_identity(self, device: torch.device, layout_digest: str) -> None:
+        may_use_nccl = self._failed_connects < _MAX_FAILED_CONNECTS
+        participant = describe_participant(device, may_use_nccl=may_use_nccl)
+        self.identity = ReceiverIdentity(participant, device, layout_digest)
+
+    def close(self) -> None:
+        """Stop receiving and being a source, and free all that is kept. No update may run."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        if self._twin_server is not None:
+            self._twin_server.close()
+        self.closing_notice = tell_master(self.context, CloseReceiver(self.options.name))
+        self.plans.clear()
+        # The garbage collector may call this on any thread, also on one that holds the lock.
+        start_daemon("runtime-weights-cleanup", self._close_connections)
+
+    def _close_connections(self) -> None:
+        with self.connections.lock:
+            self.connections.close()
+
+    # -- being a source for twins -----------------------------------------------------------------
+
+    def share(self, tensors: LocalTensors, order: UpdateOrder) -> WeightSource:
+        """Let twins fetch the publication that `tensors` have just received."""
+        if self._twin_server is None:
+            self._twin_server = SourceServer(self.options.name, is_twin=True)
+        self._twin_server.hold(tensors, order.attempt)
+        return WeightSource(self.identity.participant, order.attempt, tensors.digest)
+
+    def stop_sharing(self, waiter: AttemptWaiter) -> None:
+        """Wait until no twin reads the model any more, and let none begin."""
+        if self._twin_server is not None and not self._twin_server.withdraw(waiter.should_stop):
+            waiter.check()
+
+    # -- deaths -----------------------------------------------------------------------------------
+
+    def watch(self, watched: WatchedPeers | None) -> None:
+        """Fail an attempt as soon as one of its peers has ended. With None, watch nobody."""
+        self._watched = watched
+        if watched is not None:
+            for peer in watched.peers.intersection(self._cause_by_ended_peer.copy()):
+                self._fail_watched_attempt(peer)
+
+    def note_death(self, peer: str, cause: str) -> None:
+        """Take note that a process of the job has ended. This runs on the peer loop."""
+        self._cause_by_ended_peer[peer] = cause
+        self._fail_watched_attempt(peer)
+        if self.connections.lock.locked() or self.connections.is_connected_to(peer):
+            # A mapping keeps the dead sender's memory alive. But an attempt may still be reading
+            # it, and unmapping gigabytes takes too long for the peer loop.
+            start_daemon("runtime-weights-cleanup", self._drop_connections_to_ended_peers)
+
+    def _fail_watched_attempt(self, peer: str) -> None:
+        watched = self._watched
+        if watched is not None and peer in watched.peers:
+            cause = self._cause_by_ended_peer[peer]
+            watched.waiter.fail(f"{get_actor_name(peer)} is gone ({cause})")
+
+    def _drop_connections_to_ended_peers(self) -> None:
+        with self.connections.lock:
+            self.connections.drop_peers(self._cause_by_ended_peer)

@@ -1,0 +1,269 @@
+"""Move the bytes of one attempt, round by round, from mapped copies and from a side group."""
+
+from __future__ import annotations
+
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
+import torch
+
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.tensor_names import get_dtype
+from runtime.transport.segments import align_size
+from runtime.weights.checksums import checksum_piece, checksum_values
+from runtime.weights.packing import BucketBuffers, copy_all, copy_values, view_bytes, view_pieces
+from runtime.weights.planning.lanes import ROUNDS_UNDER_WAY, follows_pause
+from runtime.weights.planning.layouts import TensorPiece
+from runtime.weights.planning.plan import TensorRun, TransferPlan
+from runtime.weights.process_groups.side_group import SideGroup
+from runtime.weights.receive.destinations import TransferDestination
+from runtime.weights.receive.update_waits import AttemptWaiter
+from runtime.weights.shards import LocalTensors
+from runtime.weights.stacks import TensorStacks
+
+_JOINING_SLOT = "joining"
+
+_BufferedBuckets = dict[int, Iterator[torch.Tensor]]
+"""Yields for each source its bytes of one run after the other. Buckets in place are left out."""
+
+
+class _PostedRound(NamedTuple):
+    finished: SafeFuture[None]
+    peers: list[str]
+    buckets: _BufferedBuckets
+
+
+class GroupLanes:
+    """The buckets that reach this rank through a side group, from the sources `peer_by_source`.
+
+    `resume_lanes` is called with the peers whose lanes pause before a round, and its number. It
+    returns when those sources are about to send.
+    """
+
+    def __init__(
+        self,
+        peer_by_source: Mapping[int, str],
+        group: SideGroup,
+        waiter: AttemptWaiter,
+        resume_lanes: Callable[[list[str], int], None],
+    ) -> None:
+        self._peer_by_source = peer_by_source
+        self._group = group
+        self._waiter = waiter
+        self._resume_lanes = resume_lanes
+        self._posted_rounds: dict[int, _PostedRound] = {}
+        self._last_rounds: dict[str, int] = {}
+        self._heard_peers: set[str] = set()
+
+    def post_round(
+        self, number: int, runs: list[TensorRun], tensors: LocalTensors, buffers: BucketBuffers
+    ) -> None:
+        """Begin to receive the buckets of a round, if it has any."""
+        runs_by_source = defaultdict[int, list[TensorRun]](list)
+        for run in runs:
+            for source in run.cut.pieces:
+                if source in self._peer_by_source:
+                    runs_by_source[source].append(run)
+        if not runs_by_source:
+            return
+
+        messages = {}
+        sizes_by_source = {}
+        for source, own_runs in runs_by_source.items():
+            in_place = _find_bytes_in_place(source, own_runs, tensors, buffers)
+            if in_place is not None:
+                messages[source] = in_place
+                continue
+            sizes = [len(names) * cut.pieces[source].size_bytes for cut, names in own_runs]
+            sizes_by_source[source] = sizes
+
+        # All other buckets share one buffer, since each batch may have other sources.
+        buckets: _BufferedBuckets = {}
+        if sizes_by_source:
+            total_bytes = sum(align_size(sum(sizes)) for sizes in sizes_by_source.values())
+            buffer = buffers.reserve(number % ROUNDS_UNDER_WAY, total_bytes, tensors)
+            start = 0
+            for source, sizes in sizes_by_source.items():
+                messages[source] = buffer[start : start + sum(sizes)]
+                buckets[source] = iter(messages[source].split_with_sizes(sizes))
+                start += align_size(sum(sizes))
+
+        receives = {self._peer_by_source[source]: data for source, data in messages.items()}
+        paused = [peer for peer in receives if follows_pause(number, self._last_rounds.get(peer))]
+        if paused:
+            # This comes first, since the group's time limit runs as soon as a round is posted.
+            self._resume_lanes(paused, number)
+        self._last_rounds.update(dict.fromkeys(receives, number))
+        finished = self._group.exchange([], receives.items())
+        self._posted_rounds[number] = _PostedRound(finished, list(receives), buckets)
+
+    def finish_round(self, number: int) -> _BufferedBuckets:
+        """Wait for the buckets of a round, and return those that are still to be unpacked."""
+        posted = self._posted_rounds.pop(number, None)
+        if posted is None:
+            return {}
+        # The first message of a source also waits for a connection.
+        is_slow = not self._heard_peers.issuperset(posted.peers)
+        self._waiter.wait_for_work(posted.finished, posted.peers, is_slow=is_slow)
+        self._heard_peers.update(posted.peers)
+        return posted.buckets
+
+
+def _find_bytes_in_place(
+    source: int, runs: list[TensorRun], tensors: LocalTensors, buffers: BucketBuffers
+) -> torch.Tensor | None:
+    """Return the memory in `tensors` that is laid out as a source's bucket, if there is such."""
+    cut, names = runs[0]
+    if len(runs) > 1 or len(names) > 1 or cut.wanted_dtype != cut.offered.dtype:
+        return None
+    view = tensors.find_view(TensorPiece(names[0], cut.pieces[source].box))
+    return view_bytes(view) if buffers.can_travel_in_place(view) else None
+
+
+class IncomingTransfer:
+    """Writes all pieces of a plan into `destination`, on the calling thread.
+
+    `mapped` has the tensors of the sources that are read directly. `note_progress` is called after
+    each step, and may end the transfer by raising. With `verify`, `checksums` has afterwards those
+    of what each source has delivered, in the order of `list_checked_pieces`.
+    """
+
+    def __init__(
+        self,
+        plan: TransferPlan,
+        destination: TransferDestination,
+        mapped: Mapping[int, TensorStacks],
+        buffers: BucketBuffers,
+        note_progress: Callable[[], None],
+        *,
+        verify: bool,
+    ) -> None:
+        self.checksums: dict[int, array[int]] = defaultdict(lambda: array("Q"))
+        self._rounds = plan.rounds
+        self._destination = destination
+        self._mapped = mapped
+        self._buffers = buffers
+        self._note_progress = note_progress
+        self._verify = verify
+        self._group_lanes: GroupLanes | None = None
+
+    def post_first_rounds(self, group_lanes: GroupLanes) -> None:
+        """Begin to receive from the sources that are not mapped. Call this before `run`."""
+        self._group_lanes = group_lanes
+        for number in range(ROUNDS_UNDER_WAY):
+            self._post_round(number)
+
+    def run(self) -> None:
+        """Receive all rounds."""
+        self._destination.complete_rounds(0)
+        for number in range(len(self._rounds)):
+            self._write_round(number)
+            self._destination.complete_rounds(number + 1)
+            # This comes last, so that a loaded batch is freed before a new one is allocated.
+            self._post_round(number + ROUNDS_UNDER_WAY)
+
+    def _post_round(self, number: int) -> None:
+        if self._group_lanes is not None and number < len(self._rounds):
+            tensors = self._destination.provide_tensors(number)
+            self._group_lanes.post_round(number, self._rounds[number], tensors, self._buffers)
+
+    def _write_round(self, number: int) -> None:
+        runs = self._rounds[number]
+        tensors = self._destination.provide_tensors(number)
+        # Mapped pieces are copied while the side group's are on the wire.
+        for run in runs:
+            if not _is_joined(run):
+                self._copy_mapped_pieces(run, tensors)
+
+        buckets = {} if self._group_lanes is None else self._group_lanes.finish_round(number)
+        for run in runs:
+            if _is_joined(run):
+                self._join_and_write(run, tensors, buckets)
+            else:
+                _unpack_pieces(run, tensors, buckets)
+            if self._verify:
+                self._take_checksums(run, tensors)
+        self._note_progress()
+
+    def _copy_mapped_pieces(self, run: TensorRun, tensors: LocalTensors) -> None:
+        for source, kind, rows in self._locate_mapped_pieces(run):
+            box = run.cut.pieces[source].box
+            views = self._mapped[source].list_views(kind, box, rows)
+            targets = [tensors.find_view(TensorPiece(name, box)) for name in run.names]
+            copy_all(zip(targets, views, strict=True))
+            self._note_progress()
+
+    def _join_and_write(
+        self, run: TensorRun, tensors: LocalTensors, buckets: _BufferedBuckets
+    ) -> None:
+        """Write small pieces with one copy for each source, and then one for each tensor."""
+        cut, names = run
+        buffer = self._buffers.reserve(_JOINING_SLOT, len(names) * cut.size_bytes, tensors)
+        joined = view_pieces(buffer, cut.offered.dtype, cut.bounds)
+        for source, kind, rows in self._locate_mapped_pieces(run):
+            piece = cut.pieces[source]
+            target = joined[(slice(None), *piece.within_bounds)]
+            self._mapped[source].copy_pieces(kind, piece.box, rows, target)
+        for source, piece in cut.pieces.items():
+            if source not in self._mapped:
+                received = view_pieces(next(buckets[source]), cut.offered.dtype, piece.box)
+                joined[(slice(None), *piece.within_bounds)].copy_(received)
+
+        for name, values in zip(names, joined.unbind(), strict=True):
+            copy_values(tensors.find_view(TensorPiece(name, cut.bounds)), values)
+
+    def _locate_mapped_pieces(self, run: TensorRun) -> Iterator[tuple[int, int, list[int]]]:
+        """Yield each mapped source of a run, with the kind and the rows that it has it in."""
+        rows_by_inventory: dict[int, list[int]] = {}
+        for source in self._mapped.keys() & run.cut.pieces.keys():
+            inventory = self._mapped[source].layout.inventory
+            if id(inventory) not in rows_by_inventory:
+                rows_by_inventory[id(inventory)] = [inventory[name].row for name in run.names]
+            yield source, inventory[run.names[0]].kind, rows_by_inventory[id(inventory)]
+
+    def _take_checksums(self, run: TensorRun, tensors: LocalTensors) -> None:
+        """Read back what a run has written."""
+        cut, names = run
+        if not cut.has_joint_checksums:
+            for source, piece in cut.pieces.items():
+                self.checksums[source].extend(
+                    checksum_piece(tensors, TensorPiece(name, piece.box), cut.wanted_dtype)
+                    for name in names
+                )
+            return
+
+        shape = (len(names), *cut.bounds.shape)
+        written = torch.empty(shape, dtype=get_dtype(cut.wanted_dtype), device="cpu")
+        for name, values in zip(names, written.unbind(), strict=True):
+            values.copy_(tensors.find_view(TensorPiece(name, cut.bounds)))
+        for source, piece in cut.pieces.items():
+            values = written[(slice(None), *piece.within_bounds)]
+            self.checksums[source].append(checksum_values(values, cut.wanted_dtype))
+
+
+def list_checked_pieces(plan: TransferPlan, source: int) -> Iterator[tuple[list[str], Box]]:
+    """Yield for each checksum of a source the tensors that it covers, and their box."""
+    for runs in plan.rounds:
+        for cut, names in runs:
+            if source not in cut.pieces:
+                continue
+            groups = [names] if cut.has_joint_checksums else [[name] for name in names]
+            for group in groups:
+                yield group, cut.pieces[source].box
+
+
+def _is_joined(run: TensorRun) -> bool:
+    return run.cut.is_joinable and len(run.names) > 1
+
+
+def _unpack_pieces(run: TensorRun, tensors: LocalTensors, buckets: _BufferedBuckets) -> None:
+    """Copy each received piece of a run to its place, and convert it to the dtype there."""
+    for source, piece in run.cut.pieces.items():
+        if source not in buckets:
+            continue
+        received = view_pieces(next(buckets[source]), run.cut.offered.dtype, piece.box)
+        for name, values in zip(run.names, received.unbind(), strict=True):
+            tensors.find_view(TensorPiece(name, piece.box)).copy_(values)

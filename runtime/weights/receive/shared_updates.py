@@ -1,0 +1,290 @@
+"""Let overlapping calls of `update` and `update_async` share the updates of one receiver.
+
+- One update runs at a time. It serves the calls that were waiting when it began, and no later one.
+- It asks for the lowest `min_version` of its calls, until the first of their deadlines. Those that
+  it leaves unanswered wait for the next.
+- The next begins only when the answered calls have returned. So a task has the model to itself up
+  to its next `await`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from types import TracebackType
+
+import torch
+
+from runtime.base import gpu, waits
+from runtime.base.checks import check_int, check_seconds
+from runtime.base.concurrency import futures
+from runtime.base.concurrency.aio import signal_first_done
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.concurrency.threads import start_daemon
+from runtime.calls import context
+from runtime.config import read_config
+from runtime.errors import Closed, MisuseError, Timeout
+from runtime.weights.control.messages import describe_update_wait
+from runtime.weights.receive.readers import ModelReaders, list_calling_readers
+from runtime.weights.receive.update_waits import GaveWay, UpdateWaiter
+
+RunUpdate = Callable[[int | None, UpdateWaiter], int]
+"""Carries out one update for a `min_version`, and returns the version."""
+
+_ANY_VERSION = -(2**63)
+
+
+class _Call:
+    """One call of `update` or `update_async`."""
+
+    def __init__(self, min_version: int | None, timeout: float | None) -> None:
+        self.min_version = _ANY_VERSION
+        if min_version is not None:
+            # `step - 2` is negative at first, and asks for no more than any version.
+            self.min_version = check_int("min_version", min_version, _ANY_VERSION)
+        timeout = check_seconds("timeout", timeout)
+        self.started_at = time.monotonic()
+        self.deadline = math.inf if timeout is None else self.started_at + timeout
+        self.thread = threading.get_ident()
+        self.changed = SafeFuture[None]()
+        """Is done when the call may have got its answer or its turn. The call then replaces it."""
+        self.readers = list_calling_readers()
+
+    def build_timeout(self, reason: str) -> Timeout:
+        waited_s = time.monotonic() - self.started_at
+        return Timeout(f"timed out after {waited_s:.1f} s: {reason}", waited_s)
+
+
+@dataclass
+class _Update:
+    """One update, and the calls that it serves."""
+
+    calls: list[_Call]
+    min_version: int
+    deadline: float
+    waiter: UpdateWaiter
+    outcome: int | BaseException | None = None
+    """None decides nothing, so the calls wait for the next update."""
+    ended: SafeFuture[None] = field(default_factory=SafeFuture)
+
+    def run_by(self, run: RunUpdate) -> None:
+        min_version = None if self.min_version == _ANY_VERSION else self.min_version
+        try:
+            self.outcome = run(min_version, self.waiter)
+        except GaveWay:
+            pass
+        except BaseException as error:
+            if futures.is_main_thread() and not isinstance(error, Exception):
+                raise  # A Ctrl-C is meant for this thread's call alone.
+            self.outcome = error
+        finally:
+            self.ended.settle()
+
+
+class SharedUpdates:
+    """The calls that wait for the weights `name`. Any thread and any event loop may call.
+
+    With `takes_turns`, each call gets an update of its own, in the order of arrival. The ranks of
+    a replica need that: they must update equally often, but their calls overlap differently.
+    `is_interruptible` says whether an update heeds its waiter's `interrupt`.
+    """
+
+    def __init__(self, name: str, *, takes_turns: bool, is_interruptible: bool) -> None:
+        self.readers = ModelReaders(name)
+        self._name = name
+        self._takes_turns = takes_turns
+        self._is_interruptible = is_interruptible
+        self._context = context.get_current()
+        self._stall_timeout_s = read_config().weights.stall_timeout_s
+        self._lock = threading.RLock()
+        """It is reentrant, since the garbage collector may close a coroutine at any time."""
+        self._calls: dict[_Call, None] = {}
+        """The calls that have not returned, the oldest first."""
+        self._answers: dict[_Call, tuple[int | BaseException, TracebackType | None]] = {}
+        self._running: _Update | None = None
+
+    def update(self, run: RunUpdate, min_version: int | None, timeout: float | None) -> int:
+        """Return the version after an update that begins later than this call."""
+        call = _Call(min_version, timeout)
+        if any(other.thread == call.thread for other in self._calls.copy()):
+            raise MisuseError(
+                f"update() would block a thread that is updating the weights {self._name!r} "
+                "already: on an event loop, write `await update_async()`"
+            )
+        try:
+            self._enter(call)
+            while True:
+                call.changed = SafeFuture()
+                if call in self._answers:
+                    return self._read_answer(call)
+                update = self._begin_if_due(call)
+                if update is None:
+                    with waits.Wait(lambda: [describe_update_wait(self._name)]):
+                        futures.wait_for_all([call.changed], self._limit_wait(call))
+                else:
+                    update.run_by(run)
+        finally:
+            self._leave(call)
+
+    async def update_async(
+        self, run: RunUpdate, min_version: int | None, timeout: float | None
+    ) -> int:
+        """Do what `update` does, with `run` on a new thread."""
+        call = _Call(min_version, timeout)
+        try:
+            self._enter(call)
+            while True:
+                call.changed = SafeFuture()
+                if call in self._answers:
+                    return self._read_answer(call)
+                update = self._begin_if_due(call)
+                if update is not None:
+                    _start_like_caller(update, run)
+                limit_s = self._limit_wait(call)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(limit_s):
+                        await signal_first_done(call.changed).wait()
+        except GeneratorExit:  # The coroutine is being closed, and may await nothing more.
+            abandoned = self._leave(call)
+            if abandoned is not None and self._is_interruptible:
+                futures.wait_for_all([abandoned.ended])
+            raise
+        finally:
+            abandoned = self._leave(call)
+            if abandoned is not None and self._is_interruptible:
+                await _wait_despite_cancellation(abandoned.ended)
+
+    def _enter(self, call: _Call) -> None:
+        with self._lock:
+            self._calls[call] = None
+            self.readers.enter(call.readers)
+            running = self._running
+        if running is None or self._takes_turns:
+            return
+        if call.min_version < running.min_version or call.deadline < running.deadline:
+            running.waiter.give_way()  # It may wait for longer than this call has to.
+
+    def _begin_if_due(self, call: _Call) -> _Update | None:
+        """Return the update that `call` is to run now, or None if it has to wait."""
+        with self._lock:
+            is_due = self._running is None and not self._answers
+            if not is_due or (self._takes_turns and call is not next(iter(self._calls))):
+                return None
+            calls = [call] if self._takes_turns else list(self._calls)
+            deadline = min(each.deadline for each in calls)
+            waiter = UpdateWaiter(self._context, deadline - time.monotonic(), self._stall_timeout_s)
+            update = _Update(calls, min(each.min_version for each in calls), deadline, waiter)
+            update.ended.add_done_callback(self._finish)
+            self._running = update
+        return update
+
+    def _limit_wait(self, call: _Call) -> float | None:
+        """Return how long `call` may wait for its turn. Raise `Timeout` if that time is up."""
+        running = self._running
+        if not self._takes_turns or call.deadline == math.inf:
+            return None  # Shared updates watch the deadlines of all calls.
+        if call in self._answers or (running is not None and call in running.calls):
+            return None
+        seconds_left = call.deadline - time.monotonic()
+        if seconds_left <= 0:
+            raise call.build_timeout(f"an earlier call is updating the weights {self._name!r}")
+        return seconds_left
+
+    def _finish(self, _ended: object) -> None:
+        """Answer the calls for which the running update has decided, and wake the calls."""
+        with self._lock:
+            update = self._running
+            assert update is not None
+            for call in update.calls:
+                answer = self._find_answer(update, call) if call in self._calls else None
+                if answer is not None:
+                    self._answers[call] = (answer, getattr(answer, "__traceback__", None))
+            update.outcome = None  # An error's traceback holds the update, and so the tensors.
+            self._running = None
+        self._wake_calls()
+
+    def _find_answer(self, update: _Update, call: _Call) -> int | BaseException | None:
+        outcome = update.outcome
+        is_overdue = call.deadline <= time.monotonic()
+        if isinstance(outcome, Timeout) and call.deadline > update.deadline and not is_overdue:
+            return None
+        if not isinstance(outcome, int) or outcome >= call.min_version:
+            return outcome
+        if is_overdue:
+            lack = f"version {call.min_version} is needed, and the replica has {outcome}"
+            return call.build_timeout(f"weights {self._name!r}: {lack}")
+        return None
+
+    def _read_answer(self, call: _Call) -> int:
+        answer, traceback = self._answers[call]
+        if isinstance(answer, int):
+            return answer
+        try:
+            # Many calls raise one error, whose traceback would grow with each.
+            raise answer.with_traceback(traceback)
+        finally:
+            del answer  # The traceback holds this frame, so the name would close a cycle.
+
+    def _leave(self, call: _Call) -> _Update | None:
+        """Forget a call. Interrupt and return the running update if nobody else has use for it."""
+        with self._lock:
+            if call not in self._calls:
+                return None
+            del self._calls[call]
+            self.readers.leave(call.readers)
+            self._answers.pop(call, None)
+            running = self._running
+            is_next_due = running is None and not self._answers
+            is_wanted = bool(self._calls)
+            if running is not None and self._takes_turns:
+                is_wanted = call not in running.calls
+        if is_next_due:
+            self._wake_calls()
+        if running is None or is_wanted:
+            return None
+        running.waiter.interrupt(Closed("the update was cancelled"))
+        return running
+
+    def _wake_calls(self) -> None:
+        with self._lock:
+            # Of calls that take turns only the oldest can go on, and thousands may wait.
+            calls = list(islice(self._calls, 1 if self._takes_turns else None))
+        for call in calls:
+            call.changed.settle()
+
+
+async def _wait_despite_cancellation(ended: SafeFuture[None]) -> None:
+    has_ended = signal_first_done(ended)
+    while not ended.done():
+        with suppress(asyncio.CancelledError):
+            await has_ended.wait()
+
+
+def _start_like_caller(update: _Update, run: RunUpdate) -> None:
+    """Run an update on a new thread that has the calling thread's settings of torch."""
+    stream = torch.cuda.current_stream() if gpu.is_cuda_started() else None
+    is_in_inference_mode = torch.is_inference_mode_enabled()
+
+    def run_like_caller(min_version: int | None, waiter: UpdateWaiter) -> int:
+        if stream is not None:
+            torch.cuda.set_device(stream.device)
+            torch.cuda.set_stream(stream)
+        with torch.inference_mode(is_in_inference_mode):
+            return run(min_version, waiter)
+
+    def work() -> None:
+        if update.ended.set_running_or_notify_cancel():
+            update.run_by(run_like_caller)
+
+    try:
+        start_daemon("runtime-weights-update", contextvars.copy_context().run, work)
+    except BaseException:
+        update.ended.cancel()  # This succeeds only if the work has not begun. It then never does.
+        raise

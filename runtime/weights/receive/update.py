@@ -1,0 +1,146 @@
+"""Repeat attempts until a replica has the version that one call of `update` asks for."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from random import Random
+
+from runtime.base import waits, weight_versions
+from runtime.base.concurrency.aio import Backoff
+from runtime.base.text.phrases import format_count
+from runtime.errors import RuntimeFault, Timeout
+from runtime.weights.control.messages import (
+    UNKNOWN_ATTEMPT,
+    AttemptReport,
+    BeginUpdate,
+    ConfirmUpdate,
+    UpdateOrder,
+)
+from runtime.weights.receive.attempt import UpdateAttempt
+from runtime.weights.receive.readers import ModelReaders
+from runtime.weights.receive.receiver_state import HeldVersion, ReceiverState
+from runtime.weights.receive.update_waits import UpdateWaiter, name_peers, tell_master
+
+logger = logging.getLogger(__name__)
+
+_FIRST_RETRY_DELAY_S = 0.02
+_MAX_RETRY_DELAY_S = 1.0
+_HARMLESS_FAILURES = 2
+"""How often a publication may fail without a warning: the model may just have been moved."""
+_RETRY_OVERTIME_S = 1.0
+"""How long failed attempts are repeated beyond the timeout, so that `timeout=0` survives one."""
+
+
+class ReplicaUpdate:
+    """This rank's part in one update of the replica, whose workers are `replica`."""
+
+    def __init__(
+        self,
+        state: ReceiverState,
+        replica: tuple[str, ...],
+        min_version: int | None,
+        waiter: UpdateWaiter,
+        readers: ModelReaders,
+    ) -> None:
+        self._state = state
+        self._name = state.options.name
+        self._replica = replica
+        self._min_version = min_version
+        self._waiter = waiter
+        self._readers = readers
+        self._failure_count = 0
+        self._failures_by_publication = Counter[int]()
+        """The failed attempts to fetch from the senders. A twin is tried only once anyway."""
+        self._last_failure = ""
+        self._has_warned = False
+
+    def run(self) -> int:
+        """Return the replica's version, once it is the newest and is new enough."""
+        backoff = Backoff(Random(), first=_FIRST_RETRY_DELAY_S, limit=_MAX_RETRY_DELAY_S)
+        while True:
+            held = self._state.find_whole_version()
+            order = self._begin(held)
+            if order is None:
+                assert held is not None
+                self._state.received_bytes = 0
+                self._state.checks.check_values_are_kept(self._state.options.weights, held.version)
+                return held.version
+
+            if self._readers.are_reading():
+                # Requests may take long, and no source should be held up for them.
+                self._give_up_attempt("waits for its requests")
+                self._readers.wait(self._waiter)
+                continue
+
+            self._readers.warn_of_overtaken_reader()
+            started_at = time.monotonic()
+            report = UpdateAttempt(self._state, order, self._waiter).run()
+            if report.outcome == "ok":
+                received = weight_versions.PublicationId(
+                    self._name, order.publication, order.version
+                )
+                weight_versions.received[self._name] = received
+                return order.version
+            self._record_failure(order, report, time.monotonic() - started_at)
+            self._waiter.sleep(backoff.next())
+
+    def _begin(self, held: HeldVersion | None) -> UpdateOrder | None:
+        """Wait for the other ranks and the master's order. None means that `held` is to be kept."""
+        request = BeginUpdate(
+            self._name,
+            receiver=self._state.identity.participant,
+            replica=self._replica,
+            layout_digest=self._state.identity.layout_digest,
+            held=0 if held is None else held.publication,
+            held_version=None if held is None else held.version,
+            min_version=self._min_version,
+            stall_timeout_s=self._waiter.stall_timeout_s,
+            on_behalf_of=self._state.options.on_behalf_of,
+            known_senders=self._state.senders.digest,
+        )
+        try:
+            order = self._waiter.ask_master(request, self._waiter.seconds_left)
+            return None if order is None else self._state.senders.complete_order(order)
+        except Timeout as error:
+            if not self._last_failure:
+                raise
+            raise self._build_timeout(f"{self._last_failure}. The next attempt {error}") from None
+        except BaseException as error:
+            if self._waiter.is_interrupted or not isinstance(error, RuntimeFault):
+                # The master may have ordered an attempt just now.
+                self._give_up_attempt("was interrupted")
+            raise
+
+    def _give_up_attempt(self, cause: str) -> None:
+        """End the replica's attempt, if it has one, before this rank has taken part in it."""
+        worker = name_peers([self._state.identity.participant.peer])
+        report = AttemptReport("retry", f"the update {cause} in {worker}")
+        tell_master(self._state.context, ConfirmUpdate(self._name, UNKNOWN_ATTEMPT, report))
+
+    def _record_failure(self, order: UpdateOrder, report: AttemptReport, seconds: float) -> None:
+        """Count an attempt that has failed after `seconds`. Raise `Timeout` if the time is up."""
+        sources = name_peers(source.participant.peer for source in order.sources)
+        self._failure_count += 1
+        self._last_failure = (
+            f"version {order.version} of the weights {self._name!r} could not be fetched from "
+            f"{sources} in {format_count(self._failure_count, 'attempt')}: {report.reason}"
+        )
+        logger.info("%s", self._last_failure)
+        if self._failure_count == 1:
+            self._waiter.extend_timeout(_RETRY_OVERTIME_S)
+        if self._waiter.seconds_left == 0:
+            raise self._build_timeout(self._last_failure)
+
+        if not order.is_from_twin:
+            self._failures_by_publication[order.publication] += 1
+        has_stalled = seconds >= min(waits.WARN_AFTER_S, self._waiter.stall_timeout_s)
+        has_failed_often = self._failures_by_publication[order.publication] > _HARMLESS_FAILURES
+        if (has_stalled or has_failed_often) and not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s", self._last_failure)
+
+    def _build_timeout(self, reason: str) -> Timeout:
+        waited_s = self._waiter.waited_s
+        return Timeout(f"timed out after {waited_s:.1f} s: {reason}", waited_s)

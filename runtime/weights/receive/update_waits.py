@@ -1,0 +1,264 @@
+"""Block the thread of an update, and end its waits on a timeout, a stall or an interruption.
+
+An update's timeout limits how long it waits for a version and for the other ranks. It does not cut
+off bytes that are moving: a short timeout would then destroy the old version and never get the new.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from runtime.base import waits
+from runtime.base.concurrency.futures import SafeFuture
+from runtime.base.text.phrases import fold_names
+from runtime.base.wait_records import OpenWait
+from runtime.calls.context import Context
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.calls.loops import peer_loop
+from runtime.control.state_machine import ControlRequest
+from runtime.errors import Closed, RuntimeFault
+from runtime.weights.control.messages import (
+    AttemptOutcome,
+    AttemptReport,
+    BeginUpdate,
+    describe_update_wait,
+)
+
+T = TypeVar("T")
+
+_OVERTIME_STALL_S = 5.0
+"""How long a source may stay silent in an update whose timeout has passed."""
+_GIVE_WAY_AFTER_S = 0.02
+"""An answer that needs no other worker has usually come by then, and is not thrown away."""
+
+
+class GaveWay(Exception):
+    """Ends an update that is only waiting, so that the next can serve a further call."""
+
+
+class AttemptFailed(Exception):
+    """Ends one attempt. `report` is what the other ranks of the replica are told."""
+
+    def __init__(
+        self, reason: str, outcome: AttemptOutcome = "retry", useless_sources: Iterable[str] = ()
+    ) -> None:
+        super().__init__(reason)
+        self.report = AttemptReport(outcome, reason, tuple(useless_sources))
+
+
+class UpdateWaiter:
+    """The waits of one update. Any thread may `interrupt` them."""
+
+    def __init__(self, context: Context, timeout_s: float, stall_timeout_s: float) -> None:
+        self.stall_timeout_s = stall_timeout_s
+        self._context = context
+        self._started_at = time.monotonic()
+        self._timeout_s = max(0.0, timeout_s)
+        self._should_give_way = False
+        self._interruption: BaseException | None = None
+        self._wakeups: SimpleQueue[object] = SimpleQueue()
+
+    @property
+    def waited_s(self) -> float:
+        """Return how long ago the update has begun."""
+        return time.monotonic() - self._started_at
+
+    @property
+    def seconds_left(self) -> float:
+        """Return the time until the update's timeout. Without one it is infinite."""
+        return max(0.0, self._timeout_s - self.waited_s)
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Return whether `check` would raise."""
+        return self._interruption is not None
+
+    def extend_timeout(self, seconds: float) -> None:
+        """Let the update last `seconds` longer."""
+        self._timeout_s += seconds
+
+    def interrupt(self, error: BaseException) -> None:
+        """Make the update raise `error` at its next wait or check."""
+        if self._interruption is None:
+            self._interruption = error
+        self.wake()
+
+    def give_way(self) -> None:
+        """Make the update raise `GaveWay` if it has to wait before a transfer."""
+        self._should_give_way = True
+        self.wake()
+
+    def wake(self) -> None:
+        """Make a wait that is under way run its check."""
+        self._wakeups.put(None)
+
+    def check(self) -> None:
+        """Raise the error with which the update was interrupted, if it was."""
+        if self._interruption is not None:
+            raise self._interruption
+
+    def check_give_way(self) -> None:
+        """Raise `GaveWay` if the update has been asked to."""
+        if self._should_give_way:
+            raise GaveWay
+
+    def sleep(self, seconds: float) -> None:
+        """Let `seconds` pass, or less if the timeout comes first."""
+        self.wait([SafeFuture()], min(seconds, self.seconds_left), self.check)
+
+    def wait(
+        self, awaited: Collection[SafeFuture[Any]], limit_s: float, check: Callable[[], None]
+    ) -> bool:
+        """Wait until all futures are done, and return False if `limit_s` passes first.
+
+        `check` is called after each `wake`, and ends the wait by raising.
+        """
+        ends_at = time.monotonic() + limit_s
+        for future in awaited:
+            future.add_done_callback(lambda _: self.wake())
+        while True:
+            check()
+            if all(future.done() for future in awaited):
+                return True
+            seconds = ends_at - time.monotonic()
+            if seconds <= 0:
+                return False
+            with suppress(Empty):
+                self._wakeups.get(timeout=None if seconds == math.inf else seconds)
+
+    def ask_master(self, request: ControlRequest[T], limit_s: float) -> T:
+        """Return the master's answer. Raise `Timeout` after `limit_s`, which may be infinite."""
+
+        def check_and_give_way() -> None:
+            self.check()
+            if isinstance(request, BeginUpdate) and not answer.done():
+                self.check_give_way()
+
+        answer = _submit_to_master(self._context, request, limit_s)
+        try:
+            with waits.Wait(request.list_awaited):
+                if not self.wait([answer], _GIVE_WAY_AFTER_S, self.check):
+                    self.wait([answer], math.inf, check_and_give_way)
+        except BaseException:
+            answer.cancel()
+            raise
+        return _read_result(answer)
+
+
+class AttemptWaiter:
+    """The waits of one attempt for its sources. Any thread may `fail` the attempt."""
+
+    def __init__(self, name: str, update: UpdateWaiter) -> None:
+        self._name = name
+        self._update = update
+        self._failure_reason: str | None = None
+
+    def fail(self, reason: str) -> None:
+        """Make the attempt raise `AttemptFailed` at its next wait or check."""
+        if self._failure_reason is None:
+            self._failure_reason = reason
+        self._update.wake()
+
+    def fail_on_error(self, future: SafeFuture[Any], peer: str) -> None:
+        """Fail the attempt if `future`, a request to the source `peer`, ends with an error."""
+
+        def note_outcome(_: object) -> None:
+            if not future.cancelled() and future.exception() is not None:
+                self.fail(f"{get_actor_name(peer)} has failed: {future.exception()}")
+
+        future.add_done_callback(note_outcome)
+
+    def check(self) -> None:
+        """Raise if the update was interrupted, or if the attempt has failed."""
+        self._update.check()
+        if self._failure_reason is not None:
+            raise AttemptFailed(self._failure_reason)
+
+    def should_stop(self) -> bool:
+        """Return whether `check` would raise."""
+        return self._update.is_interrupted or self._failure_reason is not None
+
+    def wait_for_answers(self, requests: Mapping[str, SafeFuture[T]]) -> dict[str, T]:
+        """Return the answer of each source, by peer. Raise `AttemptFailed` if one gives none."""
+
+        def list_silent_peers() -> list[str]:
+            return [peer for peer, request in requests.items() if not request.done()]
+
+        for peer, request in requests.items():
+            self.fail_on_error(request, peer)
+        self._wait(list(requests.values()), list_silent_peers, self._choose_stall_limit())
+        return {peer: _read_source_result(request, [peer]) for peer, request in requests.items()}
+
+    def wait_for_work(
+        self, work: SafeFuture[T], peers: Collection[str], *, is_slow: bool = False
+    ) -> T:
+        """Return the result of work that depends on `peers`, such as one round of a transfer.
+
+        Work that `is_slow`, as forming a side group is, gets the whole stall timeout in any case.
+        """
+        limit_s = self._update.stall_timeout_s if is_slow else self._choose_stall_limit()
+        self._wait([work], lambda: peers, limit_s)
+        return _read_source_result(work, peers)
+
+    def _choose_stall_limit(self) -> float:
+        limit_s = max(self._update.seconds_left, _OVERTIME_STALL_S)
+        return min(limit_s, self._update.stall_timeout_s)
+
+    def _wait(
+        self,
+        awaited: Collection[SafeFuture[Any]],
+        list_peers: Callable[[], Collection[str]],
+        limit_s: float,
+    ) -> None:
+        """Wait for futures, as a registered wait for the sources that `list_peers` returns."""
+
+        def list_awaited() -> list[OpenWait]:
+            return [describe_update_wait(self._name, tuple(map(get_actor_name, list_peers())))]
+
+        with waits.Wait(list_awaited):
+            if not self._update.wait(awaited, limit_s, self.check):
+                names = name_peers(list_peers())
+                raise AttemptFailed(f"nothing came from {names} for {limit_s:.3g} s")
+
+
+def tell_master(context: Context, request: ControlRequest[Any]) -> SafeFuture[Any]:
+    """Send a request to the master from any thread. Return a future that need not be read."""
+    try:
+        return _submit_to_master(context, request, math.inf)
+    except Closed:  # The master learns that the process has left.
+        unsent: SafeFuture[None] = SafeFuture()
+        unsent.settle()
+        return unsent
+
+
+def _submit_to_master(
+    context: Context, request: ControlRequest[T], limit_s: float
+) -> SafeFuture[T]:
+    """Send a request to the master from any thread, and return the future of its answer."""
+    timeout = None if limit_s == math.inf else limit_s
+    return peer_loop.submit(context.control.ask(request, timeout), context.loop)
+
+
+def name_peers(peers: Iterable[str]) -> str:
+    """Return the names of the workers whose processes are `peers`, folded for a message."""
+    return fold_names(map(get_actor_name, peers))
+
+
+def _read_result(future: SafeFuture[T]) -> T:
+    if future.cancelled():  # Only the peer loop cancels it, when it ends.
+        raise Closed(peer_loop.CLOSED_MESSAGE)
+    return future.result()
+
+
+def _read_source_result(future: SafeFuture[T], peers: Iterable[str]) -> T:
+    try:
+        return _read_result(future)
+    except Closed:
+        raise
+    except (RuntimeFault, OSError) as error:
+        raise AttemptFailed(f"the transfer from {name_peers(peers)} has failed: {error}") from None

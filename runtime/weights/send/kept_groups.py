@@ -1,0 +1,81 @@
+"""Keep a source's side groups open between transfers, since making one anew takes time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+import torch
+
+from runtime.weights.control.messages import SideGroupSpec
+from runtime.weights.process_groups.side_group import SideGroup
+
+MAX_IDLE_GROUPS = 8
+"""An NCCL communicator can cost half a gigabyte of the GPU's memory, so only a few are kept."""
+
+
+class _SendingGroup(NamedTuple):
+    """A side group, and the peers that this source sends to in it."""
+
+    group: SideGroup
+    receivers: frozenset[str]
+
+
+class KeptGroups:
+    """The side groups of one source, by id. Use it on one thread."""
+
+    def __init__(self) -> None:
+        self._groups: dict[str, _SendingGroup] = {}
+        """The group that was used last comes last."""
+
+    def find_or_open(
+        self,
+        spec: SideGroupSpec,
+        receivers: Collection[str],
+        device: torch.device,
+        stall_timeout_s: float,
+    ) -> SideGroup:
+        """Return the group in which to send to `receivers`, and open it if it is new."""
+        kept = self._groups.pop(spec.id, None)
+        if kept is None:
+            # Each NCCL group costs GPU memory, so only one is kept for each receiver.
+            for receiver in receivers:
+                self.close_groups_of(receiver, "a new side group has replaced it")
+            group = SideGroup(spec, device, stall_timeout_s, use_courier=True)
+            kept = _SendingGroup(group, frozenset(receivers))
+        self._groups[spec.id] = kept
+        return kept.group
+
+    def list_open(self, receiver: str) -> tuple[str, ...]:
+        """Return the ids of the open groups with `receiver`."""
+        return tuple(
+            group_id
+            for group_id, kept in self._groups.items()
+            if receiver in kept.receivers and kept.group.is_open
+        )
+
+    def close_idle_beyond_limit(self, busy_receivers: Collection[str]) -> None:
+        """Close the longest unused of the groups without a busy receiver, if there are too many."""
+        idle_ids = []
+        for group_id, kept in list(self._groups.items()):
+            if not kept.receivers.isdisjoint(busy_receivers):
+                continue
+            if kept.group.is_open:
+                idle_ids.append(group_id)
+            else:
+                del self._groups[group_id]
+        for group_id in idle_ids[:-MAX_IDLE_GROUPS]:
+            self._groups.pop(group_id).group.close("its source has too many idle side groups")
+
+    def close_groups_of(self, receiver: str, reason: str) -> None:
+        """Close all groups with `receiver`."""
+        for group_id, kept in list(self._groups.items()):
+            if receiver in kept.receivers:
+                del self._groups[group_id]
+                kept.group.close(reason)
+
+    def close_all(self, reason: str) -> None:
+        """Close every group."""
+        while self._groups:
+            _, kept = self._groups.popitem()
+            kept.group.close(reason)

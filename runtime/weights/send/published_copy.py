@@ -1,0 +1,264 @@
+"""Keep a sender's copy of its shard in a file in memory, and let receivers of its host map it.
+
+The file begins with a random token. Behind it lie the stacks of the layout, one after the other, so
+a receiver that knows the layout knows where each box is. The file is never truncated: a receiver
+that reads too late gets zeros and a broken pin, but no SIGBUS.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import weakref
+from functools import partial
+
+import msgspec
+import torch
+
+from runtime.base import gpu, syscalls
+from runtime.base.tensors.geometry import Box
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
+from runtime.base.text.phrases import format_size
+from runtime.calls.identity import count_local_ranks
+from runtime.errors import ResourceInsufficientError
+from runtime.transport import staging
+from runtime.transport.segments import SharedSegment, align_size
+from runtime.weights.messages import MappingAddress
+from runtime.weights.packing import copy_all
+from runtime.weights.planning.layouts import RankLayout, StackedLayout, stack_layout
+from runtime.weights.shards import LocalTensors
+from runtime.weights.stacks import TensorStacks
+
+logger = logging.getLogger(__name__)
+
+_FILE_NAME = "runtime-weights"
+_TOKEN_BYTES = 16
+_GPU_COPY_STEP_ELEMENTS = 16 * 2**20
+"""The most that one copy takes from a GPU. It bounds what a cast needs of the GPU's memory."""
+
+
+def cast_layout(model: LocalTensors, dtype: torch.dtype | None) -> RankLayout:
+    """Return the layout after a cast of the plain floats to `dtype`.
+
+    It spares buffers, as mixed precision does, and what the model keeps in float32. Some of those
+    need all their bits, as a router's bias does.
+    """
+    if dtype is None:
+        return model.layout
+    float32_names = model.float32_names.get(dtype, set())
+    spared_memories = {
+        tensor.tied_to or tensor.name
+        for tensor in model.layout
+        if tensor.is_buffer or tensor.name in float32_names
+    }
+    return [
+        msgspec.structs.replace(tensor, dtype=name_dtype(dtype), item_bytes=dtype.itemsize)
+        if tensor.dtype in PLAIN_FLOATS and (tensor.tied_to or tensor.name) not in spared_memories
+        else tensor
+        for tensor in model.layout
+    ]
+
+
+# -- the sender's side ----------------------------------------------------------------------------
+
+
+class PublishedCopy:
+    """The shared memory for one layout. Each publish of that layout fills it anew.
+
+    The constructor raises `ResourceInsufficientError` if the host has too little memory.
+    """
+
+    def __init__(self, layout: RankLayout) -> None:
+        stacked = stack_layout(layout)
+        size = _measure_file(stacked)
+        token = os.urandom(_TOKEN_BYTES)
+        try:
+            self._segment = _map_file(_create_file(size), size)
+        except OSError as error:
+            raise ResourceInsufficientError(
+                f"cannot take {format_size(size)} of shared memory to publish weights: {error}"
+            ) from None
+        self._memory = self._segment.begin_use()
+        self._memory[:_TOKEN_BYTES] = token
+        self.address = MappingAddress(os.getpid(), self._segment.fd, size, token)
+        self.tensors = _view_tensors(_view_stacks(self._memory, stacked), layout)
+        self._pin = staging.MemoryPin("published weights")
+        _copies_of_this_process.add(self)
+
+    def fill(self, model: LocalTensors) -> None:
+        """Copy the model's tensors, which have this copy's boxes, and return when all are here."""
+        sources = [view for _, view in model.list_views()]
+        targets = [view for _, view in self.tensors.list_views()]
+        gpus = {source.device for source in sources if source.is_cuda}
+        if gpus:
+            self._pin.try_once(self._memory, next(iter(gpus)))
+        gpu.wait_for_offloading(sources)
+        from_host = []
+        try:
+            for source, target in zip(sources, targets, strict=True):
+                if source.is_cuda:
+                    _queue_copy_from_gpu(source, target)
+                else:
+                    from_host.append((target, source))
+            copy_all(from_host)
+        finally:
+            # Also after an error: the memory must not be freed while a GPU writes to it.
+            for device in gpus:
+                torch.cuda.current_stream(device).synchronize()
+
+    def free(self) -> None:
+        """Give the memory back to the system, although other processes may still map it."""
+        self._pin.release()
+        self._segment.discard_pages()
+        _close_descriptor(self._segment)
+
+
+_copies_of_this_process = weakref.WeakSet[PublishedCopy]()
+
+
+def _disown_copies_after_fork() -> None:
+    """Let go of the parent's memory in a forked child, which could outlive the parent."""
+    for copy in _copies_of_this_process:
+        _close_descriptor(copy._segment)
+
+
+os.register_at_fork(after_in_child=_disown_copies_after_fork)
+
+
+def _create_file(size: int) -> int:
+    """Create a file in memory with all its pages, and return its descriptor."""
+    descriptor = syscalls.memfd_create(_FILE_NAME)
+    try:
+        staging.reserve(
+            descriptor,
+            size,
+            count_local_ranks(),
+            content="this rank's weights",
+            remedy="publish with a smaller dtype=",
+        )
+        staging.allocate_pages(descriptor, 0, size)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _queue_copy_from_gpu(source: torch.Tensor, target: torch.Tensor) -> None:
+    """Queue a copy on the current stream, in parts, since each is cast on the GPU first."""
+    for part in Box.whole(target.shape).cut(_GPU_COPY_STEP_ELEMENTS):
+        index = part.slices()
+        # torch would apply a lazy conjugation or negation on the host, before the copy is there.
+        values = source[index].resolve_conj().resolve_neg().to(target.dtype)
+        target[index].copy_(values, non_blocking=True)
+
+
+# -- the receiver's side --------------------------------------------------------------------------
+
+
+class MappedCopy:
+    """A sender's copy as a receiver of the same host sees it. Its tensors are read-only."""
+
+    def __init__(self, address: MappingAddress, tensors: TensorStacks) -> None:
+        self.address = address
+        self._tensors: TensorStacks | None = tensors
+
+    @property
+    def tensors(self) -> TensorStacks:
+        """Return the sender's tensors."""
+        assert self._tensors is not None, "the mapping was closed"
+        return self._tensors
+
+    def close(self) -> None:
+        """Unmap the copy, as soon as no view of its tensors is left."""
+        self._tensors = None
+
+
+def map_copy(address: MappingAddress, layout: StackedLayout) -> MappedCopy | None:
+    """Map a sender's copy. Return None if this process cannot, as in another container."""
+    try:
+        descriptor = _open_senders_file(address)
+        if descriptor is None:
+            return None
+        segment = _map_file(descriptor, address.size_bytes)
+        memory = segment.begin_use()
+        _close_descriptor(segment)
+        segment.forbid_writes()
+    except OSError as error:
+        logger.debug("cannot map the weights of process %d: %s", address.pid, error)
+        return None
+    return MappedCopy(address, _view_stacks(memory, layout))
+
+
+def _open_senders_file(address: MappingAddress) -> int | None:
+    """Return a descriptor of the copy at `address`, or None if something else is there."""
+    # In another container the pid is another process's, and opening its device could have effects.
+    path = f"/proc/{address.pid}/fd/{address.descriptor}"
+    if not os.readlink(path).startswith(f"/memfd:{_FILE_NAME}"):
+        return None
+    with open(path, "r+b", buffering=0) as file:
+        has_size = os.fstat(file.fileno()).st_size == address.size_bytes
+        if has_size and file.read(_TOKEN_BYTES) == address.token:
+            return os.dup(file.fileno())
+    return None
+
+
+# -- the file -------------------------------------------------------------------------------------
+
+
+def _measure_file(layout: StackedLayout) -> int:
+    """Return the size of the file for `layout`, in bytes."""
+    size = align_size(_TOKEN_BYTES)
+    for kind in layout.kinds:
+        size += sum(align_size(kind.count * box.size * kind.item_bytes) for box in kind.boxes)
+    return size
+
+
+def _view_stacks(memory: memoryview, layout: StackedLayout) -> TensorStacks:
+    """Return the stacks of `layout` as views of the file's mapping."""
+    offset = align_size(_TOKEN_BYTES)
+    stacks: list[list[torch.Tensor]] = []
+    # A tensor that was made in inference mode could not be written outside of that mode.
+    with torch.inference_mode(False):
+        file_bytes = torch.frombuffer(memory, dtype=torch.uint8)
+        for kind in layout.kinds:
+            stacks.append([])
+            for box in kind.boxes:
+                size = kind.count * box.size * kind.item_bytes
+                elements = file_bytes[offset : offset + size].view(get_dtype(kind.dtype))
+                stacks[-1].append(elements.view(kind.count, *box.shape))
+                offset += align_size(size)
+    return TensorStacks(layout, stacks)
+
+
+def _view_tensors(stacks: TensorStacks, layout: RankLayout) -> LocalTensors:
+    """Return each tensor of `layout` as views of its rows in `stacks`."""
+    with torch.inference_mode(False):
+        views = {
+            name: [stack[entry.row] for stack in stacks.stacks[entry.kind]]
+            for name, entry in stacks.layout.inventory.items()
+        }
+    tensors = LocalTensors(layout, views)
+    tensors.stacks = stacks
+    return tensors
+
+
+def _map_file(descriptor: int, size: int) -> SharedSegment:
+    """Map a file until the last view of it is gone. The segment takes the descriptor over."""
+    segment = SharedSegment(descriptor, size, mmap.MAP_SHARED, partial(_unmap, os.getpid()))
+    segment.hide_from_children()
+    return segment
+
+
+def _unmap(owner_pid: int, segment: SharedSegment) -> None:
+    # A forked child may have mapped something else at that address.
+    if os.getpid() == owner_pid:
+        segment.close()
+
+
+def _close_descriptor(segment: SharedSegment) -> None:
+    """Close a segment's descriptor, and keep its mapping. A second call does nothing."""
+    descriptor = segment.fd
+    segment.fd = -1
+    if descriptor >= 0:
+        os.close(descriptor)

@@ -1,0 +1,345 @@
+"""Held steps between a manager and a real `Saves` service, and in a store. No writer is started."""
+
+import asyncio
+import os
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from runtime import CheckpointManager, MisuseError
+from runtime.agent.checkpoints.saves import Saves
+from runtime.base.logs import warn_once
+from runtime.checkpoint import manager, writer
+from runtime.checkpoint.format import manifests
+from runtime.checkpoint.identity import SaverIdentity
+from runtime.checkpoint.save import memory, staging
+from runtime.checkpoint.snapshot import Snapshot
+from runtime.control.commits.messages import (
+    BeginSave,
+    OfferHeldSteps,
+    ReportWriteProgress,
+)
+from runtime.control.commits.state_machine import Commits
+from runtime.control.state_machine import CallId, Later
+from runtime.processes.jobdir import locate_saves_socket
+from runtime.storage.folder import FolderStore
+from tests.unit.checkpoint.test_writer import save as write
+
+pytestmark = pytest.mark.may_block
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+async def agent(tmp_path_factory, monkeypatch):
+    """Provide an agent and its master, of which this process is rank 0 of two."""
+    commits = Commits()
+    requests = []
+
+    async def ask(request, timeout=None, *, quiet=False):
+        requests.append(request)
+        while isinstance(answer := commits.handle(request, CallId("a", 0), 0)[0], Later):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return answer.value
+
+    async def end_rank():
+        """Return the generations and steps that the agent offers for this process."""
+        await saves.offer_held_steps("t-0.0")
+        offers = [request for request in requests if isinstance(request, OfferHeldSteps)]
+        return [held.place for offer in offers for held in offer.steps]
+
+    folder = str(tmp_path_factory.mktemp("j"))
+    socket = locate_saves_socket(folder)
+    saver = SaverIdentity(0, 2, "t-0", "t", socket, peer="t-0.0", can_hold=True)
+    monkeypatch.setattr(manager, "identify_saver", lambda: saver)
+    monkeypatch.setattr(staging, "identify_saver", lambda: saver)
+    monkeypatch.setattr(staging, "_holding_stagers", set())
+    async with Saves(folder, ask, print) as saves:
+        yield SimpleNamespace(ask=ask, requests=requests, end_rank=end_rank, saves=saves)
+
+
+async def hold(path, step, size=8):
+    """Hold a step through a new manager."""
+    state = {"bytes": np.full(size, step, np.uint8)}
+    return await asyncio.to_thread(CheckpointManager(path).save, state, step, durable=False)
+
+
+async def test_a_leaving_host_knows_of_steps_whose_offer_is_under_way(agent, tmp_path):
+    assert not agent.saves.has_unwritten_steps
+    await hold(tmp_path, 1)
+    async with asyncio.TaskGroup() as group:
+        ending = group.create_task(agent.end_rank())
+        while not ending.done():
+            assert agent.saves.has_unwritten_steps
+            await asyncio.sleep(0)
+    assert agent.saves.has_unwritten_steps, "the other rank has not ended"
+
+
+def measure_copies():
+    """Return the bytes in all files of checkpoint memory that this process has open."""
+    sizes = {}
+    for entry in os.scandir("/proc/self/fd"):
+        if "memfd:checkpoint" in os.readlink(entry):
+            sizes[entry.stat().st_ino] = entry.stat().st_blocks * 512
+    return sum(sizes.values())
+
+
+async def test_two_copies_take_turns_while_the_state_grows(agent, tmp_path, monkeypatch):
+    before = measure_copies()
+    peaks = []
+    fill = memory.StagingMemory.fill
+
+    def fill_and_measure(self, snapshot, mark):
+        fill(self, snapshot, mark)
+        taken = measure_copies() - before - 2 * staging._SPARE_BYTES
+        peaks.append(taken / snapshot.size)
+
+    monkeypatch.setattr(memory.StagingMemory, "fill", fill_and_measure)
+    for step, size in enumerate([4, 4, 4, 6, 6, 6]):
+        await hold(tmp_path, step, size * MIB)
+    assert 1.9 < max(peaks) < 2.1
+    assert len(agent.requests) == 1, "the master hears of the first step only"
+    assert await agent.end_rank() == [(0, 4), (0, 5)]
+    assert not list(tmp_path.iterdir())
+
+
+async def test_a_torn_copy_is_not_offered(agent, tmp_path, monkeypatch):
+    await hold(tmp_path, 1)
+    await hold(tmp_path, 2)
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
+        patch.setattr(Snapshot, "copy_into", lambda *_, **__: 1 / 0)
+        await hold(tmp_path, 3)
+    assert await agent.end_rank() == [(0, 2)]
+
+
+async def test_two_saves_of_one_step_are_told_apart(agent, tmp_path):
+    await hold(tmp_path, 5)
+    await hold(tmp_path, 5)
+    assert await agent.end_rank() == [(0, 5), (1, 5)]
+
+
+async def test_an_order_that_is_read_after_its_process_has_ended_is_not_kept(agent, tmp_path):
+    await agent.end_rank()
+    await hold(tmp_path, 1)
+    assert await agent.end_rank() == []
+
+
+async def test_without_room_one_warning_is_given(agent, tmp_path, monkeypatch, caplog):
+    def refuse(*_):
+        raise OSError("it does not fit")
+
+    await hold(tmp_path, 1)
+    monkeypatch.setattr(memory, "reserve", refuse)
+    for step in (2, 3, 4):
+        await hold(tmp_path, step)
+    (warning,) = caplog.messages
+    assert "are skipped from now on" in warning
+    assert warning.endswith("it does not fit")
+    assert await agent.end_rank() == [], "step 1 must not be written after step 4"
+
+
+async def test_the_handle_of_a_held_step_cannot_be_waited_for(agent, tmp_path):
+    handle = await hold(tmp_path, 1)
+    await handle.staged
+    for stage in (handle.durable, handle.committed):
+        for wait in (stage.result, stage.done):
+            with pytest.raises(MisuseError, match="only held"):
+                wait()
+        with pytest.raises(MisuseError, match="only held"):
+            await stage
+
+
+def test_without_a_job_held_steps_are_skipped_with_one_warning(tmp_path, caplog):
+    warn_once.cache_clear()
+    checkpoints = CheckpointManager(tmp_path)
+    for step in (1, 2):
+        checkpoints.save({}, step, durable=False)
+    (warning,) = caplog.messages
+    assert "durable=False are skipped" in warning
+    assert checkpoints.list_checkpoints_sync() == []
+
+
+@pytest.fixture
+def list_written(tmp_path, monkeypatch):
+    """Provide a function that saves steps as a new process would, and returns the durable ones."""
+
+    def save_steps(interval, steps, **options):
+        written = []
+
+        def note_hold(stager, _, step, *__):
+            stager.note_step(step)
+
+        def note_save(stager, _, step, *__):
+            stager.note_step(step)
+            written.append(step)
+
+        monkeypatch.setenv("RUNTIME_CHECKPOINT_INTERVAL_STEPS", interval)
+        monkeypatch.setattr(staging, "_stagers", {})
+        monkeypatch.setattr(staging.Stager, "hold", note_hold)
+        monkeypatch.setattr(staging.Stager, "save", note_save)
+        checkpoints = CheckpointManager(tmp_path)
+        for step in steps:
+            checkpoints.save({}, step, **options)
+        return written
+
+    return save_steps
+
+
+@pytest.mark.parametrize("can_hold", [True, False])
+@pytest.mark.parametrize(
+    ("interval", "steps", "written"),
+    [
+        ("", [1, 2, 1000], []),
+        ("1000", [1, 2, 1000], [1000]),
+        ("10", [9, 10, 11, 20], [10, 20]),
+        ("10", [4, 9, 14, 19, 24], [14, 24]),
+        ("10", [14, 19], [14]),
+    ],
+)
+def test_the_setting_only_adds_durable_steps(
+    list_written, monkeypatch, can_hold, interval, steps, written
+):
+    monkeypatch.setattr(manager, "identify_saver", lambda: SaverIdentity(0, 1, can_hold=can_hold))
+    assert list_written(interval, steps) == steps
+    assert list_written(interval, steps, durable=False) == written
+
+
+def test_a_new_job_counts_from_the_highest_written_step(list_written, tmp_path):
+    write(tmp_path, "written", step=14)
+    assert list_written("10", [19, 24], durable=False) == [24]
+    assert list_written("10", [24, 29], durable=False) == [24]
+
+
+@pytest.mark.parametrize("has_other_rank_gone_ahead", [False, True])
+@pytest.mark.parametrize("first_step", [9, 14, 19, 24])
+async def test_a_rank_that_has_restarted_chooses_the_steps_that_the_others_do(
+    agent, list_written, tmp_path, first_step, has_other_rank_gone_ahead
+):
+    steps = [4, 9, 14, 19, 24, 29]
+    of_others = await asyncio.to_thread(list_written, "10", steps, durable=False)
+    # None of their saves has been completed, since this rank was missing.
+    for step in of_others:
+        if step < first_step + has_other_rank_gone_ahead:
+            await agent.ask(BeginSave(str(step), str(tmp_path), "t", step, world=2, rank=1))
+
+    own_steps = steps[steps.index(first_step) :]
+    own = await asyncio.to_thread(list_written, "10", own_steps, durable=False)
+    assert own == [step for step in of_others if step >= first_step]
+
+
+async def test_the_copy_of_a_held_step_counts_as_a_save(agent, tmp_path, monkeypatch):
+    kinds = []
+
+    @contextmanager
+    def note_wait(describe):
+        kinds.extend(wait.kind for wait in describe())
+        yield
+
+    monkeypatch.setattr(manager, "waits", SimpleNamespace(Wait=note_wait))
+    await hold(tmp_path, 1)
+    assert kinds == ["checkpoint"]
+
+
+# In the store
+
+
+def test_held_steps_push_out_only_each_other(tmp_path):
+    def save(step, *, is_held=False):
+        assert not write(tmp_path, {"step": step}, step=step, keep=2, is_held=is_held)
+        return manifests.list_steps(FolderStore(tmp_path))
+
+    save(10)
+    save(20)
+    assert save(23, is_held=True) == [10, 20, 23]
+    assert save(27, is_held=True) == [10, 20, 27]
+    assert save(27, is_held=True) == [10, 20, 27]
+    # The user has launched the job without resuming, and has stopped it.
+    assert save(3, is_held=True) == [3, 10, 20, 27]
+    assert save(30) == [20, 30]
+    assert save(31, is_held=True) == [20, 30, 31]
+    assert save(31) == [30, 31]
+    assert len(list(tmp_path.glob("*.parts"))) == 2
+
+
+def test_a_held_step_does_not_replace_a_written_one(tmp_path):
+    write(tmp_path, "written", step=5)
+    assert "exists already" in write(tmp_path, "held", step=5, is_held=True)
+    assert not write(tmp_path, "written", step=5, is_held=True), "the same state is not lost"
+    assert CheckpointManager(tmp_path).restore() == "written"
+    assert "held" not in manifests.read(FolderStore(tmp_path), 5)
+    assert len(list(tmp_path.glob("*.parts"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("critic_step", "is_held", "warns"), [(6, True, True), (7, True, False), (6, False, False)]
+)
+def test_paths_that_resume_from_different_held_steps_warn(
+    critic_step, is_held, warns, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr(manager, "_resumed_steps", {})
+    write(tmp_path / "actor", "actor", step=7, is_held=is_held)
+    write(tmp_path / "critic", "critic", step=critic_step, is_held=is_held)
+    CheckpointManager(tmp_path / "actor").restore()
+    CheckpointManager(tmp_path / "critic").restore()
+    assert ("resumes from step 6, but" in caplog.text) == warns
+
+
+def test_the_writer_of_a_held_step_reports_its_progress(tmp_path, monkeypatch):
+    reports = []
+    monkeypatch.setattr(writer, "_PROGRESS_BYTES", 1000)
+    monkeypatch.setattr(writer, "_PROGRESS_INTERVAL_S", -1)
+    monkeypatch.setattr(
+        writer,
+        "ReportWriteProgress",
+        lambda *sender: reports.append(sender) or ReportWriteProgress(*sender),
+    )
+    state = np.arange(1000)
+    assert not write(tmp_path, state, is_held=True)
+    assert len(reports) > 8
+    assert np.array_equal(CheckpointManager(tmp_path).restore(), state)
+
+
+def test_memory_that_has_lost_its_mark_is_not_committed(tmp_path):
+    assert "overwritten" in write(tmp_path, "held", is_held=True, mark="another mark")
+    assert not list(tmp_path.glob("checkpoint*"))
+
+
+def make_training(dtype=torch.float32):
+    """Return a state after one step, with tensors that are meant to be non-finite."""
+    model = torch.nn.Linear(2, 2, dtype=dtype)
+    model.mask = torch.nn.Parameter(torch.tensor([0, -torch.inf], dtype=dtype))
+    model.register_buffer("unknown", torch.tensor([torch.nan, torch.inf]))
+    optimizer = torch.optim.AdamW(model.parameters())
+    model.weight.sum().backward()
+    optimizer.step()
+    return {"model": model, "optimizer": optimizer, "best": torch.tensor(torch.inf)}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.float64])
+@pytest.mark.parametrize("value", [torch.nan, -torch.nan, torch.inf])
+def test_a_held_step_that_has_diverged_on_one_rank_is_not_written(tmp_path, dtype, value):
+    good, diverged = make_training(dtype), make_training(dtype)
+    for state in (good, diverged):
+        state["optimizer"].state.clear()
+        state["model"].weight.data.copy_(torch.tensor([1, -1]).to(dtype) * torch.finfo(dtype).max)
+    assert not write(tmp_path, good, diverged, step=1, is_held=True)
+    diverged["model"].weight.data[1, 1] = value
+    error = write(tmp_path, good, diverged, step=2, is_held=True)
+    assert error.endswith("state['model']['weight'] has become NaN or infinite")
+    assert manifests.list_steps(FolderStore(tmp_path)) == [1]
+
+
+def test_moments_count_too_and_without_an_optimizer_all_that_may_be_weights(tmp_path):
+    state = make_training()
+    state["optimizer"].state[state["model"].weight]["exp_avg_sq"][0, 0] = torch.inf
+    assert "['exp_avg_sq'] has become" in write(tmp_path, state, is_held=True)
+    state = make_training() | {"norm": torch.nn.BatchNorm1d(2)}
+    state["norm"].running_var[0] = torch.nan
+    assert "['running_var'] has become" in write(tmp_path, state, is_held=True)
+    assert "has become" in write(tmp_path, {"weight": torch.tensor([torch.nan])}, is_held=True)
+    bounds = {"best": torch.tensor(torch.nan), "lowest": torch.tensor([torch.inf])}
+    assert not write(tmp_path / "bounds", bounds, is_held=True)
+    assert not write(tmp_path, state), "a plain save is always written"

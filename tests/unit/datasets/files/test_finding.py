@@ -1,0 +1,140 @@
+"""Which files a dataset gets, and what is said of the others."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from runtime import DatasetError, MisuseError
+from runtime.datasets.files.finding import find_files
+
+
+@pytest.fixture(autouse=True)
+def _work_in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(names):
+    for name in names.split():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text("1\n")
+
+
+def find(paths, format="jsonl", split=None, **options):
+    """Return the names of the files that are taken, and the warnings, as two texts."""
+    found = find_files(paths.split(), format, split, **options)
+    names = [str(Path(file).relative_to(Path.cwd())) for file in found.files]
+    return " ".join(names), "\n".join(found.warnings)
+
+
+@pytest.mark.parametrize("paths", [".", "*/*.jsonl", "test train", "{test,train}/0.jsonl"])
+def test_mixed_splits_warn_however_the_files_are_named(paths):
+    write("train/0.jsonl test/0.jsonl")
+    names, warnings = find(paths)
+    assert names == "test/0.jsonl train/0.jsonl"
+    assert "several splits" in warnings
+    assert find(paths, split="train") == ("train/0.jsonl", "")
+    for both in ("all", "train+test", ["train", "test"]):
+        assert find(paths, split=both) == (names, "")
+
+
+def test_files_of_no_split():
+    write("a/data.jsonl b/data.jsonl b/train.jsonl c/data.jsonl c/test.jsonl")
+    assert find("a", split="train") == ("a/data.jsonl", "")
+    assert find("b") == ("b/data.jsonl b/train.jsonl", "")
+    assert "no split (data.jsonl), test (test.jsonl)" in find("c")[1]
+    names, warnings = find("b", split="train")
+    assert names == "b/train.jsonl"
+    assert "no split are left out: data.jsonl" in warnings
+
+
+def test_folders_above_the_path_are_no_splits():
+    write("dev/a/0.jsonl dev/b/0.jsonl")
+    assert find("dev/a dev/b", split="train") == ("dev/a/0.jsonl dev/b/0.jsonl", "")
+
+
+def test_a_split_that_is_not_there_is_refused():
+    write("a/train.jsonl a/dev.jsonl b/data.jsonl")
+    with pytest.raises(DatasetError, match=r"no split 'dev'.*there are train, validation"):
+        find("a", split="dev")
+    with pytest.raises(DatasetError, match="no name of a file tells of a split"):
+        find("b", split="test")
+    with pytest.raises(MisuseError, match="For a part of a split"):
+        find("a", split="train[:10%]")
+
+
+def test_several_configs_warn_unless_they_are_named():
+    write("main/train-00000-of-00001.jsonl socratic/train-00000-of-00001.jsonl")
+    names, warnings = find(".", split="train")
+    assert "several configs, and all are taken: main, socratic" in warnings
+    assert find("main socratic", split="train") == (names, "")
+
+
+def test_a_saved_dataset_gives_the_files_that_its_state_lists():
+    write("dataset_dict.json")
+    for split in ("easy", "hard"):
+        write(f"{split}/dataset_info.json {split}/cache-0123456789abcdef.arrow")
+        write(f"{split}/data-00000-of-00001.arrow {split}/data-00000-of-00002.arrow")
+        state = {"_data_files": [{"filename": "data-00000-of-00001.arrow"}]}
+        Path(split, "state.json").write_text(json.dumps(state))
+    assert find(".", "arrow", "hard") == ("hard/data-00000-of-00001.arrow", "")
+    with pytest.raises(DatasetError, match="is the format 'arrow'"):
+        find(".", "jsonl")
+    Path("hard/data-00000-of-00001.arrow").unlink()
+    with pytest.raises(DatasetError, match="lists files that are missing: data-00000-of-00001"):
+        find("hard", "arrow")
+
+
+@pytest.mark.parametrize("near", ["b.json", "b.jsonl.1", "b.jsonl.zstd", "b.jsonl.lz4"])
+def test_a_near_ending_is_left_out_with_a_warning(near):
+    write(f"a.jsonl {near} a.jsonl.md5 dataset_info.json README.md")
+    names, warnings = find(".")
+    assert names == "a.jsonl"
+    assert f"left out for their ending: {near}. " in warnings
+
+
+def test_json_files_count_where_there_is_no_jsonl():
+    write("a.json b.json.gz dataset_infos.json")
+    assert find(".") == ("a.json b.json.gz", "")
+    assert "no data are read as samples: dataset_infos.json" in find("*.json")[1]
+
+
+def test_doubtful_files_are_taken_with_a_warning():
+    write("v2/a.txt README.txt b.txt b.txt.gz")
+    Path("latest").symlink_to("v2")
+    names, warnings = find(". b.txt", "text")
+    assert names == "README.txt b.txt b.txt.gz latest/a.txt v2/a.txt"
+    assert "read as samples: README.txt" in warnings
+    assert "b.txt, b.txt.gz; latest/a.txt, v2/a.txt" in warnings
+    assert "listed more than once count once: b.txt" in warnings
+
+
+def test_every_member_of_a_brace_pattern_must_be_there():
+    write("p-08.jsonl p-09.jsonl p-11.jsonl {a,b}.jsonl")
+    assert find("p-{11,{08..09}}.jsonl") == ("p-11.jsonl p-08.jsonl p-09.jsonl", "")
+    assert find("{a,b}.jsonl") == ("{a,b}.jsonl", "")
+    for needed in (True, False):
+        with pytest.raises(DatasetError, match=r"lacks 1 of its 4 members: p-10\.jsonl"):
+            find("p-{08..11}.jsonl", needed=needed)
+
+
+def test_a_missing_path_among_others_warns_where_no_file_is_needed():
+    write("a.jsonl")
+    assert find("a.jsonl b.jsonl", needed=False) == ("a.jsonl", "b.jsonl: there is no jsonl file")
+    assert find("b.jsonl", needed=False) == ("", "")
+
+
+def test_the_summary_names_what_was_left_out_and_why():
+    write("train.jsonl test.jsonl README.md _temporary/0.jsonl")
+    assert find_files(["."], "jsonl", "train").summarize(1200) == (
+        "1,200 samples in 1 file (train.jsonl); left out 1 file with another ending (README.md); "
+        "left out 1 file with a hidden name (0.jsonl); "
+        "left out 1 file of another split (test.jsonl)"
+    )
+
+
+def test_a_name_on_the_hub_is_told_from_a_missing_file():
+    with pytest.raises(DatasetError, match=r"no such folder\. If that is a name on Hugging Face's"):
+        find("tatsu-lab/alpaca", "parquet")
+    with pytest.raises(DatasetError, match=r"there is no parquet file$"):
+        find("data/train.parquet", "parquet")

@@ -1,5 +1,4 @@
 """Test a cluster with small jobs, and show in one table what works (`peer-runtime check`).
 
-`survey` runs the jobs, whose workers are in `workers`, and fills the `records`. `judging` makes
-findings of those, and `table` shows them.
+Begin with `survey.py`, which runs the jobs. `judging.py` makes findings of what they have recorded.
 """

@@ -1,25 +1,14 @@
-"""Worker groups: one program drives many workers.
+"""Let one program drive many workers, in worker groups.
 
-A `VirtualCluster` reserves *bundles* (room for one worker each) in the program's job. A
-`WorkerGroup` adds a role on them, constructs the user's class in each worker, and calls it.
+A `VirtualCluster` reserves bundles in the program's job. A `WorkerGroup` adds a role on them,
+constructs the user's class in each worker, and calls it.
 
-Begin with `group.py`. In the program:
+Begin with `group.py` for the program's side, and with `group_worker.py` for a worker's side.
 
-    virtual, bundles      the cluster, its reservation in the master, and each group's part of it
-    builder, layout       what each worker constructs, and which GPUs and variables it gets
-    supervisor            starts, restarts and ends the workers of one group
-    lifetimes             ends groups that are shut down or dropped
-    spreading, balancing  decide which worker gets which arguments
-    calls, role_group     send the calls; `multi_future` and `call_errors` give their outcome
-    lockstep              keeps the ranks of a process group in step after a failure
-
-In each worker, connected to the program by `messages`:
-
-    group_worker          the entry, which constructs the user's object as a `HostedObject`
-    step_gate             holds a call after a failed step, with the help of `collectives`
-    distributed           `init_process_group` and `ddp`; `compression` and `usage` assist
-
-On both sides: `batches` (with `columns`, `packing` and `token_budget`) and `sharding`.
+A *placement group* here is the bundles that a cluster has on one node. *Tied workers* get the same
+data. A *step* is one call to several ranks of a group. The ranks of a process group are *out of
+step* if they have begun different numbers of collectives. A rank is *stranded* if it may be waiting
+in a collective for ever.
 """
 
 from typing import TYPE_CHECKING

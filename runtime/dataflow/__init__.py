@@ -1,16 +1,11 @@
-"""Runs pipelines of operators and services, on threads or in the processes of a job.
+"""Run pipelines of operators and services, on threads or in the processes of a job.
 
 Begin with `environment.py`, where a program describes a pipeline, and then read `dispatcher.py`,
-which runs it. An *operator* is one step of the pipeline, and a *service* is an object that
-operators call. Both are *nodes* of the graph. A node has one or more *replicas*, and a *task* runs
-one replica. A *packet* is an item together with the key and the strategy that route it.
+which runs it.
 
-    describing a pipeline   environment, graph (`Stream`), nodes, callables, items
-    running it              dispatcher; remote gives each replica a process
-    one replica             tasks (the common part), operator_task, service_task, factory,
-                            contexts (`self.ctx`)
-    between operators       packets, router, connection, queues, failing_replicas
-    calling services        service_calls
+An *operator* is one step of the pipeline, and a *service* is an object that operators call. Both
+are *nodes* of the graph. A node has one or more *replicas*, and a *task* runs one replica. A
+*packet* is an item together with the key and the strategy that route it.
 
 The names below are the parts that a program can use or replace one by one.
 """

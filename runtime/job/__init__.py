@@ -1,11 +1,10 @@
 """Describe a job: its roles, what each role runs and needs, and what happens when a worker dies.
 
 A `JobSpec` is a frozen value. It comes from a `JobBuilder`, from a `job.toml` (`job_toml.py`), or
-from the launcher's command line. `plan/` places it on hosts.
+from the launcher's command line. `plan/` places it on hosts. Begin with `JobSpec` and `RoleSpec`
+below.
 
-Begin with `JobSpec` and `RoleSpec` below. `entry_text.py` reads what a role runs, `servers.py` has
-what is special about servers, and `validation.py` checks a job once, where it is made.
-`restarts.py` finds the roles that restart together, and `role_names.py` the role of an actor.
+Roles are *collocated* if their groups of workers are placed on the same hosts.
 """
 
 from __future__ import annotations

@@ -1,33 +1,21 @@
 """Move a model's weights from sharded trainers to sharded replicas.
 
 A sender copies its shard into shared memory, and tells the master. Each receiver then fetches only
-the pieces that it needs. The master, in `runtime.weights.control`, says which version a replica
-fetches and from where, but no tensor passes through it. Begin with these files, in this order:
+the pieces that it needs. The master (`control/`) says which version a replica fetches and from
+where, but no tensor passes through it. Begin with `sender.py` and `receiver.py`.
 
-    sender.py     `WeightSender.publish` finds this rank's tensors.
-    publisher.py  `Publisher.publish` waits for the old pins, fills the copy, and announces it.
-    receiver.py   In another process, `WeightReceiver.update` runs a `ReplicaUpdate`.
-    update.py     `ReplicaUpdate.run` asks the master for an order, until an attempt succeeds.
-    attempt.py    `UpdateAttempt.run` plans, pins, receives, unpins and confirms.
-    source.py     `SourceServer` answers the receivers, in a sender or in a twin.
-
-A receiver maps the copies of its own host. All other pieces reach it through a side group.
-
-    what a rank holds       shards, modules, fsdp, overlaps, layouts, weak_view
-    models of peft          adapters, base_samples, lora
-    which piece comes when  offers, cuts, plan, lanes, kept_plans
-    a source                published_copy, pins, lane_sending, kept_groups, weak_tensors, messages
-    a receiver's state      receiver_state, replica, connections, held_pins
-    a receiver's work       receiving, destinations, update_waits
-    overlapping calls       shared_updates, readers
-    reading tensors         stacks, packing, checksums
-    warnings about values   value_checks, loader_use
-    side groups             side_group, group_store, group_backend, gloo_backend, nccl_backend
-    `TensorGroup`           tensor_group, tensor_matcher, tensor_messages
+A *sender* is one rank that publishes weights, and its *copy* is the published shard. A *receiver*
+is one rank that fetches them. A *replica* is the receivers that hold one model, and update
+together. Its *twin* is another replica whose ranks have the same layouts, place by place. A
+*source* is a process from which weights are fetched: a sender, or a rank of a twin. A *version* is
+the number that the user gives to `publish`. It may repeat or go back.
 
 A *layout* lists the boxes that one rank holds of each tensor, and an *offer* is a source's layout.
-Tensors with the same shape, dtype and boxes in a rank are of one *kind*, in which each has a *row*.
 A *piece* is a box that goes from one source to one receiver. A *bucket* is the pieces that travel
 as one message, and a *lane* is all buckets from one source to one receiver. In *round* k, bucket k
-of each lane travels. The words that the master shares are in `docs/contributing/glossary.md`.
+of each lane travels.
+
+A *pin* is a source's promise to one receiver that its tensors stay as they are. It has nothing to
+do with CUDA's pinned memory. A receiver maps the copies of its own host. All other pieces reach it
+through a *side group*, which is a gloo or NCCL group beside the default process group.
 """

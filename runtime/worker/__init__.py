@@ -1,29 +1,13 @@
-"""The worker: the process that runs the user's code, one for each rank of a role.
+"""Run the worker: the process that runs the user's code, one for each rank of a role.
 
-User code runs on the main thread. The worker's *node* (its connections, calls and access to the
+User code runs on the main thread. The worker's `Node` (its connections, calls and access to the
 master) runs on a second thread, which starts only when it is needed.
 
-Begin with `main.py`, which follows a worker from its start to its exit code.
+Begin with `main.py`, which follows a worker from its start to its exit code. A rank of an embedded
+job becomes a worker in `embedded.py`.
 
-    identity          `current_worker()`, and the `Worker` that it returns
-    scripts, objects  load the entry: a script or module, or a function or class
-    rank_setup        selects the GPU, checks the node, and forms the `process_group`
-    stages, handlers  run the entry's stages, and its sync `@rpc` handlers
-    hosted_object     calls the methods of a group's worker or of a Ray actor
-    connection        starts the `node` on its `node_thread`, joins the job, and leaves it
-    signals           turns SIGTERM into a request to stop
-    watcher           tells the agent what the worker is doing, for when the job hangs
-    debugging         makes `breakpoint()` and `input()` work
-    error_report      prints the program's error, and writes it down for the agent
-    exit_note         writes down an exit without an error, and the exception that it hides
-    finalization      does what the interpreter does at a normal exit
-
-Behind a shell script or another command, `wrapped.py` gives each Python only a watcher.
-`shell_scripts.py` tells it where that would change what the script does.
-
-A rank that torchrun, srun or mpirun has started becomes a worker in `embedded.py`, with the help of
-`torchrun_env`, `store_rendezvous`, `embedded_plan` and `embedded_agent`. `job_of_one` makes a job
-of a lone process, for tests.
+The *exit note* is the file in which a worker that leaves no error file writes the exception that
+its exit hides, or else the place of its exit. It becomes the `exit_trace` of its `Death`.
 """
 
 from typing import TYPE_CHECKING

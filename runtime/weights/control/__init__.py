@@ -1,14 +1,15 @@
 """Record who has which version of a model's weights, and lead the replicas through updates.
 
-`messages.py` has the requests, and `state_machine.py` routes them. The state is in `records.py`,
-with the job's workers in `roster.py`.
+This is a state machine of the control plane, so it runs in the agents and imports no torch. Begin
+with its requests in `messages.py`, and then read `state_machine.py`.
 
-- `senders.py` checks an announcement, and `publications.py` matches it with those of the others.
-- `replicas.py` gathers the ranks that begin an update, and `orders.py` decides what they do.
-- `sources.py` chooses between the senders and a twin.
-- `attempts.py` leads the ranks through the transfer, in the groups that `side_groups.py` names.
-- `sender_lists.py` and `name_runs.py` keep the messages that name all senders short.
-- `deliveries.py` holds the senders that wait for the replicas.
-- `explanations.py` puts every wait into words.
-- `versions.py` tells a job's status which version each replica has.
+An *announcement* is a sender's message that its copy holds a version. A *publication* is a version
+that all senders have announced. Until the last has joined, it is an *open set*. Publications have
+numbers, which only grow. A *delivery* is the arrival of a publication at all replicas of some
+roles, for which `publish(wait=...)` waits. A replica's *lag* is the newest published version minus
+its own.
+
+An *order* tells a replica which publication to fetch, and from which sources. An *attempt* is one
+try to carry it out, and an *update* makes attempts until one succeeds. A *run of names*, such as
+`trainer-[0-511]`, stands for many workers.
 """

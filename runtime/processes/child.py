@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from runtime.base import pythons, syscalls
 from runtime.base.user_program import program
-from runtime.processes import exit_handlers, family, proctable, spawn, titles
+from runtime.processes import exit_handlers, process_tree, proctable, spawn, titles
 from runtime.processes.tunables import NUMA_BINDING_VARIABLE
 
 _PR_SET_PTRACER = 0x59616D61
@@ -139,7 +139,7 @@ def detach_from_zygote(streams: Sequence[int]) -> None:
 
 def run_worker(spec: ChildSpec) -> int:
     """Set this process up as `spec` says, run its function, and return the exit code."""
-    family.mark_as_family_head()
+    process_tree.mark_as_tree_root()
     _reset_signals()
     spawn.raise_oom_score()
     titles.set_title(spec.title, spec.job_id)

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from runtime.base import syscalls
 from runtime.base.concurrency import threads
 from runtime.processes import proctable, spawn
-from runtime.processes.family import Family
+from runtime.processes.process_tree import ProcessTree
 
 _MIN_POLL_INTERVAL_S = 0.01
 _MAX_POLLS_PER_SECOND = 2000
@@ -122,7 +122,7 @@ class ChildWatcher:
     def kill(self) -> None:
         """Kill the child and the processes that it has started, unless it has exited."""
         if self.exit is None:
-            Family(self.pid).kill()
+            ProcessTree(self.pid).kill()
             self.send_signal(signal.SIGKILL)  # The search in /proc can miss a process.
 
     def disown(self) -> None:

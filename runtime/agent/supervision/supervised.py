@@ -18,8 +18,8 @@ from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
 from runtime.processes.cgroups import count_oom_kills
-from runtime.processes.family import Family
 from runtime.processes.jobdir import has_worker_flag, locate_stop_note
+from runtime.processes.process_tree import ProcessTree
 from runtime.processes.stdio.output import Capture
 from runtime.processes.watch import ChildWatcher
 
@@ -33,7 +33,7 @@ class SupervisedProcess:
     spec: WorkerSpec
     capture: Capture
     exit_watcher: ChildWatcher
-    family: Family
+    tree: ProcessTree
     oom_kills_at_start: int
     """How often the kernel had killed for lack of memory when the process was started."""
     started_at: float = field(default_factory=time.monotonic)
@@ -81,7 +81,7 @@ class SupervisedProcess:
         self._dismiss()
         if self.exit_watcher.exit is None and not self.kill_reason:
             self._record_stop_time()
-        self.family.kill()
+        self.tree.kill()
         self.signalled = ()
 
     def clean_up(self) -> None:

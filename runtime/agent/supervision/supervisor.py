@@ -41,7 +41,7 @@ from runtime.agent.inspection.inspected import InspectedWorker
 from runtime.agent.messages import AgentEvent, ExitedEvent, MessageEvent, StartedEvent
 from runtime.agent.session import ControlAccess
 from runtime.agent.supervision.edited_files import EditedFiles
-from runtime.agent.supervision.leftovers import Leftovers
+from runtime.agent.supervision.orphans import Orphans
 from runtime.agent.supervision.servers import ProbeTiming, ServerOutlets, ServerPorts, ServerWatch
 from runtime.agent.supervision.starting import PreparedWorker, WorkerFactory
 from runtime.agent.supervision.supervised import SupervisedProcess
@@ -68,9 +68,9 @@ from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
 from runtime.processes.cgroups import count_oom_kills
 from runtime.processes.disks import run_on_disk
-from runtime.processes.family import Family
 from runtime.processes.jobdir import remove_worker_files
 from runtime.processes.ports import PortChooser
+from runtime.processes.process_tree import ProcessTree
 from runtime.processes.starter import Starter
 from runtime.processes.stdio.output import Capture, Outputs
 from runtime.processes.watch import ChildWatcher
@@ -182,7 +182,7 @@ class Supervisor(aio.Service):
             server_ports=self._server_ports,
         )
         self.arena = self._worker_factory.arena
-        self._leftovers = Leftovers(self, self._warn_user)
+        self._orphans = Orphans(self, self._warn_user)
 
         self._last_actions: dict[str, str] = {}
         """By peer name, the last action for that process: "", "port", "run", "stop" or "kill"."""
@@ -353,7 +353,7 @@ class Supervisor(aio.Service):
             checking = self.edited_files.check(role_name, is_launch=is_launch)
             self.spawn(checking, f"files of {role_name}")
         try:
-            await self._leftovers.make_room([worker.name for worker in workers], layout.roles)
+            await self._orphans.make_room([worker.name for worker in workers], layout.roles)
             assignment = await self._worker_factory.fetch_assignment(role.added, role_name)
             role_spec = assignment.job.roles[role_name]
             prepared = self._worker_factory.prepare(assignment, role_spec, role, workers, layout)
@@ -370,7 +370,7 @@ class Supervisor(aio.Service):
             name = spec.info.name
             capture.pid = pid
             exit_watcher = ChildWatcher(pid, self._handle_exit)
-            process = SupervisedProcess(spec, capture, exit_watcher, Family(pid), oom_kills)
+            process = SupervisedProcess(spec, capture, exit_watcher, ProcessTree(pid), oom_kills)
             self._processes[name] = process
             self._history.note_start(spec, pid, role.devices)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
@@ -582,11 +582,11 @@ class Supervisor(aio.Service):
         remove_worker_files(process.spec.address)  # The history has read its last reports.
         if self._has_left_job:
             return
-        leftovers_ending = None
+        orphans_ending = None
         if death.exit_code or process.dismissed:
-            leftovers_ending = self._leftovers.end(process.spec.info, process.family)
+            orphans_ending = self._orphans.end(process.spec.info, process.tree)
         else:
-            self._leftovers.keep(process.spec.info, process.family)
+            self._orphans.keep(process.spec.info, process.tree)
 
         was_killed = death.killed and not was_stopped
         skipped_prompts = {method: int(loop.skipped) for method, loop in loops.items()}
@@ -599,19 +599,19 @@ class Supervisor(aio.Service):
             self._ended_captures.discard(death)
         self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 
-        if leftovers_ending is not None and process.dismissed:
+        if orphans_ending is not None and process.dismissed:
             # Whoever has removed a role takes the report to mean that its GPUs are free.
-            reporting = self._send_exit_report_after_cleanup(leftovers_ending, process, death)
+            reporting = self._send_exit_report_after_cleanup(orphans_ending, process, death)
             self.spawn(reporting, f"report of {death.name}")
         else:
             # A failure is reported at once, since others wait for it. The next start waits for the
-            # leftovers instead.
+            # orphans instead.
             await self._send_exit_report(process, death)
 
     async def _send_exit_report_after_cleanup(
-        self, leftovers_ending: asyncio.Task[None], process: SupervisedProcess, death: Death
+        self, orphans_ending: asyncio.Task[None], process: SupervisedProcess, death: Death
     ) -> None:
-        await asyncio.wait([leftovers_ending])
+        await asyncio.wait([orphans_ending])
         if not self._has_left_job:
             await self._send_exit_report(process, death)
 

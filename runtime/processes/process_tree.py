@@ -1,4 +1,4 @@
-"""Find and end a worker's family: the worker and every process that it has started.
+"""Find and end a worker's process tree: the worker and every process that it has started.
 
 Sessions and parents do not show who started a process: a daemon leaves its session, and its
 parent exits. So each worker takes a mark, which all its descendants inherit. The mark is the soft
@@ -22,25 +22,25 @@ _RLIMIT_LOCKS = 10  # Python's `resource` has no name for it.
 _PID_BITS = 22  # Linux has at most 2**22 pids.
 
 
-def mark_as_family_head() -> None:
+def mark_as_tree_root() -> None:
     """Give this process a mark that its descendants inherit, so that the agent can find them all.
     If the system refuses that, they are recognised by their session.
     """
     # The agent has started the session's leader: this process, or a wrapper around it.
-    head = os.getsid(0)
+    root = os.getsid(0)
     with suppress(OSError, ValueError):
         _, hard = resource.getrlimit(_RLIMIT_LOCKS)
-        resource.setrlimit(_RLIMIT_LOCKS, (_compute_family_mark(head), hard))
+        resource.setrlimit(_RLIMIT_LOCKS, (_compute_tree_mark(root), hard))
 
 
-def _compute_family_mark(pid: int) -> int:
+def _compute_tree_mark(pid: int) -> int:
     # With the time of its start, the mark differs from that of a later process with the same pid.
     info = proctable.read_process(pid)
     started = 0 if info is None else info.started
     return (started << _PID_BITS) | pid
 
 
-def _read_family_mark(pid: int) -> int | None:
+def _read_tree_mark(pid: int) -> int | None:
     try:
         soft, _ = resource.prlimit(pid, _RLIMIT_LOCKS)
     except OSError:  # The process is gone, or runs as another user.
@@ -48,16 +48,16 @@ def _read_family_mark(pid: int) -> int | None:
     return soft
 
 
-class Family:
-    """A process `head` and all processes that it has started, directly or not.
+class ProcessTree:
+    """A process `root` and all processes that it has started, directly or not.
 
-    `head` is our child, and is not yet reaped. The descendants of a head that has not called
-    `mark_as_family_head`, such as an ssh client, are recognised by their session.
+    `root` is our child, and is not yet reaped. The descendants of a root that has not called
+    `mark_as_tree_root`, such as an ssh client, are recognised by their session.
     """
 
-    def __init__(self, head: int) -> None:
-        self._head_pid = head
-        self._family_mark = _compute_family_mark(head)
+    def __init__(self, root: int) -> None:
+        self._root_pid = root
+        self._tree_mark = _compute_tree_mark(root)
         self._known_members: set[tuple[int, int]] = set()
 
     def find_members(self) -> list[proctable.ProcessInfo]:
@@ -67,15 +67,15 @@ class Family:
         threads may still hold its memory and devices. It is gone when it can be reaped.
         """
         members: list[proctable.ProcessInfo] = []
-        own_mark = _read_family_mark(os.getpid())
+        own_mark = _read_tree_mark(os.getpid())
         # We adopt all orphans, so each member is our child or the child of another member.
         # Most of our children are other workers. Their marks are quicker to read than their states.
         known_pids = {pid for pid, _ in self._known_members}
-        possible_marks = (self._family_mark, own_mark, None)
+        possible_marks = (self._tree_mark, own_mark, None)
         pending = [
             (pid, False)
             for pid in proctable.list_children(os.getpid())
-            if pid in known_pids or _read_family_mark(pid) in possible_marks
+            if pid in known_pids or _read_tree_mark(pid) in possible_marks
         ]
         while pending:
             pid, has_member_as_parent = pending.pop()
@@ -92,14 +92,14 @@ class Family:
     def _is_member(self, info: proctable.ProcessInfo, own_mark: int | None) -> bool:
         if (info.pid, info.started) in self._known_members:
             return True
-        mark = _read_family_mark(info.pid)
-        if mark == self._family_mark:
+        mark = _read_tree_mark(info.pid)
+        if mark == self._tree_mark:
             return True
         is_unmarked = mark is None or mark == own_mark
-        return is_unmarked and info.session == self._head_pid
+        return is_unmarked and info.session == self._root_pid
 
     def kill(self, *, spare_trackers: bool = True) -> list[proctable.ProcessInfo]:
-        """Send SIGKILL to all processes of the family, and return those that were found."""
+        """Send SIGKILL to all processes of the tree, and return those that were found."""
         members = self.find_members()
         for info in members:
             if not (spare_trackers and proctable.is_resource_tracker(info.pid)):

@@ -1,12 +1,12 @@
 """A process that survives SIGKILL holds up the next start only for a limited time."""
 
-from runtime.agent.supervision import leftovers
+from runtime.agent.supervision import orphans
 from runtime.base.concurrency import aio
 from runtime.job import ActorInfo
 from runtime.processes.proctable import ProcessInfo
 
 
-class StuckFamily:
+class StuckTree:
     """Has one member that hangs in a driver, which a test cannot bring about."""
 
     def kill(self, *, spare_trackers=True):
@@ -15,12 +15,12 @@ class StuckFamily:
 
 
 async def test_a_stuck_process_is_named_and_the_start_goes_on(monkeypatch):
-    monkeypatch.setattr(leftovers, "LIMIT_S", 0.01)
-    monkeypatch.setattr(leftovers.proctable, "is_resource_tracker", lambda pid: False)
+    monkeypatch.setattr(orphans, "LIMIT_S", 0.01)
+    monkeypatch.setattr(orphans.proctable, "is_resource_tracker", lambda pid: False)
     warnings = []
     async with aio.Service("host") as service:
-        left = leftovers.Leftovers(service, warnings.append)
-        left.end(ActorInfo("rollout-0", "rollout", 0), StuckFamily())
+        left = orphans.Orphans(service, warnings.append)
+        left.end(ActorInfo("rollout-0", "rollout", 0), StuckTree())
         await left.make_room(["rollout-0"], {})
     [warning] = warnings
     assert "rollout-0" in warning

@@ -14,40 +14,41 @@ from contextlib import suppress
 from runtime.base.concurrency import aio
 from runtime.job import ActorInfo
 from runtime.processes import proctable, spawn
-from runtime.processes.family import Family
+from runtime.processes.process_tree import ProcessTree
 
 LIMIT_S = 30.0
 """How long a process may take to exit after SIGKILL. One that hangs in a GPU driver never does."""
 _EXIT_POLL_INTERVAL_S = 0.02
 
 
-class Leftovers:
-    """Keeps or kills the processes that exited workers have left running. A worker's *family* is
-    every process that it has started. `warn` gets texts for the user.
+class Orphans:
+    """Keeps or kills the processes that exited workers have left running.
+
+    `warn` gets texts for the user.
     """
 
     def __init__(self, service: aio.Service, warn: Callable[[str], None]) -> None:
         self._service = service
         self._warn = warn
-        self._kept_families: list[tuple[ActorInfo, Family]] = []
+        self._kept_trees: list[tuple[ActorInfo, ProcessTree]] = []
         self._kill_tasks: set[asyncio.Task[None]] = set()
 
-    def keep(self, worker: ActorInfo, family: Family) -> None:
+    def keep(self, worker: ActorInfo, tree: ProcessTree) -> None:
         """Let the processes that a finished worker has started live on, as long as its rank stays
         assigned to this host.
 
         One of them may be a server that the worker has started for the rest of the job.
         """
-        self._kept_families.append((worker, family))
+        self._kept_trees.append((worker, tree))
 
-    def end(self, worker: ActorInfo, family: Family) -> asyncio.Task[None] | None:
+    def end(self, worker: ActorInfo, tree: ProcessTree) -> asyncio.Task[None] | None:
         """Kill all processes that a worker has started. Return a task that ends when they are gone,
         or None if they are gone already.
         """
-        if not family.kill():
+        if not tree.kill():
             return None
         ending = self._service.spawn(
-            self._kill_until_gone(worker, family), f"leftovers of {worker.name}"
+            self._kill_until_gone(worker, tree), f"orphans of {worker.name}"
         )
         self._kill_tasks.add(ending)
         ending.add_done_callback(self._kill_tasks.discard)
@@ -61,24 +62,24 @@ class Leftovers:
 
         `hosts` has the host of each rank, by role.
         """
-        kept = self._kept_families
-        self._kept_families = []
-        for worker, family in kept:
+        kept = self._kept_trees
+        self._kept_trees = []
+        for worker, tree in kept:
             rank_hosts = hosts.get(worker.role) or ()
             has_place = worker.rank < len(rank_hosts) and rank_hosts[worker.rank] == worker.host
             if has_place and worker.name not in starting:
-                self.keep(worker, family)
+                self.keep(worker, tree)
             else:
-                self.end(worker, family)
+                self.end(worker, tree)
         if self._kill_tasks:
             await asyncio.wait(self._kill_tasks)
 
-    async def _kill_until_gone(self, worker: ActorInfo, family: Family) -> None:
-        """Kill and reap a family's members until none is left. Warn and give up after `LIMIT_S`."""
+    async def _kill_until_gone(self, worker: ActorInfo, tree: ProcessTree) -> None:
+        """Kill and reap a tree's members until none is left. Warn and give up after `LIMIT_S`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + LIMIT_S
         trackers_deadline = loop.time() + spawn.RESOURCE_TRACKER_GRACE_S
-        while members := family.kill(spare_trackers=loop.time() < trackers_deadline):
+        while members := tree.kill(spare_trackers=loop.time() < trackers_deadline):
             if loop.time() > deadline:
                 self._warn(_describe_unkillable_processes(worker, members))
                 return
@@ -86,10 +87,10 @@ class Leftovers:
             if not all(proctable.is_resource_tracker(info.pid) for info in members):
                 trackers_deadline = loop.time() + spawn.RESOURCE_TRACKER_GRACE_S
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-            _reap_family_members(members)
+            _reap_tree_members(members)
 
 
-def _reap_family_members(members: Sequence[proctable.ProcessInfo]) -> None:
+def _reap_tree_members(members: Sequence[proctable.ProcessInfo]) -> None:
     for info in members:
         with suppress(ChildProcessError):  # Its parent has not exited yet.
             spawn.reap(info.pid, os.WNOHANG)

@@ -52,7 +52,8 @@ def measure_transfer(size: int) -> dict[str, Any]:
 def transfer_during_all_reduces(size: int) -> None:
     """Connect anew and transfer a version, while all ranks run one all-reduce after the other.
 
-    Trainers serve their weights while they train, so their couriers use the same GPUs meanwhile.
+    Trainers serve their weights while they train, so their NCCL helpers use the same GPUs
+    meanwhile.
     """
     with _open_transfer("check-during-all-reduces", size) as transfer:
         tensor = collectives.allocate_tensor(_ALL_REDUCE_BYTES, transfer.device)

@@ -98,7 +98,7 @@ with VirtualCluster([1]) as small, WorkerGroup(small, Engine) as engine:
             for version in (3, 4):
                 each(trainers, "publish", version)
                 each(engine, "fetch_as_in_a_container", version)
-                # The couriers copy the bytes to the GPUs, and the trainers do not.
+                # The NCCL helpers copy the bytes to the GPUs, and the trainers do not.
                 each(trainers, "assert_nothing_went_to_the_gpu")
                 assert each(engine, "get_backend_name") == ["NCCL"]
     each(engine, "find_senders_gone")

@@ -37,10 +37,10 @@ from runtime.calls.endpoint import Endpoint
 from runtime.config import read_config
 from runtime.errors import MisuseError, PeerLostError
 from runtime.weights.control.messages import Participant, SideGroupSpec
-from runtime.weights.process_groups.courier_backend import CourierBackend
 from runtime.weights.process_groups.gloo_backend import GlooBackend
 from runtime.weights.process_groups.group_backend import PostedWork, SideGroupBackend, TensorMessage
 from runtime.weights.process_groups.group_store import GroupStore
+from runtime.weights.process_groups.helper_backend import HelperBackend
 from runtime.weights.process_groups.nccl_backend import NcclBackend, is_nccl_usable
 from runtime.worker.watcher.hidden_threads import HiddenThread
 
@@ -106,7 +106,8 @@ class SideGroup:
     itself when a member dies, and when connecting or a message takes longer than `stall_timeout_s`.
     An idle group has no time limit. Its owner must close it.
 
-    With `use_courier`, this end only sends, from host memory, and leaves NCCL to a child process.
+    With `use_nccl_helper`, this end only sends, from host memory, and leaves NCCL to a child
+    process.
     """
 
     def __init__(
@@ -115,7 +116,7 @@ class SideGroup:
         device: torch.device,
         stall_timeout_s: float,
         *,
-        use_courier: bool = False,
+        use_nccl_helper: bool = False,
     ) -> None:
         context = get_current()
         self.spec = spec
@@ -152,8 +153,8 @@ class SideGroup:
         self._backend: SideGroupBackend
         if self.backend_name == "gloo":
             self._backend = GlooBackend(*backend_arguments)
-        elif use_courier:
-            self._backend = CourierBackend(*backend_arguments, spec.members[own_rank].gpu)
+        elif use_nccl_helper:
+            self._backend = HelperBackend(*backend_arguments, spec.members[own_rank].gpu)
         else:
             self.device = device
             self._backend = NcclBackend(*backend_arguments, device)

@@ -41,7 +41,7 @@ class KeptGroups:
             # Each NCCL group costs GPU memory, so only one is kept for each receiver.
             for receiver in receivers:
                 self.close_groups_of(receiver, "a new side group has replaced it")
-            group = SideGroup(spec, device, stall_timeout_s, use_courier=True)
+            group = SideGroup(spec, device, stall_timeout_s, use_nccl_helper=True)
             kept = _SendingGroup(group, frozenset(receivers))
         self._groups[spec.id] = kept
         return kept.group

@@ -109,11 +109,11 @@ reserved = []
 for version in range(6):
     fetch_from_twin(receiver, version)
     if version == 3 and common.ME.rank == 0:
-        (courier,) = psutil.Process().children()
-        courier.kill()
+        (helper,) = psutil.Process().children()
+        helper.kill()
     reserved.append(torch.cuda.memory_reserved())
 assert reserved[3] == reserved[2], reserved
 assert receiver is None or receiver._state.backend_name == "NCCL"
-# The sender and the twin have left NCCL to their couriers.
+# The sender and the twin have left NCCL to their helpers.
 assert len(psutil.Process().children()) == (1 if common.ME.rank < 2 else 0)
 print("passed")

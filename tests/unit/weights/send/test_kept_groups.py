@@ -9,7 +9,7 @@ from runtime.weights.send.kept_groups import MAX_IDLE_GROUPS, KeptGroups
 
 
 class FakeGroup:
-    def __init__(self, spec, device, stall_timeout_s, use_courier):
+    def __init__(self, spec, device, stall_timeout_s, use_nccl_helper):
         self.is_open = True
 
     def close(self, reason):

@@ -1,6 +1,6 @@
-"""Declare what a sender and its courier say to each other, on the connection of one side group.
+"""Declare what a sender and its helper say to each other, on the connection of one side group.
 
-The sender asks, and the courier answers with a `CourierAnswer`. While the courier connects, it also
+The sender asks, and the helper answers with a `HelperAnswer`. While the helper connects, it also
 uses the sender's store.
 """
 
@@ -16,7 +16,7 @@ from runtime.processes import descriptors
 
 
 class Connect(Message, tag="connect"):
-    """Has the courier join the group in the sender's place."""
+    """Has the helper join the group in the sender's place."""
 
     rank: int
     size: int
@@ -32,7 +32,7 @@ class UseMemory(Message, tag="memory"):
 
 
 class SendRound(Message, tag="round"):
-    """Has the courier send the bytes that lie one after the other in the memory."""
+    """Has the helper send the bytes that lie one after the other in the memory."""
 
     ranks: list[int]
     sizes: list[int]
@@ -51,31 +51,31 @@ class GetStoreKey(Message, tag="get"):
     key: str
 
 
-class CourierAnswer(Message, tag="outcome"):
-    """Says that the courier has done what it was asked, or why not."""
+class HelperAnswer(Message, tag="outcome"):
+    """Says that the helper has done what it was asked, or why not."""
 
     failure: str = ""
 
 
-CourierMessage = Connect | UseMemory | SendRound | SetStoreKey | GetStoreKey | CourierAnswer
+HelperMessage = Connect | UseMemory | SendRound | SetStoreKey | GetStoreKey | HelperAnswer
 
 
-class CourierConnection:
+class HelperConnection:
     """One end of a side group's connection. Once that is shut, its methods raise `OSError`."""
 
     def __init__(self, end: socket.socket) -> None:
         self.socket = end
         self._framing = Connection(end.dup().detach())
 
-    def send(self, message: CourierMessage) -> None:
+    def send(self, message: HelperMessage) -> None:
         self._framing.send_bytes(msgspec.msgpack.encode(message))
 
-    def receive(self) -> CourierMessage:
+    def receive(self) -> HelperMessage:
         try:
             data = self._framing.recv_bytes()
         except EOFError:
-            raise ConnectionResetError("the courier's connection is shut") from None
-        message: CourierMessage = msgspec.msgpack.decode(data, type=CourierMessage)
+            raise ConnectionResetError("the NCCL helper's connection is shut") from None
+        message: HelperMessage = msgspec.msgpack.decode(data, type=HelperMessage)
         return message
 
     def close(self) -> None:
@@ -86,5 +86,5 @@ class CourierConnection:
 def receive_descriptor(end: socket.socket) -> int:
     descriptor = descriptors.receive(end)
     if descriptor is None:
-        raise ConnectionResetError("the courier's connection is shut")
+        raise ConnectionResetError("the NCCL helper's connection is shut")
     return descriptor

@@ -1,9 +1,9 @@
-"""Send a side group's tensors by NCCL from a child process, the *courier*, and not from this one.
+"""Send a side group's tensors by NCCL from a helper process, and not from this one.
 
 A trainer serves its weights while it trains, and a twin while it generates. NCCL does not allow
 several threads to use communicators of one GPU at a time (its guide, "Thread Safety"), and a send
 that waits for its receiver holds up every `cudaFree` of its process. So both hand the bytes over in
-shared memory. `courier.py` is the other side.
+shared memory. `nccl_helper.py` is the other side.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from runtime.base import syscalls
 from runtime.processes import descriptors
 from runtime.processes.spawn import make_bootstrap_code, name_signal
 from runtime.weights.packing import view_bytes
-from runtime.weights.process_groups.courier_messages import (
+from runtime.weights.process_groups.group_backend import PostedWork, TensorMessage
+from runtime.weights.process_groups.group_store import GroupStore
+from runtime.weights.process_groups.helper_messages import (
     Connect,
-    CourierAnswer,
-    CourierConnection,
     GetStoreKey,
+    HelperAnswer,
+    HelperConnection,
     SendRound,
     SetStoreKey,
     UseMemory,
 )
-from runtime.weights.process_groups.group_backend import PostedWork, TensorMessage
-from runtime.weights.process_groups.group_store import GroupStore
 
 logger = logging.getLogger(__name__)
 
 
-class CourierBackend:
+class HelperBackend:
     """A `SideGroupBackend` that sends tensors in host memory through the GPU with the UUID `gpu`.
 
     It cannot receive. A round has ended when `post` returns.
@@ -48,21 +48,21 @@ class CourierBackend:
     def __init__(self, store: GroupStore, rank: int, size: int, timeout_s: float, gpu: str) -> None:
         self._store = store
         self._connect_request = Connect(rank, size, timeout_s, gpu)
-        own_end, self._couriers_end = _make_socket_pair()
-        self._connection = CourierConnection(own_end)
+        own_end, self._helpers_end = _make_socket_pair()
+        self._connection = HelperConnection(own_end)
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._copy_lock = threading.Lock()
         """Is held while the caller's tensors are read."""
         self._is_aborted = False
 
     def connect(self) -> None:
-        """Wait until the courier is connected to the other members."""
-        with self._couriers_end:
-            _courier.hand_over(self._couriers_end)
+        """Wait until the helper is connected to the other members."""
+        with self._helpers_end:
+            _helper.hand_over(self._helpers_end)
         self._ask(self._connect_request)
 
     def post(self, messages: Sequence[TensorMessage], ready: None) -> list[PostedWork]:
-        """Copy the tensors to the courier, and wait until it has sent them."""
+        """Copy the tensors to the helper, and wait until it has sent them."""
         assert all(message.is_send for message in messages)
         sizes = [message.tensor.nbytes for message in messages]
         total_bytes = sum(sizes)
@@ -82,7 +82,7 @@ class CourierBackend:
         """Do nothing, since `post` leaves nothing to wait for."""
 
     def abort(self) -> None:
-        """Shut the connection, upon which the courier aborts its communicator."""
+        """Shut the connection, upon which the helper aborts its communicator."""
         with self._copy_lock:
             self._is_aborted = True
         # Unlike `close`, this also works if a forked child has inherited the socket.
@@ -97,7 +97,7 @@ class CourierBackend:
     def _grow_memory(self, needed_bytes: int) -> None:
         # With powers of two, the memory grows only a few times.
         size_bytes = 1 << (needed_bytes - 1).bit_length()
-        descriptor = syscalls.memfd_create("runtime-courier")
+        descriptor = syscalls.memfd_create("runtime-nccl-helper")
         try:
             os.ftruncate(descriptor, size_bytes)
             self._memory = torch.frombuffer(mmap.mmap(descriptor, size_bytes), dtype=torch.uint8)
@@ -107,7 +107,7 @@ class CourierBackend:
             os.close(descriptor)
 
     def _ask(self, request: Connect | SendRound) -> None:
-        """Send a request, and serve the courier's uses of the store until it has answered."""
+        """Send a request, and serve the helper's uses of the store until it has answered."""
         self._connection.send(request)
         while True:
             match self._connection.receive():
@@ -115,23 +115,23 @@ class CourierBackend:
                     self._store.set(key, value)
                 case GetStoreKey(key):
                     self._connection.send(SetStoreKey(key, self._store.get(key)))
-                case CourierAnswer(failure):
+                case HelperAnswer(failure):
                     if failure:
                         raise RuntimeError(failure)
                     return
 
 
-class _CourierProcess:
-    """This process's courier. It starts at its first use, and ends when this process does."""
+class _NcclHelperProcess:
+    """This process's helper. It starts at its first use, and ends when this process does."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._lifeline: socket.socket | None = None
-        """The socket on which the courier gets connections. It exits when this is closed."""
+        """The socket on which the helper gets connections. It exits when this is closed."""
 
     def hand_over(self, connection: socket.socket) -> None:
-        """Give the courier its end of a side group's connection. Start one if none runs."""
+        """Give the helper its end of a side group's connection. Start one if none runs."""
         with self._lock:
             if self._process is None:
                 self._start()
@@ -151,15 +151,15 @@ class _CourierProcess:
 
     def _start(self) -> None:
         self.close_lifeline()
-        self._lifeline, couriers_end = _make_socket_pair()
-        with couriers_end:
+        self._lifeline, helpers_end = _make_socket_pair()
+        with helpers_end:
             code = make_bootstrap_code(
-                "runtime.weights.process_groups.courier", couriers_end.fileno()
+                "runtime.weights.process_groups.nccl_helper", helpers_end.fileno()
             )
             self._process = subprocess.Popen(
                 [sys.executable, "-c", code],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[couriers_end.fileno()],
+                pass_fds=[helpers_end.fileno()],
             )
 
 
@@ -170,6 +170,6 @@ def _make_socket_pair() -> tuple[socket.socket, socket.socket]:
     return ends
 
 
-_courier = _CourierProcess()
-# A forked child, such as a DataLoader's, must not keep the courier alive.
-os.register_at_fork(after_in_child=_courier.close_lifeline)
+_helper = _NcclHelperProcess()
+# A forked child, such as a DataLoader's, must not keep the helper alive.
+os.register_at_fork(after_in_child=_helper.close_lifeline)

@@ -1,6 +1,6 @@
-"""Run a sender's courier: the child process that owns its NCCL communicators.
+"""Run a sender's NCCL helper: the child process that owns its NCCL communicators.
 
-`courier_backend.py` says why it exists. Each side group has a connection to the sender, and two
+`helper_backend.py` says why it exists. Each side group has a connection to the sender, and two
 threads: one carries out the requests, and the other aborts NCCL when the connection is shut.
 """
 
@@ -18,17 +18,17 @@ import torch
 from runtime.base.concurrency.threads import start_daemon
 from runtime.processes.spawn import WARNING_SIGNALS
 from runtime.transport.staging import MemoryPin
-from runtime.weights.process_groups.courier_messages import (
+from runtime.weights.process_groups.group_backend import TensorMessage, WaitingStore
+from runtime.weights.process_groups.helper_messages import (
     Connect,
-    CourierAnswer,
-    CourierConnection,
     GetStoreKey,
+    HelperAnswer,
+    HelperConnection,
     SendRound,
     SetStoreKey,
     UseMemory,
     receive_descriptor,
 )
-from runtime.weights.process_groups.group_backend import TensorMessage, WaitingStore
 from runtime.weights.process_groups.nccl_backend import NcclBackend
 
 
@@ -44,7 +44,7 @@ def main(lifeline_descriptor: int) -> None:
     with suppress(OSError):
         while True:
             end = socket.socket(fileno=receive_descriptor(lifeline))
-            start_daemon("runtime-courier-group", _CourierGroup(CourierConnection(end)).run)
+            start_daemon("runtime-nccl-helper-group", _HelperGroup(HelperConnection(end)).run)
     # The other threads may be inside NCCL, where Python's own exit would crash or hang.
     os._exit(0)
 
@@ -59,7 +59,7 @@ def _find_gpu(uuid: str) -> torch.device:
 class _SendersStore(WaitingStore):
     """The part of torch's `Store` that NCCL uses while it connects. The sender does the work."""
 
-    def __init__(self, connection: CourierConnection) -> None:
+    def __init__(self, connection: HelperConnection) -> None:
         super().__init__()
         self._connection = connection
 
@@ -73,10 +73,10 @@ class _SendersStore(WaitingStore):
         return answer.value
 
 
-class _CourierGroup:
+class _HelperGroup:
     """The sender's end of one side group."""
 
-    def __init__(self, connection: CourierConnection) -> None:
+    def __init__(self, connection: HelperConnection) -> None:
         self._connection = connection
         self._store = _SendersStore(connection)
         self._backend: NcclBackend | None = None
@@ -87,13 +87,13 @@ class _CourierGroup:
 
     def run(self) -> None:
         """Carry out the sender's requests until one fails, or the connection is shut."""
-        aborter = start_daemon("runtime-courier-abort", self._abort_when_shut)
+        aborter = start_daemon("runtime-nccl-helper-abort", self._abort_when_shut)
         try:
             while True:
                 self._serve_next_request()
         except Exception as error:  # noqa: BLE001 - the sender is told, and other groups go on
             with suppress(OSError):
-                self._connection.send(CourierAnswer(failure=str(error) or repr(error)))
+                self._connection.send(HelperAnswer(failure=str(error) or repr(error)))
 
         # The sender shuts the connection when it learns of a failure.
         aborter.join()
@@ -106,12 +106,12 @@ class _CourierGroup:
         match self._connection.receive():
             case Connect() as request:
                 self._connect(request)
-                self._connection.send(CourierAnswer())
+                self._connection.send(HelperAnswer())
             case UseMemory(size_bytes):
                 self._map_memory(size_bytes)
             case SendRound() as request:
                 self._send_round(request)
-                self._connection.send(CourierAnswer())
+                self._connection.send(HelperAnswer())
 
     def _connect(self, request: Connect) -> None:
         self._device = _find_gpu(request.gpu)

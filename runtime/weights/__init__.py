@@ -6,9 +6,9 @@ where, but no tensor passes through it. Begin with `sender.py` and `receiver.py`
 
 A *sender* is one rank that publishes weights, and its *copy* is the published shard. A *receiver*
 is one rank that fetches them. A *replica* is the receivers that hold one model, and update
-together. Its *twin* is another replica whose ranks have the same layouts, place by place. A
-*source* is a process from which weights are fetched: a sender, or a rank of a twin. A *version* is
-the number that the user gives to `publish`. It may repeat or go back.
+together. Its *peer replica* is another replica whose ranks have the same layouts, place by place. A
+*source* is a process from which weights are fetched: a sender, or a rank of a peer replica. A
+*version* is the number that the user gives to `publish`. It may repeat or go back.
 
 A *layout* lists the boxes that one rank holds of each tensor, and an *offer* is a source's layout.
 A *piece* is a box that goes from one source to one receiver. A *bucket* is the pieces that travel

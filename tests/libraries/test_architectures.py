@@ -18,7 +18,7 @@ CHECKS = [
     "adapters.check_scalings_and_names_of_adapters",
     "adapters.check_wrappers",
     "adapters.check_one_receiver_follows_changing_senders",
-    "adapters.check_twins",
+    "adapters.check_peer_replicas",
     "adapters.check_quantized_bases",
 ]
 

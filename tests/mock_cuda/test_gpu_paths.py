@@ -45,7 +45,7 @@ def test_versions_arrive_while_trainers_empty_their_caches_and_engines_die(write
     job.assert_nothing_left()
 
 
-def test_values_are_exact_in_calls_checkpoints_tensor_groups_and_twins(write, launch, env):
+def test_values_are_exact_in_calls_checkpoints_tensor_groups_and_peer_replicas(write, launch, env):
     write("job.toml", describe_role("worker", 3, "values.py", kind="elastic"))
     job = launch("--job", "job.toml", env=env)
     assert job.wait(300) == 0, job.describe()

@@ -181,7 +181,7 @@ class World:
         content = contents.pop()
         assert content.version == order.version
         assert self.publish_by_publication.setdefault(order.publication, content) == content
-        self.seen["from twin" if order.is_from_twin else "from senders"] += 1
+        self.seen["from peer replica" if order.is_from_peer_replica else "from senders"] += 1
 
         me.copy = 0
         report = self.check_sources(order)
@@ -385,12 +385,19 @@ def simulate(seed: int) -> Counter[str]:
 def lower_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the limits so low that a small job reaches them."""
     monkeypatch.setattr(sources, "MAX_GROUPS_AT_SENDERS", 1)
-    monkeypatch.setattr(sources, "MAX_PULLS_PER_TWIN", 1)
+    monkeypatch.setattr(sources, "MAX_PULLS_PER_PEER_REPLICA", 1)
     monkeypatch.setattr(publications, "MAX_OPEN_SETS", 2)
 
 
 def test_replicas_get_whole_publications_and_reach_the_newest_once_faults_stop() -> None:
     seen = sum((simulate(seed) for seed in range(60)), Counter[str]())
-    kinds = ["from senders", "from twin", "reused group", "delivery", "failed delivery", "stall"]
+    kinds = [
+        "from senders",
+        "from peer replica",
+        "reused group",
+        "delivery",
+        "failed delivery",
+        "stall",
+    ]
     kinds += ["kept"]
     assert all(seen[kind] >= 10 for kind in kinds), seen

@@ -340,12 +340,13 @@ class Checks:
 
         self.do(self.plain[0], close_in_update)
 
-    def check_twins_are_sources_unless_they_were_changed(self):
+    def check_peer_replicas_are_sources_unless_they_were_changed(self):
         def change_weight(engine):
             with torch.inference_mode():
                 engine.model[0].weight[5, 5] += 1
             if torch.cuda.is_available():
-                torch.cuda.synchronize()  # A twin is read on a stream of the transfer's own.
+                # A peer replica is read on a stream of the transfer's own.
+                torch.cuda.synchronize()
 
         def fail_next_transfer_at_its_end(engine):
             """Act as if the receiver's unpin had overtaken the end of the last round."""
@@ -379,7 +380,7 @@ class Checks:
         self.do(self.plain[0], fail_next_transfer_at_its_end)
         self.do(self.plain[1], wait_in_vain)
 
-        # A twin that has been a source does not keep the memory of a model that is moved.
+        # A peer replica that has been a source does not keep the memory of a model that is moved.
         version = self.publish()
         self.update(self.plain[0])
         self.do(self.trainers, lambda trainer: trainer.sender.release())

@@ -40,7 +40,7 @@ def start_attempt(
     choice: SourceChoice,
     now: float,
     *,
-    has_twins: bool,
+    has_peer_replicas: bool,
 ) -> list[Effect]:
     """Answer the `BeginUpdate` of all ranks with the order to fetch a publication."""
     arrivals = [replica.arrivals.pop(worker) for worker in replica.workers]
@@ -54,7 +54,7 @@ def start_attempt(
         version=publication.version,
         receivers=tuple(arrival.receiver for arrival in arrivals),
         sources=choice.sources,
-        twin=choice.twin,
+        peer_replica=choice.peer_replica,
         group_count=choice.group_count,
         senders_digest=publication.participants_digest,
     )
@@ -63,18 +63,18 @@ def start_attempt(
 
     effects: list[Effect] = []
     for place, arrival in enumerate(arrivals):
-        senders = None if attempt.twin else publication.packed
+        senders = None if attempt.peer_replica else publication.packed
         if senders is not None and senders.digest == arrival.known_senders:
             senders = replace(senders, processes=b"")
         order = UpdateOrder(
             attempt=attempt.number,
             publication=attempt.publication,
             version=attempt.version,
-            sources=(attempt.sources[place],) if attempt.twin else (),
-            is_from_twin=bool(attempt.twin),
+            sources=(attempt.sources[place],) if attempt.peer_replica else (),
+            is_from_peer_replica=bool(attempt.peer_replica),
             replica=attempt.receivers,
             turn=replica.first_turn + place,
-            has_twins=has_twins,
+            has_peer_replicas=has_peer_replicas,
             senders=senders,
         )
         effects.append(Reply(arrival.call, order))
@@ -247,8 +247,8 @@ def _learn_from_failure(
 ) -> None:
     """See to it that a failure which a rank has reported is not simply repeated."""
     newest = weights.publications.newest
-    if attempt.twin:
-        _stop_offering_twin(weights, attempt)
+    if attempt.peer_replica:
+        _stop_offering_peer_replica(weights, attempt)
     elif not report.useless_sources:
         replica.failure_count += 1
     elif newest is not None and newest.number == attempt.publication:
@@ -259,10 +259,10 @@ def _learn_from_failure(
         del weights.stall_times[replica.name]
 
 
-def _stop_offering_twin(weights: Weights, attempt: AttemptRecord) -> None:
-    twin = weights.replicas.get(attempt.twin)
-    if twin is not None and twin.publication == attempt.publication:
-        twin.shared = ()
+def _stop_offering_peer_replica(weights: Weights, attempt: AttemptRecord) -> None:
+    peer_replica = weights.replicas.get(attempt.peer_replica)
+    if peer_replica is not None and peer_replica.publication == attempt.publication:
+        peer_replica.shared = ()
 
 
 def _recall_failure(replica: ReplicaRecord | None, number: int) -> AttemptReport:

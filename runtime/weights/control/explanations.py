@@ -110,7 +110,7 @@ class Explainer:
             situation = f"version {need.min_version} is needed, and the newest is {newest.version}"
         elif self._weights.publications.is_newest_being_undone:
             situation = f"version {newest.version} is being replaced"
-        elif self._supply.is_busy_for(replica) or self._supply.list_fetching_twins(replica):
+        elif self._supply.is_busy_for(replica) or self._supply.list_fetching_peers(replica):
             busy = self._fetching_workers
             text = f"the sources of version {newest.version} are busy with {busy.text}"
             return _Obstacle(text, busy.workers)

@@ -27,7 +27,7 @@ class Participant(Payload, frozen=True):  # type: ignore[misc]
 
 
 class WeightSource(Payload, frozen=True):  # type: ignore[misc]
-    """A process from which a publication can be fetched: a sender, or a rank of a twin."""
+    """A process from which a publication can be fetched: a sender, or a rank of a peer replica."""
 
     participant: Participant
     copy: int
@@ -150,16 +150,16 @@ class UpdateOrder(Payload):
     publication: int
     version: int
     sources: tuple[WeightSource, ...]
-    """All senders, in the order of their ranks. From a twin, only its rank of the same place.
+    """All senders, in the order of their ranks. Of a peer replica, only the rank of this place.
 
     The master sends `senders` in place of the former, and `KnownSenders` fills them in.
     """
-    is_from_twin: bool
+    is_from_peer_replica: bool
     """True if the source is a replica with the same layouts, and no sender."""
     replica: tuple[Participant, ...]
     turn: int
     """Differs between receivers, so that they begin with different holders of the same box."""
-    has_twins: bool
+    has_peer_replicas: bool
     """True if other replicas may come to fetch the publication from this one."""
     senders: PackedSenders | None = None
 
@@ -244,7 +244,7 @@ class ConfirmUpdate(_UpdateStep[AttemptReport], tag="confirm"):
     report: AttemptReport
     received_bytes: int = 0
     shared: WeightSource | None = None
-    """Set if twins may fetch the publication from this rank."""
+    """Set if peer replicas may fetch the publication from this rank."""
 
 
 class CloseReceiver(_WeightsRequest[None], tag="close receiver"):

@@ -46,13 +46,18 @@ class _OrderGiver:
                 return self._let_keep(replica)
             choice = self._supply.choose(replica, need)
             if choice is not None:
-                has_twins = self._may_have_twins(replica)
+                has_peer_replicas = self._may_have_peer_replicas(replica)
                 effects = attempts.start_attempt(
-                    self._weights, replica, newest, choice, self._now, has_twins=has_twins
+                    self._weights,
+                    replica,
+                    newest,
+                    choice,
+                    self._now,
+                    has_peer_replicas=has_peer_replicas,
                 )
                 self._supply.add_attempt(replica, self._weights.attempts[replica.name])
                 return effects
-            if self._supply.is_busy_for(replica) or self._supply.list_fetching_twins(replica):
+            if self._supply.is_busy_for(replica) or self._supply.list_fetching_peers(replica):
                 return []
 
         if self._final_error is None:
@@ -78,8 +83,8 @@ class _OrderGiver:
         del self._weights.needs[replica.name]
         return effects
 
-    def _may_have_twins(self, replica: ReplicaRecord) -> bool:
-        """Return whether a replica has a twin, or its role has workers that may turn out as one."""
+    def _may_have_peer_replicas(self, replica: ReplicaRecord) -> bool:
+        """Return whether there is a peer replica, or the role has workers that may become one."""
         for other in self._weights.replicas.values():
             if other is not replica and other.layouts == replica.layouts:
                 return True

@@ -60,7 +60,7 @@ class AttemptRecord(Payload):
     version: int
     receivers: tuple[Participant, ...]
     sources: tuple[WeightSource, ...]
-    twin: str
+    peer_replica: str
     """The name of the replica whose ranks are the sources, or "" if those are the senders."""
     group_count: int
     """How many side groups the attempt uses. It is an estimate until all ranks have their pins."""
@@ -91,7 +91,7 @@ class ReplicaRecord(Payload):
     """The workers whose present process has begun an update, and has not closed its receiver."""
     arrivals: dict[str, ArrivedRank] = field(default_factory=dict)
     layouts: str = ""
-    """A digest of all ranks' layouts, which is equal for twins."""
+    """A digest of all ranks' layouts, which is equal for peer replicas."""
     stall_timeout_s: float = 0.0
     publication: int = 0
     """The last publication that all ranks have had, or 0 if one of them has come without it."""
@@ -101,7 +101,7 @@ class ReplicaRecord(Payload):
     declined_publication: int = 0
     """The publication whose version was too low for the replica's last update, or 0."""
     shared: tuple[WeightSource, ...] = ()
-    """The ranks as sources of `publication`. It is empty if twins must not be sent to them."""
+    """The ranks as sources of `publication`. It is empty if peer replicas must not use them."""
     groups: dict[str, str] = field(default_factory=dict)
     """A digest of the members of each side group that may be used again, by the group's id."""
     last_failure: FailedAttempt | None = None

@@ -30,8 +30,8 @@ def assign_groups(
         runs = tuple(sorted({run for rank in ranks for run in rank.group_sources}))
         new_id = f"weights/{weights.name}/{attempt.number}.{index}"
         group = SideGroupSpec(new_id, tuple(receivers.values()))
-        if attempt.twin:
-            # Each rank knows all senders, but only one rank of a twin.
+        if attempt.peer_replica:
+            # Each rank knows all senders, but only one rank of a peer replica.
             group = add_sources_to_group(group, attempt.sources, runs)
             runs = ()
 

@@ -1,4 +1,4 @@
-"""Choose from where a replica fetches the newest publication: the senders, or a twin."""
+"""Choose from where a replica fetches the newest publication: the senders, or a peer replica."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from runtime.weights.control.records import AttemptRecord, Need, ReplicaRecord, 
 
 MAX_GROUPS_AT_SENDERS = 8
 """How many side groups may pull from the senders before further replicas are sent elsewhere."""
-MAX_PULLS_PER_TWIN = 2
-"""How many replicas may pull from one twin at a time."""
+MAX_PULLS_PER_PEER_REPLICA = 2
+"""How many replicas may pull from one peer replica at a time."""
 
 
 class SourceChoice(NamedTuple):
     """The sources of one attempt. The fields are those of an `AttemptRecord`."""
 
     sources: tuple[WeightSource, ...]
-    twin: str
+    peer_replica: str
     group_count: int
 
 
@@ -34,7 +34,7 @@ class SourceSupply:
         self._weights = weights
         self._newest = newest
         self._groups_at_senders = 0
-        self._pulls_by_twin = Counter[str]()
+        self._pulls_by_peer_replica = Counter[str]()
         self._fetching_by_layouts: dict[str, list[ReplicaRecord]] = {}
         for name, attempt in weights.attempts.items():
             self.add_attempt(weights.replicas[name], attempt)
@@ -43,8 +43,8 @@ class SourceSupply:
         """Count the load of a running attempt. One that has stalled takes nobody's place."""
         if attempt.is_stalled:
             return
-        if attempt.twin:
-            self._pulls_by_twin[attempt.twin] += 1
+        if attempt.peer_replica:
+            self._pulls_by_peer_replica[attempt.peer_replica] += 1
         else:
             self._groups_at_senders += attempt.group_count
         if attempt.publication == self._newest.number:
@@ -56,50 +56,56 @@ class SourceSupply:
         if senders and all(host in need.hosts for host in self._newest.hosts):
             return self._choose_senders(need)
 
-        twins = self._list_twins_with_room(replica)
-        neighbors = [twin for twin in twins if _is_on_hosts(twin, need.hosts)]
+        peer_replicas = self._list_peer_replicas_with_room(replica)
+        neighbors = [holder for holder in peer_replicas if _is_on_hosts(holder, need.hosts)]
         if neighbors:
-            return self._choose_twin(neighbors, need)
+            return self._choose_peer_replica(neighbors, need)
         if senders and self._groups_at_senders < MAX_GROUPS_AT_SENDERS:
             return self._choose_senders(need)
-        if twins:
-            return self._choose_twin(twins, need)
+        if peer_replicas:
+            return self._choose_peer_replica(peer_replicas, need)
         return None
 
     def is_busy_for(self, replica: ReplicaRecord) -> bool:
         """Return whether a replica that has got no sources will get some once they have room."""
         return bool(self._newest.sources) or replica.layouts in self._holders_by_layouts
 
-    def list_fetching_twins(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
-        """Return the twins that are fetching the publication, and so may soon be sources."""
+    def list_fetching_peers(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
+        """Return the peer replicas that are fetching the publication, and may soon be sources."""
         return self._fetching_by_layouts.get(replica.layouts, [])
 
     @cached_property
     def _holders_by_layouts(self) -> dict[str, list[ReplicaRecord]]:
-        """Return the replicas from which twins can fetch the publication."""
+        """Return the replicas from which peer replicas can fetch the publication."""
         holders: dict[str, list[ReplicaRecord]] = {}
         for replica in self._weights.replicas.values():
             if replica.shared and replica.publication == self._newest.number:
                 holders.setdefault(replica.layouts, []).append(replica)
         return holders
 
-    def _list_twins_with_room(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
-        twins = self._holders_by_layouts.get(replica.layouts, [])
-        # A twin gets no room during a pass, so the next replica need not look at a full one.
-        twins[:] = [twin for twin in twins if self._pulls_by_twin[twin.name] < MAX_PULLS_PER_TWIN]
-        return twins
+    def _list_peer_replicas_with_room(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
+        peer_replicas = self._holders_by_layouts.get(replica.layouts, [])
+        # A peer replica gets no room during a pass, so the next replica can skip a full one.
+        peer_replicas[:] = [
+            holder
+            for holder in peer_replicas
+            if self._pulls_by_peer_replica[holder.name] < MAX_PULLS_PER_PEER_REPLICA
+        ]
+        return peer_replicas
 
     def _choose_senders(self, need: Need) -> SourceChoice:
         # A host needs a side group unless it has all the senders.
         hosts_with_group = [host for host in set(need.hosts) if (host,) != self._newest.hosts]
-        return SourceChoice(self._newest.sources, twin="", group_count=len(hosts_with_group))
+        return SourceChoice(
+            self._newest.sources, peer_replica="", group_count=len(hosts_with_group)
+        )
 
-    def _choose_twin(self, twins: list[ReplicaRecord], need: Need) -> SourceChoice:
-        least_busy = min(twins, key=lambda twin: self._pulls_by_twin[twin.name])
+    def _choose_peer_replica(self, peer_replicas: list[ReplicaRecord], need: Need) -> SourceChoice:
+        least_busy = min(peer_replicas, key=lambda holder: self._pulls_by_peer_replica[holder.name])
         return SourceChoice(least_busy.shared, least_busy.name, group_count=len(set(need.hosts)))
 
 
-def _is_on_hosts(twin: ReplicaRecord, hosts: tuple[str, ...]) -> bool:
-    """Return whether each rank of a twin is on the host that `hosts` has at its place."""
-    places = zip(twin.shared, hosts, strict=True)
+def _is_on_hosts(peer_replica: ReplicaRecord, hosts: tuple[str, ...]) -> bool:
+    """Return whether each rank of a peer replica is on the host that `hosts` has at its place."""
+    places = zip(peer_replica.shared, hosts, strict=True)
     return all(source.participant.host == host for source, host in places)

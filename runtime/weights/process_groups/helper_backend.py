@@ -1,9 +1,9 @@
 """Send a side group's tensors by NCCL from a helper process, and not from this one.
 
-A trainer serves its weights while it trains, and a twin while it generates. NCCL does not allow
-several threads to use communicators of one GPU at a time (its guide, "Thread Safety"), and a send
-that waits for its receiver holds up every `cudaFree` of its process. So both hand the bytes over in
-shared memory. `nccl_helper.py` is the other side.
+A trainer serves its weights while it trains, and a peer replica while it generates. NCCL does not
+allow several threads to use communicators of one GPU at a time (its guide, "Thread Safety"), and a
+send that waits for its receiver holds up every `cudaFree` of its process. So both hand the bytes
+over in shared memory. `nccl_helper.py` is the other side.
 """
 
 from __future__ import annotations

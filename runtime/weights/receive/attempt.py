@@ -129,7 +129,7 @@ class UpdateAttempt:
         # The offers tell whether the whole model is to be written, or only its adapter.
         offers = self._fetch_offers()
         tensors = self._locate_tensors(offers)
-        # This comes before the pins, so that two twins never wait for each other.
+        # This comes before the pins, so that two peer replicas never wait for each other.
         self._state.stop_sharing(self._waiter)
         plan, receipts = self._plan_and_pin(tensors)
         group_spec = self._wait_for_other_ranks(plan, receipts)
@@ -146,7 +146,7 @@ class UpdateAttempt:
         self._check_values(plan, tensors, destination)
 
         shared = None
-        if tensors is not None and self._state.options.share and self._order.has_twins:
+        if tensors is not None and self._state.options.share and self._order.has_peer_replicas:
             shared = self._state.share(tensors, self._order)
         size_bytes = plan.transfer.size_bytes
         return ConfirmUpdate(self._name, self._order.attempt, AttemptReport(), size_bytes, shared)
@@ -267,7 +267,7 @@ class UpdateAttempt:
 
     def _may_be_mapped(self, source: WeightSource) -> bool:
         is_on_this_host = source.participant.host == self._state.identity.participant.host
-        return is_on_this_host and not self._order.is_from_twin
+        return is_on_this_host and not self._order.is_from_peer_replica
 
     def _find_mapped_sources(self) -> set[int]:
         """Return the places in the order of the sources whose copies are mapped."""

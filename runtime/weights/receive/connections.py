@@ -17,7 +17,7 @@ from runtime.weights.send.published_copy import MappedCopy, map_copy
 from runtime.weights.stacks import TensorStacks
 
 _MAX_GROUPS = 2
-"""A replica may change between the senders and a twin. Each NCCL group costs GPU memory."""
+"""A replica may change between the senders and a peer replica. Each NCCL group costs GPU memory."""
 
 
 class _Mapping(NamedTuple):

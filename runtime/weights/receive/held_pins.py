@@ -26,7 +26,7 @@ class HeldPins:
     ) -> None:
         self._name = name
         self._attempt = order.attempt
-        self._is_from_twin = order.is_from_twin
+        self._is_from_peer_replica = order.is_from_peer_replica
         self._source_by_peer = {source.participant.peer: source for source in order.sources}
         self._waiter = waiter
         self._stall_timeout_s = stall_timeout_s
@@ -35,7 +35,9 @@ class HeldPins:
     def ask(self, peer: str, request: Request[T]) -> SafeFuture[T]:
         """Send a request to one of the sources, and return the future of its answer."""
         participant = self._source_by_peer[peer].participant
-        return ask_source(participant, self._name, request, None, is_twin=self._is_from_twin)
+        return ask_source(
+            participant, self._name, request, None, is_peer_replica=self._is_from_peer_replica
+        )
 
     def take(self, encoded_lane_by_peer: Mapping[str, bytes]) -> dict[str, PinReceipt]:
         """Pin every source, and return the receipts. Raise `AttemptFailed` if one refuses."""

@@ -27,7 +27,7 @@ from runtime.weights.shards import LocalTensors
 logger = logging.getLogger(__name__)
 
 _MAX_PLANS = 2
-"""A replica may change between the senders and a twin."""
+"""A replica may change between the senders and a peer replica."""
 
 
 @dataclass(frozen=True)

@@ -99,7 +99,7 @@ class ReceiverState:
         self._failed_connects = 0
         self._cause_by_ended_peer: dict[str, str] = {}
         self._watched: WatchedPeers | None = None
-        self._twin_server: SourceServer | None = None
+        self._source_server: SourceServer | None = None
 
     def find_whole_version(self) -> HeldVersion | None:
         """Return what this rank has, unless a rank with which it has received that has died."""
@@ -137,8 +137,9 @@ class ReceiverState:
         from runtime.weights.peft.adapters import locate_receiving_adapter  # This imports peft.
 
         tensors = locate_receiving_adapter(weights, self.adapter)
-        # The master finds twins by their digests. A new receiver has that of its whole model, so
-        # this one keeps it too. A quantized model cannot be located whole, and has its adapter's.
+        # The master finds peer replicas by their digests. A new receiver has that of its whole
+        # model, so this one keeps it too. A quantized model cannot be located whole, and has its
+        # adapter's.
         if tensors.digest not in self._model_digests:
             self._model_digests[tensors.digest] = tensors.digest
             with suppress(MisuseError):
@@ -191,8 +192,8 @@ class ReceiverState:
         if self.is_closed:
             return
         self.is_closed = True
-        if self._twin_server is not None:
-            self._twin_server.close()
+        if self._source_server is not None:
+            self._source_server.close()
         self.closing_notice = tell_master(self.context, CloseReceiver(self.options.name))
         self.plans.clear()
         # The garbage collector may call this on any thread, also on one that holds the lock.
@@ -202,18 +203,18 @@ class ReceiverState:
         with self.connections.lock:
             self.connections.close()
 
-    # -- being a source for twins -----------------------------------------------------------------
+    # -- being a source for peer replicas ---------------------------------------------------------
 
     def share(self, tensors: LocalTensors, order: UpdateOrder) -> WeightSource:
-        """Let twins fetch the publication that `tensors` have just received."""
-        if self._twin_server is None:
-            self._twin_server = SourceServer(self.options.name, is_twin=True)
-        self._twin_server.hold(tensors, order.attempt)
+        """Let peer replicas fetch the publication that `tensors` have just received."""
+        if self._source_server is None:
+            self._source_server = SourceServer(self.options.name, is_peer_replica=True)
+        self._source_server.hold(tensors, order.attempt)
         return WeightSource(self.identity.participant, order.attempt, tensors.digest)
 
     def stop_sharing(self, waiter: AttemptWaiter) -> None:
-        """Wait until no twin reads the model any more, and let none begin."""
-        if self._twin_server is not None and not self._twin_server.withdraw(waiter.should_stop):
+        """Wait until no peer replica reads the model any more, and let none begin."""
+        if self._source_server is not None and not self._source_server.withdraw(waiter.should_stop):
             waiter.check()
 
     # -- deaths -----------------------------------------------------------------------------------

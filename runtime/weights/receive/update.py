@@ -52,7 +52,7 @@ class ReplicaUpdate:
         self._readers = readers
         self._failure_count = 0
         self._failures_by_publication = Counter[int]()
-        """The failed attempts to fetch from the senders. A twin is tried only once anyway."""
+        """The failed attempts to fetch from the senders. A peer replica is tried only once."""
         self._last_failure = ""
         self._has_warned = False
 
@@ -133,7 +133,7 @@ class ReplicaUpdate:
         if self._waiter.seconds_left == 0:
             raise self._build_timeout(self._last_failure)
 
-        if not order.is_from_twin:
+        if not order.is_from_peer_replica:
             self._failures_by_publication[order.publication] += 1
         has_stalled = seconds >= min(waits.WARN_AFTER_S, self._waiter.stall_timeout_s)
         has_failed_often = self._failures_by_publication[order.publication] > _HARMLESS_FAILURES

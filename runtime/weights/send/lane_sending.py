@@ -70,7 +70,7 @@ class LaneSender:
                 self._send_rounds(tensors)
         except Exception as error:  # noqa: BLE001 - the receivers are told, and the source goes on
             # The error and its future form a cycle with the frames that hold the tensors. It would
-            # keep the memory of a twin's model until the next garbage collection.
+            # keep the memory of a peer replica's model until the next garbage collection.
             self._fail(error.with_traceback(None))
         else:
             self.failure.settle("")

@@ -1,8 +1,8 @@
 """Answer the receivers that fetch weights from this process, and ask other sources.
 
-A source is a sender with its copy, or a rank of a twin with its model's own tensors. It answers on
-the peer loop, so the user's threads may compute or wait meanwhile. Whatever reads tensors runs on
-further threads.
+A source is a sender with its copy, or a rank of a peer replica with its model's own tensors. It
+answers on the peer loop, so the user's threads may compute or wait meanwhile. Whatever reads
+tensors runs on further threads.
 """
 
 from __future__ import annotations
@@ -83,9 +83,9 @@ def check_weights_name(name: object) -> None:
         )
 
 
-def name_method(name: str, *, is_twin: bool = False) -> str:
+def name_method(name: str, *, is_peer_replica: bool = False) -> str:
     """Return the method that serves the weights `name`. One process may be both kinds of source."""
-    kind = "twin" if is_twin else "sender"
+    kind = "replica" if is_peer_replica else "sender"
     return f"{RESERVED_PREFIX}weights.{kind}:{name}"
 
 
@@ -95,7 +95,7 @@ def ask_source(
     request: Request[AnswerT],
     timeout: float | None = None,
     *,
-    is_twin: bool = False,
+    is_peer_replica: bool = False,
 ) -> SafeFuture[AnswerT]:
     """Send a request to a source of the weights `name`, from any thread.
 
@@ -103,7 +103,7 @@ def ask_source(
     """
     endpoint = get_current().endpoint
     address = PeerAddress(source.peer, source.address)
-    method = name_method(name, is_twin=is_twin)
+    method = name_method(name, is_peer_replica=is_peer_replica)
     payload = codec.join_payloads(encode(request))
     # With a parent, the request does not queue behind the user's calls to the same process.
     options = CallOptions(timeout, raw=True, parent="a transfer of weights")
@@ -120,7 +120,7 @@ class _ServedWeights(NamedTuple):
     """What a source serves."""
 
     find_tensors: Callable[[], LocalTensors | None]
-    """Returns the tensors, or None if the user's code has moved or freed a twin's."""
+    """Returns the tensors, or None if the user's code has moved or freed a peer replica's."""
     copy: int
     offer: Offer
     short_layout: bytes
@@ -130,20 +130,20 @@ class _ServedWeights(NamedTuple):
     samples: checksums.Samples
     sample_digests: list[list[int]]
     fingerprint: int = 0
-    """What a twin's tensors were like when they were right."""
+    """What a peer replica's tensors were like when they were right."""
 
 
 class SourceServer:
-    """Serves the weights `name` to receivers. With `is_twin`, they are a model's own tensors.
+    """Serves the weights `name` to receivers. In a peer replica, they are a model's own tensors.
 
     Any thread may call the public methods. All others run on the peer loop. The constructor raises
     `MisuseError` if this process has such a server already.
     """
 
-    def __init__(self, name: str, *, is_twin: bool = False) -> None:
+    def __init__(self, name: str, *, is_peer_replica: bool = False) -> None:
         self._name = name
-        self._is_twin = is_twin
-        self._method = name_method(name, is_twin=is_twin)
+        self._is_peer_replica = is_peer_replica
+        self._method = name_method(name, is_peer_replica=is_peer_replica)
         self._endpoint = get_current().endpoint
         self._is_closed = False
         self._last_offer: Offer | None = None
@@ -153,7 +153,7 @@ class SourceServer:
 
         self._served: _ServedWeights | None = None
         self._pinned_tensors: LocalTensors | None = None
-        """The served tensors while anybody has a pin. Only then is a twin's memory kept alive."""
+        """The served tensors while anybody has a pin. Only then is a model's memory kept alive."""
         self._pins = PinTable()
         self._pin_ended = asyncio.Event()
         self._withdrawals = 0
@@ -179,7 +179,7 @@ class SourceServer:
         """Serve `tensors` under the number `copy`. They must not change until `withdraw` returns.
 
         `model` is what the tensors are a copy of. The bytes may leave through its GPU. Return the
-        samples that were taken for the receivers. A twin takes none.
+        samples that were taken for the receivers. A peer replica takes none.
         """
         offer = self._last_offer
         if offer is None or offer.layout_digest != tensors.digest:
@@ -191,7 +191,7 @@ class SourceServer:
         self._last_offer = msgspec.structs.replace(offer, mapping=mapping, adapter=adapter)
 
         device = (model or tensors).device
-        samples = [] if self._is_twin else checksums.sample_boxes(tensors)
+        samples = [] if self._is_peer_replica else checksums.sample_boxes(tensors)
         served = _ServedWeights(
             find_tensors=lambda: tensors,
             copy=copy,
@@ -201,7 +201,7 @@ class SourceServer:
             samples=samples,
             sample_digests=checksums.digest_samples(samples),
         )
-        if self._is_twin:
+        if self._is_peer_replica:
             served = served._replace(
                 find_tensors=WeakTensors(tensors).find_tensors,
                 fingerprint=checksums.fingerprint_tensors(tensors),
@@ -213,7 +213,8 @@ class SourceServer:
         """Refuse new pins, wait for the old ones to end or stall, and then serve nothing.
 
         If `should_stop` becomes true while receivers have pins, return False and go on serving. A
-        twin does so also without pins, since the peer loop may be waiting in `close()` for this.
+        peer replica does so also without pins, since the peer loop may be waiting in `close()` for
+        this.
         """
         loop = self._endpoint.mailbox.loop
         peer_loop.refuse_blocking(loop, "waiting for receivers", "`await asyncio.to_thread(...)`")
@@ -244,7 +245,7 @@ class SourceServer:
         warn_at = time.monotonic() + waits.WARN_AFTER_S
         with waits.Wait(self._list_awaited) as wait:
             while not futures.wait_for_all([withdrawal], _STOP_POLL_INTERVAL_S):
-                may_stop = self._is_twin or self._pins.list_receivers()
+                may_stop = self._is_peer_replica or self._pins.list_receivers()
                 if should_stop is not None and may_stop and should_stop():
                     return False
                 if wait.subject is None and time.monotonic() >= warn_at:
@@ -461,7 +462,7 @@ class SourceServer:
     async def _unpin(self, receiver: str, attempt: int) -> bool:
         """End a pin, and return whether the tensors have stayed as they were."""
         try:
-            if self._is_twin and self._pins.has(receiver, attempt):
+            if self._is_peer_replica and self._pins.has(receiver, attempt):
                 await self._stop_serving_if_changed()
             return self._pins.has(receiver, attempt)
         finally:
@@ -469,7 +470,7 @@ class SourceServer:
                 self._end_pin(receiver, f"{get_actor_name(receiver)} has given the transfer up")
 
     async def _stop_serving_if_changed(self) -> None:
-        """Break all pins if the user's code has changed or freed a twin's tensors."""
+        """Break all pins if the user's code has changed or freed a peer replica's tensors."""
         served = self._served
         tensors = self._pinned_tensors
         assert served is not None
@@ -481,7 +482,7 @@ class SourceServer:
 
 
 def _has_changed(tensors: LocalTensors, fingerprint: int) -> bool:
-    """Return whether a twin's tensors are no longer what they were."""
+    """Return whether a peer replica's tensors are no longer what they were."""
     if not tensors.has_memory():
         return True
     return checksums.fingerprint_tensors(tensors) != fingerprint

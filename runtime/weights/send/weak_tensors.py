@@ -1,7 +1,7 @@
 """Refer to a model's memory without keeping it alive.
 
-A twin serves its model's own memory. Views of it would keep that memory on the GPU after the user
-has moved the model away, as with `model.to("cpu")`.
+A peer replica serves its model's own memory. Views of it would keep that memory on the GPU after
+the user has moved the model away, as with `model.to("cpu")`.
 """
 
 from __future__ import annotations

@@ -279,10 +279,10 @@ def check_one_receiver_follows_changing_senders():
             assert_same_logits(engine, trainer)
 
 
-def check_twins():
+def check_peer_replicas():
     """Let rank 1 fetch from rank 0's model, as a restarted engine does while no sender serves."""
 
-    def fetch_from_twin(engine):
+    def fetch_from_peer_replica(engine):
         with (
             receiving(engine) as receiver,
             runtime.WeightSender(receiver.name, trainer, adapter_only=True) as sender,
@@ -300,14 +300,14 @@ def check_twins():
 
     trainer = make_trainer()
     engine = make_engine()
-    fetch_from_twin(engine)
+    fetch_from_peer_replica(engine)
     assert_same_logits(engine, trainer)
 
     if tiny.RANK == 0:
-        fetch_from_twin(make_engine())
+        fetch_from_peer_replica(make_engine())
     else:
         with pytest.raises(runtime.MisuseError, match=OTHER_BASE):
-            fetch_from_twin(make_engine(build("llama", seed=1)))
+            fetch_from_peer_replica(make_engine(build("llama", seed=1)))
 
 
 def check_quantized_bases():

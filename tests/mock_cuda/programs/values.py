@@ -1,4 +1,4 @@
-"""Move GPU tensors in calls, checkpoints, tensor groups and from a twin, while streams lag.
+"""Move GPU tensors in calls, checkpoints, tensor groups and from a peer replica, while streams lag.
 
 Each source is overwritten as soon as its call has returned. The role has three ranks.
 """
@@ -67,7 +67,7 @@ def pass_on_in_tensor_group(group, version):
             common.assert_version(weights, expected_version)
 
 
-def fetch_from_twin(receiver, version):
+def fetch_from_peer_replica(receiver, version):
     """Have rank 1 fetch from rank 0, and then rank 2 from rank 1, since rank 0 has no copy left."""
     if common.ME.rank == 0:
         set_weights(version)
@@ -107,13 +107,13 @@ else:
     receiver = runtime.WeightReceiver("policy", weights, replica=[common.ME.rank])
 reserved = []
 for version in range(6):
-    fetch_from_twin(receiver, version)
+    fetch_from_peer_replica(receiver, version)
     if version == 3 and common.ME.rank == 0:
         (helper,) = psutil.Process().children()
         helper.kill()
     reserved.append(torch.cuda.memory_reserved())
 assert reserved[3] == reserved[2], reserved
 assert receiver is None or receiver._state.backend_name == "NCCL"
-# The sender and the twin have left NCCL to their helpers.
+# The sender and the peer replica have left NCCL to their helpers.
 assert len(psutil.Process().children()) == (1 if common.ME.rank < 2 else 0)
 print("passed")

@@ -95,10 +95,10 @@ def test_nobody_gets_the_newest_once_a_sender_has_gone_back(rig: Rig, resumed_at
     rig.announce("trainer-0", resumed_at)
     assert not rig.is_up_to_date(1)
     holder = rig.begin("rollout-0", held=1, held_version=5)
-    twin = rig.begin("rollout-1")
+    peer_replica = rig.begin("rollout-1")
     assert "version 5 is being replaced; waiting for trainer-1" in rig.explain(holder).why
     rig.announce("trainer-1", resumed_at)
-    assert (holder.answer.publication, twin.answer.publication) == (2, 2)
+    assert (holder.answer.publication, peer_replica.answer.publication) == (2, 2)
     assert (rig.is_up_to_date(1), rig.is_up_to_date(2)) == (False, True)
 
 

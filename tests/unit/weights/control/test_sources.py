@@ -8,7 +8,7 @@ import pytest
 
 from runtime.weights.control import messages
 from runtime.weights.control.name_runs import shorten_names
-from runtime.weights.control.sources import MAX_GROUPS_AT_SENDERS, MAX_PULLS_PER_TWIN
+from runtime.weights.control.sources import MAX_GROUPS_AT_SENDERS, MAX_PULLS_PER_PEER_REPLICA
 from tests.unit.weights.control.rig import NAME, WAITING, Question, Rig, list_source_workers
 
 PAIR = ("rollout-0", "rollout-1")
@@ -22,7 +22,7 @@ def rig() -> Rig:
 
 
 def occupy_senders(rig: Rig) -> list[Question]:
-    """Take all places at the senders, with replicas that are no twins of the rollouts."""
+    """Take all places at the senders, with replicas that are no peer replicas of the rollouts."""
     return [rig.begin(worker, layout="other") for worker in rig.roles["other"]]
 
 
@@ -41,36 +41,36 @@ def test_the_nearest_sources_come_first(rig: Rig) -> None:
     assert find_sources(rig, "rollout-4") == ["rollout-0"]
 
 
-def test_replicas_are_spread_over_twins_and_wait_when_all_are_busy(rig: Rig) -> None:
+def test_replicas_are_spread_over_peer_replicas_and_wait_when_all_are_busy(rig: Rig) -> None:
     rig.update("rollout-0")
     rig.update("rollout-1")
     occupy_senders(rig)
     *served, waiting = [rig.begin(f"rollout-{rank}") for rank in range(2, 7)]
-    twins = [list_source_workers(question.answer)[0] for question in served]
-    assert twins[:2] == list(PAIR)
-    assert Counter(twins) == dict.fromkeys(PAIR, MAX_PULLS_PER_TWIN)
+    peer_replicas = [list_source_workers(question.answer)[0] for question in served]
+    assert peer_replicas[:2] == list(PAIR)
+    assert Counter(peer_replicas) == dict.fromkeys(PAIR, MAX_PULLS_PER_PEER_REPLICA)
     assert "are busy with other-[0-7], rollout-[2-5]" in rig.explain(waiting).why
     rig.finish(("rollout-2",), served[0].answer.attempt)
     assert list_source_workers(waiting.answer) == ["rollout-2"]
 
 
-def test_each_rank_fetches_from_the_twins_rank_of_its_place(rig: Rig) -> None:
-    assert rig.update(*PAIR).has_twins
+def test_each_rank_fetches_from_the_peer_replicas_rank_of_its_place(rig: Rig) -> None:
+    assert rig.update(*PAIR).has_peer_replicas
     rig.kill("trainer-0")
     orders = [question.answer for question in rig.begin_all(("rollout-2", "rollout-3"))]
     assert [list_source_workers(order) for order in orders] == [["rollout-0"], ["rollout-1"]]
-    assert all(order.is_from_twin for order in orders)
+    assert all(order.is_from_peer_replica for order in orders)
     assert rig.begin("rollout-4").answer == WAITING
 
 
-def test_the_only_replica_has_no_twins() -> None:
+def test_the_only_replica_has_no_peer_replicas() -> None:
     rig = Rig(trainer=1, rollout=2)
     rig.publish(0)
-    assert not rig.update(*PAIR).has_twins
+    assert not rig.update(*PAIR).has_peer_replicas
 
 
 @pytest.mark.parametrize("reason", ["unshared", "closed", "lost", "emptied", "failed"])
-def test_a_twin_that_cannot_supply_is_not_offered(rig: Rig, reason: str) -> None:
+def test_a_peer_replica_that_cannot_supply_is_not_offered(rig: Rig, reason: str) -> None:
     rig.update("rollout-0", share=reason != "unshared")
     rig.kill("trainer-0")
     if reason == "closed":
@@ -84,7 +84,7 @@ def test_a_twin_that_cannot_supply_is_not_offered(rig: Rig, reason: str) -> None
     assert rig.begin("rollout-1").answer == WAITING
 
 
-def test_a_twin_supplies_while_it_waits_for_a_later_version(rig: Rig) -> None:
+def test_a_peer_replica_supplies_while_it_waits_for_a_later_version(rig: Rig) -> None:
     rig.update("rollout-0")
     rig.kill("trainer-0")
     assert rig.begin("rollout-0", held=1, held_version=0, min_version=1).answer == WAITING
@@ -183,7 +183,7 @@ def test_a_side_group_is_made_anew_for_a_new_process_but_not_for_a_new_layout() 
     assert new_group.members[-1] == rig.describe("trainer-1")
 
 
-def test_a_side_group_has_the_ranks_of_a_twin_that_its_own_ranks_do_not_all_know() -> None:
+def test_a_side_group_has_the_ranks_of_a_peer_replica_that_its_own_ranks_do_not_all_know() -> None:
     rig = Rig(trainer=1, rollout=4)
     first, second = rig.roles["rollout"][:2], rig.roles["rollout"][2:]
     rig.hosts = dict.fromkeys(rig.roles["rollout"], "shared host")
@@ -191,8 +191,8 @@ def test_a_side_group_has_the_ranks_of_a_twin_that_its_own_ranks_do_not_all_know
     rig.update(*first)
     attempt = rig.begin_all(second)[0].answer.attempt
     pins = [
-        rig.pin(worker, attempt, group_sources=(twin,))
-        for worker, twin in zip(second, first, strict=True)
+        rig.pin(worker, attempt, group_sources=(peer_replica,))
+        for worker, peer_replica in zip(second, first, strict=True)
     ]
     members = tuple(map(rig.describe, [*second, *first]))
     assert [pin.answer.group.members for pin in pins] == [members, members]

@@ -75,7 +75,7 @@ def draw_case(seed, monkeypatch):
     senders = []
     for rank in range(sender_count):
         tensors = locate_tensors(case.make_sender_tensors(rank), writable=False)
-        if rng.random() < 0.7:  # The others send from their own memory, as twins do.
+        if rng.random() < 0.7:  # The others send from their own memory, as peer replicas do.
             copy = PublishedCopy(tensors.layout)
             copy.fill(tensors)
             tensors = copy.tensors

@@ -1,4 +1,4 @@
-"""A twin's reference to its model finds the memory again, and does not keep it alive."""
+"""A peer replica's reference to its model finds the memory again, and does not keep it alive."""
 
 import weakref
 

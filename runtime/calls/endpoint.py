@@ -102,10 +102,10 @@ class Endpoint(Service):
         self.role = role
         self.rank = rank
         self.directory = directory
-        self.ruling_timeout_s = 0.0
+        self.confirmation_timeout_s = 0.0
         """How long the job may take to declare a silent host lost. Set it before `start`.
 
-        When the link of a call with `retry` breaks, the call waits this long for that ruling.
+        When the link of a call with `retry` breaks, the call waits this long for that.
         """
         self.has_user_loop = False
         """True keeps the user's code off the peer loop. Set it before `start`.
@@ -196,7 +196,7 @@ class Endpoint(Service):
         self._caller = Caller(
             links,
             self._mailbox,
-            Locator(self.directory, self.mark_dead, self._fence, self.ruling_timeout_s),
+            Locator(self.directory, self.mark_dead, self._fence, self.confirmation_timeout_s),
             self.spawn,
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )

@@ -42,7 +42,7 @@ class CallOptions(NamedTuple):
     """Decodes an answer that consists of several payloads. It runs off the peer loop."""
     origin: str = ""
     """The process on whose behalf the call is relayed. The callee refuses it if that is lost."""
-    awaits_ruling: bool = False
+    awaits_death_confirmation: bool = False
     """True if a broken link fails the call only once it is known whether the callee lives."""
     blocks: bool = True
     """False if the calling thread never waits for the send window. The call waits on its route."""

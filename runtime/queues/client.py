@@ -7,7 +7,7 @@ items are sent back. The owner may get a confirmation twice, since a broken link
 
 When the owner dies, the requests that it had not answered go to the next owner. When only the
 connection breaks, a put fails, because nobody knows whether its items went in. To tell the two
-cases apart, such a put first waits for the master's ruling on the owner.
+cases apart, such a put first waits for the master to confirm the owner's death.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _MAX_UNIX_SOCKET_BREAKS = 3
 _WAIT_DESCRIPTION_BY_REQUEST: dict[type, str] = {PutItems: "room", GetItems: "items"}
 """What a request of each class waits for at the owner, in words."""
 
-_PUT_OPTIONS = CallOptions(raw=True, awaits_ruling=True)
+_PUT_OPTIONS = CallOptions(raw=True, awaits_death_confirmation=True)
 """Puts wait for room in the send window."""
 _UNTHROTTLED_OPTIONS = CallOptions(raw=True, parent="a queue")
 """Other requests are never held back, because it is they that make room in the queue."""

@@ -89,7 +89,7 @@ class Node(Service):
             transport, role=me.role, rank=me.rank, runner=runner, prepare=prepare
         )
         # A master that is elected meanwhile counts the heartbeat timeout anew.
-        self.endpoint.ruling_timeout_s = 3 * heartbeat_timeout_s
+        self.endpoint.confirmation_timeout_s = 3 * heartbeat_timeout_s
         for peer in identity.lost:
             self.endpoint.fence(peer)
         self.control = ControlClient(

@@ -8,8 +8,8 @@ end of its link. When a link ends, the directory is asked for the callee's exit 
 error can say "SIGKILL" and not only "connection lost".
 
 No call is sent twice to one process. A call that had not been sent takes the next link. An
-idempotent call that had been sent goes to the actor's next process, but only after the *ruling*:
-the master's decision that the unreachable process is dead.
+idempotent call that had been sent goes to the actor's next process, but only after the master has
+confirmed that the unreachable process is dead.
 """
 
 from __future__ import annotations
@@ -528,7 +528,7 @@ class Caller:
         address = undecided[0].route.address
         self._resume_routes(peer, free_routes, other_calls, None, reason)
 
-        cause = await self._locator.wait_for_ruling(
+        cause = await self._locator.wait_for_death_confirmation(
             peer,
             ping=partial(self._ping, address),
             is_needed=lambda: any(call.callback is not None for call in undecided),
@@ -643,7 +643,9 @@ def _may_retry(call: OutgoingCall) -> bool:
 
 def _depends_on_callee_liveness(call: OutgoingCall) -> bool:
     """Return whether `call`, whose link broke, must wait to learn if its callee has died."""
-    return _may_retry(call) or (call.options.awaits_ruling and call.callback is not None)
+    return _may_retry(call) or (
+        call.options.awaits_death_confirmation and call.callback is not None
+    )
 
 
 def _build_closed_error(call: OutgoingCall) -> Closed:

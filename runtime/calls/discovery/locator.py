@@ -37,15 +37,15 @@ class Locator:
         directory: Directory | None,
         on_death: Callable[[str, str], None],
         fence: Fence,
-        ruling_timeout_s: float,
+        confirmation_timeout_s: float,
     ) -> None:
         """Call `on_death(peer, cause)` for each death that a lookup discovers.
 
-        `ruling_timeout_s` is how long the job may take to declare a silent host lost.
+        `confirmation_timeout_s` is how long the job may take to declare a silent host lost.
         """
         self.directory = directory
         self.fence = fence
-        self._ruling_timeout_s = ruling_timeout_s
+        self._confirmation_timeout_s = confirmation_timeout_s
         self._on_death = on_death
         self._exit_causes: dict[str, str] = {}
         self._exit_cause_lookups: dict[str, asyncio.Event] = {}
@@ -101,16 +101,16 @@ class Locator:
             lookup_ended.set()
         return self._exit_causes.get(peer)
 
-    async def wait_for_ruling(
+    async def wait_for_death_confirmation(
         self, peer: str, ping: Callable[[], Awaitable[bool]], is_needed: Callable[[], bool]
     ) -> str | None:
         """Wait until a process whose link broke is declared dead, and return its exit cause.
 
         A host that reboots resets its connections long before its heartbeats are missed. Return
-        None if the process answers a `ping`, or if the ruling is overdue or no longer needed.
+        None if the process answers a `ping`, or if the confirmation is overdue or no longer needed.
         """
         clock = asyncio.get_running_loop().time
-        deadline = clock() + self._ruling_timeout_s
+        deadline = clock() + self._confirmation_timeout_s
         while peer not in self._exit_causes and clock() < deadline and is_needed():
             if await ping():
                 return None

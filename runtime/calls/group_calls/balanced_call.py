@@ -70,9 +70,10 @@ class BalancedCall:
         options = options.shorten_timeout(self._clock() - self._started_at)
         if options.retry:
             # The caller's own retries would wait for the same member to restart. Ours wait for the
-            # ruling as those do, or a host that is not yet known to be lost would use them all up.
+            # death confirmation as those do, or a host that is not yet known to be lost would use
+            # them all up.
             is_retry_next = options.idempotent and self._repeats_left <= options.retry
-            options = options._replace(retry=0, awaits_ruling=is_retry_next)
+            options = options._replace(retry=0, awaits_death_confirmation=is_retry_next)
         prepared = submit.PreparedCall(method, payload, options)
 
         submit.start_call(self._endpoint, route.name, prepared, on_answer, self._calls)

@@ -276,7 +276,7 @@ def _find_exit_cause(job: JobState, peer: str) -> str | Later | None:
     """Return why a process has ended, once it has. Return None for one that is not known."""
     actor = job.find_actor_by_peer(peer)
     if actor is not None and actor.live:
-        return Later(make_actor_topic(actor.name), f"waiting for the ruling on {peer}")
+        return Later(make_actor_topic(actor.name), f"waiting to learn whether {peer} has died")
     ended = job.ended.get(peer)
     return None if ended is None else ended.cause
 

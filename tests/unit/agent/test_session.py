@@ -466,7 +466,7 @@ async def test_a_late_answer_does_not_lengthen_a_lease():
 
         client.ask = slowly
         async with asyncio.timeout(2 * TIMEOUT_S):
-            while job.supervisors[0].ops() == ["start"]:  # noqa: ASYNC110 - until the ruling
+            while job.supervisors[0].ops() == ["start"]:  # noqa: ASYNC110 - until it is dead
                 await asyncio.sleep(0.01)
         assert job.supervisors[1].left == [0.0]
 

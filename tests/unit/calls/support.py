@@ -108,7 +108,7 @@ class Handlers:
         return name
 
 
-RULING_S = 90.0
+CONFIRMATION_S = 90.0
 SLOW_WIRE = NetworkSettings(delay_s=(0.01, 0.05))
 
 
@@ -145,7 +145,7 @@ class World:
             rank=int(rank),
             runner=runner,
         )
-        endpoint.ruling_timeout_s = RULING_S
+        endpoint.confirmation_timeout_s = CONFIRMATION_S
         for method, function in handlers.items():
             endpoint.export(method, function)
         await endpoint.start()

@@ -219,7 +219,7 @@ async def test_a_process_that_was_given_up_is_not_heard_any_more() -> None:
         assert states == {"a-0": "running", "a-1": "failed"}
 
 
-async def test_leaving_is_told_and_the_ruling_stays_the_agents() -> None:
+async def test_leaving_is_told_and_the_confirmation_stays_the_agents() -> None:
     async with running(actors(("a", 2))) as (made, (one, two)):
         await two.client.leave()
         states = {member.id: member.state for member in await one.client.list_members()}

@@ -1,4 +1,4 @@
-"""A process that was declared lost has no further effect, and `retry` waits for that ruling."""
+"""A process that was declared lost has no further effect, and `retry` waits for that."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from runtime.queues.messages import CloseQueue, PutItems, SettleLease
 from runtime.queues.owner import QueueOwner
 from runtime.queues.server import QueueServer
 from runtime.wire import codec
-from tests.unit.calls.support import RULING_S, Handlers, World, echo, settle, world
+from tests.unit.calls.support import CONFIRMATION_S, Handlers, World, echo, settle, world
 
 pytestmark = pytest.mark.looptime
 
@@ -155,7 +155,7 @@ async def test_a_lost_process_cannot_change_a_queue(job: World) -> None:
     assert (found.put_total, found.waiting_producers, found.closed) == (1, 0, False)
 
 
-async def test_retry_waits_for_a_ruling_that_comes_long_after_the_reset(
+async def test_retry_waits_for_a_confirmation_that_comes_long_after_the_reset(
     job: World, handlers: Handlers
 ) -> None:
     caller = await job.start("a-0")
@@ -177,7 +177,7 @@ async def test_retry_waits_for_a_ruling_that_comes_long_after_the_reset(
     assert successor.events == ["start first", "start second"]
 
 
-async def test_a_put_waits_for_the_ruling_and_goes_to_the_next_owner(job: World) -> None:
+async def test_a_put_waits_for_the_confirmation_and_goes_to_the_next_owner(job: World) -> None:
     producer = await job.start("a-0")
 
     async def start_owner() -> tuple[Endpoint, QueueOwner]:
@@ -201,7 +201,7 @@ async def test_a_put_waits_for_the_ruling_and_goes_to_the_next_owner(job: World)
 
 
 @pytest.mark.parametrize("heals", [True, False])
-async def test_retry_ends_if_the_callee_lives_or_no_ruling_comes(
+async def test_retry_ends_if_the_callee_lives_or_no_confirmation_comes(
     job: World, handlers: Handlers, heals: bool
 ) -> None:
     caller = await job.start("a-0")
@@ -216,11 +216,11 @@ async def test_retry_ends_if_the_callee_lives_or_no_ruling_comes(
     begun = clock()
     with pytest.raises(PeerLostError, match="connection lost"):
         await call
-    assert clock() - begun == pytest.approx(0 if heals else RULING_S, abs=5)
+    assert clock() - begun == pytest.approx(0 if heals else CONFIRMATION_S, abs=5)
     assert handlers.events.count("start once") == 1
 
 
-async def test_a_timeout_ends_the_wait_for_a_ruling(job: World, handlers: Handlers) -> None:
+async def test_a_timeout_ends_the_wait_for_a_confirmation(job: World, handlers: Handlers) -> None:
     caller = await job.start("a-0")
     callee = await job.start("b-0", hang=handlers.hang)
     call = call_with_retry(caller, "hang", "once", timeout=10)

@@ -84,9 +84,8 @@ def locate_receiving_adapter(model: torch.nn.Module, offered: AdapterDescription
     check_same_base(own_samples, offered.base_samples)
 
     located = locate_listed_tensors(list_weights(tensors, writable=True), writable=True)
-    located.adapter = (
-        offered  # Peer replicas get the senders' samples, which a quantized model lacks.
-    )
+    # Peer replicas get the senders' samples, which a quantized model lacks.
+    located.adapter = offered
     return located
 
 

@@ -300,6 +300,8 @@ class EndEvent(AgentEvent, tag="end"):
     """The numbers of the hosts that the job has lost."""
     lost: str = ""
     """Why this host has dropped out of the job. It is only set where there is no `outcome`."""
+    was_turned_away: bool = False
+    """True if the rendezvous has welcomed this node, but the master has not taken it."""
 
 
 # -- events about the workers of the agent's host -------------------------------------------------

@@ -55,7 +55,7 @@ from runtime.processes.ports import refuse_taken_port
 from runtime.processes.starter import Starter
 from runtime.processes.stdio.output import Outputs
 from runtime.status import jobs
-from runtime.status.history.event_log import EventLog
+from runtime.status.history.event_log import EventLog, JobEvent
 from runtime.status.outcome import build_outcome, store_outcome
 from runtime.status.report import Outcome
 from runtime.transport.host import HostTransport
@@ -207,7 +207,12 @@ class _Agent:
                 return None, []
 
         session = AgentSession(
-            assignment, endpoint, master, self._handle_control_event, self._copy_job_record
+            assignment,
+            endpoint,
+            master,
+            self._handle_control_event,
+            self._copy_job_record,
+            lambda text: self._event_log.append(JobEvent("cut off", text, host=assignment.host)),
         )
         self._session = session
         self._update_cleanup_plan()
@@ -453,7 +458,13 @@ class _Agent:
         knows_end_of_new_master = session.client.view > 0 and not is_undecided
         if not (decides or has_joined or knows_end_of_new_master):
             return EndEvent(lost=why_lost)
-        return EndEvent(outcome, decides=decides, undecided=is_undecided, lost_hosts=end.lost_hosts)
+        return EndEvent(
+            outcome,
+            decides=decides,
+            undecided=is_undecided,
+            lost_hosts=end.lost_hosts,
+            was_turned_away=bool(why_lost and assignment.rendezvous) and session.node < 0,
+        )
 
 
 def _kill_all_processes(starter: Starter) -> None:

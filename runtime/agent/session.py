@@ -132,6 +132,7 @@ class AgentSession(Service):
 
     `master` is None if the job begins at this agent. `on_event` gets the events of this agent's
     replica. `on_register` is called when an agent other than the first has become part of the job.
+    `log_cut_off` gets a sentence for the job's history when this host loses the control plane.
     """
 
     def __init__(
@@ -141,11 +142,13 @@ class AgentSession(Service):
         master: PeerAddress | None,
         on_event: Callable[[Event], object] = lambda event: None,
         on_register: Callable[[], object] = lambda: None,
+        log_cut_off: Callable[[str], object] = lambda text: None,
     ) -> None:
         super().__init__("session")
         self._assignment = assignment
         self._on_event = on_event
         self._on_register = on_register
+        self._log_cut_off = log_cut_off
         self._address = endpoint.address.address
         timing = assignment.settings.coordinator
         self._heartbeat_interval_s = timing.heartbeat_interval_ms / 1000
@@ -181,7 +184,7 @@ class AgentSession(Service):
         self._saves: Saves | None = None
         self._writing_before_leaving = asyncio.Lock()
         """The agent and its launcher may both get the signal, and neither may cut this short."""
-        self._node = assignment.node_rank
+        self.node = assignment.node_rank
         """This host's number in the job. It is -1 until a joining host has been given one."""
         self._job_is_stopping = False
         self.is_job_ending = False
@@ -254,17 +257,21 @@ class AgentSession(Service):
 
     def _follow_new_master(self, election: MasterElected) -> None:
         """Send all requests to the elected master, unless a newer election is known."""
-        was_master = self.client.address.peer == self._replica.me
+        old_master = self.client.address
         master = self._service.get_agent_address(election.peer)
         if not self.client.switch_master(election.view, master):
             return
-        if not was_master:
+        if old_master.peer != self._replica.me:
             # This host's new lease began with the election, however late it learns of that.
             now = asyncio.get_running_loop().time()
             self._lease_start = min(now, self._lease_start + self._election_s)
         self._master_moved.set()
         self._master_moved = asyncio.Event()
         if self.is_master:
+            # A master that has not left with notice is declared lost only after the heartbeat
+            # timeout, and a scheduler may end the job before that.
+            if old_master.peer in self._replica.master.plane.agents.keys() - {election.peer}:
+                self._log_cut_off(self._describe_master_loss(old_master, "it does not answer"))
             self.spawn(self.ask(ReportNewMaster()), "moved")
             self._report_dead_agents()
         self._on_event(election)
@@ -337,7 +344,7 @@ class AgentSession(Service):
         self._supervisor = supervisor
         self._service.steps = supervisor.read_steps
         self.spawn(self._leave_when_cut_off(), "cut off")
-        if self._node == 0:
+        if self.node == 0:
             setup = decode(self._assignment.entry, JobSetup)
             ip = self._assignment.address
             await self.ask(BeginJob.from_setup(setup, self._address, ip, count_cpus()))
@@ -355,14 +362,14 @@ class AgentSession(Service):
         request = RegisterAgent(
             self._address,
             ip=self._assignment.address,
-            node=self._node,
+            node=self.node,
             joins=decode(entry, HostDescription) if entry else None,
             cpus=count_cpus(),
         )
         # The master may move meanwhile. A new one announces itself only to the agents that it
         # knows, and a deposed one does not answer. So the first master is asked for its successor.
         following = self.spawn(self.client.follow_master(self.client.address), "master")
-        self._node = await self.ask(request)
+        self.node = await self.ask(request)
         following.cancel()
         self._on_register()
 
@@ -371,7 +378,7 @@ class AgentSession(Service):
         version = 0
         while True:
             try:
-                desired = await self.client.ask(GetDesiredState(self._node, version), quiet=True)
+                desired = await self.client.ask(GetDesiredState(self.node, version), quiet=True)
             except PeerLostError:
                 continue  # Only the heartbeats decide when the control plane counts as lost.
             version = desired.version
@@ -394,7 +401,7 @@ class AgentSession(Service):
             return end
         if not self.is_master:
             await self._try_to_report_to_master(
-                ReportHostGone(self._node, failures=list_local_failures(end))
+                ReportHostGone(self.node, failures=list_local_failures(end))
             )
             return end
         # If some agent does not report in time, the second request does without it.
@@ -483,7 +490,7 @@ class AgentSession(Service):
             grace_s = announced_grace_s
 
         self.spawn(
-            self._try_to_report_to_master(ReportHostLeaving(self._node, announced_grace_s)),
+            self._try_to_report_to_master(ReportHostLeaving(self.node, announced_grace_s)),
             "leaving",
         )
         await self._supervisor.leave(grace_s)
@@ -491,7 +498,7 @@ class AgentSession(Service):
         self._reason_for_leaving = (
             command.reason
         )  # From now on a refusal by the master is expected.
-        await self._try_to_report_to_master(ReportHostGone(self._node, command.reason))
+        await self._try_to_report_to_master(ReportHostGone(self.node, command.reason))
         if len(self._replica.voters) > 1:
             # Vote until this voter is replaced, since another one may be leaving, too.
             await asyncio.sleep(_FINAL_REPORT_TIMEOUT_S)
@@ -506,7 +513,8 @@ class AgentSession(Service):
                 return
             await self._saves.offer_all_held_steps()
             # A step is chosen when all ranks have ended, and some end only at the loss of ours.
-            await self._try_to_report_to_master(ReportHostGone(self._node, cause, is_writing=True))
+            # Nothing can be written without a master, so this waits until one answers.
+            await self.ask(ReportHostGone(self.node, cause, is_writing=True))
             with suppress(Closed):  # The job may have ended at that loss.
                 await self._saves.drain(
                     self._assignment.drain_timeout_s, of_all=True, may_extend=True
@@ -541,15 +549,20 @@ class AgentSession(Service):
         # The launcher may know the cause better. A new desired state shows that the master has
         # heard from it, or has lost it as well.
         await wait_at_most(head_start_s, self._got_desired_state.wait())
-        await self._try_to_report_to_master(ReportHostGone(self._node, cause))
+        await self._try_to_report_to_master(ReportHostGone(self.node, cause))
 
     async def _try_to_report_to_master(self, report: ReportHostLeaving | ReportHostGone) -> None:
         """Send the master a report about this host, and give up soon if it does not answer."""
         if report.node < 0:
             return  # This host has not joined yet.
         with suppress(RuntimeFault, TimeoutError):
-            async with asyncio.timeout(_FINAL_REPORT_TIMEOUT_S):
+            async with asyncio.timeout(_FINAL_REPORT_TIMEOUT_S) as limit:
                 await self.client.ask(report)
+        # Kubernetes stops the other pods within seconds of a pod's death, long before it is missed.
+        if limit.expired() and isinstance(report, ReportHostGone):
+            self._announce_cut_off(
+                self._describe_master_loss(self.client.address, "it does not answer")
+            )
 
     async def _end_job_on_this_host(
         self, reason: str, *, code: int = HOST_LOST, lost: str = ""
@@ -565,12 +578,13 @@ class AgentSession(Service):
             ended.set_result(end)
 
     def _handle_control_plane_loss(self, cause: str) -> None:
-        if self.is_master:
-            what = "its place as master"
-        else:
-            master_host = self.client.address.host or self._assignment.first_host
-            what = f"the control plane on {master_host}"
-        self._mark_cut_off(f"{self._assignment.host} lost {what}: {cause}")
+        self._mark_cut_off(self._describe_master_loss(self.client.address, cause))
+
+    def _describe_master_loss(self, master: PeerAddress, cause: str) -> str:
+        if master.peer == self._replica.me:
+            return f"{self._assignment.host} lost its place as master: {cause}"
+        master_host = master.host or self._assignment.first_host
+        return f"{self._assignment.host} lost the control plane on {master_host}: {cause}"
 
     def _mark_cut_off(self, reason: str) -> None:
         """Have this host leave the job, unless it is already leaving for another reason."""
@@ -580,10 +594,16 @@ class AgentSession(Service):
 
     async def _leave_when_cut_off(self) -> None:
         await self._is_cut_off.wait()
-        # After the job's end it is no error that the control plane is gone.
-        if not self._supervisor.ended.done():
-            logger.error("%s", self._reason_for_leaving)
+        self._announce_cut_off(self._reason_for_leaving)
         await self._end_job_on_this_host(self._reason_for_leaving, lost=self._reason_for_leaving)
+
+    def _announce_cut_off(self, reason: str) -> None:
+        """Put on the screen and into the history what no master may be left to record."""
+        # It is no error that the control plane is gone after the job's end. The launcher of a host
+        # that has not got into the job tries again, or else shows the reason.
+        if self.node >= 0 and not self._supervisor.ended.done():
+            logger.error("%s", reason)
+            self._log_cut_off(reason)
 
     # -- heartbeats -------------------------------------------------------------------------------
 

@@ -76,10 +76,9 @@ def agree_on_step(
     their first restore, since not every rank need take part in the later ones.
     """
     distributed = get_torch_distributed()
-    if may_be_bytes and distributed is None:
-        return None  # Ranks that do not train together may save their bytes each at its own pace.
     path = catalog.path
-    if path in _settled_paths:
+    # Ranks that do not train together may save their bytes each at its own pace.
+    if path in _settled_paths or (may_be_bytes and distributed is None):
         return None
     store = _find_store()
     follows_first_rank = has_other_saver and store is None and identify_saver().world > 1

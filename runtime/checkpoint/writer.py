@@ -14,6 +14,7 @@ import mmap
 import os
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -29,6 +30,7 @@ from runtime.agent.checkpoints.save_messages import (
     pack_line,
     unpack_line,
 )
+from runtime.base import waits
 from runtime.base.messages import AnswerT, find_answer_type
 from runtime.checkpoint import claims
 from runtime.checkpoint.format import manifests
@@ -60,7 +62,7 @@ from runtime.control.state_machine import CallId, Reply
 from runtime.errors import CheckpointError, WireError
 from runtime.processes import descriptors
 from runtime.storage.caches import wait_until_visible
-from runtime.storage.paths import open_store
+from runtime.storage.paths import is_url, open_store
 from runtime.storage.store import Store
 
 _PROGRESS_BYTES = 8 << 20
@@ -106,9 +108,22 @@ def _write_save(order: SaveOrder, memory_fd: int, parent: _ParentConnection) -> 
     memory = memoryview(mmap.mmap(memory_fd, 0))
     os.close(memory_fd)
     ask = parent.ask if order.has_agent else _LocalCommits(order.begin).ask
+    if order.is_held:  # The process ends after this save, and the thread with it.
+        threading.Thread(target=_report_bounded_waits, args=(order, ask), daemon=True).start()
     # A held step has only this one write, so even a first request waits for an outage to end.
-    store = open_store(order.address._replace(has_answered=order.is_held))
+    store = open_store(order.address._replace(is_known_to_exist=order.is_held))
     return PartWriter(order, memory, ask, store).run(parent.send)
+
+
+def _report_bounded_waits(order: SaveOrder, ask: AskCommits) -> None:
+    """Count a wait as progress if it has a limit of its own, so that the job's end outlasts it.
+
+    That holds for the wait for a file system's cache, and for all that S3 may take.
+    """
+    while True:
+        time.sleep(_PROGRESS_INTERVAL_S)
+        if is_url(order.address.path) or waits.list_open_waits():
+            ask(ReportWriteProgress(order.begin.token, order.begin.rank))
 
 
 def make_summary_blobs(stored_index: memoryview) -> dict[str, memoryview]:
@@ -126,6 +141,7 @@ class _ParentConnection:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._lines = connection.makefile("rb")
+        self._asking = threading.Lock()
 
     def send(self, message: WriterMessage | SaveRequest[Any]) -> None:
         with suppress(OSError):
@@ -148,9 +164,10 @@ class _ParentConnection:
 
         If the agent is gone, the answer is that the save has failed.
         """
-        self.send(request)
         request_class: type = type(request)
-        answer = self.receive(find_answer_type(request_class))
+        with self._asking:
+            self.send(request)
+            answer = self.receive(find_answer_type(request_class))
         if answer is None:
             # Until this rank has written its share, no manifest can name the parts.
             is_before_writing = isinstance(request, OfferBlobs | GetShare)

@@ -160,7 +160,9 @@ class ControlClient(Service):
             return
         # This runs in the midst of a task's cancellation, which no other error may replace.
         with suppress(RuntimeFault):
-            self._endpoint.cast(self._master_address, "control.cancelled", (number,))
+            # A cast would warn if the master has died, which makes the cancellation needless.
+            sent = self._endpoint.call(self._master_address, "control.cancelled", (number,))
+            sent.add_done_callback(lambda sent: sent.cancelled() or sent.exception())
 
     # -- the master -------------------------------------------------------------------------------
 

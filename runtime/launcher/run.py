@@ -119,6 +119,11 @@ class Launcher:
         try:
             outcome = await self._run_session(listener)
             session = self._session
+            # A job that has begun to stop since its welcome leaves the rendezvous to the next one.
+            # Under `srun`, no next job is going to come.
+            if session and session.was_turned_away and not self.options.slurm_step:
+                self._session = None
+                outcome = await self._run_session(listener)
             if self.is_first and session and self._first_node.may_return(session, outcome):
                 self._session = None
                 await self._first_node.ask_to_return(plan_launch(self.options, self._facts))
@@ -219,10 +224,10 @@ class Launcher:
         welcome = self._first_node.welcome_back or await joining.request_welcome(
             options, facts, plan, listener, self._open_files
         )
+        self.is_first = welcome is None
+        self.welcome = welcome
         if welcome is None:
             return None
-        self.is_first = False
-        self.welcome = welcome
         if is_per_node:
             options = await joining.adopt_role(options, welcome, listener)
         if options.role != self.options.role:

@@ -220,6 +220,14 @@ class LaunchSession(aio.Service):
         end_report = self._find_report_with_outcome()
         return end_report is not None and not (end_report.decides or end_report.undecided)
 
+    @property
+    def was_turned_away(self) -> bool:
+        """Return whether this host has failed to get into the job, and still wants to."""
+        return self._first_stop_request is None and any(
+            isinstance(agent.final_report, EndEvent) and agent.final_report.was_turned_away
+            for agent in self._agents
+        )
+
     # Commands
 
     def stop(

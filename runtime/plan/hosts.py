@@ -177,7 +177,8 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
                 hosts.append(host)
             elif not has_only_names:
                 problems.append(
-                    f"{source}:{number}: {_describe_duplicate_host(host, line_by_name[key])}"
+                    f"{source}:{number}: {host.name} is named twice; "
+                    f"first on line {line_by_name[key]}"
                 )
         _check_host_count(hosts, source)
 
@@ -192,14 +193,6 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
     if line_counts.total() > len(hosts):
         hosts = [replace(host, slots=line_counts[host.name.lower()]) for host in hosts]
     return tuple(hosts)
-
-
-def _describe_duplicate_host(host: Host, first_line: int) -> str:
-    problem = f"{host.name} is named twice; first on line {first_line}"
-    if host.slots is None:
-        # Some schedulers write one line for each slot.
-        problem += f"; give each host one line, as: {host.name} slots=8"
-    return problem
 
 
 def _split_hostfile_line(line: str) -> list[str]:

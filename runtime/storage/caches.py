@@ -12,7 +12,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from ctypes import c_long
 
-from runtime.base import syscalls
+from runtime.base import syscalls, waits
+from runtime.base.wait_records import OpenWait
 
 CACHE_LIMIT_S = 70.0
 """How long a cache may be out of date. Linux's NFS client allows itself 60 s."""
@@ -50,7 +51,8 @@ def wait_until_visible(folder: str, look: Callable[[], object], hidden: type[Exc
         with suppress(hidden):
             look()
             return
-        time.sleep(_POLL_INTERVAL_S)
+        with waits.Wait(lambda: [OpenWait("other", f"the cache of {folder} to expire")]):
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def _has_caches(folder: str) -> bool:

@@ -142,7 +142,7 @@ class S3Client:
     def _is_outage(self, client: Any, error: Exception) -> bool:
         if answer := getattr(error, "response", None):
             return answer.get("ResponseMetadata", {}).get("HTTPStatusCode") in _OUTAGE_STATUSES
-        return self._address.has_answered or client.meta.endpoint_url in _servers_that_answered
+        return self._address.is_known_to_exist or client.meta.endpoint_url in _servers_that_answered
 
     def _warn_of_outage(self, reason: str, deadline: float) -> None:
         now = time.monotonic()

@@ -38,7 +38,7 @@ class StoreAddress(NamedTuple):
     """The file with this host's lease (`processes/lease.py`), or "" outside of a job."""
     upload_args: str = ""
     """Further arguments of each upload, as in the section `[storage]`, for S3 only."""
-    has_answered: bool = False
+    is_known_to_exist: bool = False
     """Whether the server is known to exist, so that its silence is an outage, for S3 only."""
 
 

@@ -126,7 +126,7 @@ def test_only_a_server_that_is_known_to_exist_is_waited_for(s3, clock, monkeypat
     assert clock.now < 60
 
     with pytest.raises(OSError, match="onnection"):
-        module.S3Store(address._replace(has_answered=True)).list_files()
+        module.S3Store(address._replace(is_known_to_exist=True)).list_files()
     assert clock.now > 600
 
 

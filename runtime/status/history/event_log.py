@@ -48,7 +48,7 @@ class JobEvent(Payload):
 
     of a worker   "start", "exit" (by itself with code 0, or when asked), "death", "not finite"
     of a role     "restart"
-    of a host     "host joined", "host lost", "master"
+    of a host     "host joined", "host lost", "master", "cut off" (from the control plane)
     of the job    "verdict", "moving again", "slow rank", "end"
     of the log    "gap": some events are missing
     """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -41,6 +42,11 @@ def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdi
         return replace(stall, notes=[note, *stall.notes])
 
     notes = [outcome.detail] if outcome.detail else []
+    # No outcome has the master's own death. Workers that have started since have got over it.
+    recent = takewhile(lambda event: event.kind != "start", reversed(events))
+    master_losses = [event.text for event in recent if event.kind == "cut off"]
+    if master_losses:
+        notes.insert(0, f"first failure: {master_losses[-1]}")
     return Verdict(
         "none" if outcome.was_stopped else "failed", summary=outcome.summary, notes=notes
     )

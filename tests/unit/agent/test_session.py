@@ -114,6 +114,8 @@ class Several:
         self.followers: dict[int, AgentSession] = {}
         self.events: list[Event] = []
         """What the launcher is told."""
+        self.cut_offs: list[str] = []
+        """What the followers have put into the job's history."""
         self.first: AgentSession
 
     @asynccontextmanager
@@ -137,7 +139,7 @@ class Several:
     async def _follow(self, stack: AsyncExitStack, rank: int, control: Endpoint) -> None:
         endpoint = await stack.enter_async_context(self._endpoint(rank))
         follower = self.followers[rank] = AgentSession(
-            self.assignments[rank], endpoint, control.address
+            self.assignments[rank], endpoint, control.address, log_cut_off=self.cut_offs.append
         )
         await stack.enter_async_context(follower)
         follower.spawn(follower.run(self.supervisors[rank]), "run")
@@ -209,6 +211,18 @@ async def test_a_host_that_cannot_reach_the_first_says_so_and_leaves() -> None:
         end = job.supervisors[1].ended.result()
         assert end.lost.startswith("h2 lost the control plane on h1: agent: ")
         assert not job.supervisors[0].ended.done(), "that is the launcher's to tell"
+
+
+@pytest.mark.parametrize("is_master_dead", [False, True])
+async def test_a_host_that_is_stopped_records_whether_the_master_has_died(is_master_dead) -> None:
+    job = Several(2)
+    async with job.running(1):
+        if is_master_dead:
+            job.part(1)
+        await job.followers[1].handle_termination("SIGTERM", 0.2)
+        await asyncio.sleep(1)
+        loss = "h2 lost the control plane on h1: it does not answer"
+        assert job.cut_offs == ([loss] if is_master_dead else [])
 
 
 async def test_a_failure_on_one_host_restarts_the_gang_on_all() -> None:

@@ -137,7 +137,7 @@ def test_every_wrong_line_of_a_host_file_is_named() -> None:
         "hosts.txt:8: a is named twice; first on line 5",
         "hosts.txt:9: 'x': write one host a line, as: worker-0 slots=8; titles and comments begin "
         "with # (in 'b x')",
-        "hosts.txt:10: a is named twice; first on line 5; give each host one line, as: a slots=8",
+        "hosts.txt:10: a is named twice; first on line 5",
         "hosts.txt:11: port must be from 1 to 65535, not '0' (in 'e port=0')",
         "hosts.txt:12: port is said twice (in 'e port=1 port=2')",
         "hosts.txt:13: python is empty (in 'e python=')",

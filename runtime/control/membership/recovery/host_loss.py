@@ -37,7 +37,6 @@ def lose_workers(job: JobState, number: int, cause: str, verb: str = "lost") -> 
     job.mark_stage_changed()
     if job.stage != "ended":
         job.notify_user(f"host {node.name} is {verb}: {cause}")
-    if job.stage in ("new", "running"):
         job.mark_hosts_changed()
 
     reservations.give_up_lost_bundles(job, number)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -25,7 +26,9 @@ from runtime.control.commits.messages import (
 from runtime.control.commits.state_machine import Commits
 from runtime.control.state_machine import CallId, Later
 from runtime.processes.jobdir import locate_saves_socket
+from runtime.storage import caches
 from runtime.storage.folder import FolderStore
+from runtime.storage.store import StoreAddress
 from tests.unit.checkpoint.test_writer import save as write
 
 pytestmark = pytest.mark.may_block
@@ -300,6 +303,21 @@ def test_the_writer_of_a_held_step_reports_its_progress(tmp_path, monkeypatch):
     assert not write(tmp_path, state, is_held=True)
     assert len(reports) > 8
     assert np.array_equal(CheckpointManager(tmp_path).restore(), state)
+
+
+@pytest.mark.parametrize("path", ["/nfs/run", "s3://bucket/run"])
+def test_a_wait_for_a_cache_or_for_s3_counts_as_progress(path, monkeypatch):
+    monkeypatch.setattr(writer, "_PROGRESS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(caches, "_has_caches", lambda folder: folder.startswith("/"))
+    order = SimpleNamespace(address=StoreAddress(path), begin=SimpleNamespace(token="t", rank=0))
+
+    def ask(request):
+        raise InterruptedError(request)  # This ends the reports.
+
+    with ThreadPoolExecutor() as pool:
+        reporting = pool.submit(writer._report_bounded_waits, order, ask)
+        caches.wait_until_visible(path, lambda: reporting.exception(0), TimeoutError)
+        assert reporting.exception(60).args == (ReportWriteProgress("t", 0),)
 
 
 def test_memory_that_has_lost_its_mark_is_not_committed(tmp_path):

@@ -98,6 +98,12 @@ def test_a_lost_job_is_explained_by_its_events() -> None:
     assert explain_end(lost, []) == Verdict("failed", summary="is lost", notes=[lost.reason])
 
 
+def test_a_lost_master_is_the_first_failure_unless_workers_have_started_since() -> None:
+    losses = [JobEvent("cut off", f"{host} lost the control plane on h1") for host in ("h2", "h3")]
+    assert explain(STOPPED, losses).notes == ["first failure: h2 lost the control plane on h1"]
+    assert explain(STOPPED, [*losses, JobEvent("start", "t-0 has started")]).notes == []
+
+
 def test_an_outcome_of_an_earlier_version_names_the_first_failure() -> None:
     for folder in Path(__file__).parents[1].glob("format*/**/outcome.json"):
         peer = msgspec.json.decode(folder.read_bytes())["peer"]

@@ -191,9 +191,9 @@ def _add_stack_command(subparsers: _Subparsers) -> None:
     summary = "show the line that each worker is executing"
     parser = _add_command(subparsers, "stack", _run_stack_command, summary)
     parser.epilog = (
-        "The stacks of child processes, and of workers that are stopped, need py-spy on their "
-        "host: pip install 'peer-runtime[debug]'. Without it, a worker that holds the GIL is "
-        "asked by a signal, which can cut a sleep in C code short."
+        "py-spy reads the stacks of child processes, and of workers that are stopped or hold the "
+        "GIL. Where it cannot, a worker that holds the GIL is asked by a signal, which can cut a "
+        "sleep in C code short."
     )
     _add_job_arguments(parser)
     parser.add_argument(

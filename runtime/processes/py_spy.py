@@ -1,4 +1,4 @@
-"""Read the Python stacks of another process with py-spy, which the extra "debug" installs.
+"""Read the Python stacks of another process with py-spy.
 
 py-spy reads the process's memory, so it needs no help from the process, and does not pause it.
 Both functions block.

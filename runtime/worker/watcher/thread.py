@@ -31,6 +31,7 @@ from runtime.status.pulse import (
 )
 from runtime.worker.watcher import frames
 from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
+from runtime.worker.watcher.local_waits import find_local_wait
 from runtime.worker.watcher.stack_signal import StackSignalHandler
 from runtime.worker.watcher.time_sampler import TimeSampler, draw_chance
 
@@ -245,9 +246,10 @@ class Watcher:
         phase = self._phases.find_innermost_name()
         if phase:
             return "phase", shorten_description(phase)
-        if _has_something_to_count():
-            return self._answer_builder.find_time_use()
-        return WORK
+        use = self._answer_builder.find_time_use() if _has_something_to_count() else WORK
+        if use == WORK and (awaited := find_local_wait()):
+            return "wait", awaited
+        return use
 
     # -- questions ----------------------------------------------------------------------------
 

@@ -37,6 +37,11 @@ _UNKNOWN_CAUSE_NOTE = (
     "this only says that another rank was gone or did not come, so the cause lies in that rank or "
     "in the network"
 )
+_END_OF_INPUT = "EOFError: EOF when reading a line"
+_NO_INPUT_NOTE = (
+    "only rank 0 on the launcher's machine gets the input, unless --stdin names another worker; "
+    "ask there, and send the answer to the others"
+)
 _HINT_BY_SIGNAL = {
     int(signal.SIGKILL): "killed from outside, or by the kernel for want of memory",
     int(signal.SIGSEGV): "invalid memory access in native code",
@@ -208,6 +213,8 @@ def _format_first_failure(failure: Death, width: int) -> list[str]:
         lines += _format_field("cause", _explain_exit(failure), width)
     if failure.misses_rank:
         lines += _format_field("note", _UNKNOWN_CAUSE_NOTE, width)
+    if exception == _END_OF_INPUT:
+        lines += _format_field("note", _NO_INPUT_NOTE, width)
 
     # The traceback ends with the exception, which the line "cause" has shown already.
     traceback = (failure.error or failure.exit_trace).get("traceback", "").rstrip()

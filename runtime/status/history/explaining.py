@@ -22,7 +22,8 @@ from runtime.status.report import Outcome, describe_cause
 _STALL_VERDICTS = ("busy", "stall", "hang", *DEADLOCK_KINDS)
 _RAISER_PATTERN = r"(?:\(raised in|\(\) failed in) (\S+)(?:\)\n\nRemote traceback:| on \S+ \(pid)"
 """How `RemoteError` and Ray's `RayTaskError` name the raiser, before they give its traceback."""
-_FRAME_PATTERN = r'File "(.+)", line (\d+), in (.+)(?:\n    (.+))?'
+_FRAME_PATTERN = r'File "(.+)", line (\d+),? in (.+)(?:\n    (.+))?'
+"""A frame of a traceback. `faulthandler` leaves out the last comma, and the code."""
 
 
 def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
@@ -115,6 +116,10 @@ def _blame_failure(failure: Death) -> Culprit:
     frames = (failure.error or failure.exit_trace).get("frames", ())
     with suppress(WireError):
         culprit.set_frames(decode(frames, tuple[StackFrame, ...]))
+    if failure.signal and not frames:
+        # `faulthandler` has printed the stack of the crash, with the innermost frame first.
+        _, _, dump = "\n".join(failure.last_lines).partition("(most recent call first):")
+        culprit.set_frames(_parse_user_frames(dump))
     return culprit
 
 
@@ -125,16 +130,20 @@ def _find_remote_raiser(failure: Death) -> Culprit | None:
     *earlier_parts, last_part = re.split(_RAISER_PATTERN, failure.error.get("message", ""))
     # An error that the first one has led to may have been raised in another worker.
     remote_traceback, *_ = re.split(r"\n\n(?:During handling|The above exception)", last_part)
-    frames = tuple(
-        StackFrame(file, int(line), function, code, is_user=True)
-        for file, line, function, code in re.findall(_FRAME_PATTERN, remote_traceback)
-        if is_user_file(file)
-    )
+    frames = _parse_user_frames(remote_traceback)
     if not earlier_parts or not frames:
         return None
     raiser = Culprit(earlier_parts[-1], "", None, "raised the error")
     raiser.set_frames(frames[::-1])
     return raiser
+
+
+def _parse_user_frames(text: str) -> tuple[StackFrame, ...]:
+    return tuple(
+        StackFrame(file, int(line), function, code, is_user=True)
+        for file, line, function, code in re.findall(_FRAME_PATTERN, text)
+        if is_user_file(file)
+    )
 
 
 def _name_end_state(failure: Death) -> str:

@@ -88,6 +88,8 @@ class HostHistory(aio.Service):
         self._ledger = TimeLedger()
         self._parts = AsyncExitStack()
         self._logged_host_changes: set[tuple[str, int | None]] = set()
+        self._logged_thread_deaths: dict[str, tuple[int, str]] = {}
+        """By a worker's name, its incarnation and the text of the last such event."""
         endpoint.export(_CLOCK_METHOD, self._read_job_clock)
 
     async def _on_start(self) -> None:
@@ -127,9 +129,14 @@ class HostHistory(aio.Service):
         text = f"{spec.info.name} has started on {spec.info.host}, pid {pid}"
         self._event_log.append(_make_worker_event("start", text, spec))
 
-    def note_sample(self, worker: str, sample: Sample) -> None:
-        """Count a worker's time up to a sample that the inspector has taken."""
-        self._ledger.add_sample(worker, sample)
+    def note_sample(self, spec: WorkerSpec, sample: Sample) -> None:
+        """Count a worker's time up to a sample, and log the death of a thread that it shows."""
+        name = spec.info.name
+        self._ledger.add_sample(name, sample)
+        death = sample.pulse.thread_death if sample.pulse else ""
+        if death and self._logged_thread_deaths.get(name) != (spec.incarnation, death):
+            self._logged_thread_deaths[name] = (spec.incarnation, death)
+            self._event_log.append(_make_worker_event("thread died", f"{name} {death}", spec))
 
     def note_exit(self, spec: WorkerSpec, death: Death, *, was_stopped: bool) -> None:
         """Log the exit of a worker's process. `was_stopped` says that it had been asked to end."""

@@ -2,16 +2,20 @@
 
 Nothing has printed an exception whose `finally` is stuck. A thread that has died leaves no stack,
 though the main thread may wait for it for ever. A caller may never read the error of its call,
-because it waits for what that call should have done.
+because it waits for what that call should have done. And asyncio prints nothing of a failed task
+as long as the program refers to it.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 import traceback
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 from runtime.base.thread_frames import get_handled_errors
+from runtime.base.user_program.user_code import is_user_file
 
 _MAX_TEXT_LENGTH = 120
 _CONTROL_FLOW_ERRORS = (StopIteration, StopAsyncIteration, GeneratorExit)
@@ -26,8 +30,8 @@ class ThreadError(NamedTuple):
     """The files, lines and functions of its traceback, with the innermost first."""
 
 
-_thread_deaths: list[ThreadError] = []
-"""The last uncaught exception of a thread, if there was one."""
+_thread_deaths: dict[str, ThreadError] = {}
+"""The exceptions that have ended threads: the first for each place, such as "train.py:12"."""
 _failed_calls: dict[int, ThreadError] = {}
 """The last error of a handler, under the number of calls that had been served with it."""
 
@@ -38,11 +42,18 @@ def record_thread_deaths() -> None:
 
     def record_and_print(death: threading.ExceptHookArgs) -> None:
         if isinstance(death.exc_value, Exception) and death.thread is not None:
-            phrase = f"has lost its thread {death.thread.name} to"
-            _thread_deaths[:] = [_describe_error(phrase, death.exc_value)]
+            error = _describe_error(f"has lost its thread {death.thread.name} to", death.exc_value)
+            _thread_deaths.setdefault(_find_place(error), error)
         previous_hook(death)
 
     threading.excepthook = record_and_print
+
+
+def describe_thread_death() -> str:
+    """Describe the last exception that has ended a thread at a new place, or return ""."""
+    for place, error in reversed(_thread_deaths.copy().items()):
+        return f"{error.text}, raised at {place}"
+    return ""
 
 
 def record_failed_call(method: str, error: BaseException, calls_served: int) -> None:
@@ -55,18 +66,30 @@ def record_failed_call(method: str, error: BaseException, calls_served: int) -> 
     _failed_calls[calls_served] = _describe_error(phrase, error)
 
 
-def find_thread_errors(calls_served: int) -> dict[int, ThreadError]:
+def find_thread_errors(calls_served: int, tasks: Iterable[Any]) -> dict[int, ThreadError]:
     """Return each thread's error by its `get_ident()`. That of ended work goes to the main one."""
     errors = {}
     main_thread = threading.main_thread().ident or 0
     if failed_call := _failed_calls.get(calls_served):
         errors[main_thread] = failed_call
-    if _thread_deaths:
-        errors[main_thread] = _thread_deaths[0]
+    for task in tasks:
+        # Asking for the exception would clear this flag, by which asyncio knows to log it later.
+        if getattr(task, "_log_traceback", False):
+            phrase = f"has lost its task {task.get_name()} to"
+            errors[main_thread] = _describe_error(phrase, task._exception)
+    for death in _thread_deaths.copy().values():
+        errors[main_thread] = death
     for thread, error in get_handled_errors().items():
         if not isinstance(error, _CONTROL_FLOW_ERRORS):
             errors[thread] = _describe_error("is handling", error)
     return errors
+
+
+def _find_place(error: ThreadError) -> str:
+    """Return the innermost line of the user's code in a traceback, or else its innermost line."""
+    in_user_code = [location for location in error.locations if is_user_file(location[0])]
+    file, line, _ = (in_user_code or error.locations)[0]
+    return f"{os.path.basename(file)}:{line}"
 
 
 def _describe_error(phrase: str, error: BaseException) -> ThreadError:

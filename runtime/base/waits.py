@@ -227,6 +227,8 @@ class ProgressCounts:
     """The calls whose handlers have ended, and the items that streaming handlers have yielded."""
     items_moved: int = 0
     """The items that this process has put into queues, or got from them."""
+    last_call: Any = None
+    """The `calls.incoming.IncomingCall` whose handler has ended last."""
 
 
 @dataclass(slots=True)
@@ -239,6 +241,8 @@ class MainThreadState:
 
 served_call_sources = Sources[ServedCall]()
 queue_level_sources = Sources[QueueLevel]()
+opened_queues: set[str] = set()
+"""The names of the user's queues that this process has opened, and does not own."""
 progress = ProgressCounts()
 main_thread = MainThreadState()
 

@@ -29,6 +29,9 @@ _STALE_PULSE_S = 2.5
 _SILENT_SERVER_S = 5.0
 """A server that has left its health checks without an answer for this long is *silent*."""
 
+SET_UP_PROGRESS_COUNT = 10
+"""A worker without steps may still be setting up until it has made progress this often."""
+
 _REMEMBERED_SUSPENSIONS = 64
 _REMEMBERED_GAPS = 64
 
@@ -172,6 +175,9 @@ class ActivityTracker:
         self._had_phase_in_step |= touches_phase
 
         has_new_step = sample.step is not None and sample.step != self._step
+        # The start ends with the first step. Some scripts report step 0 before they begin.
+        may_be_setting_up = has_new_step or self._progress_count < SET_UP_PROGRESS_COUNT
+        is_starting = not self._step and may_be_setting_up
         if has_new_step:
             self._record_step(sample)
         has_worked = has_new_step or _count_own_work(pulse) != _count_own_work(old_pulse)
@@ -182,6 +188,8 @@ class ActivityTracker:
             self._progress_count += 1
         elif _has_phase_ended(old_pulse, pulse):
             self._progress_at = sample.at
+        if is_starting:
+            self._longest_gap_s = 0.0  # A model is loaded and compiled only once.
 
         # A thread that prefetches or logs may move items while the steps have stopped.
         has_collective = pulse.collectives_done != old_pulse.collectives_done

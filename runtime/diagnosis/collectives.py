@@ -9,6 +9,7 @@ from math import prod
 
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.observations import ObservedWorker
+from runtime.diagnosis.verdicts import Parting
 from runtime.diagnosis.worker_state import DEFAULT_GROUP, Collective, ProcessGroupState
 from runtime.job import format_actor_name
 
@@ -44,6 +45,8 @@ class Attendance:
     """The members that have completed it."""
     unknown_ranks: list[int] = field(default_factory=list)
     """The members that cannot be matched with a worker of the job."""
+    states: dict[str, ProcessGroupState] = field(default_factory=dict)
+    """What each member has said about the group, by its name."""
 
     def add(self, worker: ObservedWorker, state: ProcessGroupState | None, number: int) -> None:
         """Add a member, by what it has said about the group, to the collective `number`."""
@@ -51,6 +54,7 @@ class Attendance:
             members = self.unclear if _may_be_in_collective(worker) else self.missing
             members.append(worker)
             return
+        self.states[worker.name] = state
         for collective in state.open_collectives:
             if collective.number == number:
                 self.inside[worker] = collective
@@ -73,6 +77,29 @@ class Attendance:
         for worker, collective in self.inside.items():
             sides[collective.operation, describe_input(collective)].append(worker)
         return sorted(sides.values(), key=len)
+
+    def find_partings(self) -> list[Parting]:
+        """Return the sides of the first collective at which the members were out of step.
+
+        Ranks may enter a collective from different places on purpose, as in two branches of an
+        `if`. But then no rank ever uses the other side's place.
+        """
+        sides_by_number: dict[int, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+        for name, state in self.states.items():
+            for caller, numbers in state.numbers_by_caller.items():
+                for number in numbers:
+                    sides_by_number[number][caller].append(name)
+
+        open_number = min((each.number for each in self.inside.values()), default=0)
+        for number, sides in sorted(sides_by_number.items()):
+            # One worker stands for each side.
+            states = [self.states[names[0]] for names in sides.values()]
+            is_out_of_step = any(len(sides.keys() & each.numbers_by_caller) > 1 for each in states)
+            if is_out_of_step and number < open_number:
+                collective = f"#{number} of {states[0].description}"
+                partings = [Parting(names, collective, caller) for caller, names in sides.items()]
+                return sorted(partings, key=lambda parting: len(parting.workers))
+        return []
 
 
 @dataclass

@@ -12,7 +12,8 @@ from runtime.diagnosis.activity import (
     is_silent_server,
     measure_own_standstill,
 )
-from runtime.diagnosis.looks import ChildLook, WorkerLook
+from runtime.diagnosis.children import find_awaited_child, list_child_frames
+from runtime.diagnosis.looks import WorkerLook
 from runtime.diagnosis.observations import EXITED, ObservedWorker
 from runtime.diagnosis.stack_clues import Frames
 from runtime.diagnosis.strands import Strand
@@ -69,7 +70,7 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
         return "prints"
     if _is_computing(worker) and not _is_waiting_for_gpu(strand):
         return "computes"
-    child = _find_stuck_child(strand)
+    child = find_awaited_child(strand)
     is_child_stuck = child is not None and child.cpu_percent < _COMPUTING_CPU_PERCENT
     if not is_child_stuck and all(map(_has_computing_child, worker.looks)):
         return "a child process computes"
@@ -87,9 +88,11 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
     if len(strand.chain) == 1:
         frames = stack_clues.list_user_frames(strand.frames)
     details = _list_details(strand)
-    child = _find_stuck_child(strand)
+    child = find_awaited_child(strand)
+    innermost_frames = strand.frames
     if child is not None:
-        frames = _list_child_frames(child)[:_MAX_FRAMES_OF_AWAITED] + frames
+        innermost_frames = list_child_frames(child)
+        frames = stack_clues.list_user_frames(innermost_frames)[:_MAX_FRAMES_OF_AWAITED] + frames
         details.append(f"waits for its child {child.name} (pid {child.pid}, {child.process_state})")
 
     culprit = Culprit(
@@ -98,7 +101,8 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
         pid=activity.pid or None,
         state=_describe_process(worker),
         detail=", ".join(filter(None, [*details, remark])),
-        other_frames=_list_other_frames(strand),
+        other_frames=_list_other_frames(strand, frames),
+        inside=stack_clues.describe_framework_calls(innermost_frames),
     )
     culprit.set_frames(frames)
     return culprit
@@ -126,19 +130,20 @@ def explain_missing_lines(strand: Strand) -> str:
     look = strand.worker.looks[-1]
     if not strand.frames and look.stack_problem:
         return f"{strand.worker.name} has no stack: {look.stack_problem}"
-    if stack_clues.is_waiting_for_child(strand.frames) and _find_stuck_child(strand) is None:
+    if stack_clues.is_waiting_for_child(strand.frames) and find_awaited_child(strand) is None:
         for child in strand.worker.children:
             if child.stack_problem:
-                return f"the children of {strand.worker.name} have no stacks: {child.stack_problem}"
+                who = f"{child.name} (pid {child.pid}), a child of {strand.worker.name},"
+                return f"{who} has no stack: {child.stack_problem}"
     return ""
 
 
-def _list_other_frames(strand: Strand) -> tuple[StackFrame, ...]:
-    """Return where a few other threads and tasks stand. One may hold what the strand waits for."""
+def _list_other_frames(strand: Strand, shown: Frames) -> tuple[StackFrame, ...]:
+    """Return where a few children, threads and tasks stand. One may be what the strand needs."""
     stacks = sorted(strand.other_stacks, key=lambda stack: stack_clues.is_heartbeat(stack.frames))
-    frames = dict.fromkeys(stack_clues.list_user_frames(stack.frames)[0] for stack in stacks)
-    own_frame = stack_clues.find_user_frame(strand.frames)
-    return tuple(frame for frame in frames if frame != own_frame)[:_MAX_OTHER_FRAMES]
+    others = [*map(list_child_frames, strand.worker.children), *(each.frames for each in stacks)]
+    frames = dict.fromkeys(map(stack_clues.find_user_frame, others))
+    return tuple(frame for frame in frames if frame and frame not in shown)[:_MAX_OTHER_FRAMES]
 
 
 def _describe_process(worker: ObservedWorker) -> str:
@@ -166,10 +171,12 @@ def _list_details(strand: Strand) -> list[str]:
     else:
         details.append(f"{activity.cpu_percent:.0f} % CPU")
 
-    lines = [stack_clues.find_user_frame(frames) for frames in trace_frames(strand)]
+    stacks = trace_frames(strand)
+    lines = [stack_clues.find_user_frame(frames) for frames in stacks]
+    is_at_one_line = len(lines) > 1 and len(set(lines)) == 1 and lines[0] is not None
     if strand.is_idle:
         details.append("runs none of your code")
-    elif len(lines) > 1 and len(set(lines)) == 1 and lines[0] is not None:
+    elif is_at_one_line and not stack_clues.has_moved_on(stacks):
         details.append(f"same line in {len(lines)} looks")
     elif strand.stack is not None and strand.frames and not any(lines):
         details.append(f"{strand.stack.name} is at {stack_clues.format_place(strand.frames[0])}")
@@ -221,21 +228,3 @@ def _is_computing(worker: ObservedWorker) -> bool:
 
 def _has_computing_child(look: WorkerLook) -> bool:
     return any(child.cpu_percent >= _COMPUTING_CPU_PERCENT for child in look.children)
-
-
-def _find_stuck_child(strand: Strand) -> ChildLook | None:
-    """Return the child process that a strand waits for, if it is stopped or in the user's code."""
-    if not stack_clues.is_waiting_for_child(strand.frames):
-        return None
-    children = strand.worker.children
-    stopped = [child for child in children if child.process_state == "stopped"]
-    in_user_code = [child for child in children if _list_child_frames(child)]
-    return min(stopped or in_user_code, key=lambda child: child.cpu_percent, default=None)
-
-
-def _list_child_frames(child: ChildLook) -> tuple[StackFrame, ...]:
-    """Return the frames of the user's code that a child's main thread has entered itself."""
-    for stack in child.stacks:
-        if stack.is_main or len(child.stacks) == 1:
-            return stack_clues.list_user_frames(stack_clues.drop_inherited_frames(stack.frames))
-    return ()

@@ -45,6 +45,6 @@ def _identify_place(strand: Strand) -> tuple[tuple[str, int], ...]:
         return ()
     frames = strand.frames
     if stack_clues.is_blocked(frames):
-        # Such library code often wakes up to poll, so its lines differ by chance.
-        frames = stack_clues.list_user_frames(frames)
+        # Such code of Python's own often wakes up to poll, so its lines differ by chance.
+        frames = [*stack_clues.list_framework_frames(frames), *stack_clues.list_user_frames(frames)]
     return tuple((frame.function, frame.line) for frame in frames)

@@ -5,7 +5,7 @@ decides, in this order:
 
     ranks in one collective with different operations or inputs    mismatch
     a send or a receive that no rank can complete                  mismatch
-    strands that wait for each other in a circle                   deadlock
+    strands whose recorded waits form a circle                     deadlock
     strands that wait for nobody, and show no sign of work         hang
     only strands that show a sign of work                          busy
 
@@ -40,6 +40,7 @@ from runtime.diagnosis.wait_graph import WaitGraph, list_waits
 _MAX_NAME_RANGES = 4
 _DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
 GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
+_CIRCLE_NOTE = "these waits form a circle, unless somebody else can end one of them"
 _NOBODY_IS_LATE_NOTE = (
     "all ranks have entered the collective, so no rank is late: suspect the network or a GPU, "
     "and run nvidia-smi and ncclras on the hosts"
@@ -79,7 +80,9 @@ class _StalledJob:
         called_strands = [strand for edge in outside_edges for strand in edge.blockers.strands]
         self._stalled_strands = [self._get_stalled_strand(each) for each in self._stalled_workers]
         self._called_from_outside = set(called_strands)
-        self._first_strands = self._stalled_strands + called_strands
+        # A worker without a call matters only if somebody waits for it.
+        self._first_strands = [each for each in self._stalled_strands if not each.is_uncalled]
+        self._first_strands += called_strands
         self._edges_by_strand = graph.follow(self._first_strands)
 
         self._edges = list(outside_edges)
@@ -129,13 +132,17 @@ class _StalledJob:
             stuck += doubtful
             if not doubtful:
                 circles.append(end)
-        if circles:
-            return self._report_deadlock([strand for circle in circles for strand in circle])
+        if proven := [strand for circle in filter(self._is_proven, circles) for strand in circle]:
+            return self._report_deadlock(proven)
 
         awaited_in_vain = stuck_waits.awaited | self._called_from_outside
         stuck = [strand for strand in stuck if strand in awaited_in_vain]
         if stuck:
             return self._report_awaited(stuck)
+        if circles:
+            verdict = self._report_hang([], is_guess=False)
+            verdict.notes.insert(0, _CIRCLE_NOTE)
+            return verdict
         busy = [strand for strand in busy if strand in self._awaited]
         if busy:
             return self._report_busy(busy)
@@ -155,11 +162,16 @@ class _StalledJob:
             is_any_free = len(transferring) + len(in_collectives) < len(ranks)
             if is_any_free or any(find_sign_of_work(rank, self._seconds) for rank in transferring):
                 continue
-            # A handle does not tell its direction. Two ends may be in a long transfer.
-            directions = {stack_clues.find_transfer(rank.frames) for rank in transferring}
-            if len(transferring) == 1 or directions in ({"send"}, {"recv"}):
+            # A send and a receive may be the two ends of a long transfer.
+            if len({stack_clues.find_transfer(rank.frames) for rank in transferring}) == 1:
                 return ranks
         return []
+
+    def _is_proven(self, circle: list[Strand]) -> bool:
+        """Return whether no link of a circle is guessed."""
+        edges = [edge for strand in circle for edge in self._edges_by_strand[strand]]
+        has_guess = any(edge.blockers.is_guess and edge.blockers.strands for edge in edges)
+        return not has_guess and all(strand.is_chain_certain for strand in circle)
 
     def _waits_for_somebody(self, strand: Strand) -> bool:
         return any(edge.blockers.strands for edge in self._edges_by_strand[strand])
@@ -208,21 +220,9 @@ class _StalledJob:
             return self._report_busy(busy)
         are_all_alike = len(guessed) == len(strands) and len(set(map(_get_line, strands))) == 1
         are_all_waiting = all(self._edges_by_strand[strand] for strand in guessed)
-        if are_all_alike and are_all_waiting and len(strands) > 1:
-            return self._report_common_wait()
-        return self._report_hang(guessed, is_guess=not are_all_alike)
-
-    def _report_common_wait(self) -> Verdict:
-        """Report that all wait at one line for somebody unknown. A queue's owner stands in."""
-        queue = next((edge.queue for edge in self._edges if edge.queue), None)
-        if queue is None:
+        if are_all_alike and are_all_waiting:
             return self._report_hang([], is_guess=False)
-        owner = self._graph.get_strand(self._graph.workers[queue.owner])
-        verdict = self._report_hang([owner], is_guess=True)
-        verdict.notes[0] = (
-            f"no worker has used the other end of queue '{queue.name}' yet, so its owner is named"
-        )
-        return verdict
+        return self._report_hang(guessed, is_guess=not are_all_alike)
 
     def _report_hang(self, strands: list[Strand], *, is_guess: bool) -> Verdict:
         summary = f"no progress for {format_duration(self._seconds)}"
@@ -269,8 +269,6 @@ class _StalledJob:
         minority = [self._graph.get_strand(worker) for worker in list_minority(sides)]
         verdict = self._make_verdict("mismatch", summary, minority)
         _move_to_front(verdict.waits, [worker for side in sides for worker in side])
-        if len(minority) == len(attendance.inside):
-            verdict.notes.append("no side has the most ranks, so all of them are named")
         return verdict
 
     def _report_unmatched_transfer(self, ranks: list[Strand]) -> Verdict:
@@ -317,9 +315,11 @@ class _StalledJob:
         who = fold_names(names, _MAX_NAME_RANGES)
         summary = f"{who} {verb} been {place} for {format_duration(seconds)}"
         # These begin with the line of a child process, if the strand waits for one.
-        frames = describe_culprit(strands[0]).frames
-        if frames:
-            summary += f", now at {stack_clues.format_place(frames[0])}"
+        culprit = describe_culprit(strands[0])
+        if culprit.frames:
+            summary += f", now at {stack_clues.format_place(culprit.frames[0])}"
+        if culprit.inside:
+            summary += f", inside {culprit.inside}"
         waiter_count = len({edge.wait.worker for edge in self._edges} - names)
         request = next((edge.wait for edge in self._edges if edge.wait.kind == "request"), None)
         if request is not None and request.frame is not None:
@@ -342,6 +342,10 @@ class _StalledJob:
             f"only stacks show the collectives here: {problem}"
             for problem in dict.fromkeys(filter(None, problems))
         ]
+        # A failed thread or call may be the cause, even if no known wait leads to its worker.
+        main_strands = map(self._graph.get_strand, self._graph.workers.values())
+        errors = describe_errors([*strands, *self._edges_by_strand, *main_strands])
+        partings = (attendance.find_partings() for attendance in self._attendances)
         return Verdict(
             kind,
             culprits=list(culprits.values()),
@@ -349,7 +353,8 @@ class _StalledJob:
             summary=summary,
             roles=sorted({worker.activity.role for worker in self._stalled_workers}),
             seconds=self._seconds,
-            notes=[*describe_errors([*strands, *self._edges_by_strand]), *notes[:1]],
+            notes=[*errors, *notes[:1]],
+            partings=next(filter(None, partings), []),
             also_standing=[] if kind in DEADLOCK_KINDS else self._list_also_standing(culprits),
         )
 
@@ -393,14 +398,16 @@ class _StalledJob:
 
 def _is_in_transfer(strand: Strand) -> bool:
     """Return whether a rank is in a send or a receive, which torch does not record for gloo."""
-    if not strand.is_communicating or strand.worker.collectives:
+    # With a group of another world, the other end may be any process.
+    worlds = {group.world for group in strand.worker.state.groups}
+    if len(worlds) > 1 or strand.worker.is_halted or strand.worker.collectives:
         return False
-    frames = strand.frames
-    return bool(stack_clues.find_transfer(frames)) or stack_clues.is_waiting_for_handle(frames)
+    return bool(stack_clues.find_transfer(strand.frames))
 
 
 def _is_blocked_in_collective(strand: Strand) -> bool:
-    is_blocked = strand.is_communicating or stack_clues.is_in_backward(strand.frames)
+    frames = strand.frames
+    is_blocked = stack_clues.is_in_torch_distributed(frames) or stack_clues.is_in_backward(frames)
     return is_blocked and bool(strand.worker.collectives)
 
 

@@ -43,7 +43,7 @@ class WorkerActivity(Payload):
     usual_gap_s: float = 0.0
     """The usual time between two signs of progress."""
     longest_gap_s: float = 0.0
-    """The longest time between two signs of progress so far, outside of phases."""
+    """The longest time between two signs of progress, outside of phases and after the start."""
     pulse_age_s: float | None = None
     """How long ago the watcher has run. It is None if the worker has no watcher."""
     output_age_s: float | None = None
@@ -116,7 +116,7 @@ class WorkerLook(Payload):
     io_bytes: int = 0
     """How many bytes the process has read and written since its start."""
     connections: tuple[tuple[str, int], ...] = ()
-    """The other ends of its TCP connections. They come with the children, in jobs with servers."""
+    """The other ends of its and its children's TCP connections, in jobs with servers."""
 
 
 class JobLook(Payload):

@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from runtime.base.text.phrases import format_duration
+from runtime.base.text.phrases import fold_names, format_duration
+from runtime.diagnosis.activity import measure_idle_time, measure_work_idle_time
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.stalls import StallTracker
@@ -35,12 +36,22 @@ def mention_pause(
         resting_roles = [rest for rest in resting_roles if rest.role not in waiting_roles]
 
     in_phases = [worker for worker in workers if worker.phase and worker.phase_s >= _MIN_PAUSE_S]
+    work_idle_s = min(map(measure_work_idle_time, workers), default=0.0)
+    called_roles = {
+        worker.role
+        for worker in workers
+        if worker.calls_served and measure_idle_time(worker) < work_idle_s / 2
+    }
     if in_phases:
         longest = max(in_phases, key=lambda worker: worker.phase_s)
         duration = format_duration(longest.phase_s)
         pause = f"{longest.name} has been in the phase '{longest.phase}' for {duration}"
     elif resting_roles:
         pause = resting_roles[0].describe()
+    elif called_roles and work_idle_s >= _MIN_PAUSE_S:
+        # Such calls may do the job's work, or only ask whether something has happened.
+        duration = format_duration(work_idle_s)
+        pause = f"for {duration}, the only progress has been calls to {fold_names(called_roles, 2)}"
     else:
         return verdict
     summary = f"no hang so far; {pause}"

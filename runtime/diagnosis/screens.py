@@ -15,20 +15,22 @@ from runtime.base.text.columns import clip, count_columns, wrap
 from runtime.base.text.phrases import fold_names, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.slow_ranks import describe_slow_rank
-from runtime.diagnosis.stack_clues import format_place
+from runtime.diagnosis.stack_clues import format_frame
 from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict, WorkerWait
 from runtime.diagnosis.wait_graph import describe_level
 from runtime.diagnosis.worker_state import StackFrame
 
 WIDTH = 100
 MAX_LINES = 24
-_MAX_LINES_OF_FACTS = 14
+_MAX_LINES_OF_FACTS = 20
 _MAX_LABEL_WIDTH = 28
 _MAX_LINES_PER_ROW = 2
+_MAX_LINES_OF_CALLS = 3
 _MAX_NAME_RANGES = 4
 _MAX_CULPRIT_GROUPS = 3
 _MAX_FRAMES = 4
 _MAX_NOTES = 3
+_MAX_PARTINGS = 2
 _MAX_SLOW_RANKS = 2
 _MAX_QUEUES = 3
 _CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow", "stall": "standing"}
@@ -40,6 +42,8 @@ class _ScreenRow(NamedTuple):
     max_lines: int = _MAX_LINES_PER_ROW
     ending: str = ""
     """The end of the text, which gets a line of its own if the whole does not fit into one."""
+    inside: str = ""
+    """The functions of frameworks that the row's line has led to. They stand below it."""
 
 
 def format_verdict(verdict: Verdict, title: str, next_step: str = "") -> str:
@@ -116,17 +120,21 @@ def _list_worker_rows(workers: Sequence[Culprit], label: str, max_frames: int) -
     for culprit in workers:
         # The folders are left out, since they may differ from host to host.
         file_name = posixpath.basename(culprit.file or "")
-        culprits_by_place[culprit.state, file_name, culprit.function, culprit.line].append(culprit)
+        place = (file_name, culprit.function, culprit.line, culprit.inside)
+        culprits_by_place[culprit.state, place].append(culprit)
     groups = list(culprits_by_place.values())
 
     frame_limit = max_frames if len(groups) == 1 else 1
     rows = []
     for group in groups[:_MAX_CULPRIT_GROUPS]:
         rows.append(_ScreenRow(label, _describe_culprits(group)))
-        rows += [_ScreenRow("", line, 1) for line in _list_frame_lines(group[0])[:frame_limit]]
+        frame_rows = [_ScreenRow("", line, 1) for line in _list_frame_lines(group[0])]
+        rows += frame_rows[:1]
+        rows[-1] = rows[-1]._replace(inside=group[0].inside)
+        rows += frame_rows[1:frame_limit]
         if group[0].other_frames and frame_limit > 1:
-            places = ", ".join(map(_format_frame, group[0].other_frames))
-            rows.append(_ScreenRow("", f"its other threads and tasks: {places}"))
+            places = ", ".join(map(format_frame, group[0].other_frames))
+            rows.append(_ScreenRow("", f"its other threads, tasks and children: {places}"))
     others = [culprit.worker for group in groups[_MAX_CULPRIT_GROUPS:] for culprit in group]
     if others:
         rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, _MAX_NAME_RANGES)}", 1))
@@ -151,14 +159,10 @@ def _list_frame_lines(culprit: Culprit) -> list[str]:
     frames = culprit.frames
     if not frames and culprit.file:
         frames = (StackFrame(culprit.file, culprit.line or 0, culprit.function or "?"),)
-    lines = [_format_frame(frame) for frame in frames[:_MAX_FRAMES]]
+    lines = [format_frame(frame) for frame in frames[:_MAX_FRAMES]]
     if frames and frames[0].code:
         lines[0] += f"    {frames[0].code.strip()}"
     return lines
-
-
-def _format_frame(frame: StackFrame) -> str:
-    return f"{format_place(frame)} in {frame.function}"
 
 
 # Waits
@@ -168,13 +172,13 @@ def _list_wait_rows(waits: Sequence[WorkerWait]) -> list[_ScreenRow]:
     """Return one row for each set of equal waits, labelled with the workers that wait."""
     waits_by_subject = defaultdict(list)
     for wait in waits:
-        place = _format_frame(wait.frame) if wait.frame else None
-        waits_by_subject[wait.kind, wait.what, wait.detail, place].append(wait)
+        place = format_frame(wait.frame) if wait.frame else None
+        waits_by_subject[wait.kind, wait.what, wait.detail, place, wait.inside].append(wait)
     rows = []
     for equal_waits in waits_by_subject.values():
         names = fold_names([wait.worker for wait in equal_waits], _MAX_NAME_RANGES)
         text, ending = _describe_waits(equal_waits)
-        rows.append(_ScreenRow(names, text, ending=ending))
+        rows.append(_ScreenRow(names, text, ending=ending, inside=equal_waits[0].inside))
     return rows
 
 
@@ -186,7 +190,7 @@ def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
     awaited = {name for names in name_lists.values() for name in names}
     awaited_names = fold_names(awaited, _MAX_NAME_RANGES)
     subject = f"{first.what} {first.detail}".rstrip()
-    place = f" at {_format_frame(first.frame)}" if first.frame else ""
+    place = f" at {format_frame(first.frame)}" if first.frame else ""
 
     if first.kind == "collective":
         if awaited:
@@ -237,6 +241,10 @@ def _list_remark_rows(verdict: Verdict) -> list[_ScreenRow]:
     label = "slow" if verdict.verdict in ("none", "slow", "busy") else "before that"
     slow_ranks = verdict.slow_ranks[:_MAX_SLOW_RANKS]
     rows = [_ScreenRow(label, describe_slow_rank(slow_rank), 1) for slow_rank in slow_ranks]
+    for parting in verdict.partings[:_MAX_PARTINGS]:
+        names = fold_names(parting.workers, _MAX_NAME_RANGES)
+        text = f"{names} entered {parting.collective} from {parting.caller}"
+        rows.append(_ScreenRow("parted", text, _MAX_LINES_OF_CALLS))
     return rows + [_ScreenRow("note", note) for note in verdict.notes[:_MAX_NOTES]]
 
 
@@ -262,7 +270,7 @@ def _fit_rows(
         lines = _lay_out([*first_rows, *middle_rows, *wait_rows[tail_start:], *last_rows])
         if len(lines) <= max_lines or shown_count == 0:
             return lines[:max_lines]
-        excess_rows = (len(lines) - max_lines) // _MAX_LINES_PER_ROW
+        excess_rows = (len(lines) - max_lines) // (_MAX_LINES_PER_ROW + _MAX_LINES_OF_CALLS)
         shown_count = max(0, shown_count - max(1, excess_rows))
 
 
@@ -274,6 +282,9 @@ def _lay_out(rows: Sequence[_ScreenRow]) -> list[str]:
     lines = []
     for label, row in zip(labels, rows, strict=True):
         pieces = _wrap_row(row, text_width)
+        if row.inside:
+            inside_row = _ScreenRow("", f"inside {row.inside}", _MAX_LINES_OF_CALLS)
+            pieces += [f"  {piece}" for piece in _wrap_row(inside_row, text_width - 2)]
         if label != row.label and " " not in row.label:
             # The long name of one actor gets a line of its own, since its end tells it from others.
             lines.append(_fit_line(row.label, WIDTH))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from itertools import takewhile
+from itertools import groupby, takewhile
 
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 
@@ -12,11 +12,13 @@ Frames = Sequence[StackFrame]
 """The frames of one stack, with the innermost first."""
 
 _TORCH_DISTRIBUTED_PATHS = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
+# Hugging Face's `datasets` uses the second, which is a fork of the first.
+_PROCESS_LIBRARIES = ("/multiprocessing/", "/multiprocess/")
 _BLOCKING_PATHS = (
     "/threading.py",
     "/selectors.py",
     "/subprocess.py",
-    "/multiprocessing/",
+    *_PROCESS_LIBRARIES,
     "/concurrent/futures/",
 )
 _EVENT_LOOP_PATHS = (
@@ -26,7 +28,7 @@ _EVENT_LOOP_PATHS = (
 )
 _CHILD_PROCESS_PATHS = (
     "/torch/utils/data/",
-    "/multiprocessing/",
+    *_PROCESS_LIBRARIES,
     "/subprocess.py",
     "/concurrent/futures/",
 )
@@ -40,11 +42,16 @@ _NETWORK_PATHS = (
     "/zmq/",
 )
 _TRANSFER_FUNCTIONS = ("send", "recv", "send_object_list", "recv_object_list")
+_FRAMEWORK_FILE_PATTERN = r"/(site|dist)-packages/(?!torch/|runtime/)"
+"""Matches the files of installed libraries, but for torch and this package, which lie below all."""
+_DECORATOR_PATTERN = r"^<|wrap|decorat|^inner$"
+"""Matches the names of functions that say nothing, such as "wrapper" and "<lambda>"."""
 _TIMED_REST_PATTERN = r"sleep\(|\.wait\([^)]"
 # Other libraries have a folder "runtime" too, such as DeepSpeed.
 _OWN_PATHS = ("/runtime/base/", "/runtime/api/", "/runtime/calls/", "/runtime/worker/")
 # Torch wraps its functions in decorators and dispatchers, which add a few frames.
 _WRAPPER_DEPTH = 3
+_MAX_FRAMEWORK_FRAMES = 4
 
 
 def list_user_frames(frames: Frames) -> tuple[StackFrame, ...]:
@@ -55,6 +62,28 @@ def list_user_frames(frames: Frames) -> tuple[StackFrame, ...]:
 def find_user_frame(frames: Frames) -> StackFrame | None:
     """Return the innermost frame of the user's own code, if there is one."""
     return next((frame for frame in frames if frame.is_user), None)
+
+
+def list_framework_frames(frames: Frames) -> list[StackFrame]:
+    """Return the frames that tell what a framework does for the user's innermost line.
+
+    The innermost one is often a mere wrapper of a collective. So there is one for each of the last
+    few files that the call has passed through.
+    """
+    library_frames = takewhile(lambda frame: not frame.is_user, frames)
+    telling_frames = [
+        frame
+        for frame in library_frames
+        if re.search(_FRAMEWORK_FILE_PATTERN, frame.file)
+        and not re.search(_DECORATOR_PATTERN, frame.function)
+    ]
+    runs = groupby(telling_frames, lambda frame: frame.file)
+    return [next(run) for _, run in runs][:_MAX_FRAMEWORK_FRAMES]
+
+
+def select_place(frames: Frames) -> tuple[StackFrame, ...]:
+    """Return the frames that a screen needs: the framework's, and then the user's innermost."""
+    return (*list_framework_frames(frames), *list_user_frames(frames)[:1])
 
 
 def runs_user_code(stack: ThreadStack) -> bool:
@@ -74,6 +103,21 @@ def sort_by_interest(stacks: Iterable[ThreadStack]) -> list[ThreadStack]:
 def format_place(frame: StackFrame) -> str:
     """Return a frame's file without its folders, and its line, as in "train.py:44"."""
     return f"{frame.file.rpartition('/')[2]}:{frame.line}"
+
+
+def format_frame(frame: StackFrame) -> str:
+    """Return a frame's place and function, as in "train.py:44 in load_batch"."""
+    return f"{format_place(frame)} in {frame.function}"
+
+
+def format_calls(frames: Frames) -> str:
+    """Return some frames in one line, in which an arrow leads from a caller to its callee."""
+    return " → ".join(map(format_frame, reversed(frames)))
+
+
+def describe_framework_calls(frames: Frames) -> str:
+    """Say which functions of frameworks a stack is in, or return "" if it is in none."""
+    return format_calls(list_framework_frames(frames))
 
 
 def find_torch_function(frames: Frames) -> str:
@@ -159,7 +203,7 @@ def is_executor_thread(frames: Frames) -> bool:
 
 def is_waiting_for_local_queue(frames: Frames) -> bool:
     """Return whether the thread waits at a queue that only other threads of its process use."""
-    if _is_in_library(frames, ["/multiprocessing/", "/torch/utils/data/"]):
+    if _is_in_library(frames, [*_PROCESS_LIBRARIES, "/torch/utils/data/"]):
         return False
     return _is_in_library(frames[:_WRAPPER_DEPTH], ["/queue.py"])
 
@@ -220,7 +264,8 @@ def is_blocking_event_loop(frames: Frames) -> bool:
 
 def drop_inherited_frames(frames: Frames) -> Frames:
     """Return a child process's frames without those that it has inherited through a fork."""
-    return list(takewhile(lambda frame: "/multiprocessing/process.py" not in frame.file, frames))
+    starting_files = tuple(f"{library}process.py" for library in _PROCESS_LIBRARIES)
+    return list(takewhile(lambda frame: not frame.file.endswith(starting_files), frames))
 
 
 def has_moved_on(stacks: Sequence[Frames]) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from runtime.base.text.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.looks import ChildLook, JobLook, ProcessState, WorkerLook
-from runtime.diagnosis.stack_clues import runs_user_code, sort_by_interest
+from runtime.diagnosis.stack_clues import list_framework_frames, runs_user_code, sort_by_interest
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 
 _MAX_USER_LINES = 20
@@ -252,11 +252,12 @@ class _FrameFormatter:
         library_frames = list(takewhile(lambda frame: not frame.is_user, frames))
         limit = _LIBRARY_FRAMES_BELOW_USER_CODE if lines else _LIBRARY_FRAMES_WITHOUT_USER_CODE
         label = "inside  "
-        for frame in library_frames[:limit]:
+        shown_frames = dict.fromkeys(library_frames[:limit] + list_framework_frames(frames))
+        for frame in shown_frames:
             lines.append(label + self._format_frame(frame))
             label = " " * len(label)
-        if len(library_frames) > limit:
-            lines[-1] += f" (and {len(library_frames) - limit} more)"
+        if len(library_frames) > len(shown_frames):
+            lines[-1] += f" (and {len(library_frames) - len(shown_frames)} more)"
         return tuple(lines)
 
     def _format_with_repeats(self, frames: Sequence[StackFrame]) -> list[str]:

@@ -18,6 +18,7 @@ from typing import Literal, NamedTuple
 from runtime.base.text.phrases import fold_names, format_duration
 from runtime.diagnosis.activity import (
     IDLE_CPU_PERCENT,
+    SET_UP_PROGRESS_COUNT,
     is_pulse_stale,
     measure_idle_time,
     measure_own_standstill,
@@ -34,9 +35,6 @@ _MAX_NAME_RANGES = 4
 
 QUIET_LIMIT_S = 600.0
 """After this long, a standstill is called a hang even if the user has chosen no limit."""
-
-_SET_UP_PROGRESS_COUNT = 10
-"""A role without steps may still be setting up until it has made progress this often."""
 
 Announcement = Literal["box", "facts", "facts if lasting", "nothing"]
 """How much is said of a stall for which there is no proof, from the loudest to the quietest.
@@ -122,6 +120,8 @@ class StallTracker:
         """The roles that only answer calls, and so may rest between them."""
         self._excuses: dict[str, _Excuse] = {}
         self._workers_excused_until: dict[str, float] = {}
+        self._resumed: set[tuple[str, int]] = set()
+        """The names and incarnations of restarted workers that were seen waiting at a queue."""
         self._paused_at = -math.inf
         self._had_open_call = False
         self._open_call_seen_at = -math.inf
@@ -251,8 +251,14 @@ class StallTracker:
         elif any((worker.serving_s or 0.0) >= limit_s for worker in workers):
             has_work = True
 
-        situation: _Situation = "working" if idle_times else "starting"
+        situation: _Situation = "working" if idle_times or self._has_resumed(name) else "starting"
         return _RoleClock(situation, still_s, limit_s, has_work)
+
+    def _has_resumed(self, name: str) -> bool:
+        """Return whether a restarted role is back at its queues, and so has finished its start."""
+        workers = self._workers_by_role[name]
+        is_back = any((worker.name, worker.incarnation) in self._resumed for worker in workers)
+        return is_back and all(worker.is_waiting for worker in workers)
 
     def _measure_time_left(self, name: str, clock: _RoleClock) -> float:
         """Return the seconds until a role stalls. They are negative once it has."""
@@ -343,8 +349,10 @@ class StallTracker:
         """
         waits_by_worker: dict[str, list[WorkerWait]] = defaultdict(list)
         for wait in waits:
-            if wait.worker in self._workers:
+            if waiter := self._workers.get(wait.worker):
                 waits_by_worker[wait.worker].append(wait)
+                if waiter.incarnation > 0 and wait.kind in ("queue get", "queue put"):
+                    self._resumed.add((waiter.name, waiter.incarnation))
 
         for name in roles:
             clock = self._clocks[name]
@@ -369,7 +377,8 @@ class StallTracker:
                 awaited = set()
             if left_s <= 0:
                 continue
-            if clock.situation == "starting" and any(map(self._has_made_progress, awaited)):
+            is_starting = clock.situation == "starting" and not self._has_resumed(name)
+            if is_starting and any(map(self._has_made_progress, awaited)):
                 # A driver that only makes calls never has progress of its own.
                 left_s = max(left_s, QUIET_LIMIT_S)
             self._excuses[name] = _Excuse(self._now, self._now + left_s, frozenset(awaited))
@@ -534,7 +543,7 @@ def _may_be_setting_up(worker: WorkerActivity) -> bool:
     """Return whether all of a worker's progress may have come before its first step."""
     # Some scripts report step 0 before they begin.
     has_done_a_step = bool(worker.step)
-    return not has_done_a_step and worker.progress_count < _SET_UP_PROGRESS_COUNT
+    return not has_done_a_step and worker.progress_count < SET_UP_PROGRESS_COUNT
 
 
 def _is_for_workers(wait: WorkerWait) -> bool:

@@ -80,6 +80,19 @@ class Strand:
         return stack_clues.find_user_frame(self.frames) is None
 
     @property
+    def is_uncalled(self) -> bool:
+        """Return whether the worker only answers calls, has none, and has had no error."""
+        worker = self.worker
+        has_error = any(stack.error for stack in worker.state.stacks)
+        has_business = has_error or worker.waits or worker.collectives
+        return worker.state.only_serves and self.is_idle and not has_business
+
+    @property
+    def is_chain_certain(self) -> bool:
+        """Return False if the strand waits for one of several threads, since that is guessed."""
+        return len(self.chain) <= 1 or all(stack.is_task for stack in self.other_stacks)
+
+    @property
     def is_communicating(self) -> bool:
         """Return whether the stack suggests that the strand waits for other ranks."""
         if self.worker.is_halted:

@@ -38,7 +38,9 @@ class Culprit(Payload, omit_defaults=False):
     """The frames of the user's own code, with the innermost first."""
 
     other_frames: tuple[StackFrame, ...] = ()
-    """Where the worker's other threads and tasks stand in the user's code."""
+    """Where the worker's other threads, tasks and children stand in the user's code."""
+    inside: str = ""
+    """The functions of libraries that the innermost of `frames` has led to, in words."""
 
     def set_frames(self, frames: tuple[StackFrame, ...]) -> None:
         """Set the frames, and take the file, the line and the function from the innermost one."""
@@ -64,6 +66,18 @@ class WorkerWait(Payload, omit_defaults=False):
     """Words that follow `what` on a screen, such as "of the default group" or "(0 of 64)"."""
     count: int = 1
     """How many equal waits this stands for. `seconds` is then that of the oldest."""
+    inside: str = ""
+    """The functions of libraries that `frame` has led to, in words."""
+
+
+class Parting(Payload, omit_defaults=False):
+    """One side of the collective at which the ranks of a process group got out of step."""
+
+    workers: list[str]
+    collective: str
+    """The collective's number and group, such as "#59 of the default group"."""
+    caller: str
+    """The place from which these workers have entered it, in words."""
 
 
 class SlowRank(Payload, omit_defaults=False):
@@ -97,3 +111,5 @@ class Verdict(Payload, omit_defaults=False):
     queues: list[QueueLevel] = field(default_factory=list)
     also_standing: list[Culprit] = field(default_factory=list)
     """Further workers that show no sign of work, although no known wait leads to them."""
+    partings: list[Parting] = field(default_factory=list)
+    """Where the ranks have parted, if that was before the collective in which they wait."""

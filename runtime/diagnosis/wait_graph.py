@@ -7,13 +7,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+from msgspec.structs import replace
+
 from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
 from runtime.diagnosis import stack_clues
-from runtime.diagnosis.activity import is_silent_server, measure_own_standstill
+from runtime.diagnosis.activity import is_silent_server, measure_idle_time, measure_own_standstill
+from runtime.diagnosis.children import find_awaited_child, list_child_frames
 from runtime.diagnosis.collectives import Attendance, ProcessGroups
 from runtime.diagnosis.guessing import guess_culprits
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.observations import ObservedWorker, observe_workers
+from runtime.diagnosis.stack_clues import Frames
 from runtime.diagnosis.strands import Strand
 from runtime.diagnosis.verdicts import WorkerWait
 from runtime.diagnosis.worker_state import Collective, ProcessGroupState
@@ -48,8 +52,6 @@ class WaitEdge:
     """False if the worker has this wait, but the strand may be stuck on something else."""
     attendance: Attendance | None = None
     """Where the other ranks stand, if the wait is for a collective."""
-    queue: QueueLevel | None = None
-    """The queue that the wait is for, if its owner has described it."""
 
 
 def list_waits(look: JobLook) -> list[WorkerWait]:
@@ -129,6 +131,8 @@ class WaitGraph:
 
     def _find_edges(self, strand: Strand) -> list[WaitEdge]:
         """Return the waits that hold a strand up."""
+        if strand.is_uncalled:
+            return [self._make_next_call_edge(strand.worker)]
         edges = self.make_edges(strand, strand.own_waits)
         if strand.call is not None and _is_other_thread_communicating(strand):
             edges = [edge for edge in edges if edge.attendance is None]
@@ -148,6 +152,33 @@ class WaitGraph:
             edge.is_certain = False
         return edges
 
+    def _make_next_call_edge(self, worker: ObservedWorker) -> WaitEdge:
+        """Return the wait of an idle worker for whoever should call it."""
+        last_call = worker.state.last_call
+        last_callers = self._list_workers([last_call.caller] if last_call else [])
+        callers = [self.get_strand(each) for each in last_callers or self._programs]
+        # The last call may have been a mere check of its health. A program that waits leads on.
+        waiting = [each for each in callers if each.own_waits] or self._waiting_programs
+        blockers = Blockers(waiting or callers, is_any_enough=True, is_guess=True)
+        detail = f"after {last_call.method}()" if last_call else ""
+        seconds = measure_idle_time(worker.activity)
+        wait = WorkerWait(worker.name, "idle", "a call", blockers.names, seconds, detail=detail)
+        return WaitEdge(wait, blockers)
+
+    @cached_property
+    def _programs(self) -> list[ObservedWorker]:
+        """Return the workers that run a program of their own."""
+        return [
+            worker
+            for worker in self.workers.values()
+            if worker.answers and not (worker.state.only_serves or worker.activity.server_address)
+        ]
+
+    @cached_property
+    def _waiting_programs(self) -> list[Strand]:
+        strands = map(self.get_strand, self._programs)
+        return [each for each in strands if any(wait.kind == "call" for wait in each.own_waits)]
+
     def _make_request_edges(self, strand: Strand) -> list[WaitEdge]:
         """Return the wait for a server's answer, if the strand seems to have one."""
         worker = strand.worker
@@ -160,13 +191,18 @@ class WaitGraph:
                 blockers = self._silent_servers
         if not blockers.strands:
             return []
-        frame = stack_clues.find_user_frame(strand.frames)
-        wait = WorkerWait(worker.name, "request", "an answer", blockers.names, still_s, frame)
-        return [WaitEdge(wait, blockers)]
+        wait = WorkerWait(worker.name, "request", "an answer", blockers.names, still_s)
+        return [WaitEdge(_locate(wait, strand.frames), blockers)]
 
     def _find_asked_servers(self, strand: Strand) -> Blockers:
-        """Return the servers whose answer a strand that stands at a socket may be waiting for."""
-        if not stack_clues.is_waiting_for_network(strand.frames):
+        """Return the servers whose answer a strand, or its child, may be waiting for."""
+        child = find_awaited_child(strand)
+        frames = list_child_frames(child) if child else strand.frames
+        # The tasks of a child cannot be seen, and nor can a child that runs only a library's loop.
+        is_hidden = stack_clues.is_waiting_for_child(frames)
+        if child is not None:
+            is_hidden = stack_clues.is_in_idle_event_loop(frames)
+        if not is_hidden and not stack_clues.is_waiting_for_network(frames):
             return Blockers([])
         workers = [self._servers.get(address) for address in sorted(strand.worker.connections)]
         servers = [self.get_strand(each) for each in workers if each and each is not strand.worker]
@@ -198,10 +234,10 @@ class WaitGraph:
             what=f"{collective.operation} #{collective.number}",
             on=blockers.names,
             seconds=collective.seconds,
-            frame=collective.frame or stack_clues.find_user_frame(strand.frames),
             detail=f"of {group.description}",
         )
-        return WaitEdge(wait, blockers, attendance=attendance)
+        frames = collective.frames or strand.frames
+        return WaitEdge(_locate(wait, frames), blockers, attendance=attendance)
 
     def _guess_edge(self, strand: Strand) -> WaitEdge:
         """Return the edge of a rank that is in `torch.distributed` without a recorded collective.
@@ -224,14 +260,14 @@ class WaitGraph:
             what=f"{stack_clues.find_torch_function(strand.frames)}()",
             on=blockers.names,
             seconds=strand.worker.activity.idle_s or 0.0,
-            frame=stack_clues.find_user_frame(strand.frames),
         )
-        return WaitEdge(wait, blockers)
+        # Any object may have a method `wait`, and only the text of the line shows that one.
+        is_certain = not stack_clues.is_waiting_for_handle(strand.frames)
+        return WaitEdge(_locate(wait, strand.frames), blockers, is_certain)
 
     def _make_wait_edge(self, strand: Strand, wait: OpenWait) -> WaitEdge:
         worker = strand.worker
         detail = ""
-        queue = None
         if wait.kind == "call":
             blockers = self._find_callees(worker, wait)
         elif wait.kind in ("queue get", "queue put"):
@@ -251,11 +287,10 @@ class WaitGraph:
             what=wait.what,
             on=blockers.names,
             seconds=wait.seconds,
-            frame=stack_clues.find_user_frame(frames),
             detail=detail,
             count=wait.count,
         )
-        return WaitEdge(worker_wait, blockers, queue=queue)
+        return WaitEdge(_locate(worker_wait, frames), blockers)
 
     def _find_callees(self, caller: ObservedWorker, wait: OpenWait) -> Blockers:
         strands = []
@@ -290,11 +325,31 @@ class WaitGraph:
             return self._share_blockers(wait.on, is_any_enough=True)
         key = (wait.kind, queue.owner, queue.name)
         if key not in self._shared_blockers:
-            names = queue.producers if wait.kind == "queue get" else queue.consumers
-            users = [self.get_strand(worker) for worker in self._list_workers(names)]
+            is_get = wait.kind == "queue get"
+            names = queue.producers if is_get else queue.consumers
+            other_end = queue.consumers if is_get else queue.producers
+            workers = self._list_workers(names) + self._list_unknown_users(queue, other_end)
+            users = [self.get_strand(worker) for worker in workers]
             active_users = [user for user in users if _may_move_items(user)]
             self._shared_blockers[key] = Blockers(active_users or users, is_any_enough=True)
         return self._shared_blockers[key]
+
+    def _list_unknown_users(
+        self, queue: QueueLevel, other_end: Sequence[str]
+    ) -> list[ObservedWorker]:
+        """Return who has opened a queue unknown to its owner, as before the owner's restart.
+
+        The roles of the workers in `other_end` are taken to be at that end altogether.
+        """
+        known_names = {*queue.producers, *queue.consumers}
+        other_roles = {worker.activity.role for worker in self._list_workers(other_end)}
+        return [
+            worker
+            for worker in self.workers.values()
+            if queue.name in worker.state.opened_queues
+            and worker.name not in known_names
+            and worker.activity.role not in other_roles
+        ]
 
     def _share_blockers(self, names: tuple[str, ...], *, is_any_enough: bool = False) -> Blockers:
         key = (names, is_any_enough)
@@ -314,6 +369,12 @@ def describe_level(queue: QueueLevel) -> str:
     return f"{queue.size} of {queue.capacity}"
 
 
+def _locate(wait: WorkerWait, frames: Frames) -> WorkerWait:
+    """Return a wait with the place in `frames` at which it stands."""
+    inside = stack_clues.describe_framework_calls(frames)
+    return replace(wait, frame=stack_clues.find_user_frame(frames), inside=inside)
+
+
 def _may_move_items(strand: Strand) -> bool:
     """Return whether a worker that has once used a queue can be expected to use it again."""
     worker = strand.worker
@@ -326,7 +387,7 @@ def _may_move_items(strand: Strand) -> bool:
 
 def _is_other_thread_communicating(strand: Strand) -> bool:
     """Return whether the worker's open collectives evidently belong to another thread."""
-    if strand.is_communicating:
+    if stack_clues.is_in_torch_distributed(strand.frames):
         return False
     stacks = strand.worker.state.stacks
     return any(stack_clues.is_in_torch_distributed(stack.frames) for stack in stacks)

@@ -49,6 +49,8 @@ class Pulse:
     """The method of the oldest unanswered call."""
     queue_drops: str = ""
     """How many items a queue of the worker has dropped, in words, or "" if none has."""
+    thread_death: str = ""
+    """The last exception that has ended a thread at a new line, in words, or "" if none has."""
     seconds_by_use: dict[tuple[str, str], float] = field(default_factory=dict)
     """How much time the worker has spent so far on each of its recent `pulse.TimeUse`s."""
 
@@ -98,8 +100,8 @@ class Collective:
     input_types: tuple[str, ...] = ()
     seconds: float = 0.0
     """How long ago the rank entered it."""
-    frame: StackFrame | None = None
-    """The innermost frame of the user's code that has started it, if that was recorded."""
+    frames: tuple[StackFrame, ...] = ()
+    """The `stack_clues.select_place` of the stack that has started it, if that was recorded."""
 
 
 @dataclass(frozen=True)
@@ -123,6 +125,11 @@ class ProcessGroupState:
     """
     open_collectives: tuple[Collective, ...] = ()
     """The collectives that this rank has entered and not completed, with the oldest first."""
+    numbers_by_caller: dict[str, list[int]] = field(default_factory=dict)
+    """The numbers of the recent collectives, by the place that has started them, in words.
+
+    It is empty unless a collective is open, and torch has recorded the stacks.
+    """
 
 
 @dataclass(frozen=True)
@@ -139,6 +146,12 @@ class WorkerState:
     recorder_problem: str = ""
     """Why `groups` is missing or incomplete although the worker uses `torch.distributed`."""
     has_started_cuda: bool = False
+    only_serves: bool = False
+    """Whether the worker has no program of its own, and only answers calls."""
+    last_call: ServedCall | None = None
+    """The last call of one of the user's handlers that the worker has finished."""
+    opened_queues: tuple[str, ...] = ()
+    """The names of the queues that the worker has opened, and does not own."""
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from runtime.base import thread_errors
 from runtime.base.imports import get_imported
 from runtime.status.checked_record import map_file, read_record, write_record
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 PULSE_INTERVAL_S = 1.0
 MAX_PHASE_NAME_LENGTH = 200
 _MAX_DESCRIPTION_LENGTH = 80
+_MAX_THREAD_DEATH_LENGTH = 300
 
 PhaseRecord = tuple[str, float, float | None]
 """A phase's name, the `time.monotonic()` at which it began, and its timeout in seconds."""
@@ -40,8 +42,8 @@ MAX_TIME_USES = 14
 """So many sums fit beside the counters, if their texts have been through `shorten_description`."""
 
 _COUNTERS_OFFSET = 0
-_PHASES_OFFSET = 6144
-_PULSE_FILE_BYTES = 8192
+_PHASES_OFFSET = 8192
+_PULSE_FILE_BYTES = 10240
 
 
 class PulseCounters(NamedTuple):
@@ -69,11 +71,13 @@ class PulseFile:
     def write_counters(
         self, counters: PulseCounters, seconds_by_use: dict[TimeUse, float] | None = None
     ) -> None:
-        """Store the counters and the sums, together with the queues' drops and the present time."""
+        """Store the counters, the sums, the queues' drops, a thread's death and the time."""
+        thread_death = thread_errors.describe_thread_death()
         fields = counters._asdict()
         fields["waiting_for"] = shorten_description(counters.waiting_for)
         fields["serving_method"] = shorten_description(counters.serving_method)
         fields["queue_drops"] = _describe_queue_drops()
+        fields["thread_death"] = _replace_surrogates(thread_death[:_MAX_THREAD_DEATH_LENGTH])
         fields["seconds_by_use"] = seconds_by_use or {}
         fields["at"] = time.monotonic()
         write_record(self._mapped_file, _COUNTERS_OFFSET, marshal.dumps(fields))

@@ -112,7 +112,7 @@ def hide_machine(text: str, hosts: list[str]) -> str:
         path = match[0]
         if path.startswith(PACKAGE_FOLDER):
             return f"/lib/runtime/{os.path.relpath(path, PACKAGE_FOLDER)}"
-        library = re.match(r".*/(?:(?:site|dist)-packages|python3\.\d+)/(.*)", path)
+        library = re.match(r".*/python3\.\d+/(.*)", path)
         return f"/lib/{library[1]}" if library else f"/job/{os.path.basename(path)}"
 
     text = re.sub(r"""(?<=[ "'])/[\w.+-]+(?:/[\w.+-]+)+""", replace_path, text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -33,7 +34,9 @@ def in_user_code(function: str, line: int) -> Frames:
 
 
 def in_library(path: str, function: str) -> Frames:
-    return (StackFrame(f"/venv/lib/python3.11/site-packages/{path}", 100, function),)
+    module = path.partition("/")[0].removesuffix(".py")
+    folder = "" if module in sys.stdlib_module_names else "site-packages/"
+    return (StackFrame(f"/venv/lib/python3.11/{folder}{path}", 100, function),)
 
 
 BLOCKED = in_library("threading.py", "wait")
@@ -60,6 +63,9 @@ class SimulatedWorker:
     children: list[ChildLook] = field(default_factory=list)
     recorder_problem: str = ""
     has_started_cuda: bool = False
+    state: dict[str, Any] = field(default_factory=dict)
+    """Further fields of its `WorkerState`."""
+    connections: tuple[tuple[str, int], ...] = ()
     process_state: ProcessState = "asleep"
     stack_source: StackSource = "watcher"
     activity: dict[str, Any] = field(default_factory=dict)
@@ -134,6 +140,7 @@ class SimulatedWorker:
                 groups=() if self.recorder_problem else tuple(self.groups.values()),
                 recorder_problem=self.recorder_problem,
                 has_started_cuda=self.has_started_cuda,
+                **self.state,
             )
         host = f"h{self.rank // 8}"
         fields = activity | self.activity
@@ -143,6 +150,7 @@ class SimulatedWorker:
             state=state,
             stack_source=self.stack_source,
             children=tuple(self.children),
+            connections=self.connections,
         )
 
 

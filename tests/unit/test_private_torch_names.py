@@ -51,7 +51,7 @@ def sharded_model(group):
 
 
 def make_recorder():
-    return flight_recorder.FlightRecorder("trainer-0", "", lambda locations: None)
+    return flight_recorder.FlightRecorder("trainer-0", "", lambda locations: ())
 
 
 def test_all_features_are_on_in_this_torch(group):

@@ -6,11 +6,12 @@ import ipaddress
 import logging
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from runtime.agent.inspection.inspected import InspectedWorker
 from runtime.agent.inspection.outside_stacks import LOOK_TIMEOUT_S
+from runtime.diagnosis.looks import ChildLook
 from runtime.processes.disks import run_on_disk
 
 logger = logging.getLogger(__name__)
@@ -22,15 +23,18 @@ _OPEN_STATES = ("01", "02")
 
 
 async def look_at_connections(
-    workers: Sequence[InspectedWorker],
+    workers: Sequence[InspectedWorker], children_by_pid: Mapping[int, Sequence[ChildLook]]
 ) -> dict[int, tuple[_Address, ...]]:
-    """Return the other ends of each worker's TCP connections, by its pid.
+    """Return the other ends of the TCP connections of each worker and its children, by its pid.
 
     Return nothing if the job has no server, or if they cannot be listed in the time of a look.
     """
     if not workers or not any(role.is_server for role in workers[0].spec.job.roles.values()):
         return {}
-    pids = [worker.pid for worker in workers]
+    pids = {
+        worker.pid: [worker.pid, *(child.pid for child in children_by_pid.get(worker.pid, ()))]
+        for worker in workers
+    }
     try:
         return await run_on_disk(list_connections, pids, timeout_s=LOOK_TIMEOUT_S)
     except OSError as error:
@@ -38,8 +42,10 @@ async def look_at_connections(
         return {}
 
 
-def list_connections(pids: Sequence[int]) -> dict[int, tuple[_Address, ...]]:
-    """Return the other ends of each process's TCP connections. This blocks."""
+def list_connections(
+    pids_by_worker: Mapping[int, Sequence[int]],
+) -> dict[int, tuple[_Address, ...]]:
+    """Return the other ends of the TCP connections of each worker's processes. This blocks."""
     ends_by_socket = {}
     for path in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(FileNotFoundError), open(path) as table:
@@ -49,9 +55,10 @@ def list_connections(pids: Sequence[int]) -> dict[int, tuple[_Address, ...]]:
                     ends_by_socket[f"socket:[{inode}]"] = other_end
 
     connections = {}
-    for pid in pids:
-        ends = {ends_by_socket[file] for file in _list_open_files(pid) if file in ends_by_socket}
-        connections[pid] = tuple(sorted(map(_parse_address, ends)))
+    for worker_pid, pids in pids_by_worker.items():
+        files = [file for pid in pids for file in _list_open_files(pid)]
+        ends = {ends_by_socket[file] for file in files if file in ends_by_socket}
+        connections[worker_pid] = tuple(sorted(map(_parse_address, ends)))
     return connections
 
 

@@ -33,6 +33,7 @@ from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.rank_waits import select_newest
 from runtime.diagnosis.worker_state import Arrivals
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
 from runtime.status.progress import read_progress
 from runtime.status.pulse import read_pulse
@@ -55,12 +56,12 @@ class HostInspector(aio.Service):
         self,
         endpoint: Endpoint,
         owner: WorkerOwner,
-        on_sample: Callable[[str, Sample], None] | None = None,
+        on_sample: Callable[[WorkerSpec, Sample], None] | None = None,
     ) -> None:
         super().__init__("inspector")
         self._owner = owner
         self._on_sample = on_sample
-        """This gets each sample, with the name of its worker."""
+        """This gets each sample, with the spec of its worker."""
         self._clock = AwakeClock()
         self._trackers: dict[tuple[str, int], ActivityTracker] = {}
         """The tracker of each running process, by its peer name and its pid."""
@@ -102,12 +103,11 @@ class HostInspector(aio.Service):
 
         workers = [worker for worker, _ in sampled]
         look_at_them = partial(look_at_children, workers, self._stack_reader)
-        look_at_sockets = partial(look_at_connections, workers)
-        looks, children_by_pid, connections_by_pid = await asyncio.gather(
-            worker_looks,
-            self._run_once("look at the children", workers, look_at_them),
-            self._run_once("look at the connections", workers, look_at_sockets),
+        looks, children_by_pid = await asyncio.gather(
+            worker_looks, self._run_once("look at the children", workers, look_at_them)
         )
+        look_at_sockets = partial(look_at_connections, workers, children_by_pid or {})
+        connections_by_pid = await self._run_once("look at the sockets", workers, look_at_sockets)
         if connections_by_pid:
             looks = [
                 replace(look, connections=connections_by_pid[look.activity.pid]) for look in looks
@@ -146,7 +146,7 @@ class HostInspector(aio.Service):
                 sample = _take_sample(worker)
                 tracker.add(sample)
                 if self._on_sample is not None:
-                    self._on_sample(worker.spec.info.name, sample)
+                    self._on_sample(worker.spec, sample)
             sampled.append((worker, tracker.describe()))
         self._trackers = trackers
 

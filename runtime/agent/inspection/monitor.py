@@ -339,7 +339,8 @@ class HangMonitor(aio.Service):
         if self._policy.action == "report" or not may_act:
             await self._ask_master(ReportHang(describe_hang(verdict, workers)))
             if notice is not None:
-                self._show(verdict, notice, self._describe_how_to_go_on() if notice.is_box else "")
+                next_step = self._describe_how_to_go_on(verdict) if notice.is_box else ""
+                self._show(verdict, notice, next_step)
         elif self._policy.action == "fail":
             next_step = f"the job is stopped, with exit code {TIMED_OUT} (--on-hang fail)"
             self._show_with_next_step(verdict, next_step)
@@ -368,10 +369,13 @@ class HangMonitor(aio.Service):
         self._standing_verdict = None
         self._tracker.pause(self._clock())  # The other roles need time to recover.
 
-    def _describe_how_to_go_on(self) -> str:
+    def _describe_how_to_go_on(self, verdict: Verdict) -> str:
         """Return the last row of a box after which nothing is done."""
         if self._policy.action != "report":
             return "the job is left running until every host answers, or counts as lost"
+        is_among_ranks = all(wait.kind == "collective" for wait in verdict.waits)
+        if verdict.verdict == "mismatch" or (verdict.verdict == "deadlock" and is_among_ranks):
+            return "the job is left running"  # After a restart, the ranks would part again.
         advice = hang_actions.advise_restarts(
             self._starter, has_timeout=self._policy.timeout_s is not None
         )

@@ -188,6 +188,7 @@ class Callee:
         """Answer `call` with the encoded `value` that its handler returned, or with its `error`."""
         if call.method.is_users:
             waits.progress.calls_served += 1
+            waits.progress.last_call = call
             if isinstance(error, Exception):
                 thread_errors.record_failed_call(
                     call.method.name, error, waits.progress.calls_served
@@ -209,6 +210,7 @@ class Callee:
             self._calls_answered_from_thread.append(call)
             if call.method.is_users:
                 waits.progress.calls_served += 1
+                waits.progress.last_call = call
         return was_sent
 
     def _send_answer(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:

@@ -46,7 +46,8 @@ class JobEvent(Payload):
     kind: str
     """What has happened. Later versions may add to these kinds:
 
-    of a worker   "start", "exit" (by itself with code 0, or when asked), "death", "not finite"
+    of a worker   "start", "exit" (by itself with code 0, or when asked), "death", "not finite",
+                  "thread died"
     of a role     "restart"
     of a host     "host joined", "host lost", "master", "cut off" (from the control plane)
     of the job    "verdict", "moving again", "slow rank", "end"

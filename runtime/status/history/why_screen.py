@@ -23,6 +23,8 @@ from runtime.status.history.time_shares import build_time_document, describe_tim
 from runtime.status.records import EndedJob, JobRecord, MissingJob
 
 _ROUTINE_KINDS = ("start", "exit", "end", "gap")
+_ALWAYS_SHOWN_KINDS = ("not finite", "thread died")
+"""These harm a job without stopping it, so the first of each kind is shown however old it is."""
 _MAX_SHOWN_EVENTS = 10
 _MAX_SHOWN_GAPS = 3
 _MAX_LINES_PER_EVENT = 2
@@ -160,16 +162,16 @@ def _fold_deaths(deaths: Sequence[JobEvent]) -> JobEvent:
 
 
 def _format_events(events: Sequence[JobEvent]) -> list[str]:
-    """Return the lines of the last events. The first NaN is shown however long ago it was."""
+    """Return the lines of the last events, after the first of each kind that is always shown."""
     shown = list(events[-_MAX_SHOWN_EVENTS:])
     earlier = events[:-_MAX_SHOWN_EVENTS]
-    first_nan = next((event for event in earlier if event.kind == "not finite"), None)
+    first_by_kind: dict[str, JobEvent] = {}
+    for event in earlier:
+        if event.kind in _ALWAYS_SHOWN_KINDS:
+            first_by_kind.setdefault(event.kind, event)
 
-    lines = []
-    hidden_count = len(earlier)
-    if first_nan is not None:
-        lines += _format_event(first_nan)
-        hidden_count -= 1
+    lines = [line for event in first_by_kind.values() for line in _format_event(event)]
+    hidden_count = len(earlier) - len(first_by_kind)
     if hidden_count:
         lines.append(f"  {_describe_hidden(hidden_count)}")
     for event in shown:

@@ -28,7 +28,7 @@ class AnswerBuilder:
         self._recorder = FlightRecorder(
             worker_name=spec.info.name,
             host_address=spec.host_address,
-            find_user_frame=self._stack_reader.find_user_frame,
+            describe_place=self._stack_reader.describe_place,
         )
 
     def build_state(self) -> WorkerState:
@@ -39,6 +39,7 @@ class AnswerBuilder:
         working_threads.update(call.thread for call in served_calls)
         stacks = self._stack_reader.read_stacks(working_threads)
         groups, recorder_problem = self._recorder.describe_groups()
+        last_call = waits.progress.last_call
         return WorkerState(
             stacks=stacks,
             waits=open_waits,
@@ -47,6 +48,9 @@ class AnswerBuilder:
             groups=groups,
             recorder_problem=recorder_problem,
             has_started_cuda=_has_started_cuda(),
+            only_serves=waits.main_thread.only_serves,
+            last_call=None if last_call is None else last_call.describe(),
+            opened_queues=tuple(waits.opened_queues.copy()),
         )
 
     def list_arrivals(self) -> list[Arrivals]:

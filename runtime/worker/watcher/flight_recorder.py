@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from runtime.base import torch_versions
 from runtime.base.imports import get_imported
 from runtime.base.private_names import Feature
+from runtime.diagnosis.stack_clues import format_calls
 from runtime.diagnosis.worker_state import (
     DEFAULT_GROUP,
     Arrivals,
@@ -51,6 +52,8 @@ _ENTRY_CHECK_INTERVAL_S = 20.0
 """The least time between two pulses that read a recorder's entries."""
 _MAX_OPEN_COLLECTIVES = 16
 _MAX_INPUTS = 16
+_ENTRIES_WITH_STACKS = 500
+"""The stacks of so many of the last entries are compared, to find where the ranks have parted."""
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
 _CU_STREAM_CAPTURE_MODE_THREAD_LOCAL = 1
 
@@ -74,8 +77,8 @@ class _RecordedOperation(NamedTuple):
     input_types: tuple[str, ...]
     entered_at: float
     is_open: bool
-    locations: list[Location]
-    """The stack that has started it, if it is open and the stack could be read."""
+    locations: tuple[Location, ...]
+    """The stack that has started it, if it is open or recent, and the stack could be read."""
 
 
 class _Recording(NamedTuple):
@@ -115,11 +118,11 @@ class FlightRecorder:
         self,
         worker_name: str,
         host_address: str,
-        find_user_frame: Callable[[Sequence[Location]], StackFrame | None],
+        describe_place: Callable[[Sequence[Location]], tuple[StackFrame, ...]],
     ) -> None:
         self._worker_name = worker_name
         self._host_address = host_address
-        self._find_user_frame = find_user_frame
+        self._describe_place = describe_place
         self._recorders = {
             name: _BackendRecorder(name) for name in torch_versions.RECORDED_BACKENDS
         }
@@ -173,7 +176,7 @@ class FlightRecorder:
         groups, _ = self._read_groups()
         return [
             Arrivals(
-                group=state,
+                group=replace(state, numbers_by_caller={}),
                 entered_at=tuple((each.number, each.entered_at) for each in operations),
                 operations=tuple(
                     (each.name, sum(map(math.prod, each.input_sizes))) for each in operations
@@ -240,13 +243,26 @@ class FlightRecorder:
                 input_sizes=operation.input_sizes[:_MAX_INPUTS],
                 input_types=operation.input_types[:_MAX_INPUTS],
                 seconds=max(now - operation.entered_at, 0.0),
-                frame=self._find_user_frame(operation.locations),
+                frames=self._describe_place(operation.locations),
             )
             for operation in open_operations[:_MAX_OPEN_COLLECTIVES]
         )
         return replace(
-            backend.state, last_entered=operations[-1].number, open_collectives=open_collectives
+            backend.state,
+            last_entered=operations[-1].number,
+            open_collectives=open_collectives,
+            numbers_by_caller=self._group_by_caller(operations) if open_operations else {},
         )
+
+    def _group_by_caller(self, operations: list[_RecordedOperation]) -> dict[str, list[int]]:
+        """Return the numbers of the operations by the place that has started them, in words."""
+        stacks = {operation.locations for operation in operations}
+        callers = {stack: format_calls(self._describe_place(stack)) for stack in stacks}
+        numbers_by_caller: dict[str, list[int]] = {}
+        for operation in operations:
+            if caller := callers[operation.locations]:
+                numbers_by_caller.setdefault(caller, []).append(operation.number)
+        return numbers_by_caller
 
 
 def _report_change(error: Exception) -> str:
@@ -415,8 +431,10 @@ def _can_read_stacks() -> bool:
 
 def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recording:
     operations_by_group: dict[str, dict[int, list[_RecordedOperation]]] = {}
-    for entry in _select_collectives(entries):
-        operation = _parse_entry(entry, backend_name)
+    collectives = _select_collectives(entries)
+    for index, entry in enumerate(collectives):
+        is_recent = len(collectives) - index <= _ENTRIES_WITH_STACKS
+        operation = _parse_entry(entry, backend_name, is_recent)
         group_name, _ = entry["process_group"]
         operations = operations_by_group.setdefault(group_name, {}).setdefault(entry["pg_id"], [])
         # NCCL records the parts of a coalesced collective, which are never completed, and then
@@ -443,11 +461,11 @@ def _select_collectives(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return collectives
 
 
-def _parse_entry(entry: dict[str, Any], backend_name: str) -> _RecordedOperation:
+def _parse_entry(entry: dict[str, Any], backend_name: str, is_recent: bool) -> _RecordedOperation:
     number = int(entry["collective_seq_id"])
     # For gloo the state stays "scheduled". NCCL retires an entry a moment after its completion.
     is_open = not entry["retired"] and entry["state"] != "completed"
-    stack = entry.get("frames", []) if is_open else []
+    stack = entry.get("frames", []) if is_open or is_recent else []
     if torch_versions.is_recorded_by_hook(backend_name):
         backend_count = 1  # The hook's numbers include the collectives of the other backend.
     elif backend_name == "gloo":
@@ -462,7 +480,7 @@ def _parse_entry(entry: dict[str, Any], backend_name: str) -> _RecordedOperation
         input_types=tuple(map(str, entry["input_dtypes"])),
         entered_at=entry["time_created_ns"] / 1e9,
         is_open=is_open,
-        locations=[(frame["filename"], int(frame["line"]), frame["name"]) for frame in stack],
+        locations=tuple((frame["filename"], int(frame["line"]), frame["name"]) for frame in stack),
     )
 
 

@@ -5,7 +5,6 @@ Threads of this package that only wait for work are left out, and so are its own
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 from collections.abc import Collection, Sequence
@@ -19,6 +18,7 @@ from runtime.base.private_names import PYTHON, Feature
 from runtime.base.thread_frames import get_current_frames
 from runtime.base.user_program import user_code
 from runtime.base.user_program.program import PACKAGE_FOLDER
+from runtime.diagnosis import stack_clues
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack, trim_stack
 from runtime.worker.watcher import frames, hidden_threads
 from runtime.worker.watcher.frames import Location
@@ -60,13 +60,14 @@ class StackReader:
             for thread, locations in frames.locate_threads().items()
             if thread == main_thread or thread in working_threads or self._is_shown(locations)
         }
-        tasks_by_locations = self._group_equal_tasks()
+        tasks = _list_tasks()
+        tasks_by_locations = self._group_equal_tasks([task for task in tasks if not task.done()])
         self._load_user_files([*locations_by_thread.values(), *tasks_by_locations])
 
         threads = threading.enumerate()
         names = {thread.ident: thread.name for thread in threads}
         joined_at_exit = {thread.ident for thread in threads if not thread.daemon}
-        errors = thread_errors.find_thread_errors(waits.progress.calls_served)
+        errors = thread_errors.find_thread_errors(waits.progress.calls_served, tasks)
         stacks = [
             ThreadStack(
                 name=names.get(thread, "a native thread"),
@@ -81,20 +82,17 @@ class StackReader:
         stacks.sort(key=lambda stack: (not stack.is_main, stack.name))
         return (*stacks, *self._describe_tasks(tasks_by_locations))
 
-    def find_user_frame(self, locations: Sequence[Location]) -> StackFrame | None:
-        """Return the first of `locations` that is in the user's code, if there is one."""
-        for location in locations:
-            if self._is_user_file(location[0]):
-                self._load_user_files([[location]])
-                return self._describe_frame(location)
-        return None
+    def describe_place(self, locations: Sequence[Location]) -> tuple[StackFrame, ...]:
+        """Return the frames of a stack that a screen needs."""
+        self._load_user_files([locations])
+        return stack_clues.select_place(self._describe_frames(locations))
 
     def _describe_error(self, error: thread_errors.ThreadError | None) -> str:
         """Return "" for an error that has not reached the user's code, as a library's own retry."""
-        frame = self.find_user_frame(error.locations) if error else None
-        if error is None or frame is None:
+        if error is None:
             return ""
-        return f"{error.text}, raised at {os.path.basename(frame.file)}:{frame.line}"
+        frame = stack_clues.find_user_frame(self.describe_place(error.locations))
+        return f"{error.text}, raised at {stack_clues.format_place(frame)}" if frame else ""
 
     def _is_user_file(self, file: str) -> bool:
         if file not in self._is_user_by_file:
@@ -118,10 +116,10 @@ class StackReader:
         file, _, function = locations[0]
         return not (file.endswith(_WAITING_FILES) or function in _WAITING_FUNCTIONS)
 
-    def _group_equal_tasks(self) -> dict[tuple[Location, ...], list[Any]]:
+    def _group_equal_tasks(self, pending_tasks: list[Any]) -> dict[tuple[Location, ...], list[Any]]:
         """Return the program's suspended tasks by their stacks, with rare stacks first."""
         tasks_by_locations: dict[tuple[Location, ...], list[Any]] = {}
-        for task in _list_pending_tasks()[:_MAX_TASKS_READ]:
+        for task in pending_tasks[:_MAX_TASKS_READ]:
             locations = tuple(map(frames.locate_frame, _list_awaiting_frames(task)))
             tasks_by_locations.setdefault(locations, []).append(task)
         groups = [
@@ -169,8 +167,11 @@ class StackReader:
         return StackFrame(file, line, function, code, is_user=True)
 
 
-def _list_pending_tasks() -> list[Any]:
-    """Return the unfinished tasks of all event loops, without the help of those loops."""
+def _list_tasks() -> list[Any]:
+    """Return the tasks of all event loops, without the help of those loops.
+
+    Before Python 3.14, the finished tasks to which the program still refers are among them.
+    """
     asyncio = get_imported("asyncio")
     if asyncio is None:
         return []
@@ -185,7 +186,7 @@ def _list_pending_tasks() -> list[Any]:
     for _ in range(_COPY_ATTEMPTS):
         with suppress(RuntimeError):  # Another thread has added a task meanwhile.
             tasks = list(all_tasks)
-            return [task for task in tasks if not task.done() and not task.get_loop().is_closed()]
+            return [task for task in tasks if not task.get_loop().is_closed()]
     return []
 
 

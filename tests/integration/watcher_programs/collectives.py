@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 
 import runtime
+from runtime.diagnosis.stack_clues import format_frame
 from tests.support import watchers
 
 LATE = 2
@@ -116,7 +117,10 @@ def check_async_collective_has_its_line():
     dist.barrier()
     with come_late("all_reduce") as seen:
         if seen:
-            assert seen.open_collectives[0].frame.code.startswith("work = dist.all_reduce(")
+            (frame,) = seen.open_collectives[0].frames
+            assert frame.code.startswith("work = dist.all_reduce(")
+            number = seen.open_collectives[0].number
+            assert seen.numbers_by_caller[format_frame(frame)] == [number]
         work = dist.all_reduce(torch.ones(1), async_op=True)
         work.wait()
 

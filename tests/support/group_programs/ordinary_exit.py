@@ -37,7 +37,7 @@ dist.all_gather_object(members, (describe_participant(CPU), os.getpid()))
 other, other_pid = members[1 - rank]
 tensor = torch.full((256 << 20,), rank, dtype=torch.uint8)
 dist.barrier()
-recorder = FlightRecorder("t", "", lambda _: None)
+recorder = FlightRecorder("t", "", lambda _: ())
 before = recorder.count_collectives()[0]
 
 spec = SideGroupSpec("exit", tuple(member for member, _ in members))

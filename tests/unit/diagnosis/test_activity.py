@@ -54,7 +54,24 @@ def test_a_set_up_is_told_from_training_by_its_few_signs_of_progress() -> None:
     for step in range(10):
         training = sampler.run(2, step, collectives_done=4 + step)
     assert (training.progress_count, training.step) == (11, 9)
-    assert (training.usual_gap_s, training.longest_gap_s) == (2, 300)
+    assert (training.usual_gap_s, training.longest_gap_s) == (2, 2)
+
+
+@pytest.mark.parametrize("counter", ["step", "collectives_done", "calls_served"])
+def test_a_long_gap_is_remembered_unless_it_belongs_to_the_start(counter: str) -> None:
+    sampler = Sampler()
+
+    def progress(count: int, seconds: int) -> WorkerActivity:
+        return sampler.run(seconds, **{counter: count}, is_waiting=True)
+
+    progress(0 if counter == "step" else 1, 600)
+    for count in range(2, 20):
+        activity = progress(count, 1)
+    assert activity.longest_gap_s == 1
+    progress(20, 100)
+    for count in range(21, 200):
+        activity = progress(count, 1)
+    assert activity.longest_gap_s == 100
 
 
 @pytest.mark.parametrize("step_time_s", [0.01, 0.3, 1.4, 25.0])
@@ -88,7 +105,7 @@ def test_the_time_in_which_nobody_calls_a_server_is_no_gap() -> None:
     sampler = Sampler()
     sampler.run(600, calls_served=1)
     assert sampler.run(4, calls_served=1, serving_s=2.0).serving_s == 2
-    assert sampler.run(1, calls_served=2).longest_gap_s == 5
+    assert sampler.run(1, calls_served=2).usual_gap_s == 5
 
 
 def test_a_suspension_counts_for_no_age_and_no_gap() -> None:

@@ -14,7 +14,7 @@ from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import ChildLook, JobLook
 from runtime.diagnosis.screens import format_verdict, format_why
 from runtime.diagnosis.verdicts import Verdict
-from runtime.diagnosis.worker_state import ThreadStack
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 from tests.support.simulated_looks import (
     BLOCKED,
     IN_ALL_REDUCE,
@@ -188,6 +188,48 @@ def test_ranks_in_different_groups_are_a_deadlock_with_the_odd_one_first() -> No
     assert [culprit.worker[-1] for culprit in verdict.culprits] == ["2", "0", "1", "3"]
 
 
+IN_TRAINER = in_library("transformers/trainer.py", "train")
+
+
+def test_each_side_of_a_mismatch_shows_what_the_framework_does() -> None:
+    first, second = make_trainers(2)
+    gather = in_library("accelerate/operations.py", "_gather_one")
+    gather += in_library("accelerate/operations.py", "gather")
+    gather += in_library("accelerate/decorators.py", "wrapper")
+    evaluate = in_library("transformers/trainer.py", "evaluation_loop")
+    first.enter("all_gather").run("main", 21, IN_ALL_REDUCE + gather + evaluate + IN_TRAINER)
+    second.enter().run("main", 21, IN_BACKWARD + IN_TRAINER)
+    screen = format_verdict(judge_trainers([first, second]), "sft")
+    assert "inside trainer.py:100 in evaluation_loop → operations.py:100 in _gather_one\n" in screen
+    assert "inside trainer.py:100 in train\n" in screen
+
+
+def test_culprits_at_one_line_are_told_apart_by_the_framework() -> None:
+    trainers = make_trainers(3)
+    trainers[0].enter()
+    trainers[1].run("main", 21, in_library("filelock/_api.py", "acquire") + IN_TRAINER)
+    trainers[2].run("main", 21, IN_TRAINER)
+    screen = format_verdict(judge_trainers(trainers), "sft")
+    assert "inside trainer.py:100 in train → _api.py:100 in acquire\n" in screen
+    assert "inside trainer.py:100 in train\n" in screen
+
+
+def test_the_ranks_have_parted_where_one_took_the_place_of_a_common_collective() -> None:
+    trainers = make_trainers(3)
+    trainers[0].enter("barrier")
+    # At first the ranks meet in two branches of an `if`, which is no mistake.
+    odd = {"send_config": [1], "backward": [2, 3, 5, 6, 7, 8, 9], "save": [4]}
+    usual = {"get_config": [1], "backward": [2, 3, 4, 5, 6, 7, 8, 9]}
+    for trainer, numbers_by_caller in zip(trainers, [odd, usual, usual], strict=True):
+        if trainer.rank:
+            trainer.enter()
+        trainer.groups["0"] = replace(trainer.groups["0"], numbers_by_caller=numbers_by_caller)
+    assert format_why(judge_trainers(trainers), "sft").splitlines()[-2:] == [
+        "parted         trainer-0 entered #4 of the default group from save",
+        "parted         trainer-[1-2] entered #4 of the default group from backward",
+    ]
+
+
 # Calls, queues and locks
 
 
@@ -302,12 +344,79 @@ def test_an_idle_server_that_once_used_a_queue_does_not_hide_a_deadlock() -> Non
     assert outline(verdict) == ("deadlock", {"trainer-0": 30, "rollout-0": 30})
 
 
-def test_the_owner_stands_in_for_producers_that_never_came() -> None:
-    trainers = make_role("trainer", 2)
+@pytest.mark.parametrize("size", [1, 2])
+def test_nobody_is_blamed_for_producers_that_never_came(size: int) -> None:
+    trainers = make_role("trainer", size)
     connect_by_queue(trainers, [])
     verdict = judge_trainers(trainers)
-    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 30}), True)
-    assert "other end of queue 'samples'" in verdict.notes[0]
+    assert outline(verdict) == ("hang", {})
+    assert verdict.notes == ["it is not known who should end the wait for a queue get"]
+
+
+def test_a_producer_that_a_new_owner_has_not_seen_is_waited_for() -> None:
+    owner, other_rank = make_role("trainer", 2)
+    rollout = make_role("rollout", 1)[0].run("call_tool", 20)
+    owner.queues.append(QueueLevel("samples", owner.name, 0, 64, consumers=(owner.name,)))
+    owner.wait("queue get", [owner.name], queue="samples")
+    other_rank.run("log", 9)
+    for worker in (other_rank, rollout):
+        worker.state["opened_queues"] = ("samples",)
+    assert outline(judge_trainers([owner, other_rank, rollout])) == ("hang", {"rollout-0": 20})
+    rollout.wait("weights", [owner.name])
+    assert judge_trainers([owner, other_rank, rollout]).verdict == "deadlock"
+
+
+def make_uncalled_rank(last_caller: str) -> list[SimulatedWorker]:
+    """Return two actors of which the first is in a collective, and the second has no call."""
+    first, second = make_trainers(2)
+    first.enter()
+    last_call = ServedCall("train", last_caller, 70.0) if last_caller else None
+    first.state = {"only_serves": True}
+    second.state = {"only_serves": True, "last_call": last_call}
+    return [first, second]
+
+
+@pytest.mark.parametrize("last_caller", ["driver-0", ""])
+def test_the_wait_for_an_uncalled_worker_leads_to_whoever_should_call_it(last_caller: str) -> None:
+    trainers = make_uncalled_rank(last_caller)
+    driver = make_role("driver", 1)[0].run("prepare", 15)
+    assert outline(judge_trainers([*trainers, driver])) == ("hang", {"driver-0": 15})
+    driver.activity["cpu_percent"] = 100.0
+    assert outline(judge_trainers([*trainers, driver])) == ("busy", {"driver-0": 15})
+
+
+@pytest.mark.parametrize("last_caller", ["driver-0", "monitor-0"])
+def test_a_circle_through_an_uncalled_worker_is_shown_and_blames_nobody(last_caller: str) -> None:
+    trainers = make_uncalled_rank(last_caller)
+    driver = make_role("driver", 1)[0].wait("call", ["trainer-0"])
+    monitor = make_role("monitor", 1)[0].run("watch", 7)
+    verdict = judge_trainers([*trainers, driver, monitor])
+    assert outline(verdict) == ("hang", {})
+    assert [(wait.worker, wait.on) for wait in verdict.waits] == [
+        ("trainer-0", ["trainer-1"]),
+        ("trainer-1", ["driver-0"]),
+        ("driver-0", ["trainer-0"]),
+    ]
+    assert "trainer-1 waits for a call after train(), from driver-0" in format_verdict(verdict, "")
+    assert "circle" in verdict.notes[0]
+
+
+def test_a_worker_whose_last_call_has_failed_is_the_cause_and_not_its_caller() -> None:
+    trainers = make_uncalled_rank("driver-0")
+    trainers[1].other_stacks.append(ThreadStack("other", (), error="has failed in its last call"))
+    driver = make_role("driver", 1)[0].wait("call", ["trainer-0"])
+    assert outline(judge_trainers([*trainers, driver])) == ("hang", {"trainer-1": None})
+
+
+def test_a_circle_is_no_deadlock_if_the_awaited_thread_is_guessed() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    trainers[1].run("main", 41, BLOCKED + in_library("queue.py", "get"))
+    trainers[1].wait("lock", ["trainer-0"], thread=2)
+    trainers[1].other_stacks.append(ThreadStack("a", IN_RUNTIME + in_user_code("load", 9), 2))
+    assert judge_trainers(trainers).verdict == "deadlock"
+    resting = StackFrame("/data/train.py", 5, "produce", "time.sleep(80)", is_user=True)
+    trainers[1].other_stacks.append(ThreadStack("b", (resting,), 3))
+    assert outline(judge_trainers(trainers)) == ("hang", {})
 
 
 def test_a_queue_whose_owner_does_not_answer_leads_to_the_owner() -> None:
@@ -348,6 +457,30 @@ def test_a_stuck_child_gives_its_own_line() -> None:
     (culprit,) = judge_trainers(trainers).culprits
     assert [frame.line for frame in culprit.frames] == [9, 41, 1]
     assert "child pt_data_worker (pid 1, asleep)" in culprit.detail
+
+
+def test_a_child_leads_to_its_stuck_thread_or_else_to_its_server() -> None:
+    in_queue = in_library("selectors.py", "select") + in_library("multiprocessing/queues.py", "get")
+    trainer = make_role("trainer", 1)[0].run("main", 41, in_queue)
+    trainer.connections = (("10.0.0.1", 80),)
+    engine = make_role("engine", 1)[0].run("compile", 70)
+    engine.activity = {"idle_s": None, "server_address": ("10.0.0.1", 80), "unanswered_s": 50.0}
+    loop = ThreadStack("MainThread", IN_EVENT_LOOP + in_library("trl/rollout.py", "run"), 1, True)
+    trainer.children = [ChildLook(5, "python", "asleep", stacks=(loop,))]
+    assert outline(judge_trainers([trainer, engine])) == ("hang", {"engine-0": 70})
+    engine.activity["unanswered_s"] = 0.0
+    assert outline(judge_trainers([trainer, engine])) == ("busy", {"engine-0": 70})
+    reward = ThreadStack("asyncio_0", in_user_code("reward", 9), 2)
+    trainer.children = [ChildLook(5, "python", "asleep", stacks=(loop, reward))]
+    assert outline(judge_trainers([trainer, engine])) == ("hang", {"trainer-0": 9})
+
+
+def test_the_line_of_a_child_is_shown_although_its_parent_only_polls() -> None:
+    trainer = make_role("trainer", 1)[0].run("main", 41)
+    stack = ThreadStack("MainThread", in_user_code("reward", 9), is_main=True)
+    trainer.children.append(ChildLook(5, "python", "asleep", stacks=(stack,)))
+    (culprit,) = judge_trainers([trainer]).culprits
+    assert [frame.line for frame in culprit.other_frames] == [9]
 
 
 @pytest.mark.parametrize(
@@ -485,6 +618,22 @@ def test_transfers_are_a_mismatch_only_if_no_two_can_meet(functions: list[str], 
     for trainer, function in zip(trainers, functions, strict=True):
         trainer.run("main", 35, in_library("torch/distributed/distributed_c10d.py", function))
     assert judge_trainers(trainers).verdict == kind
+
+
+def test_a_line_that_only_reads_like_a_transfer_proves_no_deadlock() -> None:
+    trainers = make_waiting_trainers(2, late=0)
+    code = "pair.broadcast(weights, 0).wait()"
+    trainers[0].frames = (StackFrame("/data/train.py", 35, "main", code, is_user=True),)
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 35})
+
+
+def test_a_send_may_be_for_a_process_of_another_world() -> None:
+    trainers = make_waiting_trainers(2, late=0)
+    trainers[0].run("main", 35, in_library("torch/distributed/distributed_c10d.py", "send"))
+    assert judge_trainers(trainers).verdict == "mismatch"
+    trainers[0].join((0, 1), "pair")
+    trainers[0].groups["pair"] = replace(trainers[0].groups["pair"], world="other")
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 35})
 
 
 def test_a_client_without_a_connection_is_guessed_to_wait_for_a_silent_server() -> None:

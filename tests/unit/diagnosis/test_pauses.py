@@ -35,3 +35,16 @@ def test_a_pause_is_named_and_blames_nobody(activity: dict[str, Any], summary: s
     roles = {"trainer": RoleState(), "idle-server": RoleState(only_serves=True, is_driver=False)}
     verdict = mention_pause(judge([look], []), [each.activity for each in look.workers], roles)
     assert (verdict.verdict, verdict.culprits, verdict.summary) == ("none", [], summary)
+
+
+def test_a_job_that_only_polls_is_not_said_to_move() -> None:
+    (driver,) = make_role("driver", 1)
+    (buffer,) = make_role("buffer", 1)
+    driver.activity = {"idle_s": None, "work_idle_s": 180.0}
+    buffer.activity = {"idle_s": 0.5, "work_idle_s": 180.0, "calls_served": 99}
+    (look,) = take_looks([driver, buffer], count=1)
+    roles = {"driver": RoleState(), "buffer": RoleState(only_serves=True, is_driver=False)}
+    verdict = mention_pause(judge([look], []), [each.activity for each in look.workers], roles)
+    assert verdict.summary == (
+        "no hang so far; for 3 min 0 s, the only progress has been calls to buffer"
+    )

@@ -264,3 +264,21 @@ def test_calls_that_a_trainer_serves_do_not_hide_that_its_steps_have_stopped() -
     trainer = make_worker("trainer-0", 1, step=20, work_idle_s=100, step_time_s=2, calls_served=9)
     assert WatchedJob().check(trainer) == {"trainer": LASTING}
     assert WatchedJob().check(replace(trainer, step_time_s=20)) == {}
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "kind", "is_hung"),
+    [(1, "queue get", True), (0, "queue get", False), (1, "call", False)],
+)
+def test_a_restarted_worker_that_is_back_at_its_queue_has_finished_its_start(
+    incarnation: int, kind: str, is_hung: bool
+) -> None:
+    job = WatchedJob(timeout_s=60)
+    waits = [make_wait("trainer-0", "rollout-0", kind=kind, seconds=100)]
+    trainer = make_worker("trainer-0", None, incarnation=incarnation, age_s=100, is_waiting=True)
+    job.check(trainer, make_worker("rollout-0", 50), waits=waits)
+    assert "trainer" not in job.check(trainer, make_worker("rollout-0", 50))
+    job.now += 11
+    trainer = replace(trainer, age_s=111)
+    announcements = job.check(trainer, make_worker("rollout-0", 61), waits=waits)
+    assert (announcements["trainer"] == "box") == is_hung

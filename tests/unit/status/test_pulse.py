@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from runtime.base import waits
+from runtime.base import thread_errors, waits
 from runtime.base.wait_records import QueueLevel
 from runtime.job import Entry
 from runtime.status.pulse import (
@@ -26,6 +26,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     long_text = "\udc80" + "\U0001f600" * 999
     levels = [QueueLevel("\U0001f600" * 200, "a-0", 0, 1, (), (), 9, dropped) for dropped in (0, 2)]
     monkeypatch.setattr(waits, "list_queue_levels", lambda: levels)
+    monkeypatch.setattr(thread_errors, "describe_thread_death", lambda: long_text)
     file.write_counters(PulseCounters(1, 2, 3, True, long_text, 4.0, 2**62, long_text), sums)
 
     pulse = read_pulse(spec)
@@ -36,6 +37,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     assert pulse.serving_method == pulse.waiting_for
     assert pulse.phase == name + "?"
     assert pulse.seconds_by_use == sums
+    assert pulse.thread_death == "?" + "\U0001f600" * 299
     assert pulse.queue_drops.startswith("2 of 9 items dropped from '")
 
 

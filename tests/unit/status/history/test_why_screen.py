@@ -92,6 +92,19 @@ def test_after_a_remote_error_the_line_that_raised_comes_first(message: str) -> 
     assert failed.worker == "t-0"
 
 
+def test_after_an_abort_the_line_comes_from_the_stack_that_python_has_printed() -> None:
+    dump = [
+        "Fatal Python error: Aborted",
+        "Thread 0x00007f (most recent call first):",
+        '  File "/venv/lib/python3.11/site-packages/torch/c10d.py", line 30 in all_reduce',
+        '  File "/run/train.py", line 12 in step',
+        '  File "/run/train.py", line 20 in <module>',
+    ]
+    aborted = Death("t-0", "t", 0, "h1", 7, signal=6, cause="SIGABRT", last_lines=dump)
+    (culprit,) = explain(Outcome(134, "failed", failures=(aborted,))).culprits
+    assert (culprit.line, culprit.function, len(culprit.frames)) == (12, "step", 2)
+
+
 def test_a_lost_job_is_explained_by_its_events() -> None:
     lost = MissingJob("lost", "its control plane is gone")
     assert explain_end(lost, [HANG]).culprits == [LATE]
@@ -128,8 +141,8 @@ def test_the_first_nan_of_each_metric_is_folded_over_ranks_and_equal_metrics() -
     ]
 
 
-def test_a_long_past_fits_a_screen_and_keeps_the_first_nan() -> None:
-    events = [make_nan(3, "loss", 7)]
+def test_a_long_past_fits_a_screen_and_keeps_the_first_nan_and_dead_thread() -> None:
+    events = [make_nan(3, "loss", 7), JobEvent("thread died", "t-2 has lost its thread")]
     for attempt in range(1, 50):
         events += [
             JobEvent("death", f"t-{rank} has failed", attempt, f"t-{rank}") for rank in range(64)
@@ -141,6 +154,7 @@ def test_a_long_past_fits_a_screen_and_keeps_the_first_nan() -> None:
     text = "\n".join(lines)
     for words in ("NaN at step 7 in t-3", "also failed: t-[1-63]", "attempt 49", "… 61 more"):
         assert words in text
+    assert "t-2 has lost its thread" in text
 
 
 def test_the_users_text_stays_text() -> None:

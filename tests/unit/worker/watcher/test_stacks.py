@@ -148,13 +148,27 @@ def test_a_stack_names_the_exception_that_its_thread_is_handling() -> None:
 def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> None:
     printed: list[object] = []
     monkeypatch.setattr(threading, "excepthook", printed.append)
-    monkeypatch.setattr(thread_errors, "_thread_deaths", [])
+    monkeypatch.setattr(thread_errors, "_thread_deaths", {})
     thread_errors.record_thread_deaths()
     thread = threading.Thread(target=lambda: {}["label"], name="prefetch")
     thread.start()
     thread.join()
     assert read_stacks()[0].error.startswith("has lost its thread prefetch to KeyError: label, ")
     assert len(printed) == 1
+    assert thread_errors.describe_thread_death() == read_stacks()[0].error
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio forgets finished tasks")
+@pytest.mark.may_block
+async def test_the_main_stack_names_the_exception_of_a_task_until_it_is_read() -> None:
+    async def refill() -> None:
+        raise KeyError("prompt")
+
+    task = asyncio.create_task(refill(), name="refill")
+    await asyncio.sleep(0)
+    assert read_stacks()[0].error.startswith("has lost its task refill to KeyError: prompt, ")
+    task.exception()
+    assert read_stacks()[0].error == ""
 
 
 def test_the_main_stack_names_the_error_of_a_call_until_the_next_is_served(monkeypatch) -> None:

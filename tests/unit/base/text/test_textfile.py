@@ -55,7 +55,7 @@ def test_variables_in_an_env_file_are_replaced(line, value):
 @pytest.mark.parametrize(
     ("parse", "data", "words"),
     [
-        (parse_hostfile, b"a\nb slots=2\nA", "one line, as: A slots="),
+        (parse_hostfile, b"a\nb slots=2\nA", "A is named twice; first on line 1"),
         (parse_hostfile, b"a:8,b:8", "one host a line"),
         (parse_hostfile, b"a,8\nTotal,8", "totals"),
         (parse_hostfile, b"a,#N/A", "N/A"),

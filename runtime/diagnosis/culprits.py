@@ -28,7 +28,7 @@ _MAX_FRAMES_OF_AWAITED = 3
 _MAX_OTHER_FRAMES = 3
 _RECENT_OUTPUT_S = 30.0
 _OWN_WARNING_AFTER_S = 10.0
-"""This package prints a warning in a worker when a wait or a call there has lasted so long."""
+"""This package prints a warning in a worker when a wait there has lasted so long."""
 _OWN_WARNING_TOLERANCE_S = 1.5
 """Output that comes this close to the time of such a warning is taken to be the warning."""
 
@@ -196,9 +196,7 @@ def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:
     # What a worker has printed just before it got stuck is no sign of work.
     if output_age_s is None or output_age_s >= min(_RECENT_OUTPUT_S, stalled_s / 2):
         return False
-    ages = [wait.seconds for wait in worker.state.waits]
-    ages += [call.seconds for call in worker.state.served_calls]
-    warning_ages = [age - _OWN_WARNING_AFTER_S for age in ages]
+    warning_ages = [wait.seconds - _OWN_WARNING_AFTER_S for wait in worker.state.waits]
     return all(abs(age - output_age_s) > _OWN_WARNING_TOLERANCE_S for age in warning_ages)
 
 

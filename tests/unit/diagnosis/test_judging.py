@@ -537,9 +537,9 @@ def test_calls_that_another_thread_serves_are_no_work_of_a_stuck_script() -> Non
     assert outline(judge(looks, ["trainer"])) == ("hang", {"trainer-0": 88})
 
 
-def test_the_warning_about_a_long_call_is_no_output_of_the_worker() -> None:
+def test_the_warning_about_a_long_wait_is_no_output_of_the_worker() -> None:
     trainers = make_waiting_trainers(2, late=0)
-    trainers[0].served_calls.append(ServedCall("f", "trainer-1", WARN_AFTER_S + 4, has_begun=False))
+    trainers[0].wait("checkpoint", [], seconds=WARN_AFTER_S + 4, thread=2)
     trainers[0].activity["output_age_s"] = 4.0
     assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 88})
 

@@ -241,8 +241,8 @@ class MainThreadState:
 
 served_call_sources = Sources[ServedCall]()
 queue_level_sources = Sources[QueueLevel]()
-opened_queues: set[str] = set()
-"""The names of the user's queues that this process has opened, and does not own."""
+filled_queues: set[str] = set()
+"""The names of the queues into which this process has put items."""
 progress = ProgressCounts()
 main_thread = MainThreadState()
 

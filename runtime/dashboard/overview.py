@@ -118,7 +118,9 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
         # The verdict finds no fault with a job that somebody has stopped.
         title, tone = "Stopped", "plain"
 
-    notes = list(verdict.notes)
+    first_culprits = verdict.culprits[:1]
+    notes = [f"{each.worker} is inside {each.inside}" for each in first_culprits if each.inside]
+    notes += verdict.notes
     for worker in verdict.also_standing[:_MAX_STANDING_NOTES]:
         notes.append(f"{worker.worker} stands still, too ({describe_state(worker)})")
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)

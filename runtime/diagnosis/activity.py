@@ -155,6 +155,7 @@ class ActivityTracker:
         self._step_at: float | None = None
         self._step_changes: deque[_StepChange] = deque(maxlen=_REMEMBERED_GAPS)
         self._had_phase_in_step = False
+        self._has_done_a_step = False
 
         self._pulse = _NO_PULSE
         """The last pulse that could be read."""
@@ -165,6 +166,8 @@ class ActivityTracker:
         self._progress_count = 0
         self._gaps: deque[float] = deque(maxlen=_REMEMBERED_GAPS)
         self._longest_gap_s = 0.0
+        self._loading_s = 0.0
+        """The longest gap of the start, which is kept out of `_gaps`."""
 
     def add(self, sample: Sample) -> None:
         """Take in the next sample. A step or a pulse that could not be read counts as unchanged."""
@@ -175,9 +178,6 @@ class ActivityTracker:
         self._had_phase_in_step |= touches_phase
 
         has_new_step = sample.step is not None and sample.step != self._step
-        # The start ends with the first step. Some scripts report step 0 before they begin.
-        may_be_setting_up = has_new_step or self._progress_count < SET_UP_PROGRESS_COUNT
-        is_starting = not self._step and may_be_setting_up
         if has_new_step:
             self._record_step(sample)
         has_worked = has_new_step or _count_own_work(pulse) != _count_own_work(old_pulse)
@@ -188,8 +188,11 @@ class ActivityTracker:
             self._progress_count += 1
         elif _has_phase_ended(old_pulse, pulse):
             self._progress_at = sample.at
-        if is_starting:
-            self._longest_gap_s = 0.0  # A model is loaded and compiled only once.
+        # The pauses of the start do not come again. Some scripts report step 0 before they begin.
+        is_end_of_start = self._step or self._progress_count == SET_UP_PROGRESS_COUNT
+        if is_end_of_start and not self._has_done_a_step:
+            self._longest_gap_s = 0.0
+            self._has_done_a_step = bool(self._step)
 
         # A thread that prefetches or logs may move items while the steps have stopped.
         has_collective = pulse.collectives_done != old_pulse.collectives_done
@@ -253,6 +256,9 @@ class ActivityTracker:
             # The time in which nobody has called a server says nothing about its speed.
             start = max(start, self._unasked_at)
         gap_s = self._clock.measure(start, now)
+        if not self._has_done_a_step and self._progress_count < SET_UP_PROGRESS_COUNT:
+            # A model is loaded once. So a long gap of the start counts only if it comes twice.
+            gap_s, self._loading_s = sorted([gap_s, self._loading_s])
         self._gaps.append(gap_s)
         self._longest_gap_s = max(self._longest_gap_s, gap_s)
 

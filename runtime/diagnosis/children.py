@@ -16,17 +16,17 @@ def find_awaited_child(strand: Strand) -> ChildLook | None:
     stopped = [child for child in children if child.process_state == "stopped"]
     at_work = [child for child in children if list_child_frames(child)]
 
-    def get_position(child: ChildLook) -> tuple[bool, bool, float]:
-        return *_get_position(list_child_frames(child)), child.cpu_percent
+    def rank_child(child: ChildLook) -> tuple[bool, bool, float]:
+        return *_rank_by_suspicion(list_child_frames(child)), child.cpu_percent
 
-    return min(stopped or at_work, key=get_position, default=None)
+    return min(stopped or at_work, key=rank_child, default=None)
 
 
 def list_child_frames(child: ChildLook) -> Frames:
     """Return the frames of the thread that has a child's work in hand, or none if it is idle."""
     stacks = sorted(child.stacks, key=lambda stack: not stack.is_main)
     threads = [stack_clues.drop_inherited_frames(stack.frames) for stack in stacks]
-    return min(filter(_has_work, threads), key=_get_position, default=())
+    return min(filter(_has_work, threads), key=_rank_by_suspicion, default=())
 
 
 def _has_work(frames: Frames) -> bool:
@@ -37,6 +37,6 @@ def _has_work(frames: Frames) -> bool:
     return is_in_framework and not stack_clues.is_blocked(frames)
 
 
-def _get_position(frames: Frames) -> tuple[bool, bool]:
+def _rank_by_suspicion(frames: Frames) -> tuple[bool, bool]:
     """Put the user's code first, and then what does not wait for another thread or process."""
     return stack_clues.find_user_frame(frames) is None, stack_clues.is_blocked(frames)

@@ -7,9 +7,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import prod
 
+from runtime.base.text.phrases import fold_names
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.observations import ObservedWorker
-from runtime.diagnosis.verdicts import Parting
+from runtime.diagnosis.verdicts import MAX_NAME_RANGES
 from runtime.diagnosis.worker_state import DEFAULT_GROUP, Collective, ProcessGroupState
 from runtime.job import format_actor_name
 
@@ -78,27 +79,30 @@ class Attendance:
             sides[collective.operation, describe_input(collective)].append(worker)
         return sorted(sides.values(), key=len)
 
-    def find_partings(self) -> list[Parting]:
-        """Return the sides of the first collective at which the members were out of step.
+    def describe_parting(self) -> list[str]:
+        """Describe two sides of the earlier collective at which the members got out of step.
 
-        Ranks may enter a collective from different places on purpose, as in two branches of an
-        `if`. But then no rank ever uses the other side's place.
+        Ranks may enter a collective by different call paths on purpose, as in two branches of an
+        `if`. But then no rank ever uses both paths.
         """
         sides_by_number: dict[int, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
         for name, state in self.states.items():
-            for caller, numbers in state.numbers_by_caller.items():
+            for call_path, numbers in state.numbers_by_call_path.items():
                 for number in numbers:
-                    sides_by_number[number][caller].append(name)
+                    sides_by_number[number][call_path].append(name)
 
         open_number = min((each.number for each in self.inside.values()), default=0)
         for number, sides in sorted(sides_by_number.items()):
             # One worker stands for each side.
-            states = [self.states[names[0]] for names in sides.values()]
-            is_out_of_step = any(len(sides.keys() & each.numbers_by_caller) > 1 for each in states)
+            used_paths = [self.states[names[0]].numbers_by_call_path for names in sides.values()]
+            is_out_of_step = any(len(sides.keys() & paths) > 1 for paths in used_paths)
             if is_out_of_step and number < open_number:
-                collective = f"#{number} of {states[0].description}"
-                partings = [Parting(names, collective, caller) for caller, names in sides.items()]
-                return sorted(partings, key=lambda parting: len(parting.workers))
+                smallest_sides = sorted(sides.items(), key=lambda side: len(side[1]))[:2]
+                return [
+                    f"the ranks parted at #{number}, which {fold_names(names, MAX_NAME_RANGES)} "
+                    f"entered from {call_path}"
+                    for call_path, names in smallest_sides
+                ]
         return []
 
 

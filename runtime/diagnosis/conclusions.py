@@ -11,12 +11,14 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from runtime.diagnosis.activity import is_phase_overdue
+from runtime.diagnosis.culprits import describe_culprit
 from runtime.diagnosis.judging import GUESS_NOTE, judge
 from runtime.diagnosis.looks import JobLook, WorkerActivity
-from runtime.diagnosis.observations import EXITED, HOST_IS_SILENT
+from runtime.diagnosis.observations import EXITED, HOST_IS_SILENT, observe_workers
 from runtime.diagnosis.pauses import mention_pause
 from runtime.diagnosis.stalls import Stall
-from runtime.diagnosis.verdicts import Verdict
+from runtime.diagnosis.strands import Strand
+from runtime.diagnosis.verdicts import Culprit, Verdict
 
 _HALTED_STATES = ("stopped", EXITED, HOST_IS_SILENT)
 
@@ -33,9 +35,17 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
         verdict = _reduce_to_facts(verdict, max(stalls, key=lambda stall: stall.seconds))
     if verdict.verdict in ("busy", "stall") and _is_expected(verdict, stalls, is_in_phase):
         verdict = judge(looks, ())
-    if verdict.verdict == "none":
-        return mention_pause(verdict, workers, looks[-1].roles)
-    return verdict
+    if verdict.verdict != "none":
+        return verdict
+    if all(worker.step is None for worker in workers):
+        # Calls and collectives also go on in a loop that polls, or that never ends.
+        verdict.running = _describe_workers_in_user_code(looks)
+    return mention_pause(verdict, workers, looks[-1].roles)
+
+
+def _describe_workers_in_user_code(looks: Sequence[JobLook]) -> list[Culprit]:
+    strands = map(Strand, observe_workers(looks).values())
+    return [describe_culprit(strand) for strand in strands if strand.frames and not strand.is_idle]
 
 
 def _are_culprits_in_phases(verdict: Verdict, workers: Sequence[WorkerActivity]) -> bool:

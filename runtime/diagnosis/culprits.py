@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from runtime.base.text.phrases import format_duration
 from runtime.diagnosis import stack_clues
@@ -112,10 +112,23 @@ def describe_errors(strands: Iterable[Strand]) -> list[str]:
     """Return notes on the first two exceptions that these strands are stuck with."""
     names_by_error: dict[str, list[str]] = {}
     for strand in strands:
-        for stack in (strand.own_stack, strand.stack):
+        for stack in (strand.own_stack, strand.stack, strand.worker.main_stack):
             if stack is not None and stack.error:
                 names_by_error.setdefault(stack.error, []).append(strand.worker.name)
     return [f"{names[0]} {error}" for error, names in names_by_error.items()][:2]
+
+
+def describe_branches(strands: Sequence[Strand]) -> list[str]:
+    """Return a note on where in a framework the stacks of the first two strands differ."""
+    first, second, *_ = strands
+    first_branch = stack_clues.describe_branch(first.frames, second.frames)
+    second_branch = stack_clues.describe_branch(second.frames, first.frames)
+    if not first_branch or not second_branch:
+        return []
+    return [
+        f"the stacks part where {first.worker.name} has entered {first_branch}, "
+        f"and {second.worker.name} {second_branch}"
+    ]
 
 
 def trace_frames(strand: Strand) -> list[Frames]:

@@ -10,9 +10,7 @@ from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.stall_notices import describe_who_waits
-from runtime.diagnosis.verdicts import Verdict
-
-_MAX_NAME_RANGES = 4
+from runtime.diagnosis.verdicts import MAX_NAME_RANGES, Verdict
 
 JobStarter = Literal["command line", "program", "another launcher"]
 """What has started a job. Each has its own way to write the options about hangs."""
@@ -66,7 +64,7 @@ def plan_kills(
         targets = (waiting or stalled)[:1]
         remark = ", though it may not be the cause"
 
-    names = fold_names([worker.name for worker in targets], _MAX_NAME_RANGES)
+    names = fold_names([worker.name for worker in targets], MAX_NAME_RANGES)
     verb = "is" if len(targets) == 1 else "are"
     if roles is None:
         return KillPlan(targets, f"{names} {verb} killed (RUNTIME_ON_HANG=restart){remark}")

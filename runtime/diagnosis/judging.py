@@ -23,6 +23,7 @@ from runtime.diagnosis import stack_clues
 from runtime.diagnosis.activity import has_work_of_its_own, measure_own_standstill
 from runtime.diagnosis.collectives import Attendance, describe_input
 from runtime.diagnosis.culprits import (
+    describe_branches,
     describe_culprit,
     describe_errors,
     explain_missing_lines,
@@ -34,10 +35,16 @@ from runtime.diagnosis.guessing import guess_culprits, list_minority
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.observations import ObservedWorker, observe_workers
 from runtime.diagnosis.strands import Strand
-from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict, VerdictKind, WorkerWait
+from runtime.diagnosis.verdicts import (
+    DEADLOCK_KINDS,
+    MAX_NAME_RANGES,
+    Culprit,
+    Verdict,
+    VerdictKind,
+    WorkerWait,
+)
 from runtime.diagnosis.wait_graph import WaitGraph, list_waits
 
-_MAX_NAME_RANGES = 4
 _DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
 GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
 _CIRCLE_NOTE = "these waits form a circle, unless somebody else can end one of them"
@@ -132,11 +139,11 @@ class _StalledJob:
             stuck += doubtful
             if not doubtful:
                 circles.append(end)
-        if proven := [strand for circle in filter(self._is_proven, circles) for strand in circle]:
-            return self._report_deadlock(proven)
+        if proven := list(filter(self._has_only_recorded_links, circles)):
+            return self._report_deadlock([strand for circle in proven for strand in circle])
 
         awaited_in_vain = stuck_waits.awaited | self._called_from_outside
-        stuck = [strand for strand in stuck if strand in awaited_in_vain]
+        stuck = [strand for strand in stuck if strand in awaited_in_vain and not strand.is_uncalled]
         if stuck:
             return self._report_awaited(stuck)
         if circles:
@@ -167,10 +174,11 @@ class _StalledJob:
                 return ranks
         return []
 
-    def _is_proven(self, circle: list[Strand]) -> bool:
+    def _has_only_recorded_links(self, circle: list[Strand]) -> bool:
         """Return whether no link of a circle is guessed."""
         edges = [edge for strand in circle for edge in self._edges_by_strand[strand]]
-        has_guess = any(edge.blockers.is_guess and edge.blockers.strands for edge in edges)
+        links = [edge for edge in edges if edge.blockers.strands]
+        has_guess = any(link.blockers.is_guess or not link.is_certain for link in links)
         return not has_guess and all(strand.is_chain_certain for strand in circle)
 
     def _waits_for_somebody(self, strand: Strand) -> bool:
@@ -269,6 +277,8 @@ class _StalledJob:
         minority = [self._graph.get_strand(worker) for worker in list_minority(sides)]
         verdict = self._make_verdict("mismatch", summary, minority)
         _move_to_front(verdict.waits, [worker for side in sides for worker in side])
+        if not attendance.describe_parting():
+            verdict.notes += describe_branches([self._graph.get_strand(side[0]) for side in sides])
         return verdict
 
     def _report_unmatched_transfer(self, ranks: list[Strand]) -> Verdict:
@@ -312,7 +322,7 @@ class _StalledJob:
         else:
             place = "busy"
         verb = "has" if len(names) == 1 else "have"
-        who = fold_names(names, _MAX_NAME_RANGES)
+        who = fold_names(names, MAX_NAME_RANGES)
         summary = f"{who} {verb} been {place} for {format_duration(seconds)}"
         # These begin with the line of a child process, if the strand waits for one.
         culprit = describe_culprit(strands[0])
@@ -345,7 +355,7 @@ class _StalledJob:
         # A failed thread or call may be the cause, even if no known wait leads to its worker.
         main_strands = map(self._graph.get_strand, self._graph.workers.values())
         errors = describe_errors([*strands, *self._edges_by_strand, *main_strands])
-        partings = (attendance.find_partings() for attendance in self._attendances)
+        partings = (attendance.describe_parting() for attendance in self._attendances)
         return Verdict(
             kind,
             culprits=list(culprits.values()),
@@ -353,8 +363,7 @@ class _StalledJob:
             summary=summary,
             roles=sorted({worker.activity.role for worker in self._stalled_workers}),
             seconds=self._seconds,
-            notes=[*errors, *notes[:1]],
-            partings=next(filter(None, partings), []),
+            notes=[*next(filter(None, partings), []), *errors, *notes[:1]],
             also_standing=[] if kind in DEADLOCK_KINDS else self._list_also_standing(culprits),
         )
 
@@ -406,8 +415,7 @@ def _is_in_transfer(strand: Strand) -> bool:
 
 
 def _is_blocked_in_collective(strand: Strand) -> bool:
-    frames = strand.frames
-    is_blocked = stack_clues.is_in_torch_distributed(frames) or stack_clues.is_in_backward(frames)
+    is_blocked = strand.is_communicating or stack_clues.is_in_backward(strand.frames)
     return is_blocked and bool(strand.worker.collectives)
 
 

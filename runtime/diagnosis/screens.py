@@ -16,7 +16,7 @@ from runtime.base.text.phrases import fold_names, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stack_clues import format_frame
-from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict, WorkerWait
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, MAX_NAME_RANGES, Culprit, Verdict, WorkerWait
 from runtime.diagnosis.wait_graph import describe_level
 from runtime.diagnosis.worker_state import StackFrame
 
@@ -26,11 +26,9 @@ _MAX_LINES_OF_FACTS = 20
 _MAX_LABEL_WIDTH = 28
 _MAX_LINES_PER_ROW = 2
 _MAX_LINES_OF_CALLS = 3
-_MAX_NAME_RANGES = 4
 _MAX_CULPRIT_GROUPS = 3
 _MAX_FRAMES = 4
 _MAX_NOTES = 3
-_MAX_PARTINGS = 2
 _MAX_SLOW_RANKS = 2
 _MAX_QUEUES = 3
 _CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow", "stall": "standing"}
@@ -93,6 +91,7 @@ def format_why(verdict: Verdict, job_name: str) -> str:
         last_rows += _list_culprit_rows(verdict)
         last_rows += _list_also_standing_rows(verdict)
     if verdict.verdict in ("none", "slow"):
+        last_rows += _list_worker_rows(verdict.running, "running", max_frames=1)
         last_rows += _list_queue_rows(verdict)
     last_rows += _list_remark_rows(verdict)
     headline = wrap(escape_for_terminal(f"{job_name}: {summary}"), WIDTH)[:_MAX_LINES_PER_ROW]
@@ -137,13 +136,13 @@ def _list_worker_rows(workers: Sequence[Culprit], label: str, max_frames: int) -
             rows.append(_ScreenRow("", f"its other threads, tasks and children: {places}"))
     others = [culprit.worker for group in groups[_MAX_CULPRIT_GROUPS:] for culprit in group]
     if others:
-        rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, _MAX_NAME_RANGES)}", 1))
+        rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, MAX_NAME_RANGES)}", 1))
     return rows
 
 
 def _describe_culprits(culprits: Sequence[Culprit]) -> str:
     first = culprits[0]
-    text = fold_names([culprit.worker for culprit in culprits], _MAX_NAME_RANGES)
+    text = fold_names([culprit.worker for culprit in culprits], MAX_NAME_RANGES)
     hosts = {culprit.host for culprit in culprits if culprit.host}
     if hosts:
         text += f" on {fold_names(hosts, 2)}"
@@ -176,7 +175,7 @@ def _list_wait_rows(waits: Sequence[WorkerWait]) -> list[_ScreenRow]:
         waits_by_subject[wait.kind, wait.what, wait.detail, place, wait.inside].append(wait)
     rows = []
     for equal_waits in waits_by_subject.values():
-        names = fold_names([wait.worker for wait in equal_waits], _MAX_NAME_RANGES)
+        names = fold_names([wait.worker for wait in equal_waits], MAX_NAME_RANGES)
         text, ending = _describe_waits(equal_waits)
         rows.append(_ScreenRow(names, text, ending=ending, inside=equal_waits[0].inside))
     return rows
@@ -188,7 +187,7 @@ def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
     # Equal waits mostly share one list of names, which may be long.
     name_lists = {id(wait.on): wait.on for wait in waits}
     awaited = {name for names in name_lists.values() for name in names}
-    awaited_names = fold_names(awaited, _MAX_NAME_RANGES)
+    awaited_names = fold_names(awaited, MAX_NAME_RANGES)
     subject = f"{first.what} {first.detail}".rstrip()
     place = f" at {format_frame(first.frame)}" if first.frame else ""
 
@@ -241,11 +240,8 @@ def _list_remark_rows(verdict: Verdict) -> list[_ScreenRow]:
     label = "slow" if verdict.verdict in ("none", "slow", "busy") else "before that"
     slow_ranks = verdict.slow_ranks[:_MAX_SLOW_RANKS]
     rows = [_ScreenRow(label, describe_slow_rank(slow_rank), 1) for slow_rank in slow_ranks]
-    for parting in verdict.partings[:_MAX_PARTINGS]:
-        names = fold_names(parting.workers, _MAX_NAME_RANGES)
-        text = f"{names} entered {parting.collective} from {parting.caller}"
-        rows.append(_ScreenRow("parted", text, _MAX_LINES_OF_CALLS))
-    return rows + [_ScreenRow("note", note) for note in verdict.notes[:_MAX_NOTES]]
+    notes = verdict.notes[:_MAX_NOTES]
+    return rows + [_ScreenRow("note", note, _MAX_LINES_OF_CALLS) for note in notes]
 
 
 # Layout

@@ -9,9 +9,7 @@ from msgspec.structs import replace
 from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.stalls import MIN_LEARNED_LIMIT_S, Stall
-from runtime.diagnosis.verdicts import Verdict, WorkerWait
-
-_MAX_NAME_RANGES = 4
+from runtime.diagnosis.verdicts import MAX_NAME_RANGES, Verdict, WorkerWait
 
 
 def mention_starting_servers(verdict: Verdict, server_waits: Mapping[str, OpenWait]) -> Verdict:
@@ -48,4 +46,4 @@ def describe_starting_servers(server_waits: Mapping[str, OpenWait]) -> str:
     servers.update(*(wait.on for wait in server_waits.values()))
     if not servers:
         return ""
-    return f"waiting for {fold_names(servers, _MAX_NAME_RANGES)} to be ready"
+    return f"waiting for {fold_names(servers, MAX_NAME_RANGES)} to be ready"

@@ -42,8 +42,9 @@ _NETWORK_PATHS = (
     "/zmq/",
 )
 _TRANSFER_FUNCTIONS = ("send", "recv", "send_object_list", "recv_object_list")
-_FRAMEWORK_FILE_PATTERN = r"/(site|dist)-packages/(?!torch/|runtime/)"
-"""Matches the files of installed libraries, but for torch and this package, which lie below all."""
+_PLUMBING = "torch|runtime|multiprocess|requests|urllib3|httpx|httpcore|aiohttp"
+"""The libraries that only carry messages. Their functions do not tell what a program is doing."""
+_FRAMEWORK_FILE_PATTERN = rf"/(site|dist)-packages/(?!({_PLUMBING})/)"
 _DECORATOR_PATTERN = r"^<|wrap|decorat|^inner$"
 """Matches the names of functions that say nothing, such as "wrapper" and "<lambda>"."""
 _TIMED_REST_PATTERN = r"sleep\(|\.wait\([^)]"
@@ -52,6 +53,7 @@ _OWN_PATHS = ("/runtime/base/", "/runtime/api/", "/runtime/calls/", "/runtime/wo
 # Torch wraps its functions in decorators and dispatchers, which add a few frames.
 _WRAPPER_DEPTH = 3
 _MAX_FRAMEWORK_FRAMES = 4
+_BRANCH_DEPTH = 2
 
 
 def list_user_frames(frames: Frames) -> tuple[StackFrame, ...]:
@@ -81,8 +83,8 @@ def list_framework_frames(frames: Frames) -> list[StackFrame]:
     return [next(run) for _, run in runs][:_MAX_FRAMEWORK_FRAMES]
 
 
-def select_place(frames: Frames) -> tuple[StackFrame, ...]:
-    """Return the frames that a screen needs: the framework's, and then the user's innermost."""
+def select_call_path(frames: Frames) -> tuple[StackFrame, ...]:
+    """Return a stack's *call path*: the framework's frames, and then the user's innermost."""
     return (*list_framework_frames(frames), *list_user_frames(frames)[:1])
 
 
@@ -120,23 +122,26 @@ def describe_framework_calls(frames: Frames) -> str:
     return format_calls(list_framework_frames(frames))
 
 
+def describe_branch(frames: Frames, other_frames: Frames) -> str:
+    """Say where in a framework a stack leaves another one, or return "" if it does so elsewhere."""
+    path = frames[::-1]
+    pairs = zip(path, reversed(other_frames), strict=False)
+    common_depth = len(list(takewhile(lambda pair: pair[0].function == pair[1].function, pairs)))
+    branch = path[common_depth : common_depth + _BRANCH_DEPTH]
+    is_in_framework = bool(list_framework_frames(branch[:1]))
+    return format_calls(branch[::-1]) if is_in_framework else ""
+
+
 def find_torch_function(frames: Frames) -> str:
     """Return the function that a thread in `torch.distributed` or in a backward pass is in."""
     if is_in_backward(frames):
         return "backward"
-    if is_waiting_for_handle(frames):
-        return "wait"
     return frames[0].function
 
 
 def is_in_torch_distributed(frames: Frames) -> bool:
     """Return whether the thread is in one of torch's functions that talk to other ranks."""
     return _is_in_library(frames[:_WRAPPER_DEPTH], _TORCH_DISTRIBUTED_PATHS)
-
-
-def is_waiting_for_handle(frames: Frames) -> bool:
-    """Return whether the user's code is in a `wait()` of C code, as for the handle of `irecv`."""
-    return bool(frames) and ".wait()" in frames[0].code and "await " not in frames[0].code
 
 
 def find_transfer(frames: Frames) -> str:

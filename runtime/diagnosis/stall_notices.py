@@ -13,11 +13,10 @@ from typing import NamedTuple
 from runtime.base.text.phrases import fold_names
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.stalls import Announcement, Stall
-from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, MAX_NAME_RANGES, Culprit, Verdict
 
 _MIN_LOOK_INTERVAL_S = 2.0
 _MAX_LOOK_INTERVAL_S = 600.0
-_NAME_LIMIT = 4
 
 _Subject = tuple[str, bool]
 """The role of a stall, and whether only some of its workers stand still."""
@@ -52,20 +51,20 @@ def describe_who_waits(verdict: Verdict) -> str:
     if not verdict.culprits:
         if not verdict.waits:
             return "it is not known where"
-        return f"{fold_names(waiting, _NAME_LIMIT)} {verb} in {verdict.waits[0].what}"
+        return f"{fold_names(waiting, MAX_NAME_RANGES)} {verb} in {verdict.waits[0].what}"
 
     first = verdict.culprits[0]
     state = describe_state(first)
     if any(describe_state(culprit) != state for culprit in verdict.culprits):
         state = f"{first.worker}: {state}"
-    culprits = f"{fold_names(culprit_names, _NAME_LIMIT)} ({state})"
+    culprits = f"{fold_names(culprit_names, MAX_NAME_RANGES)} ({state})"
     if verdict.is_guess and verdict.verdict == "stall":
         return f"see {culprits}"
     if verdict.is_guess:
         return f"the cause is probably {culprits}"
     if not waiting:
         return f"see {culprits}"
-    return f"{fold_names(waiting, _NAME_LIMIT)} {verb} for {culprits}"
+    return f"{fold_names(waiting, MAX_NAME_RANGES)} {verb} for {culprits}"
 
 
 def describe_state(culprit: Culprit) -> str:

@@ -26,12 +26,11 @@ from runtime.diagnosis.activity import (
 )
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
-from runtime.diagnosis.verdicts import WorkerWait
+from runtime.diagnosis.verdicts import MAX_NAME_RANGES, WorkerWait
 
 MIN_LEARNED_LIMIT_S = 60.0
 _USUAL_GAP_FACTOR = 10
 _LONGEST_GAP_FACTOR = 2
-_MAX_NAME_RANGES = 4
 
 QUIET_LIMIT_S = 600.0
 """After this long, a standstill is called a hang even if the user has chosen no limit."""
@@ -64,7 +63,7 @@ class Stall(NamedTuple):
 
     def describe(self) -> str:
         """Say what has stood still, and for how long."""
-        who = fold_names(self.workers, _MAX_NAME_RANGES) or self.role
+        who = fold_names(self.workers, MAX_NAME_RANGES) or self.role
         verb = "have" if len(self.workers) > 1 else "has"
         duration = format_duration(self.seconds)
         if self.phase:

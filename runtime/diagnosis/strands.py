@@ -99,8 +99,6 @@ class Strand:
             return False
         if stack_clues.is_in_torch_distributed(self.frames):
             return True
-        if self.worker.state.groups and stack_clues.is_waiting_for_handle(self.frames):
-            return True
         # With a recorder, a backward pass that waits would show as an open collective.
         return not self.worker.has_recorder and stack_clues.is_in_backward(self.frames)
 

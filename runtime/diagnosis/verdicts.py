@@ -16,6 +16,9 @@ from runtime.diagnosis.worker_state import StackFrame
 VerdictKind = Literal["none", "busy", "slow", "stall", "hang", "mismatch", "deadlock", "failed"]
 """A "stall" looks like a hang, but may as well be a pause. Its culprits are not called guilty."""
 
+MAX_NAME_RANGES = 4
+"""A verdict's text names so many ranges of ranks, and counts the other workers."""
+
 DEADLOCK_KINDS = ("mismatch", "deadlock")
 """The verdicts in which workers wait for each other, so that waiting longer cannot help."""
 
@@ -70,16 +73,6 @@ class WorkerWait(Payload, omit_defaults=False):
     """The functions of libraries that `frame` has led to, in words."""
 
 
-class Parting(Payload, omit_defaults=False):
-    """One side of the collective at which the ranks of a process group got out of step."""
-
-    workers: list[str]
-    collective: str
-    """The collective's number and group, such as "#59 of the default group"."""
-    caller: str
-    """The place from which these workers have entered it, in words."""
-
-
 class SlowRank(Payload, omit_defaults=False):
     """A rank that keeps arriving last at the collectives of its process group."""
 
@@ -111,5 +104,5 @@ class Verdict(Payload, omit_defaults=False):
     queues: list[QueueLevel] = field(default_factory=list)
     also_standing: list[Culprit] = field(default_factory=list)
     """Further workers that show no sign of work, although no known wait leads to them."""
-    partings: list[Parting] = field(default_factory=list)
-    """Where the ranks have parted, if that was before the collective in which they wait."""
+    running: list[Culprit] = field(default_factory=list)
+    """Where the workers are, if nothing stands still, but no steps show that the job gets on."""

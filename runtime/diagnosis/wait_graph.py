@@ -35,6 +35,7 @@ class Blockers:
     is_any_enough: bool = False
     """Whether any one of the strands can end the wait, as any producer can for a queue."""
     is_guess: bool = False
+    """Whether the wait may as well be for others. `WaitEdge.is_certain` is about the waiter."""
 
     @cached_property
     def names(self) -> list[str]:
@@ -153,31 +154,23 @@ class WaitGraph:
         return edges
 
     def _make_next_call_edge(self, worker: ObservedWorker) -> WaitEdge:
-        """Return the wait of an idle worker for whoever should call it."""
+        """Return the wait of an uncalled worker for its last caller, or else for any program."""
         last_call = worker.state.last_call
-        last_callers = self._list_workers([last_call.caller] if last_call else [])
-        callers = [self.get_strand(each) for each in last_callers or self._programs]
-        # The last call may have been a mere check of its health. A program that waits leads on.
-        waiting = [each for each in callers if each.own_waits] or self._waiting_programs
-        blockers = Blockers(waiting or callers, is_any_enough=True, is_guess=True)
+        callers = (last_call.caller,) if last_call else self._programs
+        blockers = self._share_blockers(callers, is_any_enough=True, is_guess=True)
         detail = f"after {last_call.method}()" if last_call else ""
         seconds = measure_idle_time(worker.activity)
         wait = WorkerWait(worker.name, "idle", "a call", blockers.names, seconds, detail=detail)
         return WaitEdge(wait, blockers)
 
     @cached_property
-    def _programs(self) -> list[ObservedWorker]:
-        """Return the workers that run a program of their own."""
-        return [
-            worker
-            for worker in self.workers.values()
+    def _programs(self) -> tuple[str, ...]:
+        """Return the names of the workers that run a program of their own."""
+        return tuple(
+            name
+            for name, worker in self.workers.items()
             if worker.answers and not (worker.state.only_serves or worker.activity.server_address)
-        ]
-
-    @cached_property
-    def _waiting_programs(self) -> list[Strand]:
-        strands = map(self.get_strand, self._programs)
-        return [each for each in strands if any(wait.kind == "call" for wait in each.own_waits)]
+        )
 
     def _make_request_edges(self, strand: Strand) -> list[WaitEdge]:
         """Return the wait for a server's answer, if the strand seems to have one."""
@@ -199,10 +192,10 @@ class WaitGraph:
         child = find_awaited_child(strand)
         frames = list_child_frames(child) if child else strand.frames
         # The tasks of a child cannot be seen, and nor can a child that runs only a library's loop.
-        is_hidden = stack_clues.is_waiting_for_child(frames)
+        may_hide_request = stack_clues.is_waiting_for_child(frames)
         if child is not None:
-            is_hidden = stack_clues.is_in_idle_event_loop(frames)
-        if not is_hidden and not stack_clues.is_waiting_for_network(frames):
+            may_hide_request = stack_clues.is_in_idle_event_loop(frames)
+        if not may_hide_request and not stack_clues.is_waiting_for_network(frames):
             return Blockers([])
         workers = [self._servers.get(address) for address in sorted(strand.worker.connections)]
         servers = [self.get_strand(each) for each in workers if each and each is not strand.worker]
@@ -261,9 +254,7 @@ class WaitGraph:
             on=blockers.names,
             seconds=strand.worker.activity.idle_s or 0.0,
         )
-        # Any object may have a method `wait`, and only the text of the line shows that one.
-        is_certain = not stack_clues.is_waiting_for_handle(strand.frames)
-        return WaitEdge(_locate(wait, strand.frames), blockers, is_certain)
+        return WaitEdge(_locate(wait, strand.frames), blockers)
 
     def _make_wait_edge(self, strand: Strand, wait: OpenWait) -> WaitEdge:
         worker = strand.worker
@@ -325,37 +316,27 @@ class WaitGraph:
             return self._share_blockers(wait.on, is_any_enough=True)
         key = (wait.kind, queue.owner, queue.name)
         if key not in self._shared_blockers:
-            is_get = wait.kind == "queue get"
-            names = queue.producers if is_get else queue.consumers
-            other_end = queue.consumers if is_get else queue.producers
-            workers = self._list_workers(names) + self._list_unknown_users(queue, other_end)
-            users = [self.get_strand(worker) for worker in workers]
+            names = self._list_producers(queue) if wait.kind == "queue get" else queue.consumers
+            users = [self.get_strand(worker) for worker in self._list_workers(names)]
             active_users = [user for user in users if _may_move_items(user)]
             self._shared_blockers[key] = Blockers(active_users or users, is_any_enough=True)
         return self._shared_blockers[key]
 
-    def _list_unknown_users(
-        self, queue: QueueLevel, other_end: Sequence[str]
-    ) -> list[ObservedWorker]:
-        """Return who has opened a queue unknown to its owner, as before the owner's restart.
+    def _list_producers(self, queue: QueueLevel) -> tuple[str, ...]:
+        """Return the producers that a queue's owner has seen, and those of its predecessors."""
+        return tuple(
+            name
+            for name, worker in self.workers.items()
+            if name in queue.producers or queue.name in worker.state.filled_queues
+        )
 
-        The roles of the workers in `other_end` are taken to be at that end altogether.
-        """
-        known_names = {*queue.producers, *queue.consumers}
-        other_roles = {worker.activity.role for worker in self._list_workers(other_end)}
-        return [
-            worker
-            for worker in self.workers.values()
-            if queue.name in worker.state.opened_queues
-            and worker.name not in known_names
-            and worker.activity.role not in other_roles
-        ]
-
-    def _share_blockers(self, names: tuple[str, ...], *, is_any_enough: bool = False) -> Blockers:
-        key = (names, is_any_enough)
+    def _share_blockers(
+        self, names: tuple[str, ...], *, is_any_enough: bool = False, is_guess: bool = False
+    ) -> Blockers:
+        key = (names, is_any_enough, is_guess)
         if key not in self._shared_blockers:
             strands = [self.get_strand(worker) for worker in self._list_workers(names)]
-            self._shared_blockers[key] = Blockers(strands, is_any_enough)
+            self._shared_blockers[key] = Blockers(strands, is_any_enough, is_guess)
         return self._shared_blockers[key]
 
     def _list_workers(self, names: Iterable[str]) -> list[ObservedWorker]:
@@ -387,7 +368,7 @@ def _may_move_items(strand: Strand) -> bool:
 
 def _is_other_thread_communicating(strand: Strand) -> bool:
     """Return whether the worker's open collectives evidently belong to another thread."""
-    if stack_clues.is_in_torch_distributed(strand.frames):
+    if strand.is_communicating:
         return False
     stacks = strand.worker.state.stacks
     return any(stack_clues.is_in_torch_distributed(stack.frames) for stack in stacks)

@@ -101,7 +101,7 @@ class Collective:
     seconds: float = 0.0
     """How long ago the rank entered it."""
     frames: tuple[StackFrame, ...] = ()
-    """The `stack_clues.select_place` of the stack that has started it, if that was recorded."""
+    """The `stack_clues.select_call_path` of the stack that has started it, if that was recorded."""
 
 
 @dataclass(frozen=True)
@@ -125,10 +125,10 @@ class ProcessGroupState:
     """
     open_collectives: tuple[Collective, ...] = ()
     """The collectives that this rank has entered and not completed, with the oldest first."""
-    numbers_by_caller: dict[str, list[int]] = field(default_factory=dict)
-    """The numbers of the recent collectives, by the place that has started them, in words.
+    numbers_by_call_path: dict[str, list[int]] = field(default_factory=dict)
+    """The numbers of the recent collectives, by the call path that has started them, in words.
 
-    It is empty unless a collective is open, and torch has recorded the stacks.
+    It is empty unless a collective has been open for a moment, and torch has recorded the stacks.
     """
 
 
@@ -150,8 +150,8 @@ class WorkerState:
     """Whether the worker has no program of its own, and only answers calls."""
     last_call: ServedCall | None = None
     """The last call of one of the user's handlers that the worker has finished."""
-    opened_queues: tuple[str, ...] = ()
-    """The names of the queues that the worker has opened, and does not own."""
+    filled_queues: tuple[str, ...] = ()
+    """The names of the queues into which the worker has put items. A restarted owner lacks that."""
 
 
 @dataclass(frozen=True)

@@ -288,6 +288,8 @@ class QueueClient:
         reply = (answer, items)
         if self._is_users:
             waits.progress.items_moved += answer.taken if type(answer) is PutResult else len(items)
+            if type(answer) is PutResult:
+                waits.filled_queues.add(self._name)
 
         # Leased items need no confirmation, because they come back by themselves.
         if not (isinstance(message, GetItems) and items and not message.lease):

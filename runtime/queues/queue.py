@@ -155,8 +155,6 @@ class DataQueue(Generic[T]):
             if self._is_users:
                 waits.queue_level_sources.add(server.list_levels)
             self._context.before_leaving.append(partial(self._queue_name.drain_and_release, server))
-        elif self._is_users:
-            waits.opened_queues.add(name)
 
     @property
     def name(self) -> str:

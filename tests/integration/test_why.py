@@ -66,7 +66,8 @@ class Generator:
 
     @runtime.rpc
     def generate(self):
-        self.released.wait()
+        while not self.released.is_set():
+            time.sleep(0.1)
 
 class SlowState:
     def state_dict(self):
@@ -90,6 +91,14 @@ def train():
     worker.report(1)
     with worker.phase("evaluation"):
         stay_until_counted(("trainer", "phase", "evaluation"), ("generator", "idle", ""))
+
+    thread = threading.Thread(target=stay_until_counted, args=[("trainer", "wait", "its threads")])
+    thread.start()
+    thread.join()
+    threading.Thread(target=lambda: {}["label"], name="prefetch").start()
+    [events] = glob.glob("logs/*/history/*.events.jsonl")
+    while "trainer-0 has lost its thread prefetch to KeyError" not in open(events).read():
+        time.sleep(0.2)
 
     def release():
         stay_until_counted(("trainer", "wait", "generator.generate()"), ("generator", "work", ""))

@@ -28,7 +28,7 @@ class AnswerBuilder:
         self._recorder = FlightRecorder(
             worker_name=spec.info.name,
             host_address=spec.host_address,
-            describe_place=self._stack_reader.describe_place,
+            describe_call_path=self._stack_reader.describe_call_path,
         )
 
     def build_state(self) -> WorkerState:
@@ -50,7 +50,7 @@ class AnswerBuilder:
             has_started_cuda=_has_started_cuda(),
             only_serves=waits.main_thread.only_serves,
             last_call=None if last_call is None else last_call.describe(),
-            opened_queues=tuple(waits.opened_queues.copy()),
+            filled_queues=tuple(waits.filled_queues.copy()),
         )
 
     def list_arrivals(self) -> list[Arrivals]:

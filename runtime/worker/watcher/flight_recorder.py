@@ -118,11 +118,11 @@ class FlightRecorder:
         self,
         worker_name: str,
         host_address: str,
-        describe_place: Callable[[Sequence[Location]], tuple[StackFrame, ...]],
+        describe_call_path: Callable[[Sequence[Location]], tuple[StackFrame, ...]],
     ) -> None:
         self._worker_name = worker_name
         self._host_address = host_address
-        self._describe_place = describe_place
+        self._describe_call_path = describe_call_path
         self._recorders = {
             name: _BackendRecorder(name) for name in torch_versions.RECORDED_BACKENDS
         }
@@ -176,7 +176,7 @@ class FlightRecorder:
         groups, _ = self._read_groups()
         return [
             Arrivals(
-                group=replace(state, numbers_by_caller={}),
+                group=replace(state, numbers_by_call_path={}),
                 entered_at=tuple((each.number, each.entered_at) for each in operations),
                 operations=tuple(
                     (each.name, sum(map(math.prod, each.input_sizes))) for each in operations
@@ -243,26 +243,28 @@ class FlightRecorder:
                 input_sizes=operation.input_sizes[:_MAX_INPUTS],
                 input_types=operation.input_types[:_MAX_INPUTS],
                 seconds=max(now - operation.entered_at, 0.0),
-                frames=self._describe_place(operation.locations),
+                frames=self._describe_call_path(operation.locations),
             )
             for operation in open_operations[:_MAX_OPEN_COLLECTIVES]
         )
+        # A collective that has only just begun is no reason for this work.
+        is_held_up = any(each.seconds >= _SETTLED_AFTER_S for each in open_collectives)
         return replace(
             backend.state,
             last_entered=operations[-1].number,
             open_collectives=open_collectives,
-            numbers_by_caller=self._group_by_caller(operations) if open_operations else {},
+            numbers_by_call_path=self._group_by_call_path(operations) if is_held_up else {},
         )
 
-    def _group_by_caller(self, operations: list[_RecordedOperation]) -> dict[str, list[int]]:
-        """Return the numbers of the operations by the place that has started them, in words."""
+    def _group_by_call_path(self, operations: list[_RecordedOperation]) -> dict[str, list[int]]:
+        """Return the numbers of the operations by the call path that has started them, in words."""
         stacks = {operation.locations for operation in operations}
-        callers = {stack: format_calls(self._describe_place(stack)) for stack in stacks}
-        numbers_by_caller: dict[str, list[int]] = {}
+        paths = {stack: format_calls(self._describe_call_path(stack)) for stack in stacks}
+        numbers_by_call_path: dict[str, list[int]] = {}
         for operation in operations:
-            if caller := callers[operation.locations]:
-                numbers_by_caller.setdefault(caller, []).append(operation.number)
-        return numbers_by_caller
+            if path := paths[operation.locations]:
+                numbers_by_call_path.setdefault(path, []).append(operation.number)
+        return numbers_by_call_path
 
 
 def _report_change(error: Exception) -> str:

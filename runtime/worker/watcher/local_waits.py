@@ -18,6 +18,7 @@ _BLOCKING_PATHS = (
     "/selectors.py",
     "/subprocess.py",
     "/multiprocessing/",
+    "/multiprocess/",  # Hugging Face's `datasets` uses this fork of the one above.
     "/socket.py",
     "/ssl.py",
     "/httpcore/_backends/",
@@ -26,7 +27,7 @@ _BLOCKING_PATHS = (
 
 _AWAITED_BY_PATH = {
     "/torch/utils/data/": "its DataLoader",
-    "/multiprocess": "a child process",  # Hugging Face's `datasets` uses a fork of that name.
+    "/multiprocess": "a child process",
     "/subprocess.py": "a child process",
     "/socket": "a socket",
     "/ssl.py": "a socket",

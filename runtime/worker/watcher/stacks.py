@@ -82,16 +82,15 @@ class StackReader:
         stacks.sort(key=lambda stack: (not stack.is_main, stack.name))
         return (*stacks, *self._describe_tasks(tasks_by_locations))
 
-    def describe_place(self, locations: Sequence[Location]) -> tuple[StackFrame, ...]:
-        """Return the frames of a stack that a screen needs."""
-        self._load_user_files([locations])
-        return stack_clues.select_place(self._describe_frames(locations))
+    def describe_call_path(self, locations: Sequence[Location]) -> tuple[StackFrame, ...]:
+        """Return the frames of a stack that a screen needs. This reads no file."""
+        return stack_clues.select_call_path(self._describe_frames(locations))
 
     def _describe_error(self, error: thread_errors.ThreadError | None) -> str:
         """Return "" for an error that has not reached the user's code, as a library's own retry."""
         if error is None:
             return ""
-        frame = stack_clues.find_user_frame(self.describe_place(error.locations))
+        frame = stack_clues.find_user_frame(self.describe_call_path(error.locations))
         return f"{error.text}, raised at {stack_clues.format_place(frame)}" if frame else ""
 
     def _is_user_file(self, file: str) -> bool:

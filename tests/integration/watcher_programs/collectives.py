@@ -119,8 +119,11 @@ def check_async_collective_has_its_line():
         if seen:
             (frame,) = seen.open_collectives[0].frames
             assert frame.code.startswith("work = dist.all_reduce(")
-            number = seen.open_collectives[0].number
-            assert seen.numbers_by_caller[format_frame(frame)] == [number]
+            state = watchers.wait_for_state(
+                specs[0], lambda now: now.groups[0].numbers_by_call_path
+            )
+            numbers = state.groups[0].numbers_by_call_path[format_frame(frame)]
+            assert numbers == [seen.open_collectives[0].number]
         work = dist.all_reduce(torch.ones(1), async_op=True)
         work.wait()
 

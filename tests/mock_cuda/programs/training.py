@@ -68,7 +68,7 @@ def train():
     runtime.kv.put(f"delivered by {rank}", True)
 
     # The recorder holds this rank's own collectives, and nothing of the transfers.
-    recorder = FlightRecorder(common.ME.name, "", describe_place=lambda _: ())
+    recorder = FlightRecorder(common.ME.name, "", describe_call_path=lambda _: ())
     (arrivals,) = recorder.list_arrivals()
     assert {name.partition(":")[2] for name, _ in arrivals.operations} == {"all_reduce"}
     assert len(arrivals.entered_at) >= VERSIONS

@@ -67,11 +67,18 @@ def test_a_long_gap_is_remembered_unless_it_belongs_to_the_start(counter: str) -
     progress(0 if counter == "step" else 1, 600)
     for count in range(2, 20):
         activity = progress(count, 1)
-    assert activity.longest_gap_s == 1
+        assert max(activity.usual_gap_s, activity.longest_gap_s) <= 1
     progress(20, 100)
     for count in range(21, 200):
-        activity = progress(count, 1)
-    assert activity.longest_gap_s == 100
+        progress(count, 1)
+    assert progress(0, 1).longest_gap_s == 100  # The steps of a new epoch are no new start.
+
+
+def test_a_long_gap_that_comes_twice_in_the_start_is_a_habit() -> None:
+    sampler = Sampler()
+    for count in (1, 2, 3):
+        activity = sampler.run(80, collectives_done=count)
+    assert activity.longest_gap_s == 80
 
 
 @pytest.mark.parametrize("step_time_s", [0.01, 0.3, 1.4, 25.0])
@@ -103,9 +110,11 @@ def test_a_phase_is_no_gap_and_its_end_is_progress() -> None:
 
 def test_the_time_in_which_nobody_calls_a_server_is_no_gap() -> None:
     sampler = Sampler()
-    sampler.run(600, calls_served=1)
-    assert sampler.run(4, calls_served=1, serving_s=2.0).serving_s == 2
-    assert sampler.run(1, calls_served=2).usual_gap_s == 5
+    for count in range(20):
+        sampler.run(1, calls_served=count)
+    sampler.run(600, calls_served=20)
+    assert sampler.run(4, calls_served=20, serving_s=2.0).serving_s == 2
+    assert sampler.run(1, calls_served=21).longest_gap_s == 5
 
 
 def test_a_suspension_counts_for_no_age_and_no_gap() -> None:

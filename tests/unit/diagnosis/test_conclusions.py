@@ -7,7 +7,8 @@ import pytest
 from runtime.diagnosis.conclusions import conclude
 from runtime.diagnosis.screens import format_verdict
 from runtime.diagnosis.stalls import Announcement, Stall
-from tests.support.simulated_looks import make_role, make_waiting_trainers, take_looks
+from runtime.diagnosis.worker_state import ThreadStack
+from tests.support.simulated_looks import in_user_code, make_role, make_waiting_trainers, take_looks
 
 
 @pytest.mark.parametrize(
@@ -50,3 +51,15 @@ def test_a_script_that_never_shows_progress_is_left_alone_while_it_works() -> No
     assert conclude(take_looks([script]), stalls).verdict == "stall"
     script.activity["cpu_percent"] = 100.0
     assert conclude(take_looks([script]), stalls).verdict == "none"
+
+
+def test_behind_a_driver_that_polls_and_prints_the_lines_are_still_listed() -> None:
+    driver = make_role("driver", 1)[0].run("main", 5)
+    driver.activity = {"idle_s": None, "output_age_s": 1.0}
+    collector = make_role("collector", 1)[0]
+    collector.activity = {"calls_served": 3}
+    collector.other_stacks.append(ThreadStack("loop", in_user_code("collect", 55), thread=2))
+    stalls = [Stall("driver", 60, 60, "facts if lasting", has_begun=False)]
+    verdict = conclude(take_looks([driver, collector, *make_role("buffer", 1)]), stalls)
+    lines = {each.worker: each.line for each in verdict.running}
+    assert (verdict.verdict, lines) == ("none", {"collector-0": 55, "driver-0": 5})

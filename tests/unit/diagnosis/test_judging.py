@@ -204,6 +204,20 @@ def test_each_side_of_a_mismatch_shows_what_the_framework_does() -> None:
     assert "inside trainer.py:100 in train\n" in screen
 
 
+def test_a_mismatch_shows_where_in_the_framework_the_stacks_part() -> None:
+    def in_trainer(*functions: str) -> Any:
+        frames = [in_library("transformers/trainer.py", function) for function in functions]
+        return IN_ALL_REDUCE + sum(frames, ()) + IN_TRAINER
+
+    first, second = make_trainers(2)
+    first.enter().run("main", 21, in_trainer("compute_loss", "step", "run_epoch"))
+    second.enter("all_gather").run("main", 21, in_trainer("store_flos", "finalize"))
+    assert judge_trainers([first, second]).notes == [
+        "the stacks part where trainer-0 has entered trainer.py:100 in run_epoch → trainer.py:100 "
+        "in step, and trainer-1 trainer.py:100 in finalize → trainer.py:100 in store_flos"
+    ]
+
+
 def test_culprits_at_one_line_are_told_apart_by_the_framework() -> None:
     trainers = make_trainers(3)
     trainers[0].enter()
@@ -220,13 +234,13 @@ def test_the_ranks_have_parted_where_one_took_the_place_of_a_common_collective()
     # At first the ranks meet in two branches of an `if`, which is no mistake.
     odd = {"send_config": [1], "backward": [2, 3, 5, 6, 7, 8, 9], "save": [4]}
     usual = {"get_config": [1], "backward": [2, 3, 4, 5, 6, 7, 8, 9]}
-    for trainer, numbers_by_caller in zip(trainers, [odd, usual, usual], strict=True):
+    for trainer, numbers in zip(trainers, [odd, usual, usual], strict=True):
         if trainer.rank:
             trainer.enter()
-        trainer.groups["0"] = replace(trainer.groups["0"], numbers_by_caller=numbers_by_caller)
-    assert format_why(judge_trainers(trainers), "sft").splitlines()[-2:] == [
-        "parted         trainer-0 entered #4 of the default group from save",
-        "parted         trainer-[1-2] entered #4 of the default group from backward",
+        trainer.groups["0"] = replace(trainer.groups["0"], numbers_by_call_path=numbers)
+    assert judge_trainers(trainers).notes == [
+        "the ranks parted at #4, which trainer-0 entered from save",
+        "the ranks parted at #4, which trainer-[1-2] entered from backward",
     ]
 
 
@@ -359,8 +373,7 @@ def test_a_producer_that_a_new_owner_has_not_seen_is_waited_for() -> None:
     owner.queues.append(QueueLevel("samples", owner.name, 0, 64, consumers=(owner.name,)))
     owner.wait("queue get", [owner.name], queue="samples")
     other_rank.run("log", 9)
-    for worker in (other_rank, rollout):
-        worker.state["opened_queues"] = ("samples",)
+    rollout.state["filled_queues"] = ("samples",)
     assert outline(judge_trainers([owner, other_rank, rollout])) == ("hang", {"rollout-0": 20})
     rollout.wait("weights", [owner.name])
     assert judge_trainers([owner, other_rank, rollout]).verdict == "deadlock"
@@ -385,20 +398,36 @@ def test_the_wait_for_an_uncalled_worker_leads_to_whoever_should_call_it(last_ca
     assert outline(judge_trainers([*trainers, driver])) == ("busy", {"driver-0": 15})
 
 
-@pytest.mark.parametrize("last_caller", ["driver-0", "monitor-0"])
+@pytest.mark.parametrize("last_caller", ["driver-0", ""])
 def test_a_circle_through_an_uncalled_worker_is_shown_and_blames_nobody(last_caller: str) -> None:
     trainers = make_uncalled_rank(last_caller)
     driver = make_role("driver", 1)[0].wait("call", ["trainer-0"])
-    monitor = make_role("monitor", 1)[0].run("watch", 7)
-    verdict = judge_trainers([*trainers, driver, monitor])
+    verdict = judge_trainers([*trainers, driver])
     assert outline(verdict) == ("hang", {})
     assert [(wait.worker, wait.on) for wait in verdict.waits] == [
         ("trainer-0", ["trainer-1"]),
         ("trainer-1", ["driver-0"]),
         ("driver-0", ["trainer-0"]),
     ]
-    assert "trainer-1 waits for a call after train(), from driver-0" in format_verdict(verdict, "")
     assert "circle" in verdict.notes[0]
+
+
+def test_an_uncalled_worker_is_not_blamed_for_a_caller_outside_of_the_job() -> None:
+    verdict = judge_trainers(make_uncalled_rank("program"))
+    assert outline(verdict) == ("hang", {})
+    assert "trainer-1 waits for a call after train()" in format_verdict(verdict, "")
+
+
+def test_the_dead_task_of_a_worker_is_named_although_another_task_is_shown() -> None:
+    trainer, rollout = make_role("trainer", 1)[0], make_role("rollout", 1)[0]
+    connect_by_queue([trainer], [rollout])
+    rollout.other_stacks.append(ThreadStack("run", in_user_code("run", 52), is_task=True))
+    looks = take_looks([trainer, rollout])
+    for look in looks:
+        main_stack, task = look.workers[1].state.stacks
+        stacks = (replace(main_stack, error="has lost its task"), task)
+        look.workers[1].state = replace(look.workers[1].state, stacks=stacks)
+    assert judge(looks, ["trainer"]).notes == ["rollout-0 has lost its task"]
 
 
 def test_a_worker_whose_last_call_has_failed_is_the_cause_and_not_its_caller() -> None:

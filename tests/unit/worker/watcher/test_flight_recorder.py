@@ -68,7 +68,7 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> Iterator[FlightRecorder]:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     for _ in range(3):
         dist.barrier()
-    yield FlightRecorder("trainer-0", "", describe_place=lambda locations: ())
+    yield FlightRecorder("trainer-0", "", describe_call_path=lambda locations: ())
     dist.destroy_process_group()
 
 

@@ -96,8 +96,8 @@ def train():
     thread.start()
     thread.join()
     threading.Thread(target=lambda: {}["label"], name="prefetch").start()
-    [events] = glob.glob("logs/*/history/*.events.jsonl")
-    while "trainer-0 has lost its thread prefetch to KeyError" not in open(events).read():
+    event = "trainer-0 has lost its thread prefetch to KeyError"
+    while not any(event in open(path).read() for path in glob.glob("logs/*/history/*.jsonl")):
         time.sleep(0.2)
 
     def release():

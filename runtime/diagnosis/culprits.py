@@ -89,7 +89,8 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
         frames = stack_clues.list_user_frames(strand.frames)
     details = _list_details(strand)
     child = find_awaited_child(strand)
-    innermost_frames = strand.frames
+    # Of a stack that changes, only the outer part tells what takes so long.
+    innermost_frames = stack_clues.list_common_frames(trace_frames(strand))
     if child is not None:
         innermost_frames = list_child_frames(child)
         frames = stack_clues.list_user_frames(innermost_frames)[:_MAX_FRAMES_OF_AWAITED] + frames

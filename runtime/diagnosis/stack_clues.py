@@ -124,12 +124,10 @@ def describe_framework_calls(frames: Frames) -> str:
 
 def describe_branch(frames: Frames, other_frames: Frames) -> str:
     """Say where in a framework a stack leaves another one, or return "" if it does so elsewhere."""
-    path = frames[::-1]
-    pairs = zip(path, reversed(other_frames), strict=False)
-    common_depth = len(list(takewhile(lambda pair: pair[0].function == pair[1].function, pairs)))
-    branch = path[common_depth : common_depth + _BRANCH_DEPTH]
-    is_in_framework = bool(list_framework_frames(branch[:1]))
-    return format_calls(branch[::-1]) if is_in_framework else ""
+    own_count = len(frames) - len(list_common_frames([frames, other_frames]))
+    branch = frames[:own_count][-_BRANCH_DEPTH:]
+    is_in_framework = bool(list_framework_frames(branch[-1:]))
+    return format_calls(branch) if is_in_framework else ""
 
 
 def find_torch_function(frames: Frames) -> str:
@@ -284,17 +282,21 @@ def has_moved_on(stacks: Sequence[Frames]) -> bool:
     return any(path != longest_path[: len(path)] for path in paths)
 
 
+def list_common_frames(stacks: Sequence[Frames]) -> Frames:
+    """Return the outer frames of the last stack, as far as all stacks are in the same functions."""
+    common: list[StackFrame] = []
+    for frames_at_depth in zip(*map(reversed, stacks), strict=False):
+        if len({frame.function for frame in frames_at_depth}) > 1:
+            break
+        common.insert(0, frames_at_depth[-1])
+    return common
+
+
 def find_lasting_function(stacks: Sequence[Frames]) -> str | None:
     """Return the innermost of the user's functions that a thread was in at all these moments."""
-    paths = [reversed(list_user_frames(frames)) for frames in stacks]
-    function = None
-    for frames_at_depth in zip(*paths, strict=False):
-        if len({(frame.file, frame.function) for frame in frames_at_depth}) > 1:
-            break
-        # Names such as "<module>", "<lambda>" and "<genexpr>" tell the user nothing.
-        if not frames_at_depth[0].function.startswith("<"):
-            function = frames_at_depth[0].function
-    return function
+    frames = list_common_frames([list_user_frames(frames) for frames in stacks])
+    # Names such as "<module>", "<lambda>" and "<genexpr>" tell the user nothing.
+    return next((frame.function for frame in frames if not frame.function.startswith("<")), None)
 
 
 def _is_in_function(frames: Frames, path: str, function: str) -> bool:

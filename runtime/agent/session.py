@@ -4,6 +4,9 @@ The session hosts this agent's replica of the control plane, hands each desired 
 to the supervisor, and sends heartbeats. If a heartbeat is refused, or is not answered for the
 heartbeat timeout, the session ends the host's workers: the job goes on without them or not at all.
 It also receives the notices of other agents' deaths (`death_notice.py`).
+
+The master uses the same timeout, so a host that froze and thaws comes to the same decision as those
+that have waited for it.
 """
 
 from __future__ import annotations

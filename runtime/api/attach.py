@@ -3,6 +3,9 @@
 The program asks an agent's admin endpoint for a worker's identity, and runs a node with it. It
 belongs to the job for as long as that connection lasts. So the agent learns of the program's death,
 and the program of the job's end.
+
+A program that is suspended keeps its job: on a host of the job, only the death of its process
+counts. Its own timeouts leave out the time in which its loop could not run (`processes/awake.py`).
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Temporary roles, worker groups, the stages of pipelines and Ray's actors are added roles too. All
 pass through `build_add_request`, which gives them their maker's working directory, import path and
 changed variables.
+
+Only the changes travel, since the maker's whole environment describes one host and may hold
+secrets. Ray's actors get the changes up to `ray.init()`, as in Ray.
 """
 
 from __future__ import annotations

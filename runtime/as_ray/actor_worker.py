@@ -5,6 +5,10 @@ An actor is one of three kinds:
     plain     Its constructor and its methods run on the main thread, one at a time.
     threaded  It has `max_concurrency`. Its methods run on that many threads.
     async     It has an `async def`. Its constructor and all methods run on the user loop.
+
+Each method is exported under its own name, so that `why` names it. `max_concurrency` is the limit
+of `@rpc(concurrency=)`, which all methods share. A method's error is sent wrapped, so that
+`StopIteration` survives and no `ConnectionError` of ours reaches the program.
 """
 
 from __future__ import annotations

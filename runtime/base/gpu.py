@@ -6,6 +6,9 @@ that runs user code follows that choice.
 
 Devices are numbered as torch numbers them, within `CUDA_VISIBLE_DEVICES`. Only `select` imports
 torch or starts CUDA.
+
+A thread follows before each handler, and not when it starts, since a script may import torch and
+choose its device much later.
 """
 
 from __future__ import annotations

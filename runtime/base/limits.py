@@ -1,4 +1,9 @@
-"""Raise the limit of open files, and say which limit of Linux lies behind an error."""
+"""Raise the limit of open files, and say which limit of Linux lies behind an error.
+
+Workers inherit the raised limit. Go and systemd give children the old soft limit back, for the sake
+of `select`. But a worker needs a descriptor for each peer, `select` fails only for descriptors that
+the old limit would have refused, and vLLM and NCCL raise the limit anyway.
+"""
 
 from __future__ import annotations
 

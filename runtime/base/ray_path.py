@@ -1,6 +1,11 @@
 """Put the package that stands in for `ray` first on an import path, and say that it is in use.
 
 Hosts may have this package installed in different places, so each finds the folder for itself.
+
+A launch script may change `PATH`, `PYTHONPATH` and the Python. So the command `as_ray/bin/ray`
+finds the agent's Python by a variable, and our `ray` finds `runtime` by its own place. If
+`PYTHONPATH` has lost our folder, only `REAL_RAY_VARIABLE` tells the user. That was tried with Ray
+2.60, and a Ray that drops the variable would start unnoticed.
 """
 
 from __future__ import annotations

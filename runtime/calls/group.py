@@ -2,6 +2,9 @@
 
 `submit` explains the steps that each call takes. `batch` divides arguments among the members, and
 `gather`, `balanced_call`, `sequence` and `stream_consumer` collect the answers.
+
+Options replace each other, so that all options of a call stand in one place. The affinity is apart,
+since it is set for each episode on a group that has its options already.
 """
 
 from __future__ import annotations

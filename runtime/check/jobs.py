@@ -1,4 +1,9 @@
-"""Run one job of the check through the launcher, within a time limit, and record its output."""
+"""Run one job of the check through the launcher, within a time limit, and record its output.
+
+A failure ends a whole job, so each host is tested by jobs of its own before the hosts that have
+passed meet. These jobs write no record, and their logs lie in the job's private folder, which the
+reaper removes.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ Elsewhere it watches the claim, and takes the folder if that stays the same. No 
 
 An owner that was only frozen, or between two workers, may lose the folder in that way. The new
 claim names it among the earlier jobs, and it can then neither save nor restore there.
+
+A lock cannot take the place of the claim, since S3 has no locks.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The process inherits the memory of its first save. Its standard input is a socket to its parent:
 the agent, or outside of a job the trainer. `agent/checkpoints/save_messages.py` declares what they
 exchange.
+
+It is a process so that hashing and boto3 do not take the trainer's GIL. After a good save the agent
+keeps it, without the memory, for that worker's next save. After a failure, and outside of a job,
+each save starts a new one.
 """
 
 from __future__ import annotations

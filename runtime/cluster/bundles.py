@@ -3,6 +3,8 @@
 A *bundle* is the room for one worker: a GPU, a share of one, or a slot on a host without GPUs.
 `Bundles` is the part of a `VirtualCluster` that the program's job keeps. It refers to the user's
 cluster only weakly, so that the cluster can be garbage collected.
+
+Only the process that has made a cluster uses it, so the master need not know how it is divided.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Work out from a group's bundles where each rank runs, and which GPUs and variables it gets."""
+"""Work out from a group's bundles where each rank runs, and which GPUs and variables it gets.
+
+By default a worker has a `CUDA_VISIBLE_DEVICES` of its own, with its GPU first, since programs rely
+on `cuda:0` being theirs.
+"""
 
 from __future__ import annotations
 

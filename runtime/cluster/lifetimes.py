@@ -2,6 +2,10 @@
 
 A group or a cluster is *dropped* when the user's object has been garbage collected. Its workers are
 then ended as soon as they are idle.
+
+A group ends in the same way in all three cases: open calls are awaited, and then the workers exit.
+The runtime refers to groups only weakly, and handles on their workers keep them alive
+(`calls/role_owners.py`).
 """
 
 from __future__ import annotations

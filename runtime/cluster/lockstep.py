@@ -8,6 +8,10 @@ A *step* is one call to several ranks. Their collectives are paired by their ord
   step, and refuses calls until it is restarted. If all finish the step without that, it goes on.
 
 These decisions are made on the peer loop, so they need nobody to look at the call's futures.
+
+Waiting for each call before sending the next would be simpler, but would serialize `async def`
+methods. The count of collectives is torch's private sequence number. Without it, only a rank that
+does not finish is noticed.
 """
 
 from __future__ import annotations

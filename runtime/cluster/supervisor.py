@@ -2,6 +2,9 @@
 
 The group is a role of the program's job. The master never restarts that role by itself, because a
 new process has to be given the user's class and its arguments again. The supervisor does that.
+
+Also, only the workers know whether they have formed a process group, and so whether all must
+restart. A restart then needs a new `MASTER_PORT`, and resets the program's comparison of the ranks.
 """
 
 from __future__ import annotations

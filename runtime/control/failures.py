@@ -10,6 +10,16 @@ The clocks of two hosts are never compared. Deaths are ordered by this evidence:
 
 If the first is a consequence, its cause is looked for among the workers that it names, and then
 among the *suspects*: workers that have ended without a failure of their own.
+
+Our own errors name the worker that is missing, and so do `ActorDiedError` and `WorkerCrashedError`
+of our `ray`. torch raises a plain `RuntimeError` for a broken connection or a timeout, so there the
+text decides. A client's server may lie outside of the job. So its broken connection is a
+consequence only if a server has just died, or another role has failed without an error of its own.
+
+A lost host is the first failure, unless the job was being stopped from outside. Nobody knows when
+it lost its power, and its connections break long before its heartbeats are missed. A job that it
+ends exits with `HOST_LOST`: the workers have died with their agent, so their own codes mean
+nothing.
 """
 
 from __future__ import annotations

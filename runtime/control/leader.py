@@ -4,6 +4,11 @@ The effects of each decision wait for a *round*. A round is confirmed when a maj
 after the decision, that it has all entries and is still in this view. That also holds for the
 answers to queries, so a master that was deposed answers nobody. The code is pure, and all times
 are log time.
+
+A voter that is silent for 3 s is replaced by another host. With two hosts left there can be no
+majority, so the master decides alone, and its loss ends the job. A new master sends the whole state
+to the voters while callers wait, so `kv` should hold less than the network carries in a second.
+Inside torchrun, srun or mpirun, the master does not move.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The master packs such a part once. Each further answer then costs it a copy of a few bytes for each
 worker that is named, and only a process that needs the content unpacks it.
+
+The parts are the job's layout, the news of exits, and the senders of weights. Their bytes still
+grow with ranks times ranks, by about 3 for an exit and 50 for a new sender. Workers that poll for
+news get the same steps from version to version, so each step is built once. Packed parts are
+derived from the state, so no voter gets them.
 """
 
 from __future__ import annotations

@@ -11,7 +11,11 @@ An event that one state machine emits reaches its listeners within the same entr
 was lost is fenced: the plane refuses all its later commands.
 
 The state machine of a feature is imported and started by a log entry of its own, which the master
-writes at the first request for it. So all voters start it at the same point of the log.
+writes at the first request for it. So all voters start it at the same point of the log, also if
+that request is a query. A job without weights or leased shards thus never imports their code, and
+this import is the one time that an agent blocks its loop on a file. Of the past, such a state
+machine learns only the latest state of each actor. The commits always run: every job asks them at
+its end, and a last save must not wait for an import.
 """
 
 from __future__ import annotations

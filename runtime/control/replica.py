@@ -11,6 +11,10 @@ An agent never returns under its old name, so nothing is stored on disk and no l
 
 Unlike in the paper, a voter campaigns for a view instead of getting it by turns. It first asks
 whether it would win (a *pre-vote*), so that a voter that was cut off deposes nobody.
+
+A master applies each entry at once, and only holds its effects back. A voter whose copy is from
+another view gets the whole state. A new master tells all agents, each agent tells its workers, and
+every client sends its open requests again under their old numbers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Serve the page's files and documents over HTTP on the loopback address, to the token's holder."""
+"""Serve the page's files and documents over HTTP on the loopback address, to the token's holder.
+
+Text enters the page only through `textContent`, and Trusted Types make the browser enforce that.
+"""
 
 from __future__ import annotations
 

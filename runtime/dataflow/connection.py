@@ -1,4 +1,8 @@
-"""Carries batches of packets from one replica to the queue of one downstream replica."""
+"""Carries batches of packets from one replica to the queue of one downstream replica.
+
+A full queue holds up only its own replica: a batch that does not fit waits on a thread of its own.
+After a second, items without a key go to other replicas, and those with a key wait.
+"""
 
 from __future__ import annotations
 

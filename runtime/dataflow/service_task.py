@@ -2,6 +2,9 @@
 
 The dispatcher sends a service three orders: `OPEN`, `DRAIN` and a stop signal. They are
 acknowledged only at the very end, so a service that is restarted gets them again.
+
+A service limits its own calls, and not through `calls/serving/execution.py`. On threads it has no
+endpoint, and a call that has timed out must give up its turn while it still runs.
 """
 
 from __future__ import annotations

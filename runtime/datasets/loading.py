@@ -1,4 +1,9 @@
-"""Provide `loader`, a `DataLoader` that gives each rank one batch a step and can be resumed."""
+"""Provide `loader`, a `DataLoader` that gives each rank one batch a step and can be resumed.
+
+Loader workers have no position. The training process hands them ranges of positions, and counts a
+range as consumed when the loop gets its batch. So a state is exact however far they have read
+ahead, and the range of a worker that dies is simply handed out again.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Turn an agent's regular samples of a worker into a `WorkerActivity`.
 
-All times are readings of the host's monotonic clock, which the agent and its workers share.
+All times are readings of the host's monotonic clock, which the agent and its workers share. Time in
+which the agent has not run counts for no age, so a suspended job is not hung.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Compare the ranks of each process group: who is missing from a collective, and who differs."""
+"""Compare the ranks of each process group: who is missing from a collective, and who differs.
+
+The ranks have *parted* at the first recorded collective that they have entered by different call
+paths, if one of them uses both paths. That needs the flight recorder's stacks, which are read only
+once the program has imported torch's compiler, as any optimizer does.
+"""
 
 from __future__ import annotations
 

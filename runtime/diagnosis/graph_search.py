@@ -1,4 +1,9 @@
-"""Search a graph of waits for the strands that can go on, and for the ends of all other waits."""
+"""Search a graph of waits for the strands that can go on, and for the ends of all other waits.
+
+Only waits that are in all looks count. A wait at a queue needs any one producer, and other waits
+need everybody. What busy strands will resolve is removed, and the rest ends in a strand (a hang) or
+in a circle (a deadlock).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Decide whom `--on-hang restart` kills after a verdict, and what to say of that."""
+"""Decide whom `--on-hang restart` kills after a verdict, and what to say of that.
+
+`restart` and `fail` need a limit that the user has chosen, and a whole role that has stopped. A
+learned limit never kills, and nor does the clock of one worker or call: a single call may be a loop
+that is meant to last.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tell from a stack what kind of thing a thread is doing, and where the user's code stands."""
+"""Tell from a stack what kind of thing a thread is doing, and where the user's code stands.
+
+A *call path* is the user's innermost line, and the framework's functions below it. No list tells a
+wrapper from a function that matters, so a screen shows the innermost frame of each of the last four
+files.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,15 @@ A role *stalls* when it has made no progress for its *limit*. So does a single w
 call, while the rest of its role goes on. Whoever only waits for workers which make progress is
 *excused*, for as long as those workers are within their own limit.
 
+A role's *learned limit* is the largest of 60 s, ten times its usual gap between two signs of
+progress, and twice its longest gap since its start. The start ends with the first step, or else
+with the tenth sign of progress. A restarted role has also finished it once all its workers wait and
+one is back at a queue, since it may never get a first item.
+
+A role that has made no progress yet gets one line after ten minutes. So does a driver without a
+step or a collective, since a health check or a thread that logs is progress too. While a server
+starts, no other role is judged, since waits for HTTP cannot be seen.
+
 The caller passes the time in, as a reading of its monotonic clock.
 """
 

@@ -1,6 +1,10 @@
 """Tell the job what a library's training loop is doing. Outside of a job, nothing is told.
 
 The callbacks for transformers and for Lightning share this.
+
+The ranks agree on a stop by one all-reduce for each optimizer step and evaluation batch, since a
+signal may reach only one of them. The callbacks never save inside an evaluation, where another
+callback may have swapped other weights into the model.
 """
 
 from __future__ import annotations

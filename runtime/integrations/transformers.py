@@ -1,7 +1,13 @@
 """Connect the `Trainer` of transformers, and so TRL's trainers, to the job that runs it.
 
-Trainer keeps writing and reading its own checkpoints. After each optimizer step it calls
-`on_step_end`, and then logs, evaluates and saves, in this order, as `control` says.
+Trainer keeps writing and reading its own checkpoints, since it resumes from no others. After each
+optimizer step it calls `on_step_end`, and then logs, evaluates and saves, in this order, as
+`control` says.
+
+A training that is stopped raises `SystemExit(143)`. Trainer's own stop flag would let `train()`
+return as if it had finished, load the best model, and perhaps delete the last checkpoint. An
+evaluation that is due is dropped, because it could outlast the time to stop, unless early stopping
+or a plateau scheduler needs its result.
 """
 
 from __future__ import annotations

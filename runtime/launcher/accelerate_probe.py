@@ -2,6 +2,9 @@
 
 accelerate imports torch, which a launcher must not. So `accelerate_config.py` runs this file as a
 script, in the workers' Python. All that we assume about accelerate's launcher stands here.
+
+We ask because a table of our own would lag behind accelerate's releases. The variables in the
+answer become the job's `global_env`, which every host and every restart gets.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Builds each agent's assignment from the plan, and the record by which the job is found later."""
+"""Builds each agent's assignment from the plan, and the record by which the job is found later.
+
+The worker that reads the launcher's standard input inherits it as a descriptor. Forwarding it would
+take input from the shell that no worker wants.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,14 @@
 The master makes all decisions about the job. The launcher only tells it what nobody else can know,
 namely that a link has ended. An agent whose link ends without a final report is lost with its host.
 `agent/messages.py` declares the commands and events.
+
+Because the launcher reports it, the failure box has ssh's own words, and nobody waits for a
+heartbeat. An agent that no longer answers the launcher's pings is reported too. The launcher ends
+the other hosts only when a majority of the voters is gone.
+
+A detached job is an attached one that its launcher has left. It stays attached until every worker
+has been started, so the failure box shows every way in which a start can fail. Then each agent is
+told to ignore the end of its input, and the launcher goes only when all have confirmed that.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Slurm's variables count only the GPUs of the node that we run on, and `--gpus` may spread a job's
 GPUs unequally. So `facts.py` asks `scontrol` once, and this module reads the answer, without I/O.
+
+A step that names no number repeats the job's request, which fits one task on one node only by
+chance.
 """
 
 from __future__ import annotations

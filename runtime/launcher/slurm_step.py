@@ -3,6 +3,9 @@
 In `srun ... peer-runtime launch ...` each node has a launcher already, inside the container and
 with the CPUs and GPUs that the user has asked for. So each launcher starts its own node's workers,
 as torchrun does. Slurm's variables supply the options that tell the launchers how to meet.
+
+A second `srun` would leave the task's container. No task exits before the first node does, since
+`--wait` and `--kill-on-bad-exit` would then end the job.
 """
 
 from __future__ import annotations

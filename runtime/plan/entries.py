@@ -1,7 +1,8 @@
 """Find the file of each role's entry before the start, without importing it.
 
 That catches a missing script or module. Those files also show what can be imported once, before the
-workers are forked. Everything else about an entry is checked by the worker that runs it.
+workers are forked. Everything else about an entry is checked by the worker that runs it. A worker
+that cannot call its entry is not restarted.
 """
 
 from __future__ import annotations

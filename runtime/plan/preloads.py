@@ -8,6 +8,11 @@ need it. So there are three answers:
 - torch alone, if the program prepares anything for those modules, or if not all of it can be read.
 
 What only the import itself shows, such as a thread, is found by the zygote.
+
+The source is followed through local modules, and a well-known package that needs torch counts as
+torch. The table of slow modules is short on purpose: Lightning reads `RANK` at its import, and
+`datasets` seeds a generator that `processes/child.py` must seed again. `--preload` overrides the
+choice.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ entry's package. They are found by reading their source. Nothing is imported.
 
 `preloads.py` follows imports too, but by patterns: each launch waits for it, and it may guess. A
 file that is taken in here by mistake could refuse a restart, so this uses the syntax tree.
+
+Each host does this, since only it knows its own copy and its cached bytecode. Code that was copied
+at the launch is refused, since sending it again would be a second way to launch.
 """
 
 from __future__ import annotations

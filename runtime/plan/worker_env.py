@@ -2,6 +2,9 @@
 
 The plan has the variables that are known in advance (`plan_worker_envs`). When an agent starts a
 worker, it adds the inherited ones and those of that start (`make_worker_env`).
+
+A worker starts with its whole environment set, as under torchrun. The agent of rank 0 chooses the
+port of the process group only at that start, since one that was chosen hours ago may be taken.
 """
 
 from __future__ import annotations

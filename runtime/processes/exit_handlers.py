@@ -4,6 +4,12 @@ Under plain Python, `exit` comes after the interpreter has been taken apart. Her
 and its daemon threads are still there, as is every process group that the program has not
 destroyed. A handler may crash or hang on them, and neither must change how the worker has ended.
 
+Taking the interpreter apart would write to nearly every page that the worker shares with its
+zygote, which takes seconds for eight workers with torch. So would the C handlers that torch has
+registered in the zygote (0.4 s of CPU time and 65 MB for each worker), and `exit` stops before
+them. The worker keeps the GIL meanwhile. Whoever reaps it removes the file that LLVM's OpenMP has
+kept for it in `/dev/shm` (`spawn.py`).
+
 Every worker imports this module before anything else, so it must stay light.
 """
 

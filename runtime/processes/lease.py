@@ -4,6 +4,18 @@ A host that was frozen wakes without knowing that the job has gone on. So its ag
 the time before which the master cannot declare the host lost, and renews that *lease* with each
 heartbeat that is answered. Workers and writers check it before each change. If it has expired they
 wait until the agent either renews it or kills them. Only this host's own clock is read.
+
+The lease ends half the heartbeat timeout after its heartbeat was sent. Asking the master before
+each change instead would fail the last save of a host that shuts down together with the master.
+
+Four gaps remain:
+
+- A file system cannot remove or replace a file on a condition, so the one change that was under way
+  at a freeze may complete.
+- A host that is declared lost before its lease ends, as when its ssh connection ends, can save
+  until its agent kills the workers.
+- A paused virtual machine whose clocks stand still notices only at its next heartbeat.
+- Jobs under torchrun, srun or mpirun have no leases.
 """
 
 from __future__ import annotations

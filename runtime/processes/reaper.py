@@ -5,6 +5,9 @@ The reaper waits for the agent, kills whatever of the job has outlived it, carri
 adopt orphans, or tell them apart from its program's own children. The reaper holds neither end of
 the pipe to the launcher, so that pipe closes when the agent dies.
 
+The launcher could not clean up in its place, since it may be on another machine. If no launcher
+watches all hosts, the reaper also tells the master and the voters (`agent/death_notice.py`).
+
 The reaper is forked from a bare interpreter, so this module and its imports must stay light.
 """
 

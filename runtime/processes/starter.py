@@ -6,6 +6,11 @@ another zygote imports only the modules before that one, and one line in the log
 are started by exec only if not even a zygote without modules works. A zygote that is killed later,
 or was ended since it had no workers for a while, is replaced at the next start. The caller sees
 none of this. It passes specs and gets pids, each of which is a child of this process.
+
+A zygote imports one module for each request, so that a hazard can be traced to its module. A read
+of a variable that is set for each worker counts as one. Reads by C code cannot be seen, so a list
+of prefixes stands for them. A host that stands by prepares a zygote for each role of the launch,
+and keeps them.
 """
 
 from __future__ import annotations

@@ -16,6 +16,11 @@ the variables that the imports have read and set. The agent decides which worker
 
 The zygote exits when its socket closes. Its death does not affect the workers. The reaper imports
 this module, so its messages are pickled named tuples, which need no library.
+
+The first zygote is a fork of the agent. Imports are nearly all that a launch costs, so the agent
+imports what both need, and forks before it has a loop or knows the job. For that it is started with
+the variables that a worker's interpreter reads at its start (`tunables.py`). Later zygotes are new
+interpreters. Each first imports what every worker needs, and then the job's modules.
 """
 
 from __future__ import annotations

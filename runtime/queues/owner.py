@@ -5,6 +5,12 @@ until the consumer confirms the delivery or, for a lease, acknowledges each item
 gives up or dies before that, the items come back to the front of the queue, in order.
 
 `put` and `get` return a future of the encoded answer. Cancelling it withdraws a request that waits.
+
+A put is answered once the owner has its items, so a producer may die in the next line. The price is
+that large items go from the producer's host to the consumer's by way of the owner's.
+
+An owner whose program has returned takes no more items, since nobody may be left to read them. It
+stays until its consumers have what it holds, or until all other drivers have returned.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A command on that host calls `AdminEndpoint` directly. A command on another machine starts `main`
 through ssh or srun (`launcher/admin/admin_client.py`). So the endpoint needs no key and no open
 port: anybody who can log in as the job's user may use it. `messages.py` declares the protocol.
+
+Whoever wants logs reads them from the files. So a reader that dies or hangs costs the agent
+nothing, and the end of a job waits for nobody.
 """
 
 from __future__ import annotations

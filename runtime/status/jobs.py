@@ -11,6 +11,9 @@ commands, and leads to nothing but the files beside it, wherever the folder is b
 
 The outcome is in `outcome.json`. The master's agent writes that into the job's log folder, and
 whoever learns the outcome on another machine writes it beside the record.
+
+Hosts are only appended to a record, and a lost one stays lost. So two records can be merged without
+knowing which is newer. Format 3 of the records has added the job's `version`, and `is_open`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ to. So reporting progress sends no message, and what was reported outlives the w
 The file begins with the *record*: the first and the last step, and the state of each metric. Then
 each metric has a *ring* with its last points, from which the agent makes curves
 (`metric_history.py`).
+
+`report` itself notes the first NaN and stores each point. Sampling by the agent would miss values,
+or pair them with the wrong step.
 """
 
 from __future__ import annotations

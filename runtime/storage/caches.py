@@ -2,6 +2,9 @@
 
 The rule has two halves. A name is believed to be missing only after its folder has been read anew.
 And a name that is known to exist is waited for.
+
+So the committing rank waits for the others' parts, and they wait for its manifest. Local disks are
+never waited for, so hosts that share no folder get their error at once.
 """
 
 from __future__ import annotations

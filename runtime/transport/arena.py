@@ -5,6 +5,8 @@ much it holds. The agent clears the slot of a dead worker, whose memory the kern
 
 The agent's own workers open the table through the agent's entry in /proc. Ranks that another
 launcher has started may be in other user namespaces, so they get it over a socket.
+
+A broadcast may exceed the bound, since the alternative is a copy for each worker.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Queues the records that wait to leave on one link, and cuts them into batches."""
+"""Queues the records that wait to leave on one link, and cuts them into batches.
+
+The first record in a pass of the loop leaves at once, and the others together at its end. Always
+batching would make a lone call wait for one more pass. Never batching would cost a system call and
+a message for each record.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A *segment* is a memfd that is mapped into this process. All views of one *use* of a segment refer
 to one `SegmentUse` object. When the last view is gone, that object is collected and reports it.
 `shared_memory` decides when segments are made, used again and freed.
+
+A segment of 1 MiB or more that is used again is put into huge pages (`MADV_COLLAPSE`, Linux 6.1),
+which receivers map far faster. So a record of 1 MiB takes 2 MiB.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ when no process has it.
 `map_received` maps such a descriptor privately, so the receiver may write to its buffers and nobody
 else sees that. A child that it forks meanwhile still reads the sender's pages. So the sender is
 told not to use a segment again that was held during a fork.
+
+There is no table of segments and no allocator, so nothing leaks, whoever is killed.
 """
 
 from __future__ import annotations

@@ -10,6 +10,12 @@ the descriptors that have passed, which gives each loan a number.
 A RELEASED wakes two loops, so it is sent at most once in `_SEGMENT_RELEASE_INTERVAL_S`. In
 between, the newest number is piggybacked on whatever leaves anyway. A number that arrives twice
 does no harm.
+
+A sync handler's own thread writes a small result if nothing else is queued, which saves a hand-over
+between threads.
+
+When shared memory is full, a large buffer goes through the socket. What the other side answers
+meanwhile comes back at once, but a smaller record in the same direction waits behind it.
 """
 
 from __future__ import annotations

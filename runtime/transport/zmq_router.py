@@ -20,6 +20,9 @@ socket, so its link is ended only when the socket is drained.
 What libzmq has not written or read when a connection ends can be lost. So a closing link lasts
 until the peer has read its BYE, which a listener shows by a BYE in return, and a dialler by
 disconnecting. It ends earlier if the peer takes nothing for the linger time, or is dialled again.
+
+No socket both listens and dials, since two peers that dial each other would then give it two
+connections with one routing id. The number of sockets does not grow with the number of peers.
 """
 
 from __future__ import annotations

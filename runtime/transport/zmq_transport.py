@@ -8,6 +8,11 @@ tcp:// is encrypted with CURVE, and `Authenticator` admits only clients whose ke
 needs neither, since its files lie in a folder of the user's own. libzmq copies a socket's options
 when it binds or connects, so one socket serves both schemes. `docs/security.md` says what this
 keeps out, and what it does not.
+
+A refused client is told so. ZAP's status 300 would say nothing, but leave the connection open for
+the 5 s of a handshake. File descriptors are worth more than silence towards somebody who knows the
+job's public key. Anybody else sees only ZeroMQ's greeting, which names neither the job nor this
+package. A process takes 2,000 handshakes a second and 20 at once, and the others wait in order.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A module's weights are its state dict, with the names that it would have without DDP,
 `torch.compile` and activation checkpointing.
+
+Each attempt of an update lists them anew. FSDP2 is resharded for that, and an entry that is only a
+copy is refused.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Make `breakpoint()` and `input()` work in a worker, whose output passes through the launcher."""
+"""Make `breakpoint()` and `input()` work in a worker, whose output passes through the launcher.
+
+`input` is replaced in a worker that reads the terminal, since the user's Enter never reaches that
+worker's output stream.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,8 @@
 
 An exit often hides an exception: `sys.exit(1)` in an `except`, `os._exit` in a `finally`, or the
 stop of the job while a `finally` is still cleaning up. The *exit note* has that exception, or else
-the place of the exit. It becomes the `exit_trace` of the worker's `Death`.
+the place of the exit. It becomes the `exit_trace` of the worker's `Death`, and changes no decision
+about restarts.
 """
 
 from __future__ import annotations

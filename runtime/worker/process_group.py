@@ -7,6 +7,8 @@ connects.
 `device_id` is passed only where torch would otherwise choose a GPU by itself. With it, `DeviceMesh`
 makes sub-groups by `split_group`, which has open faults for groups that also have gloo
 (pytorch#145376, pytorch#192106).
+
+The group is formed on a thread of its own, since a hang in NCCL's connect cannot be interrupted.
 """
 
 from __future__ import annotations

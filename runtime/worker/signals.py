@@ -1,7 +1,14 @@
 """Handle SIGTERM in a worker: as a request to a program that watches for one, else as its end.
 
 Before an agent sends SIGTERM, it leaves a *stop note* for the worker: a symbolic link whose text
-says when the worker will be killed, and why. So a worker can tell its agent's signal from others.
+says when the worker will be killed, and why. Python's handlers cannot tell who has sent a signal,
+so only the note tells the agent's from others. Workers that are to stay get another kind of note,
+and one that serves calls and finds neither kind after a second obeys the signal.
+
+A program that has never read `should_stop` is killed if it stays in C code for 0.3 s. So nobody
+waits ten seconds for a rank that is stuck in a collective with a dead one. After Ctrl-C it gets
+half of `--shutdown-timeout`, since scripts save on `KeyboardInterrupt` and a training step may be
+long.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 They do not become workers, and run as they would without us. Each only gets a watcher, and leaves
 an exit note. `startup-hook/sitecustomize.py` calls this module in them, and keeps it from their own
 children. `agent/inspection/wrapped_pythons.py` chooses the one that stands for the worker.
+
+The hook is found through `PYTHONPATH`. It removes itself from there, and runs the `sitecustomize`
+that it has hidden. Where the variable is empty and a script tests for that, the hook is left out,
+since the script would miss its default (`shell_scripts.py`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 At the signal, Python's `faulthandler` writes the stack of the thread that got it, which needs no
 GIL. It could write those of all threads at once, but that reads frames while other threads change
-them, and crashes a busy process about once in a hundred times.
+them, and crashes a busy process about once in a hundred times (cpython#116008).
 """
 
 from __future__ import annotations

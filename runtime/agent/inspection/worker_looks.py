@@ -4,6 +4,8 @@
 2. py-spy reads its memory, which also works while the GIL is held or the process is stopped.
 3. A signal makes each thread write its own stack (`signal_stacks.py`). A signal can cut a sleep in
    C code short, so it is sent only if the watcher has not run for some seconds.
+
+A host's look ends after about a second, whatever is still missing.
 """
 
 from __future__ import annotations

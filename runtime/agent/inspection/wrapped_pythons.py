@@ -1,6 +1,7 @@
 """Find the Python that stands for a worker whose program is a shell script or another command.
 
-`worker/wrapped.py` gives a watcher to each Python that the program starts.
+`worker/wrapped.py` gives a watcher to each Python that the program starts. The agent looks at the
+one that runs collectives, or else at the youngest.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """End the processes that workers leave behind, before other workers start on this host.
 
 An inference engine keeps its GPUs in child processes, which free them only as they exit. So it is
-not enough to kill them: a start waits until they are gone.
+not enough to kill them: a start waits until they are gone. The worker's failure is reported at once
+all the same.
+
+The resource trackers of `multiprocessing` are spared for one more second, since they remove the
+shared memory and the semaphores of a program that has died.
 """
 
 from __future__ import annotations

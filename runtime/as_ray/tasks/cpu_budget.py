@@ -6,6 +6,9 @@ The CPUs of the job, of a host or of a bundle are a lock of the master, and a ta
 - A caller that runs no task takes a lease without waiting, even if no CPU is free.
 - A lease serves one task after the other until its term is over, so short tasks cost no requests.
 
+A blocked task gives its lease back, but still counts as running. Otherwise a chain of blocked
+parents would start processes without bound.
+
 All of this runs on the peer loop.
 """
 

@@ -1,6 +1,10 @@
 """Start the workers that run tasks, keep idle ones for later tasks, and let them end.
 
 Except for `start_worker`, all of this runs on the peer loop.
+
+Each calling process has one pool for each environment and place. A task with GPUs gets a new
+process, because only the end of a process surely frees GPU memory. Such a worker stays while it
+owns a value, and gives its GPUs back meanwhile.
 """
 
 from __future__ import annotations

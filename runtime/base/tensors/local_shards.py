@@ -1,4 +1,10 @@
-"""Find the plain memory behind a tensor, a DTensor or a tensor subclass."""
+"""Find the plain memory behind a tensor, a DTensor or a tensor subclass.
+
+FSDP2 and `distribute_tensor` cut uneven or interleaved tensor-parallel shards differently, and a
+DTensor does not record which has cut it. FSDP2's parameters, their entries in a `state_dict()` and
+their optimizer's state get FSDP2's rows. So does, with a warning, any tensor that is cut like a
+parameter of a living FSDP2 model. Any other gets the rows of `distribute_tensor`, with a warning.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Inspect the user's program from inside: its name, its use of a result, and how it ends.
 
-Python lets exit handlers neither read the exit code nor change it. This module does both.
+Python lets exit handlers neither read the exit code nor change it. This module does both. It looks
+at the main thread's outermost frame, wraps `sys.exit`, and registers an exit handler with the C
+library. So a program exits with 1 if its work was cut off and no caller can be told.
 """
 
 from __future__ import annotations

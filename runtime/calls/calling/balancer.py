@@ -8,6 +8,11 @@ A call that cannot be sent yet waits on the route of its member, like any other 
 a better member is ready. But a member gets no more than it can run while another is starting, or
 the first one to start would be left with a whole burst. The surplus is shared by load among all,
 and each answer takes one call off a starting member.
+
+On a route, such a call has the deadline, the order and the diagnosis of any other. It does not move
+if a direct call has queued behind it, which may count on its effect. A new link to a restarted
+member opens only after a readiness probe, which also tells how many calls the member can run.
+Worker groups and pipelines keep their own strategies, and ask the balancer who is restarting.
 """
 
 from __future__ import annotations

@@ -8,6 +8,13 @@ A call waits on its route for any of five reasons:
   `generate` of the same caller begins.
 - Its GPU tensors, or those of an earlier call, have not been copied yet.
 - A future among its arguments, or among those of an earlier call, is not done yet.
+
+Only calls and casts wait for the send window. If answers did, two processes that call each other
+could wait for ever. For the same reason, calls that are made inside handlers are never held back. A
+call fills the window only until it has begun, so one that runs for an hour holds up no other.
+
+After a broadcast, "the same caller" is one handler, or the program outside of handlers. Calls of
+other handlers do not wait, since the broadcast may be waiting for them.
 """
 
 from __future__ import annotations

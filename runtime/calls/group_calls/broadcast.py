@@ -2,6 +2,11 @@
 
 The first member of another host acts as a relay for the others there (see `relay`). If the relay
 dies, the others are called directly. One that had already got the call then runs it a second time.
+That does weights no harm.
+
+A state dict arrives in one call: it is copied once into shared memory, and every receiver gets
+views of it. Buckets would save memory only for a receiver that keeps none of them. Without shared
+memory, the weights go through the sockets.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 asyncio assumes one thread. `Event.wait` looks at the flag and then joins the waiters, so a `set`
 from another thread between these two steps is lost. The wrappers here close such gaps, which the
 loop's class cannot reach. For any other loop they do what the originals do.
+
+`create_task` needs a running loop, so it gets a wrapper too. Telling every caller that a loop runs
+would make `asyncio.run` fail in a constructor.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A thread calls `run_blocking`, and async code awaits `run_async`. Whatever ends such a wait early,
 be it Ctrl-C or the cancellation of a task, also cancels the work. Blocking on the peer loop's own
 thread would be a deadlock, so it is refused, and always in the same words.
+
+A cancellation is handed to the loop before anything else is done, so that a signal cannot leave it
+half finished.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A lone call wakes a loop three or four times. Each time asyncio would list the events, queue their
 callbacks, look for timers, and only then run them. A task that such a callback starts or wakes
 would take a further turn.
+
+Such a loop sleeps in a frame of ours, which `worker/watcher/stacks.py` and
+`diagnosis/stack_clues.py` know by name.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ is *adopted* if `asyncio.create_task` in its sync code creates the task on this 
 `asyncio_patches` has the parts of this that lie outside of the loop's class.
 
 Each service of a pipeline makes a loop of this class for itself, since several may share a process.
+
+The second loop costs an async call one or two changes of thread on each side. Sync methods do not
+run on it, as they do in Ray, since a training step would then stop all async methods.
 """
 
 from __future__ import annotations

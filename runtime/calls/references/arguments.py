@@ -3,6 +3,9 @@
 The caller sends such a call once the futures are done, so that it does not hold up the callee. The
 callee then fetches the values from their owners, before the handler starts. If one of the futures
 has failed, the call fails with that error.
+
+Results still go to the caller, so that they outlive the callee. `return runtime.put(x)` keeps a
+result in place.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A handler gets the value of a direct argument, and never the future. So if the value is *enclosed*
 in the hand-over, the callee has nothing to ask of the owner: it neither registers, nor fetches, nor
-releases. A value is enclosed if it is small, or if the link passes it as shared memory.
+releases. A value is enclosed if it is small, or if the link passes it as shared memory. That is
+only done for the caller's own values, and while no other call to that callee is outstanding.
 """
 
 from __future__ import annotations

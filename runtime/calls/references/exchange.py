@@ -4,6 +4,10 @@ A hand-over lacks its receipt if one of its two processes dies, or if their link
 may be registering with the owner at that moment, and nobody can tell. So what was held for a dead
 process or a lost link is kept for `RELEASE_DELAY_S` more. A receiver that is slower still gets a
 future that fails with `ValueLostError`.
+
+A payload's futures are its last buffer. So whoever holds a payload undecoded, such as a queue,
+holds its futures too, and calls without buffers pay nothing. A pickle that is made outside a call
+cannot be counted, so it is refused, unless the future is `Pinnable` (`calls/sharing.py`).
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ its process repeatedly sends a *probe* along the calls that it waits for. Each p
 probe along the calls that its own handler waits for. If the probe reaches a call that queues behind
 the *initiator*, the handler that sent it first, that call fails with the names of the whole cycle.
 The probe carries its path, so no process keeps any state for it.
+
+A chain of callers in each call would be simpler. But it would refuse a handler that calls back
+without waiting, and would miss two chains that cross.
 """
 
 from __future__ import annotations

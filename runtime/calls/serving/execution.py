@@ -11,6 +11,10 @@ of its answer, as a queue's owner does.
 A call may be *closed* long before its handler has *ended*. A closed call gets no answer any more,
 but a sync handler cannot be stopped, and counts against its limit until it returns. `callee`
 decides when a call is closed, and sends the answers.
+
+An `async def` handler is a task from its first step on. Starting it inside the loop pass that has
+brought the call would be cheaper. But anyio looks for the task that it runs in, and so do httpx and
+the clients of inference servers.
 """
 
 from __future__ import annotations

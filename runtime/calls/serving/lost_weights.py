@@ -4,7 +4,9 @@ A restart loses what a broadcast has delivered. The caller may not be the proces
 broadcast, and that process may have been restarted too, so the master remembers the broadcasts
 (`control/broadcasts.py`). A restarted worker asks it before it takes its first call.
 
-`call_any` passes over such a worker. If it answers a call all the same, it warns.
+`call_any` passes over such a worker. If it answers a call all the same, it warns. The call is not
+refused, because a program may restore its weights itself. The broadcast is not repeated, because
+that needs a kept copy, which is what `WeightSender` is.
 """
 
 from __future__ import annotations

@@ -7,6 +7,13 @@ The commit merges these into the step's *summary*, which grows with ranks × gro
 
 All of this follows from the indexes, which is how an older step gets its summary. The formats are
 in docs/contributing/checkpoint-format.md.
+
+The master sees only two more ids for each rank, and the commit checks each geometry once. The
+summary is a file of its own, since only a restore in another layout needs it. Replicas are
+recognized there by the ids of their blobs and a digest of the places in them.
+
+`ckpt export`, `dcp.save` and a restore of an older format in another layout still cost ranks times
+tensors, since they need every rank's chunks.
 """
 
 from __future__ import annotations

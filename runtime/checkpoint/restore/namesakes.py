@@ -1,7 +1,8 @@
 """Find another pipeline stage whose saved tensors would fit a rank just as well as its own.
 
 A step does not record which stage a rank ran, and neither does the state that is restored. If only
-their meshes tell two stages apart, then only the program knows whether they have changed places.
+their meshes tell two stages apart, then only the program knows whether they have changed places,
+and the restore can only warn.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ other ranks, and takes them all from one copy of the tensor. If the ranks saved 
 at that path, as pipeline stages do, it must be known which one is meant.
 
 All work that grows with the number of ranks is done once for the tensors that were saved alike.
+
+Equal names do not make equal tensors, so the other copies' bytes are compared where their blobs
+differ.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Tell from a rank's copy of its state whether the training has diverged, without importing torch.
 
-Such a held step is not written, since a resume from it would push out the good checkpoints.
+Such a held step is not written, since a resume from it would push out the good checkpoints. It is
+checked only when it is to be written, so holding costs the trainer nothing more. Other steps are
+not checked, since the user has asked for them.
 """
 
 from __future__ import annotations

@@ -13,6 +13,10 @@ worker dies. A save fails when a writer reports a failure, when an agent that it
 when a rank cannot begin it any more.
 
 The save of a held step is begun for all ranks at once, when they have ended (`held_steps.py`).
+
+Replicated tensors are found by the hashes of their blobs, so nobody has to declare them. The master
+touches no storage, and so needs no credentials. That is why the last writer stores the manifest,
+and applies `keep_last_n`.
 """
 
 from __future__ import annotations

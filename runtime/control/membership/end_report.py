@@ -1,4 +1,9 @@
-"""Report how a job has ended: in full to one agent, and to the others what their hosts need."""
+"""Report how a job has ended: in full to one agent, and to the others what their hosts need.
+
+A full report for each agent would grow with hosts times ranks. So an agent gets the failures that
+the box shows, those of its own host, and a count of the rest. The master has all. So has the first
+host that is left, since a launcher may have no link to the master.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,8 @@
 
 Room goes first to reservations, then to the temporary workers that have lost their host, then to
 new temporary roles, and last to the roles of `runtime.add_roles`. Of each kind the oldest go first,
-and one that does not fit holds up none of the others.
+and one that does not fit holds up none of the others. What is pending holds nothing, so a large
+request can starve.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Find actors of a role without looking at all of them, as a request of one host or rank must.
 
-An index is derived from its role, and changes no result. So it is never copied to a voter.
+An index is derived from its role, and changes no result. So it is never copied to a voter. The
+simulator checks that no index is ever outdated.
 """
 
 from __future__ import annotations

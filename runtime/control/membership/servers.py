@@ -1,8 +1,9 @@
 """Hold clients back until their servers are ready, and tell them the servers' URLs.
 
-A server's agent probes it, and reports here. Each start of a client waits, also a restart. A server
-keeps its URL when it restarts, unless it has lost its host or its port. Clients that have the old
-URL in their arguments or `env` are then restarted, and the user is told about the others.
+A server's agent probes it, and reports here. Each start of a client waits, also a restart. Clients
+read their variable only once, so a server keeps its URL when it restarts, unless it has lost its
+host or its port. Clients that have the old URL in their arguments or `env` are then restarted, and
+the user is told about the others.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A request only records what has happened or what is wished. `reconcile.py` then does whatever has
 become possible. The queries are answered in `queries.py`.
+
+Hosts, placement, restarts and the job's end share this one state machine. It places a job with the
+same functions as the launcher's plan, which is only the check before the start. It names each
+process before that exists. So a start needs no log entry, and a death with its restart needs one.
 """
 
 from __future__ import annotations

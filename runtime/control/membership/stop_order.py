@@ -2,6 +2,9 @@
 
 Drivers come first. The roles that serve them stay, so that a trainer can finish its step and save.
 Those roles are asked when all drivers have returned or ended, or when the time is up.
+
+A job that has failed asks all workers at once. A host that leaves by itself keeps the same order
+among its own workers.
 """
 
 from __future__ import annotations

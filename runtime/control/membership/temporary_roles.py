@@ -4,7 +4,11 @@ Such a role exists at once, under a name that is never used again. It is *pendin
 `JobState.pending_roles`, until there is room for all its workers. It is removed on request, with
 its owner, with its reservation, or when its last worker is gone for good.
 
-A job may have thousands of them, so no process is told of one that it has not asked for.
+A job may have thousands of them, so no process is told of one that it has not asked for. Their ends
+are announced once a second, since each announcement wakes every process.
+
+The master numbers the names, so that an old handle never reaches a new role. `add_roles` keeps its
+reusable names, on which released programs rely.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@
 
 The table is read by *pages* of rows, which spares most samples a system call.
 Everything that is read is checked, so a damaged entry never gives a wrong sample.
+
+An entry appears by a rename and may be deleted at any time, so locks only save double work. The
+master keeps only the counts of samples and the bounds of blocks.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ fill `max_staleness - prefetch` batches. Then the batch waits for it.
 
 Whatever overtakes a prompt also overtakes all older ones. So one count, that of the oldest prompt,
 bounds every age, and no step looks at the whole window.
+
+Repeating a slow prompt later would save a little time, but would never train the longest episodes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 vLLM's loaders are written for those. In memory, transformers fuses the experts of a layer and
 renames many modules, and only its `save_pretrained` undoes that.
+
+So transformers does the conversion, on a model without values in vLLM's worker. The sender could do
+it more easily, but its other receivers need the names that are in memory.
 """
 
 from __future__ import annotations

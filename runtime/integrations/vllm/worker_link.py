@@ -1,4 +1,13 @@
-"""Attach one of vLLM's worker processes to the job, and answer the requests of the receiver."""
+"""Attach one of vLLM's worker processes to the job, and answer the requests of the receiver.
+
+The worker attaches as a program, and receives with `load=`. So no tensor passes through the
+engine's front end, and a restarted server needs no handshake. A sender that waits for a role counts
+such programs for the worker that has started them.
+
+The plug-in adds one method to vLLM's workers, because their own return nothing, and an exception in
+one rank leaves the others' answers unread. A guard around `execute_model` keeps half-written or
+discarded weights from generating. CUDA graphs would bypass a hook on the model.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,9 @@
 
 This machine's record of a job is not updated when hosts join. However, each master keeps a record
 on its own host, and that names the hosts which can succeed it. So the search follows these records
-from host to host, and stores what it learns for the next command.
+from host to host, and stores what it learns for the next command. It calls a job lost only if every
+host that could have it has answered. A host that joins writes one record, which leads to its own
+agent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Turn a launch with `--as-ray` into a job of one driver, which adds the actors itself."""
+"""Turn a launch with `--as-ray` into a job of one driver, which adds the actors itself.
+
+The job has no other role, so all hosts stay free for actors.
+"""
 
 from __future__ import annotations
 

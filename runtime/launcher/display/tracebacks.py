@@ -8,6 +8,9 @@ Warnings of workers and messages of agents are never held back. Once the screen 
 differ only in their numbers, further ones are left out, and the same message names who sent them.
 
 Once the restarts of a service are thinned out, so are its tracebacks and its crash dumps.
+
+Only the launcher sees all hosts, so this is done here. For that, each frame of output names its
+worker and the size of its prefix.
 """
 
 from __future__ import annotations

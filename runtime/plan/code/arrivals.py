@@ -5,6 +5,8 @@ it, the new value is taken. Otherwise this process keeps what it has, with its o
 
 A function gets globals of its own, so that the next sending does not change it while it runs. Only
 the functions that use a variable which some function assigns (`global model`) share their globals.
+One set of globals for all would be simpler, but `lambda: step` would then see the step of a later
+call.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A value's hash covers its pickle and, for each function in it, that function's code and globals.
 A class counts only by its identity, since its attributes have fingerprints of their own.
+
+The hashes travel with the code, so a sender keeps no record for each receiver. Queues, restarts and
+a worker's process pools thus need nothing of their own.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Make the pseudo-terminals that workers print to when the launcher is on a terminal.
 
 Libraries ask their output stream whether it is a terminal, and how wide. Only if it is one do they
-use colours and redraw their progress bars.
+use colours and redraw their progress bars. Each stream has its own, so that `stdout.log` and
+`stderr.log` stay apart.
 """
 
 from __future__ import annotations

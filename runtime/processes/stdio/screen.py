@@ -14,6 +14,9 @@ No program says when it has finished a row, so these rules decide:
 
 If a rule finishes a row too early, an old state of a bar stays in the output. This module does no
 I/O.
+
+A full emulator would not do: it has a fixed width, and cannot tell when a line is finished. In
+doubt a row is finished early, since that loses no text.
 """
 
 from __future__ import annotations

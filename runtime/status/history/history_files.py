@@ -2,6 +2,8 @@
 
 They lie in the folder `history` of the job's log folder, and are named after the agent's process.
 So hosts may share the log folder, and a job is not mixed up with an earlier one that had its id.
+Nothing is locked. The events, the curves and the shares of time have one file each, whose size is
+bounded.
 """
 
 from __future__ import annotations

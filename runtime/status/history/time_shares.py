@@ -2,7 +2,8 @@
 
 A process *starts* from the end of its predecessor until its first step, or its first progress if it
 reports no steps. It then *redoes* work until it reports the last step of its predecessors again.
-These may have run on other hosts, so both are worked out here, and not by the agents.
+These may have run on other hosts, so both are worked out here, and not by the agents. The master
+knows nothing of this, so a new one loses nothing.
 """
 
 from __future__ import annotations

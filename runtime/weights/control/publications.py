@@ -1,9 +1,10 @@
 """Match the announcements of the senders to publications, so that none mixes two publishes.
 
-The senders do not wait for each other, and users may repeat a version or go back to an earlier
-one. So announcements are matched like arrivals at a barrier. Each joins the oldest open *set* of
-its version that is later than the sender's last set, or else opens a new one. A set that all
-senders have joined is a publication, and keeps its number.
+The senders do not wait for each other, and users may repeat a version or go back to an earlier one.
+So announcements are matched like arrivals at a barrier. Each joins the oldest open *set* of its
+version that is later than the sender's last set, or else opens a new one. A set that all senders
+have joined is a publication, and keeps its number. The loss of a sender drops all sets that are not
+full.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Choose from where a replica fetches the newest publication: the senders, or a peer replica."""
+"""Choose from where a replica fetches the newest publication: the senders, or a peer replica.
+
+A peer replica on the same host is preferred to senders on another. Once eight groups fetch from the
+senders, further replicas fetch from any peer replica, each of which serves two at a time.
+
+No other replica is a source. A peer replica has the same names, dtypes and sharding, so its rank k
+has exactly what rank k needs. It sends from its live model, since a copy would double its memory,
+and a fingerprint shows whether that has changed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Route the requests about weights, and the ends of processes, to the code that decides on them."""
+"""Route the requests about weights, and the ends of processes, to the code that decides on them.
+
+The master also leads each replica through its attempt, so that deaths and waits are handled in one
+state machine.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Find the LoRA adapter of a model of peft, for a sender with `adapter_only` and its receivers.
 
 The tensors get the names that they have in peft's files. An `AdapterDescription` travels in the
-offer, so that a receiver can tell whether they mean in its model what they mean in the senders'.
+offer, so that a receiver can tell whether they mean in its model what they mean in the senders'. A
+receiver thus needs no option, and refuses another rank, scaling or base model before a byte moves.
 """
 
 from __future__ import annotations

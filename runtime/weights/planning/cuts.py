@@ -2,6 +2,9 @@
 
 A model has few different geometries, however many layers and experts it has. So this is done once
 for each *family*: the tensors that the same sources offer alike, and that are wanted alike.
+
+Equal holders of a box share its bytes, and those whose copies can be mapped come first. A module's
+buffers come from the lowest holder, since they may differ between ranks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Describe as data which parts of which tensors a rank holds."""
+"""Describe as data which parts of which tensors a rank holds.
+
+Nothing is kept or done for each sender and tensor. An offer is an inventory of names, which ranks
+share and a receiver fetches once and caches by its digest, and the boxes of a few kinds of tensors.
+A sender's copy stacks the tensors of a kind, so one copy packs a run. The receiver joins small
+pieces in a buffer, and then writes each tensor once. Samples travel only where their digests
+differ.
+
+Models in which all shapes differ lose this gain, and so do ranks that list their names differently.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,11 @@ A trainer serves its weights while it trains, and a peer replica while it genera
 allow several threads to use communicators of one GPU at a time (its guide, "Thread Safety"), and a
 send that waits for its receiver holds up every `cudaFree` of its process. So both hand the bytes
 over in shared memory. `nccl_helper.py` is the other side.
+
+Using NCCL only inside `publish(wait=...)` would take less code, but would leave every other
+transfer to gloo. The helper costs a CUDA context, and one copy in host memory for each round. A
+peer replica's bytes also make a detour from its GPU through the host. One helper serves all groups
+of its source, since a process for each would cost as many contexts.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 All that side groups assume about torch's `ProcessGroupNCCL` is in this file. It has run with both
 of torch's backends above the tests' mock of NCCL, and never on a real GPU.
+
+The threads of all side groups post under one lock. Only connecting and the first message to a
+member are exempt, since they wait for that member, and two senders may meet two receivers in
+different orders. If those hold each other up, a transfer stalls and is repeated, and the training
+goes on.
+
+Groups are made under `TORCH_NCCL_BLOCKING_WAIT=1`, which starts no watchdog that would end the
+process after a peer's death.
 """
 
 from __future__ import annotations

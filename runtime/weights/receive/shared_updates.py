@@ -5,6 +5,10 @@
   it leaves unanswered wait for the next.
 - The next begins only when the answered calls have returned. So a task has the model to itself up
   to its next `await`.
+
+A call never shares the running update, which may have been ordered before the newest version was
+published. In a replica of several ranks the calls take turns instead, since they overlap
+differently in each rank.
 """
 
 from __future__ import annotations

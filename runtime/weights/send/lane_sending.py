@@ -1,4 +1,13 @@
-"""Send a source's lanes to the receivers of one side group, on a thread of the transfer's own."""
+"""Send a source's lanes to the receivers of one side group, on a thread of the transfer's own.
+
+A source sends nothing in the rounds that it skips. With `load=`, its lane pauses during the batches
+of other sources, until all its receivers have sent `ResumeLane`. Neither end posts before that,
+since an early message would run into the group's time limit, and mapped batches let one rank get
+far ahead of another. The faster rank waits as long as the slower one renews its pin.
+
+So the first message of a link may come in the middle of a transfer, but both ends post it at about
+the same time. Within a batch, and so without `load=`, lanes have no pauses.
+"""
 
 from __future__ import annotations
 

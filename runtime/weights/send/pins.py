@@ -2,6 +2,8 @@
 
 A *pin* is a source's promise to one receiver that its tensors stay as they are. A pin that was
 broken or dropped is forgotten, so every later question about it is answered with False.
+
+A stalled pin is broken only when it holds up a publish, and its reader learns that when it unpins.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The file begins with a random token. Behind it lie the stacks of the layout, one after the other, so
 a receiver that knows the layout knows where each box is. The file is never truncated: a receiver
 that reads too late gets zeros and a broken pin, but no SIGBUS.
+
+The copy is always in host memory, which CUDA pins if the model is on a GPU. So it costs no GPU
+memory, and needs no CUDA IPC, which the tests' stand-in for CUDA cannot run. Freeing it punches
+holes into the file.
 """
 
 from __future__ import annotations

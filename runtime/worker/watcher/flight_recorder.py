@@ -9,6 +9,8 @@ gives two things, and holds the GIL meanwhile:
 - *Entries*: the last 2,000 operations. Reading them takes some 30 ms. The old backend for NCCL
   also asks CUDA about each unfinished one, which blocks if the driver is stuck. So a pulse never
   reads its entries, and they are not read again while the counters stand still.
+
+A hook in Python would need nothing private, but sees none of DDP's collectives.
 """
 
 from __future__ import annotations

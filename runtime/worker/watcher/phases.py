@@ -3,6 +3,8 @@
 A *phase* is a stretch of the program in which a lack of progress is no hang, such as an evaluation.
 Phases of different threads and tasks may overlap in any order. The one that has begun last counts
 as the innermost.
+
+The thread that enters a phase writes that down itself, since it may keep the GIL afterwards.
 """
 
 from __future__ import annotations

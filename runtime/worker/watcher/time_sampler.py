@@ -4,6 +4,9 @@ The watcher takes a sample for each pulse. That alone would leave a short loop's
 several points for many minutes. So a young worker whose use of time keeps changing is sampled more
 often, at random moments. An idle worker, or one with long steps, is never woken for that.
 
+Sampling costs a call nothing. One sample a second is uncertain by 3 points after five minutes, so
+the watcher takes up to ten.
+
 Every worker imports this module as it starts, so it must stay light.
 """
 

@@ -3,6 +3,10 @@
 A host is *unfit* if it came late and cannot even start what has run elsewhere. It is dropped.
 A host is *failing* if the same rank fails there again and again. That rank moves to a spare.
 These functions only read the job's state. `evictions.py` acts on their judgement.
+
+A host is blamed only on evidence from the others. A failing host stays in the job, since it may
+hold the launcher, a voter or other roles, and since the fault may be the program's after all. A
+rank leaves such a host only once, so a bug of the program still ends the job within its restarts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Take a host out of the job, when it is lost or when it leaves."""
+"""Take a host out of the job, when it is lost or when it leaves.
+
+A host that holds steps leaves in two parts. The master first gives up its workers, so that the
+other ranks end and offer their steps. It gives up the host's agent only after the write.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,8 @@
 Each such role is a gang. When one of them begins to restart, for whatever reason, its partners are
 stopped. As at the job's stop, those that serve a healthy driver stay until it has ended. None
 starts before all their old processes have ended, and only the first failure uses up a restart. From
-there on each starts by itself, as soon as it has its hosts and its servers.
+there on each starts by itself, as soon as it has its hosts and its servers. So a role without a
+host blocks no other.
 """
 
 from __future__ import annotations

@@ -13,6 +13,13 @@ a call. A role that cannot be restarted soon after an edit waits for the next ed
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that
 would count as finished. Which failure was the first is decided in `control/failures.py`.
+
+A gang on several hosts is judged only when all its ranks have ended. They often fail of a broken
+connection before the lost host is missed, and that must not use up a restart.
+
+Restarts are given back at a checkpoint, and not at a failure. The master hears of every commit,
+while a killed rank may have reported no step, and an engine never does. The count is then also
+right for the monitor, which reads it before it ends a hang.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A rank that returns early, or is stopped while it cleans up after an error, has not failed. Yet the
 others may fail of it. `control/failures.py` then names it in their place.
+
+The first choice had an exception when it was stopped, the second has left with code 0, and the
+third is the only rank that the stop has found outside of a collective. If there is none, the
+failure box says that the cause is elsewhere.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Find hosts and devices for the actors of new roles, of lost hosts, and of roles that resize.
 
 `room.py` counts what is free. A *unit* is a list of actors of one host that can only move together.
+
+The workers of a `per_group` group stay together, and so do collocated roles. An elastic role needs
+a host on which it has no ranks yet, and does not shrink to make room for another role.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ meanwhile. It ends on request, or with the process that made it.
 
 `runtime.reserve` makes one for temporary roles, and a `VirtualCluster` one for its worker groups.
 Bundles whose host is lost become pending again, except a cluster's, since a group never moves.
+
+The maker of a reservation chooses its key, so it can release one whose answer it has stopped
+waiting for.
 """
 
 from __future__ import annotations

@@ -4,7 +4,11 @@ What is free follows from what reservations and actors hold, so no count can dri
 its devices until it is moved or removed. If it outlives its reservation, it holds them itself.
 
 *Amounts* map names to numbers. "accelerator" counts devices, and may be a fraction. "cpu" is
-counted, but nothing waits for it. Any other name is an amount that a host offers, such as licences.
+counted, but nothing waits for it, since nothing enforces it. Any other name is an amount that a
+host offers, such as licences.
+
+`FreeRoom` is the only count of what is free, so no GPU is given twice. `select_hosts` in
+`plan/placement.py` is the only rule for the hosts that a new request may use.
 """
 
 from __future__ import annotations

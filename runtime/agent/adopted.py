@@ -104,8 +104,8 @@ async def run(
             send_event(ListeningEvent(endpoint.peer, endpoint.address.address))
         await ranks.ended
         if is_first:
-            await _wait_for_other_hosts(session, assignment.drain_timeout_s)
-        await saves.drain(assignment.drain_timeout_s, of_all=is_first)
+            await _wait_for_other_hosts(session, assignment.options.drain_timeout)
+        await saves.drain(assignment.options.drain_timeout, of_all=is_first)
 
 
 async def _wait_for_other_hosts(session: AgentSession, timeout: float) -> None:

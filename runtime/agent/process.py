@@ -331,7 +331,7 @@ class _Agent:
             end = await supervisor.ended
             if not isinstance(end, UndecidedEnd):
                 await saves.drain(
-                    assignment.drain_timeout_s,
+                    assignment.options.drain_timeout,
                     of_all=session.is_master,
                     may_extend=not end.is_stopped_by_scheduler,
                 )
@@ -416,7 +416,7 @@ class _Agent:
             notice = self._session.draft_death_notice()
             if notice.recipients:
                 sender = death_notice.DeathNoticeSender(
-                    notice, assignment.address, assignment.security, assignment.port_range
+                    notice, assignment.address, assignment.security, assignment.options.port_range
                 )
                 plan = plan._replace(report_death=sender.send)
         with suppress(OSError):  # Memory has run out. The heartbeats still reveal a death.
@@ -522,7 +522,7 @@ def _make_endpoint(assignment: Assignment) -> Endpoint:
         assignment.address,
         assignment.security,
         assignment.accept_from,
-        assignment.port_range,
+        assignment.options.port_range,
     )
     transport = HostTransport(peer, address, settings=settings)
     return Endpoint(transport, role="@agent", rank=assignment.node_rank)

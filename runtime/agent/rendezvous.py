@@ -285,7 +285,7 @@ async def keep_inviting_first_node(
     key = assignment.rendezvous_key
     own_job_key = assignment.security[0].hex()
     # With `--port-range` the rendezvous port is the one that is known to be reachable.
-    own_port = assignment.rendezvous[1] if assignment.port_range else 0
+    own_port = assignment.rendezvous[1] if assignment.options.port_range else 0
     own_assignment = replace(assignment, endpoint=(assignment.address, own_port))
     while True:
         await asyncio.sleep(_INVITATION_INTERVAL_S)

@@ -480,7 +480,7 @@ class AgentSession(Service):
 
     async def _withdraw_host(self, command: StopCommand | KillCommand) -> None:
         """Stop this host's workers, write what they hold, and leave the job, which goes on."""
-        announced_grace_s = self._assignment.shutdown_timeout_s
+        announced_grace_s = self._assignment.options.shutdown_timeout
         grace_s = 0.0
         if isinstance(command, StopCommand):
             if command.code in _CODES_OF_SCHEDULER_SIGNALS:
@@ -520,7 +520,7 @@ class AgentSession(Service):
             await self.ask(ReportHostGone(self.node, cause, is_writing=True))
             with suppress(Closed):  # The job may have ended at that loss.
                 await self._saves.drain(
-                    self._assignment.drain_timeout_s, of_all=True, may_extend=True
+                    self._assignment.options.drain_timeout, of_all=True, may_extend=True
                 )
 
     async def _end_job(self, reason: str) -> None:

@@ -29,7 +29,6 @@ from runtime.launcher.connections.link import AgentLink
 from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.exported import VariableKind, select_variables
 from runtime.plan.assignment import Assignment
-from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.plan.plan import Facts, Host, Launch, Plan
 from runtime.plan.planning import compute_host_mask
@@ -153,9 +152,9 @@ def build_record(
         hosts=hosts,
         peer="",
         detached=first.detached,
-        shutdown_timeout_s=first.shutdown_timeout_s,
+        shutdown_timeout_s=first.options.shutdown_timeout,
         command=", ".join(str(role.entry) for role in first.job.roles.values()),
-        drain_timeout_s=first.drain_timeout_s,
+        drain_timeout_s=first.options.drain_timeout,
         is_open=bool(first.address) and not first.accept_from,
     )
 
@@ -204,19 +203,13 @@ def _build_common_assignment(
         log_dir=os.path.abspath(options.log_dir) if options.log_dir else DEFAULT_LOGS,
         workdir=os.getcwd(),
         env=env,
+        options=options.worker_options,
         settings=settings,
         output=_build_output_settings(options, plan),
-        transport=options.transport,
-        arena=options.arena,
-        shutdown_timeout_s=options.shutdown_timeout,
         detached=options.detach,
         path=options.path,
         stdin=_choose_stdin_readers(options, plan),
-        port_range=options.port_range,
-        drain_timeout_s=options.drain_timeout,
-        notice_s=options.notice,
         traceless=options.traceless,
-        hang_policy=HangPolicy(options.hang_timeout, options.on_hang),
         hello=msgspec.structs.asdict(first_link.hello) if first_link.hello else {},
         slots=plan.begin.nodes[0].slots,
         derived_preloads=plan.derived_preloads,

@@ -153,7 +153,7 @@ def _build_job_settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> J
         most = fewest
 
     return JobSettings(
-        stop_timeout_s=options.shutdown_timeout,
+        shutdown_timeout_s=options.shutdown_timeout,
         timeout_s=options.timeout,
         fewest=fewest,
         most=most,

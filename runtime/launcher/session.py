@@ -252,7 +252,8 @@ class LaunchSession(aio.Service):
             timeout_s = _KILL_TIMEOUT_S
         else:
             self._send_to_master(StopCommand(reason, code, grace_s))
-            timeout_s = (grace_s or self._first_assignment.shutdown_timeout_s) + _STOP_MARGIN_S
+            options = self._first_assignment.options
+            timeout_s = (grace_s or options.shutdown_timeout) + _STOP_MARGIN_S
         self.spawn(self._end_session_after_timeout(timeout_s, force), "enforce stop")
 
     def hold(self, held: bool) -> None:

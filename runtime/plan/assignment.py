@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from runtime.base.user_program.start_variables import VariableChanges
 from runtime.config import Config
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSetup
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.processes.stdio.output import OutputSettings
 
 
@@ -52,14 +53,10 @@ class Assignment:
     workdir: str
     env: Mapping[str, str]
     """The environment that workers inherit."""
+    options: WorkerOptions
     default_env: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     """More variables of a launcher on another host. This host's own values override them."""
     output: OutputSettings = field(default_factory=OutputSettings)
-    transport: Literal["auto", "zmq"] = "auto"
-    arena: int | None = None
-    """The size of the workers' shared memory in bytes. None means the default."""
-    shutdown_timeout_s: float = 10.0
-    port_range: tuple[int, int] | None = None
     settings: Config = field(default_factory=Config)
     """The settings of `--config`."""
     node_rank: int = 0
@@ -74,9 +71,6 @@ class Assignment:
     """Whether the agent goes on when its input ends."""
     embedded: EmbeddedRanks | None = None
     """The workers, if somebody else has started them."""
-    drain_timeout_s: float = 60.0
-    notice_s: float = 60.0
-    """How long the workers have to stop after a scheduler's signal."""
     clock_ahead_s: float = 0.0
     """How far this host's clock is ahead of the launcher's, by which the job's times are given."""
     path: tuple[str, ...] = ()
@@ -110,11 +104,14 @@ class Assignment:
     """The secret that a host must know to join at `endpoint`. Without one, anybody can."""
     traceless: bool = False
     """Whether no record of the job is written, on any host."""
-    hang_policy: HangPolicy = field(default_factory=HangPolicy)
     derived_preloads: frozenset[str] = frozenset()
     """Those of the `Plan`."""
     is_synced: bool = False
     """Whether `--sync` has copied files to other hosts of the job."""
+
+    @property
+    def hang_policy(self) -> HangPolicy:
+        return HangPolicy(self.options.hang_timeout, self.options.on_hang)
 
     @property
     def log_folder(self) -> str:

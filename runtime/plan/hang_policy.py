@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-HangAction = Literal["report", "restart", "fail"]
-HANG_ACTIONS: tuple[HangAction, ...] = ("report", "restart", "fail")
+from runtime.plan.worker_spec import HangAction, WorkerOptions
 
 
 class HangPolicy(NamedTuple):
     """The values of `--hang-timeout` and `--on-hang`."""
 
-    timeout_s: float | None = None
+    timeout_s: float | None = WorkerOptions.hang_timeout
     """How long a role may make no progress. None means a learned limit, and 0 means forever."""
-    action: HangAction = "report"
+    action: HangAction = WorkerOptions.on_hang
 
     @property
     def is_off(self) -> bool:

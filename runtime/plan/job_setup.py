@@ -15,12 +15,13 @@ from runtime.job import JobSpec, Kind, RoleSpec
 from runtime.job.restarts import resolve_restart
 from runtime.job.servers import list_awaited_servers, list_named_servers
 from runtime.plan.devices import get_device_request
+from runtime.plan.worker_spec import WorkerOptions
 
 
 class JobSettings(Payload):
     """The launcher's options that the control plane needs."""
 
-    stop_timeout_s: float = 10.0
+    shutdown_timeout_s: float = WorkerOptions.shutdown_timeout
     """How long a worker has between the request to stop and SIGKILL."""
     timeout_s: float | None = None
     """The job is stopped when it has run for this long."""

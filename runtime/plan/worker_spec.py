@@ -1,4 +1,4 @@
-"""Declare what an agent tells a worker process when it starts it."""
+"""Declare what an agent tells a worker process when it starts it, and the options among that."""
 
 from __future__ import annotations
 
@@ -8,6 +8,33 @@ from typing import Literal
 
 from runtime.base.user_program.start_variables import VariableChanges
 from runtime.job import ActorInfo, Entry, JobSpec
+
+HangAction = Literal["report", "restart", "fail"]
+
+
+@dataclass(frozen=True)
+class WorkerOptions:
+    """The options of a launch that reach every agent and worker, with their defaults.
+
+    They travel as this one value, in `Assignment.options` and then in `WorkerSpec.options`.
+    `LaunchOptions` inherits the fields, so a new option needs only its flag in
+    `launcher/command_line/flags.py`, a field of the same name here, and the code that reads it.
+    The help texts of the flags explain the fields. Times are in seconds.
+    """
+
+    transport: Literal["auto", "zmq"] = "auto"
+    arena: int | None = None
+    """The size of a host's shared memory in bytes. None leaves the choice to the agent."""
+    port_range: tuple[int, int] | None = None
+    shutdown_timeout: float = 10.0
+    drain_timeout: float = 60.0
+    notice: float = drain_timeout
+    """The time that workers get after SIGTERM or SIGUSR1. It has no flag.
+
+    It is the drain timeout, unless the user gave only the shutdown timeout.
+    """
+    hang_timeout: float | None = None
+    on_hang: HangAction = "report"
 
 
 @dataclass(frozen=True)
@@ -35,14 +62,13 @@ class WorkerSpec:
     workdir: str
     error_file: str
     """Where the worker writes the error that it dies of."""
+    options: WorkerOptions
     preload: tuple[str, ...] = ()
     """The modules that the zygote imports before it forks the worker."""
     init_process_group: bool = False
     node_check: bool = False
-    transport: Literal["auto", "zmq"] = "auto"
     arena: tuple[str, int, int] | None = None
     """The fields of the worker's `ArenaSpec` (`transport/arena.py`)."""
-    shutdown_timeout_s: float = 10.0
     start_timeout_s: float = 600.0
     """How long the start of the worker's node, and its `teardown`, may take."""
     host_address: str = ""
@@ -53,8 +79,6 @@ class WorkerSpec:
     """In a job of several hosts, the fields of its `transport.security.Security`."""
     accept_from: tuple[str, ...] = ()
     """The IP addresses that may connect."""
-    port_range: tuple[int, int] | None = None
-    """The lowest and the highest port that the worker may listen on."""
     path: tuple[str, ...] = ()
     """The `shipping.get_import_path` of the program that has started the job."""
     changed_variables: VariableChanges = field(default_factory=dict)

@@ -13,6 +13,7 @@ from runtime.base.pickles import pickle_by_public_name
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.quorum import VOTER_COUNT
 from runtime.control.summaries import CheckpointStatus, WeightsStatus
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.status.report import Outcome
 
 
@@ -66,7 +67,7 @@ class JobRecord(NamedTuple):
     peer: str
     """The peer id of the first master's agent. It tells apart jobs that had the same id."""
     detached: bool = False
-    shutdown_timeout_s: float = 10.0
+    shutdown_timeout_s: float = WorkerOptions.shutdown_timeout
     command: str = ""
     drain_timeout_s: float = 0.0
     is_open: bool = False

@@ -21,6 +21,7 @@ from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, format_actor_name
 from runtime.plan.assignment import Assignment, EmbeddedRanks
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.processes.jobdir import choose_job_dir
 from runtime.transport.security import Security
 
@@ -115,13 +116,16 @@ class EmbeddedJob:
             log_dir="",
             workdir="",
             env={},
-            transport=settings.transport,
-            arena=settings.arena,
-            port_range=settings.port_range,
+            options=WorkerOptions(
+                transport=settings.transport,
+                arena=settings.arena,
+                port_range=settings.port_range,
+                hang_timeout=self._hang_policy.timeout_s,
+                on_hang=self._hang_policy.action,
+            ),
             settings=read_config(),
             node_rank=node_rank,
             embedded=EmbeddedRanks(pids, actors),
-            hang_policy=self._hang_policy,
         )
 
     def add_network(self, assignment: Assignment, keys: Security) -> Assignment:
@@ -165,9 +169,9 @@ def _read_hang_policy(env: Mapping[str, str]) -> HangPolicy:
     except ValueError as error:
         raise ConfigError(f"RUNTIME_HANG_TIMEOUT: {timeout_text}: {error}") from None
 
-    action = env.get("RUNTIME_ON_HANG", "").strip().lower() or "report"
+    action = env.get("RUNTIME_ON_HANG", "").strip().lower() or WorkerOptions.on_hang
     if action == "report":
-        return HangPolicy(timeout_s)
+        return HangPolicy(timeout_s, "report")
     if action != "restart":
         raise ConfigError(
             f"RUNTIME_ON_HANG: {action}: must be report or restart, since another launcher has "

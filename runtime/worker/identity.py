@@ -47,7 +47,9 @@ class Worker:
     def __init__(self, spec: WorkerSpec) -> None:
         self._spec = spec
         self._pid = os.getpid()
-        self._stop_request = StopRequest(spec.shutdown_timeout_s, locate_stop_note(spec.address))
+        self._stop_request = StopRequest(
+            spec.options.shutdown_timeout, locate_stop_note(spec.address)
+        )
         self._job_info: JobInfo | None = None
         self._progress: ReportedProgress | None = None
         self._phases = OpenPhases()

@@ -331,4 +331,4 @@ class _WorkerLifecycle:
     def _compute_grace_s(self) -> float:
         """Return the seconds for clean-up: the shutdown timeout, or more if the stop allows it."""
         deadline = self._stop_request.deadline or 0.0
-        return max(self._spec.shutdown_timeout_s, round(deadline - time.monotonic()))
+        return max(self._spec.options.shutdown_timeout, round(deadline - time.monotonic()))

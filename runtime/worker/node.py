@@ -132,10 +132,14 @@ class Node(Service):
             home=spec.home,
             lost=spec.lost,
         )
-        uses_unix = spec.transport == "auto"
+        uses_unix = spec.options.transport == "auto"
         pool = SharedMemoryPool.from_spec(spec.arena) if uses_unix else None
         address, settings = plan_listening(
-            spec.address, spec.host_address, spec.security, spec.accept_from, spec.port_range
+            spec.address,
+            spec.host_address,
+            spec.security,
+            spec.accept_from,
+            spec.options.port_range,
         )
         transport = HostTransport(spec.peer, address, local=uses_unix, pool=pool, settings=settings)
         node = cls(transport, identity, runner=runner, prepare=prepare)

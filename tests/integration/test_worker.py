@@ -18,6 +18,7 @@ import pytest
 import runtime
 from runtime.errors import MisuseError
 from runtime.job import Entry
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.worker.identity import Worker
 from tests.support.worker_process import WorkerProcess, run_script, worker_spec, write
 
@@ -218,7 +219,7 @@ def test_a_thread_that_hangs_does_not_hang_a_failed_worker(tmp_path: Path) -> No
         threading.Thread(target=time.sleep, args=(60,), name="stuck-one").start()
         1 / 0
         """,
-        shutdown_timeout_s=0.3,
+        options=WorkerOptions(shutdown_timeout=0.3),
     )
     assert ended.code == 1
     assert "ZeroDivisionError" in ended.stderr
@@ -470,7 +471,7 @@ def test_an_async_function_that_left_a_thread_hanging_does_not_hang_a_failed_wor
         loop = asyncio.new_event_loop()
         loop.run_until_complete(main())
         """,
-        shutdown_timeout_s=0.3,
+        options=WorkerOptions(shutdown_timeout=0.3),
     )
     assert ended.code == 1
     assert "ValueError: first" in ended.stderr

@@ -74,7 +74,7 @@ class Job:
         spares = random.choice([0, 0, 1, 2])
         nodes = [_node(f"h{n}", spare=n >= hosts) for n in range(hosts + spares)]
         settings = {
-            "stop_timeout_s": random.uniform(0.5, 1.5),
+            "shutdown_timeout_s": random.uniform(0.5, 1.5),
             "join_timeout_s": random.choice([0, 0, 3.0]),
         }
         settings["timeout_s"] = random.uniform(1, 8) if world.chance(0.05) else None

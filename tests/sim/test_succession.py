@@ -15,6 +15,7 @@ from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
 from runtime.plan.plan import Host
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.status import jobs
 from runtime.status.records import JobHost, JobRecord
 from tests.sim.mutants import mutated
@@ -67,7 +68,9 @@ async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_repor
     agent.says("message", text="the last event")
 
     # Such a launcher knows only its own host.
-    joined = Assignment("job-1", JobSpec("train", {}), host, "", "/logs", "/", {}, node_rank=-1)
+    joined = Assignment(
+        "job-1", JobSpec("train", {}), host, "", "/logs", "/", {}, WorkerOptions(), node_rank=-1
+    )
     record = JobRecord("job-1", "train", 0.0, (JobHost(host, ""),), "")
     shown = asyncio.Queue()
     async with asyncio.TaskGroup() as tasks:

@@ -205,7 +205,7 @@ class Umpire:
             return
         drivers = [a for role in job.roles.values() if role.driver for a in role.actors]
         demand(all(a.desired != "run" for a in drivers), drivers, "are not asked to stop")
-        has_time = job.now < job.stage_since + job.settings.stop_timeout_s
+        has_time = job.now < job.stage_since + job.settings.shutdown_timeout_s
         are_needed = has_time and any(a.desired == "stop" for a in drivers)
         for role in job.roles.values():
             for actor in () if role.driver or role.removing else role.actors:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
-from runtime.plan.worker_spec import WorkerSpec
+from runtime.plan.worker_spec import WorkerOptions, WorkerSpec
 from runtime.processes import child
 
 TIMEOUT_S = 30
@@ -47,7 +47,7 @@ def worker_spec(
         incarnation=0,
         workdir=str(folder),
         error_file=str(folder / "logs" / "error.json"),
-        shutdown_timeout_s=1.0,
+        options=WorkerOptions(shutdown_timeout=1.0),
         start_timeout_s=20.0,
     )
     return replace(spec, **changes)

@@ -256,7 +256,7 @@ class WorkerFactory:
 
 def create_arena(assignment: Assignment, slots: int) -> ArenaTable | None:
     """Create the table of this host's shared memory, or return None if the job uses none."""
-    size = assignment.arena if assignment.transport == "auto" else 0
+    size = assignment.options.arena if assignment.options.transport == "auto" else 0
     return ArenaTable.create(size, slots)
 
 
@@ -295,12 +295,10 @@ def make_basic_spec(
         incarnation=identity.incarnation,
         workdir="",
         error_file="",
-        transport=assignment.transport,
-        shutdown_timeout_s=assignment.shutdown_timeout_s,
+        options=assignment.options,
         host_address=assignment.address,
         security=assignment.security,
         accept_from=assignment.accept_from,
-        port_range=assignment.port_range,
         path=assignment.path,
         changed_variables=assignment.changed_variables,
         home=control.home,

@@ -171,7 +171,7 @@ class Supervisor(aio.Service):
         self._send_event = outlets.send_event
         self._offer_held_steps = offer_held_steps
         self.edited_files = EditedFiles(assignment, try_to_ask, self._warn_user)
-        self._port_chooser = PortChooser(assignment.port_range)
+        self._port_chooser = PortChooser(assignment.options.port_range)
         self._server_ports = ServerPorts(self._port_chooser)
         self._worker_factory = WorkerFactory(
             assignment,
@@ -404,7 +404,7 @@ class Supervisor(aio.Service):
         stop = StopJob(
             reason=f"stopped by {number.name}",
             code=128 + number,
-            grace_s=self._assignment.notice_s,
+            grace_s=self._assignment.options.notice,
             by_scheduler=True,
         )
         self._ask_workers_to_ignore_job_sigterm()
@@ -478,8 +478,8 @@ class Supervisor(aio.Service):
     def _kill_overdue_worker(self, name: str, limit_s: float) -> None:
         """Kill a worker that has not stopped in time. Warn if an option could give it more time."""
         limits_s = {
-            "--drain-timeout": self._assignment.drain_timeout_s,
-            "--shutdown-timeout": self._assignment.shutdown_timeout_s,
+            "--drain-timeout": self._assignment.options.drain_timeout,
+            "--shutdown-timeout": self._assignment.options.shutdown_timeout,
         }
         options = " or ".join(option for option in limits_s if limits_s[option] == limit_s)
         if options and name in self._processes:

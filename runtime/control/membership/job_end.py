@@ -31,7 +31,7 @@ def stop_job(
             role.edit_deadline = None
             job.set_start_pending(role.actors, False)
         default_reason = "the job has failed" if code is None else "the job is finished"
-        grace_s = grace_s or job.settings.stop_timeout_s
+        grace_s = grace_s or job.settings.shutdown_timeout_s
         stop_order.stop_drivers(job, reason or default_reason, grace_s)
 
     if not is_orderly:

@@ -448,7 +448,7 @@ class JobState:
     ) -> None:
         """Ask the processes of a role, or only of these `actors`, to stop. None is asked twice."""
         if grace_s is None:
-            grace_s = self.settings.stop_timeout_s
+            grace_s = self.settings.shutdown_timeout_s
         if actors is None:
             actors = role.actors
         for actor in actors:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from runtime.base.checks import parse_memory_limit, parse_seconds, parse_size
 from runtime.launcher.command_line.flag_values import (
@@ -36,7 +36,7 @@ from runtime.launcher.command_line.flag_values import (
     parse_torchrun_log_prefix,
 )
 from runtime.launcher.command_line.overrides import Override
-from runtime.plan.hang_policy import HANG_ACTIONS
+from runtime.plan.worker_spec import HangAction, WorkerOptions
 
 _MASK_BIT_BY_STREAM = {"stdout": 1, "stderr": 2}
 
@@ -370,7 +370,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--shutdown-timeout",
-            "grace between the request to stop and the kill (10)",
+            f"grace between the request to stop and the kill ({WorkerOptions.shutdown_timeout:g})",
             "SECONDS",
             parse_seconds,
         ),
@@ -387,12 +387,13 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             "--on-hang",
             "say who is waited for (report); with --hang-timeout, also restart that worker, "
             "or end the job with exit code 124",
-            "|".join(HANG_ACTIONS),
-            make_choice_parser(*HANG_ACTIONS),
+            "|".join(get_args(HangAction)),
+            make_choice_parser(*get_args(HangAction)),
         ),
         Flag(
             "--drain-timeout",
-            "time to save after SIGTERM or SIGUSR1, and to finish writing at the job's end (60)",
+            "time to save after SIGTERM or SIGUSR1, and to finish writing at the job's end "
+            f"({WorkerOptions.drain_timeout:g})",
             "SECONDS",
             parse_seconds,
         ),

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 from runtime.errors import ConfigError, suggest_name
@@ -33,17 +33,19 @@ from runtime.launcher.command_line.flags import (
 )
 from runtime.launcher.command_line.foreign_flags import ADVICE_BY_FOREIGN_FLAG
 from runtime.launcher.command_line.overrides import Override
-from runtime.plan.hang_policy import HangAction, HangPolicy
+from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.plan import Host
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.processes.stdio.ptys import TerminalSize
 
 
 @dataclass(frozen=True)
-class LaunchOptions:
+class LaunchOptions(WorkerOptions):
     """The parsed and checked options of a launch. The help texts in `flags.py` explain them.
 
     Times are in seconds. `entry` is None only with `job_file` or `help`. In other fields, None
-    means that the user did not choose, and so the plan decides.
+    means that the user did not choose, and so the plan decides. The options that agents and workers
+    read are declared in `WorkerOptions`.
     """
 
     help: Literal["short", "full"] | None = None
@@ -108,14 +110,7 @@ class LaunchOptions:
     start_method: Literal["fork", "spawn"] | None = None
     memory_limit: int | None = None
     init_process_group: bool = False
-    transport: Literal["auto", "zmq"] = "auto"
-    arena: int | None = None
-    shutdown_timeout: float = 10.0
     timeout: float | None = None
-    hang_timeout: float | None = None
-    on_hang: HangAction = "report"
-    drain_timeout: float = 60.0
-    port_range: tuple[int, int] | None = None
     config_file: str | None = None
     name: str | None = None
     stdin: str | None = None
@@ -132,11 +127,6 @@ class LaunchOptions:
     terminal_streams: frozenset[str] = frozenset()
     """Those of "stdout" and "stderr" that are shown on a terminal."""
     terminal_size: TerminalSize = field(default_factory=TerminalSize)
-    notice: float = 60.0
-    """The time that workers get after SIGTERM or SIGUSR1.
-
-    It is the drain timeout, unless the user gave only the shutdown timeout.
-    """
     stdin_fd: int | None = None
     """The descriptor under which the local agent has inherited the launcher's standard input."""
     job: JobSpec | None = None
@@ -159,6 +149,12 @@ class LaunchOptions:
     """This node of a per-node launch stays idle until it replaces another one."""
     step_has_spares: bool = False
     """Some nodes of `slurm_step` are spares."""
+
+    @property
+    def worker_options(self) -> WorkerOptions:
+        """Return the part of these options that is sent to the agents."""
+        names = [option.name for option in fields(WorkerOptions)]
+        return WorkerOptions(**{name: getattr(self, name) for name in names})
 
     @property
     def has_job(self) -> bool:
@@ -591,7 +587,9 @@ def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
     if node_rank >= most_nodes and not takes_nodes_from_config:
         problems.append(f"--node-rank {node_rank}: must be less than --nnodes ({most_nodes})")
 
-    hang_policy = HangPolicy(values.get("hang_timeout"), values.get("on_hang", "report"))
+    hang_policy = HangPolicy(
+        values.get("hang_timeout"), values.get("on_hang", LaunchOptions.on_hang)
+    )
     if hang_policy.lacks_timeout:
         problems.append(
             f"--on-hang {hang_policy.action}: needs a limit of your own, since a learned one never "

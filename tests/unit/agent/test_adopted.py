@@ -5,12 +5,15 @@ import asyncio
 from runtime.agent.adopted import AdoptedRanks
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment, EmbeddedRanks
+from runtime.plan.worker_spec import WorkerOptions
 from tests.unit.calls.support import settle
 
 
 async def test_an_agent_that_leaves_waits_for_the_ranks_beyond_the_grace_period():
     embedded = EmbeddedRanks(pids=(), actors=())
-    assignment = Assignment("j", JobSpec("j", {}), "h1", "", "", "/", {}, embedded=embedded)
+    assignment = Assignment(
+        "j", JobSpec("j", {}), "h1", "", "", "/", {}, WorkerOptions(), embedded=embedded
+    )
     ranks = AdoptedRanks(assignment, control=None, history=None, send_event=None)
     given_up = asyncio.create_task(ranks.leave(grace_s=0))
     leaving = asyncio.create_task(ranks.leave(grace_s=0))

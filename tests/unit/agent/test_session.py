@@ -30,6 +30,7 @@ from runtime.control.messages import Answered, GetHeartbeats
 from runtime.control.state_machine import Event
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.status.outcome import list_failures
 from tests.sim.network import MemoryNetwork
 from tests.unit.control.rig import spread
@@ -97,6 +98,7 @@ def _assignment(rank: int, hosts: int, policy: str) -> Assignment:
         "",
         "/",
         {},
+        WorkerOptions(),
         node_rank=rank,
         first_host="h1",
         **more,

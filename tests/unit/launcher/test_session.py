@@ -20,6 +20,7 @@ from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
 from runtime.plan.plan import Host
+from runtime.plan.worker_spec import WorkerOptions
 from runtime.processes.channel import Frame, FrameKind
 from runtime.processes.spawn import ExitStatus
 from runtime.status import jobs
@@ -145,6 +146,7 @@ async def play(
             "/logs",
             "/",
             {},
+            WorkerOptions(),
             node_rank=i,
             settings=Config(beat),
         )
@@ -381,7 +383,9 @@ async def test_what_one_host_refuses_ends_the_job_with_its_name() -> None:
 
 async def test_a_joined_host_that_becomes_master_goes_on_and_announces_no_start() -> None:
     agent, events = FakeAgent(Host("h2", 1, local=True)), asyncio.Queue[Any]()
-    joined = Assignment("job-1", JobSpec("train", {}), "h2", "", "/logs", "/", {}, node_rank=-1)
+    joined = Assignment(
+        "job-1", JobSpec("train", {}), "h2", "", "/logs", "/", {}, WorkerOptions(), node_rank=-1
+    )
     record = JobRecord("job-1", "train", 0.0, (JobHost("h2", ""),), "")
     first_hosts = [{"name": name, "record": {}, "started": {}, "state": "lost"} for name in "ab"]
     agent.says("master", view=1, node=-1)

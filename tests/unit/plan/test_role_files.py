@@ -14,6 +14,7 @@ from runtime.errors import MisuseError
 from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment, EmbeddedRanks
 from runtime.plan.role_files import prepare_own_files
+from runtime.plan.worker_spec import WorkerOptions
 
 SCRIPT = Entry("script", "train.py")
 
@@ -27,7 +28,9 @@ def write_files(folder: Path, files: dict[str, str]) -> None:
 def prepare(folder: Path, entry=SCRIPT, *, name="trainer", job=None, **role) -> set[str]:
     """Prepare a role's files, and return their names. `job` has fields of the assignment."""
     spec = JobSpec("job", {"trainer": RoleSpec("trainer", "simple", entry, **role)})
-    assignment = Assignment("id", spec, "host", "", "", str(folder), {}, **job or {})
+    assignment = Assignment(
+        "id", spec, "host", "", "", str(folder), {}, WorkerOptions(), **job or {}
+    )
     return {os.path.relpath(path, folder) for path in prepare_own_files(assignment, name)}
 
 

@@ -262,7 +262,7 @@ def _stop_gang(job: JobState, role: Role) -> None:
         for actor in role.actors
     )
     if has_restarts_left or may_restart_for_free:
-        job.ask_to_stop(role, why, min(RESTART_GRACE_S, job.settings.stop_timeout_s))
+        job.ask_to_stop(role, why, min(RESTART_GRACE_S, job.settings.shutdown_timeout_s))
     elif len({actor.node for actor in role.actors}) > 1:
         # The cause may be the loss of a host that is not known yet. That restart would be free.
         job.ask_to_stop(role, why)

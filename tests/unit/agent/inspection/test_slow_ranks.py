@@ -10,6 +10,7 @@ from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.slow_ranks import SlowRankHistory
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
+from runtime.plan.worker_spec import WorkerOptions
 from tests.support.simulated_arrivals import SimulatedJob, plain_step
 
 
@@ -64,7 +65,7 @@ async def test_the_monitor_logs_each_time_that_a_rank_is_slow_but_shows_only_the
     shown = []
     logged = []
     monitor = HangMonitor(
-        Assignment("j", JobSpec("j", {}), "h1", "", "", "/", {}),
+        Assignment("j", JobSpec("j", {}), "h1", "", "", "/", {}, WorkerOptions()),
         endpoint=mock.Mock(),
         session=None,
         inspector=inspector,

@@ -8,6 +8,7 @@ from runtime.agent.supervision.edited_files import EditedFiles
 from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.role_files import prepare_own_files
+from runtime.plan.worker_spec import WorkerOptions
 from tests.unit.control.cluster import actors, running
 
 
@@ -16,7 +17,7 @@ def assignment(tmp_path):
     (tmp_path / "train.py").write_text("import grading")
     (tmp_path / "grading.py").write_text("BONUS = 1")
     job = JobSpec("job", {"reward": RoleSpec("reward", "simple", Entry("script", "train.py"))})
-    return Assignment("id", job, "host", "", "", str(tmp_path), {})
+    return Assignment("id", job, "host", "", "", str(tmp_path), {}, WorkerOptions())
 
 
 @pytest.mark.may_block

@@ -8,8 +8,9 @@ from runtime.calls.discovery.directory import PeerAddress
 from runtime.control.membership.messages import DesiredWorker, JobLayout
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
-from runtime.plan.worker_spec import WorkerSpec
+from runtime.plan.worker_spec import WorkerOptions, WorkerSpec
 
+OPTIONS = WorkerOptions(port_range=(30_000, 30_010))
 KEYS = (b"p" * 32, b"s" * 32, frozenset([b"p" * 32]))
 INFO = ActorInfo("w-3", "w", 3, host="h2", node_rank=1, restart_count=2)
 
@@ -21,8 +22,8 @@ async def _ask(request: object) -> None:
 def spec() -> WorkerSpec:
     job = JobSpec("j", {"w": RoleSpec("w", "simple", Entry("object", "m:f"), total=4)})
     assignment = Assignment(
-        "j", job, "h2", "/run/j", "", "/", {},
-        port_range=(30_000, 30_010), address="10.0.0.2", accept_from=("10.0.0.1", "10.0.0.2"),
+        "j", job, "h2", "/run/j", "", "/", {}, OPTIONS,
+        address="10.0.0.2", accept_from=("10.0.0.1", "10.0.0.2"),
         security=KEYS,
     )  # fmt: skip
     first = PeerAddress("@agent-0.x", "tcp://10.0.0.1:4000", host="h1")
@@ -38,7 +39,8 @@ def spec() -> WorkerSpec:
 def test_a_worker_is_told_where_it_listens_with_which_keys_and_for_whom() -> None:
     made = spec()
     assert made.host_address == "10.0.0.2"
-    assert (made.accept_from, made.port_range) == (("10.0.0.1", "10.0.0.2"), (30_000, 30_010))
+    assert made.accept_from == ("10.0.0.1", "10.0.0.2")
+    assert made.options == OPTIONS
     assert made.security == KEYS
     assert (made.agent_peer, made.agent_host) == ("@agent-0.x", "h1")
     assert made.incarnation == 2

@@ -11,6 +11,7 @@ from runtime.job import Entry
 from runtime.launcher.command_line.flags import FLAGS, FLAGS_BY_NAME, StreamSelection
 from runtime.launcher.command_line.help import format_full_help, format_short_help
 from runtime.launcher.command_line.options import LaunchOptions, parse_options
+from runtime.plan.worker_spec import WorkerOptions
 
 
 def options(line: str, **env: str) -> LaunchOptions:
@@ -346,6 +347,11 @@ def test_the_short_help_fits_a_screen_and_its_examples_and_flags_exist() -> None
     assert [bool(options(example)) for example in examples] == [True] * 3
     flags = {line.split()[0].rstrip(",") for line in lines if line.startswith("  -")}
     assert flags <= set(FLAGS_BY_NAME)
+
+
+def test_the_options_for_workers_are_one_value_without_the_launchers_own() -> None:
+    parsed = options("--transport zmq --shutdown-timeout 3 --max-restarts 2 train.py")
+    assert parsed.worker_options == WorkerOptions(transport="zmq", shutdown_timeout=3, notice=3)
 
 
 def test_no_spelling_is_used_twice_and_every_field_exists() -> None:

@@ -1,51 +1,59 @@
-"""Let a package export names whose modules are imported only when the name is first used."""
+"""Let a module export names whose own modules are imported only when the name is first used.
+
+Each export is declared once, as an import below `if TYPE_CHECKING:`, where type checkers and
+editors see it. At run time the names are read from those lines.
+"""
 
 from __future__ import annotations
 
 import sys
 from importlib import import_module
+from itertools import pairwise
 
 # Importing `typing` takes longer than all the rest of `import runtime`.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from typing import Any
 
 
-class LazyExports:
-    """The public names of the module `owner`, listed by the module that each comes from.
+def export_lazily(owner_name: str) -> list[str]:
+    """Give a module the names that it imports for type checkers, and return them for `__all__`.
 
-    The owner takes `find` as its `__getattr__` and `list_names` as its `__dir__`. It repeats the
-    names as imports below `TYPE_CHECKING`, where type checkers and editors see them. It hides
-    `__getattr__` from them, since they would otherwise accept every misspelled name.
-    `submodules` become attributes of the owner without an `import` statement of their own.
+    They stand in one paragraph, each as `from MODULE import NAME as NAME`. A submodule among them
+    becomes an attribute too, but is left out of the result. Type checkers do not see the module's
+    `__getattr__`, with which they would accept every misspelled name.
     """
+    owner: Any = sys.modules[owner_name]
+    source = owner.__spec__.loader.get_data(owner.__file__).decode()
+    module_by_name = _parse_typed_imports(source)
+    names = sorted(name for name, module in module_by_name.items() if module != owner_name)
 
-    def __init__(
-        self,
-        owner: str,
-        names_by_module: Mapping[str, Sequence[str]],
-        submodules: Sequence[str] = (),
-    ) -> None:
-        self._owner = owner
-        self._submodules = submodules
-        self.module_by_name: dict[str, str] = {}
-        for module, names in names_by_module.items():
-            for name in names:
-                self.module_by_name[name] = module
-        self.names = sorted(self.module_by_name)
-
-    def find(self, name: str) -> object:
-        """Import and return the exported `name`. Raise `AttributeError` for any other."""
-        if name in self._submodules:
-            return import_module(f"{self._owner}.{name}")
-        module = self.module_by_name.get(name)
+    def import_export(name: str) -> object:
+        module = module_by_name.get(name)
         if module is None:
-            raise AttributeError(f"module {self._owner!r} has no attribute {name!r}")
+            raise AttributeError(f"module {owner_name!r} has no attribute {name!r}")
+        if module == owner_name:
+            return import_module(f"{owner_name}.{name}")
         value = getattr(import_module(module), name)
         # From now on Python finds the name without asking here.
-        setattr(sys.modules[self._owner], name, value)
+        setattr(owner, name, value)
         return value
 
-    def list_names(self) -> list[str]:
-        """List the owner's attributes, with the exports that are not imported yet."""
-        return sorted({*vars(sys.modules[self._owner]), *self.names})
+    owner.__getattr__ = import_export
+    owner.__dir__ = lambda: sorted({*vars(owner), *names})
+    return names
+
+
+def _parse_typed_imports(source: str) -> dict[str, str]:
+    """Return the module of each name that is imported below `if TYPE_CHECKING:`."""
+    # Splitting into words is enough here, and `ast` would slow the start of every process.
+    lines = source.splitlines()
+    start = lines.index("if TYPE_CHECKING:")
+    words = " ".join(lines[start : lines.index("", start)]).split()
+    module_by_name = {}
+    for keyword, word in pairwise(words):
+        if keyword == "from":
+            module = word
+        elif keyword == "as":
+            module_by_name[word.removesuffix(",")] = module
+    return module_by_name

@@ -10,7 +10,7 @@ folder. The *generation* is a number that grows when a job goes back to an earli
 
 from typing import TYPE_CHECKING
 
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 
 if TYPE_CHECKING:
     from runtime.checkpoint.latest import RecoveryInfo as RecoveryInfo
@@ -25,23 +25,4 @@ if TYPE_CHECKING:
     from runtime.storage.backends import S3Backend as S3Backend
     from runtime.storage.backends import StorageBackend as StorageBackend
 
-_EXPORTS = LazyExports(
-    __name__,
-    {
-        "runtime.checkpoint.latest": [
-            "RecoveryInfo",
-            "latest_checkpoint",
-            "latest_checkpoint_async",
-            "notify_checkpoint",
-            "notify_checkpoint_async",
-        ],
-        "runtime.checkpoint.manager": ["CheckpointManager"],
-        "runtime.checkpoint.random_state": ["RandomState"],
-        "runtime.checkpoint.save.staging": ["SaveHandle"],
-        "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
-    },
-)
-__all__ = _EXPORTS.names
-__dir__ = _EXPORTS.list_names
-if not TYPE_CHECKING:
-    __getattr__ = _EXPORTS.find
+__all__ = export_lazily(__name__)

@@ -13,7 +13,7 @@ in a collective for ever.
 
 from typing import TYPE_CHECKING
 
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 
 if TYPE_CHECKING:
     from runtime.cluster.batches import BatchedDataDict as BatchedDataDict
@@ -26,19 +26,4 @@ if TYPE_CHECKING:
     from runtime.cluster.sharding import NamedSharding as NamedSharding
     from runtime.cluster.virtual import VirtualCluster as VirtualCluster
 
-_EXPORTS = LazyExports(
-    __name__,
-    {
-        "runtime.cluster.batches": ["BatchedDataDict"],
-        "runtime.cluster.builder": ["WorkerBuilder"],
-        "runtime.cluster.distributed": ["ddp", "init_process_group"],
-        "runtime.cluster.group": ["ResourceUsage", "WorkerGroup"],
-        "runtime.cluster.multi_future": ["MultiWorkerFuture"],
-        "runtime.cluster.sharding": ["NamedSharding"],
-        "runtime.cluster.virtual": ["VirtualCluster"],
-    },
-)
-__all__ = _EXPORTS.names
-__dir__ = _EXPORTS.list_names
-if not TYPE_CHECKING:
-    __getattr__ = _EXPORTS.find
+__all__ = export_lazily(__name__)

@@ -12,7 +12,7 @@ The names below are the parts that a program can use or replace one by one.
 
 from typing import TYPE_CHECKING
 
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 
 if TYPE_CHECKING:
     from runtime.dataflow.connection import Connection as Connection
@@ -38,25 +38,4 @@ if TYPE_CHECKING:
     from runtime.dataflow.service_calls import ServiceManager as ServiceManager
     from runtime.dataflow.service_task import BaseServiceTask as BaseServiceTask
 
-_EXPORTS = LazyExports(
-    __name__,
-    {
-        "runtime.dataflow.connection": ["Connection"],
-        "runtime.dataflow.contexts": ["BaseRuntimeContext", "ServiceContext", "TaskContext"],
-        "runtime.dataflow.dispatcher": ["Dispatcher", "JobManager", "Result"],
-        "runtime.dataflow.environment": ["Environment", "LocalEnvironment"],
-        "runtime.dataflow.factory": ["TaskFactory"],
-        "runtime.dataflow.graph": ["ExecutionGraph", "Stream"],
-        "runtime.dataflow.operator_task": ["BaseTask"],
-        "runtime.dataflow.packets": ["Packet", "StopSignal"],
-        "runtime.dataflow.queues": ["QueueDescriptor"],
-        "runtime.dataflow.remote": ["ActorWrapper"],
-        "runtime.dataflow.router": ["Router"],
-        "runtime.dataflow.service_calls": ["ProxyManager", "ServiceCall", "ServiceManager"],
-        "runtime.dataflow.service_task": ["BaseServiceTask"],
-    },
-)
-__all__ = _EXPORTS.names
-__dir__ = _EXPORTS.list_names
-if not TYPE_CHECKING:
-    __getattr__ = _EXPORTS.find
+__all__ = export_lazily(__name__)

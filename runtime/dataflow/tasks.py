@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.base import gpu
 from runtime.base.concurrency.threads import start_daemon
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 from runtime.dataflow import callables
 from runtime.dataflow.contexts import BaseRuntimeContext
 from runtime.dataflow.packets import Packet, pack, unpack
@@ -29,9 +29,11 @@ from runtime.dataflow.service_calls import NoService
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.wire import codec
 
-if not TYPE_CHECKING:
-    # Pickles of version 0.1 look for this class here. Its own file imports this one.
-    __getattr__ = LazyExports(__name__, {"runtime.dataflow": ["TaskFactory"]}).find
+# Pickles of version 0.1 look for this class here. Its own file imports this one.
+if TYPE_CHECKING:
+    from runtime.dataflow import TaskFactory as TaskFactory
+
+export_lazily(__name__)
 
 _THREAD_END_TIMEOUT_S = 5.0
 _MAX_LOGGED_ERRORS = 3

@@ -11,7 +11,7 @@ file's samples. A *mark* tells how far a loop is, except in `formats/` and `cach
 
 from typing import TYPE_CHECKING
 
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 
 if TYPE_CHECKING:
     from runtime.datasets.iterator import Shard as Shard
@@ -22,17 +22,4 @@ if TYPE_CHECKING:
     from runtime.datasets.registry import ShardAssignment as ShardAssignment
     from runtime.datasets.ring import ConsistentHash as ConsistentHash
 
-_EXPORTS = LazyExports(
-    __name__,
-    {
-        "runtime.datasets.iterator": ["Shard", "ShardIterator"],
-        "runtime.datasets.prefetch.offload": ["patch_dataloader"],
-        "runtime.datasets.public": ["ShardedDataset"],
-        "runtime.datasets.registry": ["DatasetRegistry", "ShardAssignment"],
-        "runtime.datasets.ring": ["ConsistentHash"],
-    },
-)
-__all__ = _EXPORTS.names
-__dir__ = _EXPORTS.list_names
-if not TYPE_CHECKING:
-    __getattr__ = _EXPORTS.find
+__all__ = export_lazily(__name__)

@@ -12,13 +12,10 @@ its exit hides, or else the place of its exit. It becomes the `exit_trace` of it
 
 from typing import TYPE_CHECKING
 
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 
 if TYPE_CHECKING:
     from runtime.worker.identity import Worker as Worker
     from runtime.worker.identity import current_worker as current_worker
 
-_EXPORTS = LazyExports(__name__, {"runtime.worker.identity": ["Worker", "current_worker"]})
-__all__ = _EXPORTS.names
-__getattr__ = _EXPORTS.find
-__dir__ = _EXPORTS.list_names
+__all__ = export_lazily(__name__)

@@ -49,10 +49,11 @@ def test_the_design_s_names_are_there() -> None:
 )
 def test_type_checkers_see_the_same_names_from_the_same_modules(topic) -> None:
     package = importlib.import_module(f"runtime{topic}")
-    submodules = dict.fromkeys(package._EXPORTS._submodules, package.__name__)
-    assert _typed_names(package) == package._EXPORTS.module_by_name | submodules
+    for name, module in _typed_names(package).items():
+        assert getattr(package, name) is getattr(importlib.import_module(module), name)
+        assert (name in package.__all__) == (module != package.__name__)
     # A submodule of the same name would replace the export when it is imported.
-    exported = [getattr(package, name) for name in package._EXPORTS.names]
+    exported = [getattr(package, name) for name in package.__all__]
     assert [value for value in exported if inspect.ismodule(value)] == []
 
 

@@ -7,14 +7,11 @@ does not import vLLM.
 
 from typing import TYPE_CHECKING
 
-from runtime.base.exports import LazyExports
+from runtime.base.exports import export_lazily
 
 # vLLM imports this package in all its processes, also where nobody uses the plug-in.
-_exports = LazyExports(__name__, {"runtime.integrations.vllm.receiver": ["VllmWeightReceiver"]})
-__all__ = ["VllmWeightReceiver"]
-__dir__ = _exports.list_names
-
 if TYPE_CHECKING:
-    from runtime.integrations.vllm.receiver import VllmWeightReceiver
-else:
-    __getattr__ = _exports.find
+    from runtime.integrations.vllm.receiver import VllmWeightReceiver as VllmWeightReceiver
+
+__all__ = ["VllmWeightReceiver"]
+export_lazily(__name__)

@@ -29,11 +29,11 @@ from runtime.agent.messages import (
     OwnVariablesEvent,
     PingCommand,
     PongEvent,
-    RestartingEvent,
     ResumedCommand,
     SuspendedCommand,
     VerdictEvent,
 )
+from runtime.control.membership.events import ActorsRestarting
 from runtime.errors import WireError
 from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
@@ -244,8 +244,8 @@ def _format_event_for_log(event: AgentEvent) -> str:
             text = f"the job stands still\n{event.box}"
         case ExitedEvent():
             text = f"{event.name} has ended: {event.cause}"
-        case RestartingEvent():
-            text = describe_restart(event.restart)
+        case ActorsRestarting():
+            text = describe_restart(event)
         case _:
             return ""
     return f"{time.strftime('%F %T')} {text}"

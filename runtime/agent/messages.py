@@ -19,8 +19,9 @@ from typing import Any
 import msgspec
 
 from runtime.base.messages import Message
-from runtime.control.membership.events import ActorsRestarting
-from runtime.control.membership.records import JobNode
+from runtime.control.membership.events import ActorsRestarting, HostsChanged, JobBegun
+from runtime.control.membership.events import MessageEvent as MessageEvent
+from runtime.control.state_machine import Event
 from runtime.processes.stdio.ptys import TerminalSize
 from runtime.processes.stdio.streams import OpenRows
 from runtime.status.report import Outcome
@@ -28,10 +29,6 @@ from runtime.status.report import Outcome
 
 class AgentCommand(Message):
     """A message from the launcher to an agent."""
-
-
-class AgentEvent(Message, tag_field="event"):
-    """A message from an agent to the launcher."""
 
 
 # -- the handshake --------------------------------------------------------------------------------
@@ -47,7 +44,7 @@ class GreetCommand(AgentCommand, tag="greet"):
     """The files and folders that must exist, absolute or relative to `workdir`."""
 
 
-class Hello(AgentEvent, tag="hello"):
+class Hello(Event, tag="hello"):
     """The description of a host, with which its agent answers a `GreetCommand`."""
 
     hostname: str
@@ -103,7 +100,7 @@ class ConnectCommand(AgentCommand, tag="try"):
     timeout_s: float = msgspec.field(name="patience")
 
 
-class ProbedEvent(AgentEvent, tag="probed"):
+class ProbedEvent(Event, tag="probed"):
     """The result of a `ListenCommand` (`opened`, `refused`) or a `ConnectCommand` (`attempts`)."""
 
     opened: dict[str, int] = msgspec.field(default_factory=dict)
@@ -218,7 +215,7 @@ JobCommand = (
 # -- events about the agent itself ----------------------------------------------------------------
 
 
-class ListeningEvent(AgentEvent, tag="listening"):
+class ListeningEvent(Event, tag="listening"):
     """The first agent serves the control plane at `address`."""
 
     peer: str
@@ -229,51 +226,45 @@ class ListeningEvent(AgentEvent, tag="listening"):
     """The pid and start time of the agent. An adopting agent does not give them."""
 
 
-class ReadyEvent(AgentEvent, tag="ready"):
+class ReadyEvent(Event, tag="ready"):
     """The agent of ranks that another launcher has started has written the `WorkerSpec` of every
     rank on its host.
     """
 
 
-class PongEvent(AgentEvent, tag="pong"):
+class PongEvent(Event, tag="pong"):
     """The agent is alive. This answers a `PingCommand`."""
 
 
-class DetachedEvent(AgentEvent, tag="detached"):
+class DetachedEvent(Event, tag="detached"):
     """The agent goes on without the launcher. No event follows."""
 
 
-class LogEvent(AgentEvent, tag="log"):
+class LogEvent(Event, tag="log"):
     """The agent has logged a line."""
 
     text: str
 
 
-class MessageEvent(AgentEvent, tag="message"):
-    """The agent or the master has a message for the user."""
-
-    text: str
-
-
-class OwnVariablesEvent(AgentEvent, tag="own_variables"):
+class OwnVariablesEvent(Event, tag="own_variables"):
     """The host keeps its own values of these variables, which differ from the launcher's."""
 
     names: list[str]
 
 
-class InvitedEvent(AgentEvent, tag="invited"):
+class InvitedEvent(Event, tag="invited"):
     """A running job, whose first node had this host's name, lets this host in at `endpoint`."""
 
     endpoint: tuple[str, int]
 
 
-class VerdictEvent(AgentEvent, tag="verdict"):
+class VerdictEvent(Event, tag="verdict"):
     """The job stands still. `box` has several lines that say who is waited for, and where."""
 
     box: str
 
 
-class DrainingEvent(AgentEvent, tag="draining"):
+class DrainingEvent(Event, tag="draining"):
     """The job's end waits for a checkpoint that is still being written."""
 
     text: str
@@ -281,13 +272,13 @@ class DrainingEvent(AgentEvent, tag="draining"):
     """How long the agent waits from now on, before it ends or sends this event again."""
 
 
-class RefusedEvent(AgentEvent, tag="refused"):
+class RefusedEvent(Event, tag="refused"):
     """The agent cannot run the job, and has started nothing. No event follows."""
 
     text: str
 
 
-class EndEvent(AgentEvent, tag="end"):
+class EndEvent(Event, tag="end"):
     """The agent's final report. No event follows."""
 
     outcome: Outcome | None = None
@@ -307,7 +298,7 @@ class EndEvent(AgentEvent, tag="end"):
 # -- events about the workers of the agent's host -------------------------------------------------
 
 
-class StartedEvent(AgentEvent, tag="started"):
+class StartedEvent(Event, tag="started"):
     """A worker's process has been started."""
 
     name: str
@@ -315,7 +306,7 @@ class StartedEvent(AgentEvent, tag="started"):
     incarnation: int
 
 
-class ExitedEvent(AgentEvent, tag="exited"):
+class ExitedEvent(Event, tag="exited"):
     """A worker's process has exited."""
 
     name: str
@@ -326,20 +317,16 @@ class ExitedEvent(AgentEvent, tag="exited"):
     """How many prompts the worker's loops over `rollouts` have skipped, by their methods."""
 
 
-class OpenRowsEvent(AgentEvent, tag="rows"):
+class OpenRowsEvent(Event, tag="rows"):
     """A worker has redrawn its progress bars. Only a launcher on a terminal gets this."""
 
     open_rows: OpenRows
 
 
-# -- events of the control plane, which the agent passes on ---------------------------------------
+# -- elections, with the numbers of hosts in place of the names of their agents --------------------
 
 
-class BegunEvent(AgentEvent, tag="begun"):
-    """The job has all the hosts that it needs, and its workers are being started."""
-
-
-class MasterEvent(AgentEvent, tag="master"):
+class MasterEvent(Event, tag="master"):
     """The agent of host number `node` has become the master."""
 
     view: int
@@ -347,7 +334,7 @@ class MasterEvent(AgentEvent, tag="master"):
     node: int
 
 
-class VotersEvent(AgentEvent, tag="voters"):
+class VotersEvent(Event, tag="voters"):
     """The set of hosts that replicate the control plane has changed."""
 
     view: int
@@ -355,22 +342,7 @@ class VotersEvent(AgentEvent, tag="voters"):
     """The numbers of those hosts."""
 
 
-class HostsEvent(AgentEvent, tag="hosts"):
-    """Hosts have joined or were lost, or workers have moved."""
-
-    nodes: list[JobNode]
-    """The control plane's record of each host, by its number."""
-    placed: dict[str, int]
-    """The number of each worker's host, by the worker's name."""
-
-
-class RestartingEvent(AgentEvent, tag="restarting"):
-    """The master restarts a gang of workers, or a single one."""
-
-    restart: ActorsRestarting
-
-
-AnyEvent = (
+AgentEvent = (
     Hello
     | ProbedEvent
     | ListeningEvent
@@ -388,9 +360,10 @@ AnyEvent = (
     | StartedEvent
     | ExitedEvent
     | OpenRowsEvent
-    | BegunEvent
     | MasterEvent
     | VotersEvent
-    | HostsEvent
-    | RestartingEvent
+    | JobBegun
+    | HostsChanged
+    | ActorsRestarting
 )
+"""All that an agent sends to the launcher, with the master's events that it passes on."""

@@ -42,7 +42,7 @@ from runtime.control.membership.events import (
     HostsChanged,
     JobBegun,
     JobTimedOut,
-    UserNotice,
+    MessageEvent,
 )
 from runtime.control.membership.messages import JobEnd
 from runtime.control.state_machine import Event
@@ -387,15 +387,11 @@ class _Agent:
                 send_event(messages.VotersEvent(event.view, nodes))
             case HostsChanged():
                 self._record_keeper.set_nodes(event.nodes)
-                send_event(messages.HostsEvent(event.nodes, event.placed))
-            case JobBegun():
-                send_event(messages.BegunEvent())
+                send_event(event)
             case JobTimedOut() if self._monitor is not None:
                 self._monitor.show_last_look()
-            case ActorsRestarting():
-                send_event(messages.RestartingEvent(event))
-            case UserNotice():
-                send_event(messages.MessageEvent(event.text))
+            case JobBegun() | ActorsRestarting() | MessageEvent():
+                send_event(event)
 
     def _copy_job_record(self) -> None:
         """Write the job's record on this host, unless the job is to leave no trace."""

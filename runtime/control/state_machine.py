@@ -66,8 +66,11 @@ class CallId(NamedTuple):
     id: int
 
 
-class Event(Payload, tag_field="kind"):
-    """Something that has happened. Other state machines, and the hosting process, may listen."""
+class Event(Payload, tag_field="event"):
+    """Something that has happened. Other state machines, and the hosting process, may listen.
+
+    An agent's reports to its launcher are events too, so that it can pass these on as they are.
+    """
 
 
 # -- what comes out -------------------------------------------------------------------------------

@@ -26,8 +26,6 @@ from typing import NamedTuple
 
 from runtime.agent.messages import (
     AgentEvent,
-    AnyEvent,
-    BegunEvent,
     DetachCommand,
     DetachedEvent,
     DrainingEvent,
@@ -35,7 +33,6 @@ from runtime.agent.messages import (
     ExitedEvent,
     HoldCommand,
     HostGoneCommand,
-    HostsEvent,
     InvitedEvent,
     JobCommand,
     KillCommand,
@@ -51,7 +48,6 @@ from runtime.agent.messages import (
     RefusedEvent,
     RegisterCommand,
     ResizeCommand,
-    RestartingEvent,
     ResumedCommand,
     StartedEvent,
     StopCommand,
@@ -62,6 +58,7 @@ from runtime.agent.messages import (
 from runtime.base.concurrency import aio
 from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, USAGE
+from runtime.control.membership.events import ActorsRestarting, HostsChanged, JobBegun
 from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, WireError, join_names
 from runtime.job import format_actor_name
@@ -323,7 +320,7 @@ class LaunchSession(aio.Service):
             return
         data = frame.unpack()
         try:
-            event = decode(data, AnyEvent)
+            event = decode(data, AgentEvent)
         except WireError as error:
             # The link itself is intact, so one bad event is no reason to give up the host.
             await self._show_message(f"{self._format_host_prefix(agent)}event ignored: {error}")
@@ -339,7 +336,7 @@ class LaunchSession(aio.Service):
                 await self._register_job(event)
             # The launcher of a host that has joined knows only that host. When that becomes
             # master, its agent keeps the record of the whole job (`agent/record.py`).
-            case HostsEvent() if not self._has_joined_existing_job:
+            case HostsChanged() if not self._has_joined_existing_job:
                 await self._update_hosts_in_record(event)
             case MasterEvent() if event.view > self._master_view_number:
                 self._follow_new_master(event)
@@ -349,7 +346,7 @@ class LaunchSession(aio.Service):
                 self._voters_view_number = event.view
                 self._voters = event.voters
                 self._finish_if_over()
-            case BegunEvent() if not self._has_job_begun:
+            case JobBegun() if not self._has_job_begun:
                 self._has_job_begun = True
                 self._detach_if_ready()
                 if (
@@ -372,12 +369,12 @@ class LaunchSession(aio.Service):
                 if not event.open_rows.rows:
                     del self._open_rows[agent.node][event.open_rows.stream]
                 await self._listener(LaunchEvent("rows", open_rows=event.open_rows))
-            case RestartingEvent():
+            case ActorsRestarting():
                 self._restart_count += 1
                 now = asyncio.get_running_loop().time()
-                text, is_repeat = self._restart_lines.describe(event.restart, now)
+                text, is_repeat = self._restart_lines.describe(event, now)
                 await self._listener(
-                    LaunchEvent("restarting", text, event.restart.role, is_repeat=is_repeat)
+                    LaunchEvent("restarting", text, event.role, is_repeat=is_repeat)
                 )
             case MessageEvent():
                 await self._listener(LaunchEvent("message", event.text, agent.name))
@@ -492,7 +489,7 @@ class LaunchSession(aio.Service):
         record = jobs.encode_record(self.job)
         self._first_agent.send(RegisterCommand(record))
 
-    async def _update_hosts_in_record(self, event: HostsEvent) -> None:
+    async def _update_hosts_in_record(self, event: HostsChanged) -> None:
         """Update the record after hosts have joined or were lost, or workers have moved."""
         known_host_count = len(self.job.hosts)
         self.job = jobs.apply_nodes(self.job, event.nodes)

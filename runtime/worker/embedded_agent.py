@@ -12,7 +12,7 @@ import pickle
 import signal
 
 from runtime.agent.messages import (
-    AnyEvent,
+    AgentEvent,
     ListeningEvent,
     MasterAddressCommand,
     ReadyEvent,
@@ -105,7 +105,7 @@ async def _handle_events_until_ready(channel: Channel, rendezvous: StoreRendezvo
     while (frame := await channel.receive()) is not None:
         if frame.kind is not FrameKind.EVENT:
             continue
-        match frame.decode(AnyEvent):
+        match frame.decode(AgentEvent):
             case ListeningEvent(peer=peer, address=address):
                 rendezvous.put(
                     _MASTER_ADDRESS_STORE_KEY, messages.encode(MasterAddressCommand(peer, address))

@@ -71,7 +71,7 @@ class Watched:
     def handle_event(self, event: Event, now: float) -> list[Effect]:
         effects = self.machine.handle_event(event, now)
         message = encode(event)
-        self._referee.handled(self.name, {"op": message["kind"], **message}, None, effects, now)
+        self._referee.handled(self.name, {"op": message["event"], **message}, None, effects, now)
         return effects
 
     def tick(self, now: float) -> list[Effect]:

@@ -28,12 +28,10 @@ EVENTS_FOR_THE_LAUNCHER = ("master", "voters", "hosts", "begun", "restarting", "
 
 def _name_agents_by_number(event):
     """Return an event of a replica as its agent passes it on."""
-    if event["kind"] == "master":
+    if event["event"] == "master":
         return {**event, "node": get_node(event["peer"])}
-    if event["kind"] == "voters":
+    if event["event"] == "voters":
         return {**event, "voters": [get_node(voter) for voter in event["voters"]]}
-    if event["kind"] == "restarting":
-        return {"restart": event}
     return event
 
 
@@ -48,7 +46,7 @@ def test_the_last_master_records_the_living_hosts(seed):
     job = ReplicatedJob(seed).play()
     first_hosts = tuple(JobHost(host, "/logs") for host in FIRST_HOSTS)
     launched = JobRecord("job-1", "train", 0.0, first_hosts, "")
-    changes = [event for event in job.events[job.master_host] if event["kind"] == "hosts"]
+    changes = [event for event in job.events[job.master_host] if event["event"] == "hosts"]
 
     record = jobs.apply_nodes(launched, decode(changes[-1]["nodes"], list[JobNode]))
 
@@ -63,8 +61,8 @@ async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_repor
     assert host not in FIRST_HOSTS
     agent = FakeAgent(Host(host, 1, local=True))
     for event in job.events[host]:
-        if event["kind"] in EVENTS_FOR_THE_LAUNCHER:
-            agent.says(event["kind"], **_name_agents_by_number(event))
+        if event["event"] in EVENTS_FOR_THE_LAUNCHER:
+            agent.says(**_name_agents_by_number(event))
     agent.says("message", text="the last event")
 
     # Such a launcher knows only its own host.

@@ -7,8 +7,8 @@ from runtime.control.membership.records import JobNode
 from runtime.control.state_machine import Event
 
 
-class UserNotice(Event, tag="message"):
-    """A line that is to be shown to the user."""
+class MessageEvent(Event, tag="message"):
+    """The master or an agent has a line for the user."""
 
     text: str
 

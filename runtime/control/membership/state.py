@@ -20,7 +20,7 @@ from runtime.control.commits.events import RankExited
 from runtime.control.events import MayStillRun, MemberChanged, ProcessLost
 from runtime.control.failures import Death
 from runtime.control.membership.end_report import EndReport
-from runtime.control.membership.events import HostsChanged, UserNotice
+from runtime.control.membership.events import HostsChanged, MessageEvent
 from runtime.control.membership.messages import AddRoles
 from runtime.control.membership.records import (
     Actor,
@@ -289,7 +289,7 @@ class JobState:
 
     def notify_user(self, text: str) -> None:
         """Show a line to the user."""
-        self.emit(UserNotice(text))
+        self.emit(MessageEvent(text))
 
     def mark_actor_changed(self, actor: Actor) -> None:
         """Note that an actor's state may have changed."""

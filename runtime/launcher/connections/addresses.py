@@ -16,7 +16,7 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple, TypeVar
 
-from runtime.agent.messages import AnyEvent, ConnectCommand, ListenCommand, ProbedEvent
+from runtime.agent.messages import AgentEvent, ConnectCommand, ListenCommand, ProbedEvent
 from runtime.errors import WireError
 from runtime.launcher.connections.dial import HOSTS_AT_ONCE
 from runtime.launcher.connections.link import AgentLink, HostsFailed
@@ -304,7 +304,7 @@ async def _ask_agent(
     try:
         async with asyncio.timeout(_ANSWER_TIMEOUT_S + duration_s):
             while (frame := await link.channel.receive()) is not None:
-                event = frame.decode(AnyEvent)
+                event = frame.decode(AgentEvent)
                 if isinstance(event, ProbedEvent):
                     return event
         reason = f"its agent ended: {link.get_last_stderr_line()}"

@@ -27,7 +27,7 @@ NOT_UTF_8 = os.fsdecode(b"caf\xe9")
     ],
 )
 def test_an_event_arrives_as_it_was_sent(event):
-    assert Frame(FrameKind.EVENT, pack_message(event)).decode(messages.AnyEvent) == event
+    assert Frame(FrameKind.EVENT, pack_message(event)).decode(messages.AgentEvent) == event
 
 
 async def test_a_malformed_command_is_skipped_and_a_ping_is_answered(caplog):
@@ -40,6 +40,6 @@ async def test_a_malformed_command_is_skipped_and_a_ping_is_answered(caplog):
         launcher.send_message(FrameKind.COMMAND, command)
 
     assert await agent.receive_command() == stop
-    assert (await launcher.receive()).decode(messages.AnyEvent) == messages.PongEvent()
+    assert (await launcher.receive()).decode(messages.AgentEvent) == messages.PongEvent()
     assert caplog.text.count("a command of the launcher is ignored") == 2
     await asyncio.gather(launcher.close(), agent.close())

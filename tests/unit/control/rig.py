@@ -10,7 +10,7 @@ from typing import Any
 import msgpack
 
 from runtime.base.messages import decode, encode
-from runtime.control.membership.events import ActorsRestarting, UserNotice
+from runtime.control.membership.events import ActorsRestarting, MessageEvent
 from runtime.control.membership.messages import PackedEnd
 from runtime.control.membership.state_machine import Membership
 from runtime.control.state_machine import CallId, Emit, Fail, Reply, decode_request
@@ -81,7 +81,7 @@ class Rig:
                     self.answers.append(effect)
                 case Emit(ActorsRestarting() as event):
                     self.emitted.append(as_received(event))
-                case Emit(UserNotice(text)):
+                case Emit(MessageEvent(text)):
                     self.said.append(text)
 
         # The state must survive a copy at every step.

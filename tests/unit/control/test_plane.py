@@ -178,7 +178,7 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     _ask(plane, _A, 1, "directory", {"op": "register", "name": "q", "value": 1})
     _ask(plane, _A, 2, "barrier", {"op": "arrive", "name": "x"})
     effects = _ask(plane, "agent", 2, "membership", _KILLED)
-    assert {encode(e.event)["kind"] for e in effects if isinstance(e, Emit)} == {
+    assert {encode(e.event)["event"] for e in effects if isinstance(e, Emit)} == {
         "lost",
         "member",
         "rank exited",

@@ -15,6 +15,7 @@ from runtime.control.kv import KvStore
 from runtime.control.master import Master
 from runtime.control.membership import job_end, pending, reconcile, stop_order
 from runtime.control.membership.recovery import bad_hosts, evictions, host_loss, partners, restart
+from runtime.control.membership.recovery.obstacles import find_obstacle
 from runtime.control.membership.scheduling import placement, room
 from runtime.control.membership.state import JobState
 from runtime.control.membership.state_machine import Membership
@@ -68,9 +69,9 @@ MUTANTS = {
     "a lost host uses up a restart": (restart._restart_if_allowed, "actor.displaced", "False"),
     "a gang fails before a loss is known": (restart._stop_gang, "> 1", "> 99"),
     "a gang does not wait for its ranks": (
-        restart._restart_actors_together,
-        "not role.has_processes",
-        "True",
+        find_obstacle,
+        "any(actor.desired for actor in actors)",
+        "actors[0].desired",
     ),
     "one failure restarts all": (restart.handle_exit, '== "gang"', '!= ""'),
     "never is restarted": (restart.handle_exit, '== "never"', "is None"),
@@ -88,9 +89,9 @@ MUTANTS = {
         "()",
     ),
     "a worker starts on a lost host": (
-        restart._restart_actors_separately,
-        "not job.is_unplaced(actor)",
-        "True",
+        find_obstacle,
+        "any(map(job.is_unplaced, pending))",
+        "False",
     ),
     "the job ends before its workers": (
         job_end.end_job_if_workers_are_gone,

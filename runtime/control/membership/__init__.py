@@ -4,7 +4,7 @@ This is a state machine of the control plane. It starts and stops nothing itself
 for the desired state of its host, brings it about, and reports the exits of its processes.
 
 Begin with `state_machine.py`, which takes the requests. A dead worker's restart is decided in
-`recovery/restart.py`.
+`recovery/restart.py`, and `recovery/obstacles.py` says why a worker has not started yet.
 
 An actor is *unplaced* while its host is lost and it has no other yet. To *stand by* is to be ready
 for a lost host's workers, with a zygote for each role. Spares stand by, and so do hosts that have

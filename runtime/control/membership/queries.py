@@ -37,6 +37,7 @@ from runtime.control.membership.messages import (
 )
 from runtime.control.membership.records import Actor, Role
 from runtime.control.membership.recovery import hangs
+from runtime.control.membership.recovery.obstacles import Obstacle, find_obstacle
 from runtime.control.membership.scheduling import reservations
 from runtime.control.membership.state import (
     MEMBERSHIP_UPDATE_TOPIC,
@@ -51,6 +52,11 @@ from runtime.errors import MisuseError, PeerLostError, join_names
 from runtime.job import format_actor_name
 
 SummaryT = TypeVar("SummaryT", bound=ActorSummary)
+
+_WAIT_TEXTS: dict[Obstacle, str] = {
+    "edit": "{role} has failed, and waits {left_s:.0f} s more for `restart`",
+    "host": "{role} waits {left_s:.0f} s more for a host to join",
+}
 
 
 def answer_query(job: JobState, query: MembershipQuery) -> object:
@@ -293,7 +299,7 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         restarts=job.restarts,
         reason=(
             job.reason
-            or _describe_awaited_edits(job)
+            or _describe_timed_waits(job, "edit")
             or _describe_awaited_hosts(job)
             or pending.describe_pending(job)
         ),
@@ -309,7 +315,7 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
 def _describe_role_states(job: JobState) -> RoleStates:
     states = hangs.describe_roles(job)
     states.server_waits = servers.describe_server_waits(job)
-    states.pending = _describe_awaited_edits(job) or pending.describe_pending(job)
+    states.pending = _describe_timed_waits(job, "edit") or pending.describe_pending(job)
     return states
 
 
@@ -324,12 +330,14 @@ def _summarize_actor(job: JobState, actor: Actor, summary_class: type[SummaryT])
     return summary
 
 
-def _describe_awaited_edits(job: JobState) -> str:
-    return "; ".join(
-        f"{role.name} has failed, and waits {role.edit_deadline - job.now:.0f} s more for `restart`"
-        for role in job.roles.values()
-        if role.edit_deadline is not None
-    )
+def _describe_timed_waits(job: JobState, obstacle: Obstacle) -> str:
+    """Describe the roles that wait for an edit, or for a host, and how long they still do."""
+    texts = []
+    for role in job.roles.values():
+        deadline = role.edit_deadline or role.deadline
+        if deadline is not None and find_obstacle(job, role, role.actors) == obstacle:
+            texts.append(_WAIT_TEXTS[obstacle].format(role=role.name, left_s=deadline - job.now))
+    return "; ".join(texts)
 
 
 def _describe_awaited_hosts(job: JobState) -> str:
@@ -337,11 +345,7 @@ def _describe_awaited_hosts(job: JobState) -> str:
     if job.stage == "new":
         count = sum(node.state == "up" and not node.spare for node in job.nodes)
         return f"waiting for hosts: {count} of {job.settings.most} are there"
-    return "; ".join(
-        f"{role.name} waits {role.deadline - job.now:.0f} s more for a host to join"
-        for role in job.roles.values()
-        if role.deadline is not None
-    )
+    return _describe_timed_waits(job, "host")
 
 
 # -- ends ---------------------------------------------------------------------------------------

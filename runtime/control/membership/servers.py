@@ -13,6 +13,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.control.membership.messages import GetServerUrls, ReportServerState
 from runtime.control.membership.records import Actor, Role
 from runtime.control.membership.recovery import restart
+from runtime.control.membership.recovery.obstacles import find_obstacle
 from runtime.control.membership.state import JobState, make_actor_topic
 from runtime.control.state_machine import Later
 from runtime.errors import MisuseError, PeerLostError, join_names, suggest_name
@@ -168,7 +169,7 @@ def describe_server_waits(job: JobState) -> dict[str, OpenWait]:
             if actor.desired != "run":
                 continue
             seconds = job.now - actor.started_at
-            if actor.awaits_servers:
+            if find_obstacle(job, role, [actor]) == "servers":
                 waits[actor.name] = OpenWait("other", awaited, unready, seconds)
             elif is_starting_server(role, actor):
                 what = "its health check"

@@ -5,7 +5,7 @@
     never   a failure is the end of the job
 
 The decision has two steps. `handle_exit` records the failure and marks actors as `start_pending`.
-Once their processes have ended and they have hosts, `start_pending_actors` starts them, or gives
+Once `find_obstacle` sees nothing left to wait for, `start_pending_actors` starts them, or gives
 up if `_find_reason_not_to_restart` finds one. Each gang, or single actor, may be restarted `max`
 times. A lost host uses up none of these restarts, and `give_restarts_back` returns them to a job
 that makes progress. A service without a `max` of the user's has them back whenever it has answered
@@ -46,6 +46,7 @@ from runtime.control.membership.records import (
     Role,
 )
 from runtime.control.membership.recovery import bad_hosts, early_ends, hangs, suspects
+from runtime.control.membership.recovery.obstacles import find_obstacle
 from runtime.control.membership.scheduling import placement
 from runtime.control.membership.state import JobState, Places
 from runtime.errors import join_names
@@ -222,24 +223,24 @@ def start_pending_actors(job: JobState, held_back: set[str]) -> None:
             continue
         if role.temporary is None and any(map(job.is_unplaced, pending)):
             placement.move_unplaced_actors(job)
-        ready = [actor for actor in pending if actor.name not in held_back]
         if role.restarting:
-            _restart_actors_together(job, role, may_start=len(ready) == len(pending))
-        elif ready:
-            _restart_actors_separately(job, role, ready)
+            _restart_actors_together(job, role, held_back)
+        else:
+            _restart_actors_separately(job, role, pending, held_back)
 
 
-def _restart_actors_separately(job: JobState, role: Role, pending: list[Actor]) -> None:
-    """Restart each of these actors that has a host and no process."""
+def _restart_actors_separately(
+    job: JobState, role: Role, pending: list[Actor], held_back: set[str]
+) -> None:
+    """Restart each of these actors that has nothing to wait for."""
     _wait_for_host(job, role, [actor for actor in pending if job.is_unplaced(actor)])
     for actor in pending:
-        if role.edit_deadline is not None:
-            return  # An earlier one was refused, and the whole role now waits.
-        if actor.start_pending and not actor.desired and not job.is_unplaced(actor):
+        # The refusal of an earlier one may have ended the role, or made it wait for an edit.
+        if actor.start_pending and find_obstacle(job, role, [actor], held_back) is None:
             _restart_if_allowed(job, role, [actor])
 
 
-def _restart_actors_together(job: JobState, role: Role, *, may_start: bool) -> None:
+def _restart_actors_together(job: JobState, role: Role, held_back: set[str]) -> None:
     """Stop the actors of a role that still run, and restart the role once all have ended."""
     places = placement.resize_role(job, role)
     stuck = [] if places else role.actors
@@ -248,7 +249,7 @@ def _restart_actors_together(job: JobState, role: Role, *, may_start: bool) -> N
         return  # The wait for a host was given up.
     if any(actor.desired == "run" for actor in role.actors):
         _stop_gang(job, role)
-    if places and may_start and not role.has_processes:
+    elif find_obstacle(job, role, role.actors, held_back) is None:
         _restart_if_allowed(job, role, role.actors, places)
 
 

@@ -212,7 +212,7 @@ def test_a_gang_is_placed_a_few_times_in_a_restart_not_after_each_exit(monkeypat
     rig.loses(15)
     assert (ops([rig.exits(f"t-{n}", **STOPPED) for n in range(15)][-1]), len(calls)) == (
         ["start"],
-        2,
+        3,
     )
 
 

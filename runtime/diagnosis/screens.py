@@ -91,7 +91,7 @@ def format_why(verdict: Verdict, job_name: str) -> str:
         last_rows += _list_culprit_rows(verdict)
         last_rows += _list_also_standing_rows(verdict)
     if verdict.verdict in ("none", "slow"):
-        last_rows += _list_worker_rows(verdict.running, "running", max_frames=1)
+        last_rows += _list_worker_rows(verdict.running, "now", max_frames=1)
         last_rows += _list_queue_rows(verdict)
     last_rows += _list_remark_rows(verdict)
     headline = wrap(escape_for_terminal(f"{job_name}: {summary}"), WIDTH)[:_MAX_LINES_PER_ROW]

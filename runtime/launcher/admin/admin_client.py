@@ -8,15 +8,17 @@ those logins in a `LoginPool`.
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from runtime.base.checks import parse_seconds
 from runtime.base.messages import AnswerT, Request, decode, decode_answer, encode
 from runtime.base.version import VERSION, describe_mismatch
-from runtime.errors import RuntimeFault
+from runtime.errors import ConfigError, RuntimeFault
 from runtime.launcher.connections import ssh
 from runtime.launcher.connections.link import AgentLink
 from runtime.plan.plan import Host
@@ -30,6 +32,8 @@ from runtime.status.records import JobHost, LogFolderHost, RemoteShell
 
 ANSWER_TIMEOUT_S = 10.0
 """The time limit for logging in to a host, and then for each answer."""
+_TIMEOUT_VARIABLE = "RUNTIME_CONNECT_TIMEOUT"
+"""The variable of `--connect-timeout`. Python may take longer to start from a busy NFS server."""
 
 _ExchangeFunction = Callable[[dict[str, Any]], Awaitable[Any]]
 """A function that sends an encoded request to an endpoint, and returns the encoded answer."""
@@ -187,11 +191,17 @@ async def _start_remote_endpoint(
 
 @asynccontextmanager
 async def _enforce_answer_timeout() -> AsyncIterator[None]:
-    """Give the block `ANSWER_TIMEOUT_S`, and raise a timeout or an `OSError` as `RuntimeFault`."""
+    """Limit the block's time, and raise a timeout or an `OSError` as `RuntimeFault`."""
     try:
-        async with timeout_awake(ANSWER_TIMEOUT_S):
+        allowed_s = parse_seconds(os.environ.get(_TIMEOUT_VARIABLE) or "0")
+    except ValueError as error:
+        raise ConfigError(f"{_TIMEOUT_VARIABLE} {error}") from None
+    timeout_s = max(ANSWER_TIMEOUT_S, allowed_s)
+    try:
+        async with timeout_awake(timeout_s):
             yield
     except TimeoutError:
-        raise RuntimeFault(f"no answer within {ANSWER_TIMEOUT_S:g} s") from None
+        problem = f"no answer within {timeout_s:g} s ({_TIMEOUT_VARIABLE} allows more)"
+        raise RuntimeFault(problem) from None
     except OSError as error:
         raise RuntimeFault(str(error)) from None

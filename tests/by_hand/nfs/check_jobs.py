@@ -14,7 +14,7 @@ import pytest
 from tests.by_hand.nfs.guests import NUMBERS, Guests
 
 TIMEOUT_S = 600
-LAUNCH = "peer-runtime launch --hosts node1:1,node2:1 --connect-timeout 600 --shutdown-timeout 60"
+LAUNCH = "peer-runtime launch --hosts node1:1,node2:1 --shutdown-timeout 60"
 
 pytestmark = pytest.mark.timeout(2400)
 

@@ -57,8 +57,10 @@ class Guests:
         """Run a command line on a guest as the user `ml`, and return all that it prints."""
         ssh = ["ssh", "-F/dev/null", f"-i{self._state}/key", "-oLogLevel=ERROR"]
         ssh += ["-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]
+        # An emulated processor takes many seconds to start Python.
+        patient_line = f"export RUNTIME_CONNECT_TIMEOUT=600; {line}"
         done = subprocess.run(
-            [*ssh, f"ml@10.99.0.{NUMBERS[name]}", line],
+            [*ssh, f"ml@10.99.0.{NUMBERS[name]}", patient_line],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

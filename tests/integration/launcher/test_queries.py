@@ -104,6 +104,16 @@ async def test_a_host_that_cannot_be_asked_is_said_to_be(
     assert reason in found.reason
 
 
+async def test_a_variable_gives_a_slow_host_more_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin_client, "ANSWER_TIMEOUT_S", 0.1)
+    monkeypatch.setenv("RUNTIME_CONNECT_TIMEOUT", "0.5")
+    way = RemoteShell(sys.executable, ("sh", "-c", "sleep 100"))
+    found = await job_client.query_state(job(host("h1", tmp_path, way=way)))
+    assert "no answer within 0.5 s (RUNTIME_CONNECT_TIMEOUT allows more)" in found.reason
+
+
 async def test_all_hosts_give_their_logs_and_one_that_cannot_be_asked_its_reason(
     tmp_path: Path,
 ) -> None:

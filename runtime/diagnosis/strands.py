@@ -92,6 +92,12 @@ class Strand:
         """Return False if the strand waits for one of several threads, since that is guessed."""
         return len(self.chain) <= 1 or all(stack.is_task for stack in self.other_stacks)
 
+    @cached_property
+    def has_tasks_with_different_waits(self) -> bool:
+        """Return whether the worker's tasks have several stacks, and wait for several things."""
+        subjects = {wait.what for wait in self.own_waits if not wait.thread}
+        return len(subjects) > 1 and any(stack.is_task for stack in self.other_stacks)
+
     @property
     def is_communicating(self) -> bool:
         """Return whether the stack suggests that the strand waits for other ranks."""

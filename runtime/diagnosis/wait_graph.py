@@ -269,6 +269,8 @@ class WaitGraph:
             blockers = self._share_blockers(wait.on)
 
         frames = strand.frames
+        if not wait.thread and strand.has_tasks_with_different_waits:
+            frames = ()  # A wait does not tell which task it belongs to.
         for stack in worker.state.stacks:
             if wait.thread and stack.thread == wait.thread:
                 frames = stack.frames

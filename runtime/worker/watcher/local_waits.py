@@ -27,7 +27,7 @@ _BLOCKING_PATHS = (
 
 _AWAITED_BY_PATH = {
     "/torch/utils/data/": "its DataLoader",
-    "/multiprocess": "a child process",
+    "/multiprocess": "another process",
     "/subprocess.py": "a child process",
     "/socket": "a socket",
     "/ssl.py": "a socket",

@@ -322,6 +322,16 @@ def test_a_polled_call_is_followed_unless_the_caller_works_or_it_leads_back() ->
     assert outline(judge_trainers([*trainers, reward])) == ("hang", {"trainer-1": 88})
 
 
+def test_the_waits_of_several_tasks_get_no_line_since_it_may_be_anothers() -> None:
+    trainer, gate = make_role("trainer", 1)[0], make_role("gate", 1)[0].run("serve", 7)
+    trainer.other_stacks.append(ThreadStack("a", in_user_code("score", 32), is_task=True))
+    trainer.wait("call", [gate.name], "gate.acquire()", thread=0)
+    assert [wait.frame.line for wait in judge_trainers([trainer, gate]).waits] == [32]
+    trainer.other_stacks.append(ThreadStack("b", in_user_code("score", 36), is_task=True))
+    trainer.wait("call", [gate.name], "gate.release()", thread=0)
+    assert [wait.frame for wait in judge_trainers([trainer, gate]).waits] == [None, None]
+
+
 def test_a_queue_needs_only_one_producer() -> None:
     trainers = make_role("trainer", 1)
     rollouts = make_role("rollout", 2)

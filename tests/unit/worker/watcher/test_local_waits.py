@@ -46,7 +46,7 @@ def test_a_wait_at_a_queue_of_threads() -> None:
 def test_a_wait_at_a_pipe_of_processes() -> None:
     reader, writer = multiprocessing.Pipe()
     with reader, writer:
-        check("a child process", reader.recv, lambda: writer.send(1))
+        check("another process", reader.recv, lambda: writer.send(1))
 
 
 def test_a_wait_for_an_answer() -> None:

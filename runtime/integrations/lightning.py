@@ -4,7 +4,8 @@ Lightning ends its loops with a `SIGTERMException` at places from which it can r
 calls `on_exception`. The callback keeps that way out. It only replaces how the ranks decide on it.
 
 Lightning's handler for SIGTERM is replaced, since it starts a broadcast inside the handler. The
-callback uses a few private names, such as the loops' counters, which `tests/libraries` guards.
+callback uses a few private names, such as the loops' counters, which tests against the real library
+guard.
 """
 
 from __future__ import annotations

@@ -39,12 +39,14 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
         return verdict
     if all(worker.step is None for worker in workers):
         # Calls and collectives also go on in a loop that polls, or that never ends.
-        verdict.running = _describe_workers_in_user_code(looks)
+        verdict.running = _describe_running_workers(looks, verdict)
     return mention_pause(verdict, workers, looks[-1].roles)
 
 
-def _describe_workers_in_user_code(looks: Sequence[JobLook]) -> list[Culprit]:
-    strands = map(Strand, observe_workers(looks).values())
+def _describe_running_workers(looks: Sequence[JobLook], verdict: Verdict) -> list[Culprit]:
+    """Describe the workers that are in the user's code, and have no wait in the verdict."""
+    waiting = {wait.worker for wait in verdict.waits}
+    strands = [Strand(each) for name, each in observe_workers(looks).items() if name not in waiting]
     return [describe_culprit(strand) for strand in strands if strand.frames and not strand.is_idle]
 
 

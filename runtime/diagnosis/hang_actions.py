@@ -30,10 +30,9 @@ class KillPlan(NamedTuple):
 
 def summarize_in_one_line(verdict: Verdict) -> str:
     """Return a verdict as the evidence of a death, or as the reason for a job's end."""
-    who_waits = describe_who_waits(verdict)
-    if verdict.summary.endswith(who_waits):
-        return escape_for_terminal(verdict.summary)
-    return escape_for_terminal(f"{verdict.summary}; {who_waits}")
+    if verdict.verdict == "busy":
+        return escape_for_terminal(verdict.summary)  # It has the place and those who wait.
+    return escape_for_terminal(f"{verdict.summary}; {describe_who_waits(verdict)}")
 
 
 def advise_restarts(starter: JobStarter, *, has_timeout: bool) -> str:

@@ -330,13 +330,8 @@ class _StalledJob:
             summary += f", now at {stack_clues.format_place(culprit.frames[0])}"
         if culprit.inside:
             summary += f", inside {culprit.inside}"
-        waiter_count = len({edge.wait.worker for edge in self._edges} - names)
-        request = next((edge.wait for edge in self._edges if edge.wait.kind == "request"), None)
-        if request is not None and request.frame is not None:
-            asking_place = stack_clues.format_place(request.frame)
-            summary += f"; {request.worker} waits for an answer at {asking_place}"
-        elif waiter_count:
-            summary += "; 1 waits" if waiter_count == 1 else f"; {waiter_count} wait"
+        if waiters := {edge.wait.worker for edge in self._edges} - names:
+            summary += f"; that holds up {fold_names(waiters, MAX_NAME_RANGES)}"
         return self._make_verdict("busy", summary, strands)
 
     def _make_verdict(self, kind: VerdictKind, summary: str, strands: list[Strand]) -> Verdict:

@@ -46,7 +46,9 @@ def select_loudest(stalls: Sequence[Stall]) -> list[Stall]:
 def describe_who_waits(verdict: Verdict) -> str:
     """Say in one line who waits for whom, as in "trainer-0 waits for reward-1 (asleep at ...)"."""
     culprit_names = {culprit.worker for culprit in verdict.culprits}
-    waiting = {wait.worker for wait in verdict.waits} - culprit_names
+    # Without a culprit, the line is about the first wait.
+    waits = [wait for wait in verdict.waits if culprit_names or wait.what == verdict.waits[0].what]
+    waiting = {wait.worker for wait in waits} - culprit_names
     verb = "waits" if len(waiting) == 1 else "wait"
     if not verdict.culprits:
         if not verdict.waits:

@@ -76,7 +76,7 @@ class OutsideStackReader:
                 timeout_s = deadline - asyncio.get_running_loop().time()
                 spied_threads = await run_on_disk(_run_py_spy, pid, timeout_s)
         except TimeoutError:
-            return (), "py-spy has not finished in time; a look at fewer workers leaves it more"
+            return (), "py-spy has not finished in time; try again, or `stack --worker NAME`"
         except (py_spy.PySpyError, OSError) as error:
             return (), str(error)
 

@@ -45,6 +45,8 @@ def find_local_wait() -> str:
     innermost = get_current_frames().get(threading.main_thread().ident or 0)
     if innermost is None or not _is_blocking_file(innermost.f_code.co_filename):
         return ""
+    if innermost.f_locals.get("timeout") == 0:
+        return ""  # A busy event loop polls, and only that lets other threads see its stack.
     files = [frame.f_code.co_filename for frame in list_frames(innermost)[:_DEPTH]]
     library_files = list(takewhile(lambda file: not is_user_file(file), files))
     # This package registers its waits itself, and its other threads work for the main one.

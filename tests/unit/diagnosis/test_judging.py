@@ -604,7 +604,8 @@ def test_computing_with_the_gil_held_is_a_hang() -> None:
         ([(), in_library("pathlib.py", "exists"), ()], "no progress for 1 min 2 s"),
         (
             [in_user_code("load", 3), in_user_code("score", 6), ()],
-            "trainer-0 has been in evaluate() for 1 min 2 s, now at train.py:72; 2 wait",
+            "trainer-0 has been in evaluate() for 1 min 2 s, now at train.py:72; "
+            "that holds up trainer-[1-2]",
         ),
     ],
 )

@@ -81,7 +81,7 @@ def test_a_busy_job_gets_one_line() -> None:
     line = format_verdict(judge(take_looks(trainers), ["trainer"]), "job 7", "it runs on")
     assert line == (
         "job 7: trainer-0 has been in the phase 'evaluation' for 2 min 0 s, now at train.py:88; "
-        "7 wait"
+        "that holds up trainer-[1-7]"
     )
 
 

@@ -5,6 +5,7 @@ import multiprocessing
 import queue
 import socket
 import threading
+import time
 from collections.abc import Callable
 
 import pytest
@@ -59,3 +60,25 @@ def test_an_idle_event_loop() -> None:
     loop = asyncio.new_event_loop()
     check("sockets or timers", loop.run_forever, lambda: loop.call_soon_threadsafe(loop.stop))
     loop.close()
+
+
+def test_an_event_loop_that_has_work_is_never_seen_to_wait() -> None:
+    seen = []
+    has_begun = threading.Event()
+
+    def watch() -> None:
+        has_begun.wait()
+        for _ in range(50):
+            time.sleep(0.001)
+            seen.append(find_local_wait())
+
+    async def compute() -> None:
+        watcher = threading.Thread(target=watch)
+        watcher.start()
+        has_begun.set()
+        while len(seen) < 50:  # noqa: ASYNC110 - the loop is to stay busy
+            await asyncio.sleep(0)
+        watcher.join()
+
+    asyncio.run(compute())
+    assert set(seen) == {""}

@@ -15,6 +15,7 @@ PATHS = [
     ROOT / "README.md",
     *sorted(ROOT.glob("docs/*.md")),
     ROOT / "docs/api/coordinator.md",
+    ROOT / "docs/api/dataflow.md",
     ROOT / "docs/contributing/checkpoint-format.md",
 ]
 PAGES = {path.name: path.read_text() for path in PATHS}

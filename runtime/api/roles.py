@@ -72,6 +72,8 @@ def add_roles(
     The workers get the caller's working directory, `sys.path` and changes to `os.environ` as they
     are now, except for the variables of its rank and devices. They run the job's Python, unless the
     role names another.
+
+    Roles cannot be added inside a job of torchrun, srun or mpirun.
     """
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
     with waits.Wait(request.list_awaited):

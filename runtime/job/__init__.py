@@ -126,7 +126,32 @@ class Restart:
 @pickle_by_public_name
 @dataclass(frozen=True)
 class RoleSpec:
-    """One role of a job: a number of workers that run the same entry."""
+    """One role of a job: a number of workers that run the same entry.
+
+    An entry such as "exec ./tool" runs as a command, whatever it looks like. A role whose entry is
+    a command takes no calls and joins no barrier. A class is constructed without arguments. Its
+    `setup`, `run` or `teardown` is an ordinary method if it is marked `@rpc` and needs arguments.
+
+    A host's GPUs are those that its container, Slurm and its `CUDA_VISIBLE_DEVICES` allow. A role
+    that sets this variable in its `env` sees exactly those GPUs, but they are not reserved for it.
+    The ranks of an elastic role each need a different GPU. One with two GPUs also has
+    `cuda:(LOCAL_RANK + LOCAL_WORLD_SIZE)`, and so on for more.
+
+    Handlers run with the worker's device set, while a thread that you start begins on device 0. A
+    script that sets another device for its handlers must do so before it defines them, and cannot
+    choose device 0 in that way.
+
+    The process group of an elastic function or class uses "gloo" if there are no GPUs. Its
+    collectives fail after 30 minutes of waiting. Its sub-groups come from `DeviceMesh` or
+    `new_group`, since `split_group` needs a group that you have created. From torch 2.15 on, a
+    group that you create connects on `cuda:LOCAL_RANK`, whatever `set_device` says. Where that is
+    not the worker's GPU, pass `device_id=torch.cuda.current_device()`.
+
+    A server is restarted after four health checks that are refused or give a server error. The
+    lines of its access log for successful checks go only to its log file. The ranks of an elastic
+    role with `ready` form one server, and only rank 0 listens. Where a proxy is set, the servers'
+    addresses are added to `no_proxy`.
+    """
 
     name: str
     kind: Kind
@@ -142,20 +167,27 @@ class RoleSpec:
         default_factory=lambda: Restart(only_killed=True, has_default_max=True)
     )
     comm_auto_setup_process_group: bool = True
+    """False if an elastic function or class creates its process group itself."""
     comm_pre_check: bool = True
+    """False if no test matmul and all-reduce run before an elastic function or class."""
     group: str | None = None
     nnodes: tuple[int, int] | None = None
     """The fewest and most nodes of an elastic role. None means as many as it needs."""
     nproc_per_node: int | None = None
     """The number of workers on each node. None lets the plan decide."""
     python: str | None = None
+    """Another interpreter of the same Python version, or a command such as "uv run". It takes the
+    packages that it lacks from the launcher's."""
     workdir: str | None = None
     preload: tuple[str, ...] | None = None
-    """The modules that the fork server imports. None derives them from the entry's imports."""
+    """The modules that the fork server imports. None derives them from the entry's imports. In a
+    job file, "none" imports nothing."""
     start_method: Literal["fork", "spawn"] = "fork"
+    """With "spawn", each worker is a fresh interpreter."""
     init_process_group: bool = False
     """True if the process group is set up before a script or a module runs."""
     auto_visible_device: bool = True
+    """False if GPUs are reserved, but the workers see all of their host's."""
     rank_based_gpu_selection: bool = False
     """True if a simple role's workers select the GPU of their local rank, as elastic ones do."""
     sub_stage: tuple[str | int, ...] = ()
@@ -238,7 +270,8 @@ class JobSpec:
     node_num: int | None = None
     device_per_node: int | None = None
     device_type: Literal["CPU", "GPU"] | None = None
-    """What the workers compute on. None lets each worker find out."""
+    """What the workers compute on. None lets each worker find out. With "CPU" they get no GPU, and
+    with "GPU" the job is refused if no host has GPUs or slots."""
     dl_type: Literal["PRE", "SFT", "RL", "MULTIMODAL"] = "SFT"
     stream_type: Literal["task", "data"] | None = None
 

@@ -80,6 +80,9 @@ class JobBuilder:
         """Return the job, with its functions, classes and config as they are now.
 
         Raise one `ConfigError` with a line for each mistake.
+
+        An entry that the script defines also brings the script's settings of torch: the default
+        dtype, the precision of matrix products, cuDNN's flags and deterministic algorithms.
         """
         problems = list(self._problems)
         table = dict(self._job)

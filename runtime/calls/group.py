@@ -58,6 +58,18 @@ class RoleGroup(Sequence[RoleActor]):
 
     A future gives its owner the same object at each `result()`. Whoever is passed the future gets
     that object as it is when it is first passed on.
+
+    A type checker rejects a future in place of an argument's value, so name the method by a string
+    there. If that future fails, the call fails with its error.
+
+    A sender blocks while 16 MiB of its calls wait at one receiver. Calls below 64 KiB count until
+    they are answered. So if calls wait for a later one, as `generate` may for weights, keep their
+    total below that.
+
+    A GPU tensor is read on the current CUDA stream, and a CPU tensor at once. So synchronize after
+    `.to("cpu", non_blocking=True)`, or send the GPU tensor itself. In async code, only the first
+    GiB of a value leaves the GPU without blocking. Send whole models from a plain handler, or with
+    `asyncio.to_thread`.
     """
 
     _affinity: Affinity | None = None

@@ -122,6 +122,13 @@ def rpc(
     count. A direct call of the function has no limit, nor has a call that is in pdb when its time
     is up. A program that has started its job or attached to it refuses to serve such a handler.
 
+    A `def` handler may call asyncio's `Event.set`, `Queue.put_nowait`, `Queue.get_nowait`,
+    `Future.set_result` and `Task.cancel`. For anything else, use `loop.call_soon_threadsafe`. Tasks
+    that the constructor creates run on the user loop, and in plain code on the main thread,
+    `asyncio.get_event_loop()` returns it. That is asyncio's standard loop, even if you install
+    uvloop. `asyncio.run` creates a loop of its own, so do not share a lock or an HTTP client
+    between the two.
+
     Raises `MisuseError` for options that make no sense, and for a signature that is not the stub's.
     """
     stub = name if isinstance(name, StubBase) else None

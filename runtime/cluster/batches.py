@@ -179,6 +179,8 @@ class BatchedDataDict(dict[str, Any]):
 
         The algorithm "concatenative" packs rows in their order, and any other is best-fit
         decreasing. Packed shards may have different numbers of rows.
+
+        With `"microbatch_order": "largest_first"`, each shard begins with its fullest micro-batch.
         """
         shards = check_int("shards", shards, 1)
         global_batches = self._list_global_batches(shards, batch_size, allow_uneven_shards)

@@ -100,6 +100,17 @@ class WorkerGroup:
     bundles)` for the first tied worker, and None for the others. It returns `(resources, env_vars,
     init_kwargs, runtime_env)`, where `resources` has no effect and `runtime_env` may hold only
     `env_vars`.
+
+    If one rank fails while the others have begun a collective, the group refuses calls until it is
+    restarted. Ctrl-C does not interrupt a plain method, but `shutdown(force=True)` does.
+
+    A group also ends when nothing refers to it any more, and then waits for its open calls without
+    limit. If the program has raised an error, open calls get no time. If work is cut off and the
+    group has not ended by `shutdown`, the program exits with code 1.
+
+    A notebook cell with `group = WorkerGroup(...)` can be run again. If GPUs are short and only
+    that variable refers to the old group, it is ended first. Shut down a group inside another object
+    yourself.
     """
 
     def __init__(

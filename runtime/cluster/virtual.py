@@ -50,6 +50,9 @@ class VirtualCluster:
     If there are fewer hosts than nodes, nodes share a host. `gpu_ids` counts from 0 among the GPUs
     that a host shows. `communication_backend` forms the process group after the constructor, which
     is too late for a model that the constructor shards.
+
+    All clusters of a program share one job, whose hosts are those of the cluster that is used
+    first.
     """
 
     def __init__(

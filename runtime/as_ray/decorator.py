@@ -27,6 +27,12 @@ def remote(function_or_class: Any = None, /, **options: Any) -> Any:
     - GPUs are the only accelerators. `TPU` is a plain named resource, and sets no variable.
     - A crash uses up a retry of only each caller's oldest open calls, as many as the actor runs at
       once. A method cannot have its own `max_task_retries` or `retry_exceptions`.
+    - After a crash, a call may run once more than `max_task_retries` says.
+    - An actor that moves from a lost host uses up none of its `max_restarts`.
+    - An actor gets its class's globals and working directory as they are at its own `.remote()`.
+      Ray takes them earlier.
+    - A GPU tensor is an error for a receiver that has no GPU of the same number. In a job of
+      `--as-ray`, that also holds for the runtime's own calls.
     - A detached actor ends with its job, and its class and arguments may have 64 MiB. It takes its
       GPUs before the references among its arguments are ready.
     - A generator, or a call with `num_returns`, is given up when its caller dies. A context

@@ -125,7 +125,11 @@ def _list_session_hosts() -> list[HostSummary]:
 
 
 def nodes() -> list[dict[str, Any]]:
-    """Describe the hosts of the job, including those that were lost."""
+    """Describe the hosts of the job, including those that were lost.
+
+    A job on one host has the address 127.0.0.1. That host has several resources `node:<ip>`, so
+    count hosts with this function.
+    """
     return [
         {
             "NodeID": make_node_id(host),

@@ -172,6 +172,12 @@ def init(
     has started the program in a job of several hosts, the same `uv run` starts its actors, unless
     RAY_ENABLE_UV_RUN_RUNTIME_ENV=0. The actors of a program that joins from outside run in the
     job's Python.
+
+    An address is a job's id. The options for the object store, the dashboard and logging have no
+    effect.
+
+    A `py_executable` must have the program's version of Python. If that is the launcher's version
+    too, actors borrow the packages that they lack from the launcher's environment.
     """
     global _current
     if sys.is_finalizing():

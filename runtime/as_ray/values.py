@@ -42,6 +42,9 @@ def get(object_refs: Any, *, timeout: float | None = None, **unsupported: Any) -
 
     Unlike in Ray, arrays are writable and need not be aligned, and an object that occurs twice in a
     list or dict stays one object. A `RayTaskError` that a call returns is a value, and not raised.
+
+    A reference from another process is fetched when it is first asked for. So the first `get` or
+    `wait` with `timeout=0` finds it not ready.
     """
     for name in unsupported:
         refuse(f"ray.get({name}=...)", "leave it out")
@@ -145,6 +148,8 @@ def cancel(ray_waitable: Waitable, *, force: bool = False, recursive: bool = Tru
     A call that waits never runs, an async method is cancelled, and a task is interrupted. A plain
     method that has begun runs to its end. With `recursive`, the calls that it has made so far are
     cancelled too. With `force`, the process of a task is killed.
+
+    `ray.get` raises at once, even if the call still runs.
 
     To cancel a stream, pass its generator and not the reference of an item.
     """

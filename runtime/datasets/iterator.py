@@ -47,6 +47,9 @@ class ShardIterator:
     "ordered": this rank's slice of each global batch of `batch_size`, in two parts where a shard
     ends. "dynamic": whole shards, each leased until `ack`; the loop ends when the others have
     acknowledged theirs. `options` are those of `ShardedDataset`.
+
+    In dynamic mode all readers of a dataset share its shards. If two roles must each see all
+    samples, register the files under a second id.
     """
 
     def __init__(

@@ -54,6 +54,11 @@ def loader(
     Under accelerate, `dispatch_batches` and `even_batches` have no effect on it, and a gather after
     the loop needs equal shapes. Under Lightning's `limit_train_batches`, each epoch continues where
     the previous one stopped. Its `predict` needs a plain `DataLoader` over a `ShardedDataset`.
+
+    If fewer samples than ranks would be left for the last step, they join the step before. Within
+    the loop, accelerate's `gather_for_metrics` returns each sample once. A resume compares the
+    sizes and the ends of files, so it does not notice rows that have changed places in the middle
+    of one.
     """
     for name in ("sampler", "batch_sampler"):
         if options.pop(name, None) is not None:

@@ -150,11 +150,15 @@ class DatasetRegistry:
         - JSON: `field` is the key that holds the rows. `lines=True` makes each whole value a
           sample, and `lines=False` the items of an array. `orient` is "columns", "index" or
           "split", as in pandas, for an object of at most 64 MiB.
-        - csv: `columns` names the columns of a file that has no names. With `quoting=False`, quotes
-          are text.
+        - csv: `columns` names the columns of a file that has no names. Without it, a first row
+          of short words is taken for the names. With `quoting=False`, quotes are text.
         - text: `split_at_cr=True` ends a line at a carriage return, too.
         - parquet and Arrow: `columns` chooses whole columns, and values are those of `to_pylist`.
           Folders such as `lang=en` give no column. "arrow" also reads what `save_to_disk` writes.
+
+        A sample of csv or "tsv" is a dict of strings, and one of TFRecord is the record's bytes. A
+        pattern may have a range, as in `part-{000..127}.jsonl`. For a dataset above 2 GiB, a host
+        may still be filling its cache during the first epoch, so a step can wait for a file.
         """
         format = check_options(format, options)
         if shard_size is None:

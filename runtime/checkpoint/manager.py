@@ -115,6 +115,10 @@ class CheckpointManager:
     The async methods have a blocking form, `…_sync`. The errors are `MisuseError` for arguments,
     `ConfigError` for a missing package, `FileNotFoundError` for a missing step, `CheckpointCorrupt`
     for damaged bytes, and `CheckpointError` if the storage fails.
+
+    Saving a step again replaces it. A lost host that wakes up can no longer commit or delete a
+    step. One removal or replacement that was under way may still complete, and so damage a step
+    that the job has saved again. Files that your code writes by other means are not protected.
     """
 
     _files: ClassVar[FileSystem] = FileSystem()
@@ -204,6 +208,17 @@ class CheckpointManager:
 
         Pipeline stages and groups of experts need distinct names for their tensors: for an export,
         those of the whole model. On another number of ranks, each stage must keep its layers.
+        With equal names, stages that have changed places get each other's values.
+
+        With a path for each rank, such as `checkpoints/rank3`, each may save its shards `alone`.
+
+        An in-memory checkpoint never replaces one in storage, and does not count toward
+        `keep_last_n`. Once it is written, it stays until a higher step is saved. `peer-runtime
+        stop` waits for that write, while `stop --force` gives the step up. A job that has finished
+        exits with 1 if the write fails.
+
+        This and `restore` wait only for the current CUDA stream, so finish work on other streams
+        first.
         """
         from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
 
@@ -302,6 +317,13 @@ class CheckpointManager:
 
         A tensor subclass that wraps one tensor is restored with or without its wrapper. One of
         several tensors, such as int8 weights, needs a model that was quantized in the same way.
+
+        With the model and the optimizer in one state, the moments are matched to the parameters by
+        name. An optimizer without its model is matched by its `param_names`, or else by position,
+        where a changed order goes unnoticed. So build it from `model.named_parameters()`. The 8-bit
+        optimizers of torchao and bitsandbytes resume bit for bit.
+
+        If the newest step is damaged, a single process falls back to the previous one.
         """
         if isinstance(state, int):
             raise MisuseError(f"restore() takes the state first: write restore(step={state})")
@@ -348,6 +370,9 @@ class CheckpointManager:
 
         The weights keep the names of the model's `state_dict()`, in which transformers fuses the
         experts of a mixture. For those of the original files, load them and call `save_pretrained`.
+
+        One tensor is in memory at a time. The `dtype` in a `config.json` does not follow the
+        export's, so pass it to `from_pretrained`.
         """
         self.wait_sync()
         if identify_saver().rank == 0:
@@ -370,6 +395,9 @@ class CheckpointManager:
         """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`.
 
         It needs no job, and tells none: call `notify_checkpoint` if you use `latest_checkpoint`.
+
+        To convert a folder in torch's format, load it with `torch.distributed.checkpoint.load`, and
+        save it again.
         """
         from runtime.checkpoint.dcp import DcpWriter
 

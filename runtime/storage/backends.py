@@ -125,6 +125,11 @@ class S3Backend(StorageBackend):
     A request is retried for 10 minutes while the server is busy or down, unless it has never
     answered or `AWS_MAX_ATTEMPTS` is set. A server may lack `Content-MD5` and conditional
     requests. Each save of a checkpoint makes one small request for every step that is kept.
+
+    The bucket must exist. The credentials must allow `GetObject`, `PutObject`, `DeleteObject` and
+    `ListBucket`. Cleaning up abandoned uploads also needs `ListBucketMultipartUploads` and
+    `AbortMultipartUpload`. A public bucket is read without any. If a bucket's policy demands
+    headers, set `upload_args` in `[storage]`.
     """
 
     def __init__(

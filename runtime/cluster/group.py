@@ -109,8 +109,8 @@ class WorkerGroup:
     group has not ended by `shutdown`, the program exits with code 1.
 
     A notebook cell with `group = WorkerGroup(...)` can be run again. If GPUs are short and only
-    that variable refers to the old group, it is ended first. Shut down a group inside another object
-    yourself.
+    that variable refers to the old group, it is ended first. Shut down a group inside another
+    object yourself.
     """
 
     def __init__(

@@ -5,8 +5,9 @@ import sys
 import pytest
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
-from torch.testing._internal.distributed.fake_pg import FakeStore
+from torch.testing._internal.distributed import fake_pg  # noqa: F401 - it registers the backend
 
+from runtime import MisuseError
 from runtime.datasets import groups
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.map_source import MapSource
@@ -15,7 +16,7 @@ from runtime.datasets.map_source import MapSource
 @pytest.fixture
 def _process_group(monkeypatch):
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # torch replaces it.
-    dist.init_process_group("fake", store=FakeStore(), rank=2, world_size=4)
+    dist.init_process_group("fake", store=dist.HashStore(), rank=2, world_size=4)
     yield
     dist.destroy_process_group()
     groups._warn_of_model_parallel_mesh.cache_clear()
@@ -33,3 +34,17 @@ def test_ranks_that_need_one_batch_and_get_several_are_warned_once(caplog):
         groups.check_model_parallelism(OrderedCursor(source, 0, ReaderGroup(2, 4), drop_last=False))
     [warning] = caplog.messages
     assert "rank= and world_size= of the data-parallel dimension" in warning
+
+
+@pytest.mark.usefixtures("_process_group")
+@pytest.mark.parametrize(("length", "seed"), [(9, 0), (8, 1)])
+def test_a_rank_with_another_length_or_seed_is_refused(length, seed, caplog):
+    def check(rank, source):
+        cursor = OrderedCursor(source, 0, ReaderGroup(rank, 4), drop_last=False)
+        groups.check_agreement(cursor, number=0)
+
+    for rank in (0, 1):
+        check(rank, MapSource(range(8), seed=0))
+    with pytest.raises(MisuseError, match="another rank has another length or seed"):
+        check(2, MapSource(range(length), seed=seed))
+    assert caplog.messages == []

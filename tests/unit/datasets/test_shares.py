@@ -101,3 +101,21 @@ def test_a_number_is_no_name_for_a_new_worker_and_an_empty_id_is_warned_of(caplo
         registry.add_worker(1)
     registry.register("", "/nowhere", "parquet", total_samples=1)
     assert "under an empty id" in caplog.text
+
+
+@given(st.lists(st.integers(1, 4), max_size=12), st.integers(1, 4))
+def test_the_shares_do_not_depend_on_the_unit_of_the_sizes(sizes, worker_count):
+    changes = tuple((f"w-{rank}", 1.0) for rank in range(worker_count))
+    order = range(len(sizes))
+    scaled = [size * 8 for size in sizes]
+    for rank in range(worker_count):
+        share = compute_share(rank, changes, order, sizes)
+        assert share == compute_share(rank, changes, order, scaled)
+
+
+def test_a_ring_whose_last_node_has_left_says_so():
+    ring = ConsistentHash(["a"])
+    assert ring.get_node("key") == "a"
+    ring.remove_node("a")
+    with pytest.raises(MisuseError, match="the ring has no node"):
+        ring.get_node("key")

@@ -65,3 +65,14 @@ def test_a_delivery_names_the_ranks_that_hold_it_up() -> None:
         "weights 'policy': version 0 is not delivered: waiting for rollout-[1,3] to call "
         "update(), and for rollout-2 to finish update()"
     )
+
+
+def test_a_rank_that_gives_up_its_update_is_awaited_again() -> None:
+    rig = Rig(trainer=1, rollout=2)
+    rig.publish(0)
+    update = rig.begin("rollout-0", ("rollout-0", "rollout-1"))
+    delivery = rig.wait_for_delivery()
+    assert rig.explain(delivery).awaited.on == ("rollout-1",)
+
+    rig.cancel(update)
+    assert rig.explain(delivery).awaited.on == ("rollout-0", "rollout-1")

@@ -1,0 +1,46 @@
+"""In dynamic mode, what one reader has not consumed goes to the next."""
+
+from itertools import islice
+
+import pytest
+
+from runtime import DatasetRegistry, ShardedDataset, ShardIterator
+from runtime.coordinator import links
+
+SAMPLES = list(range(7))
+
+
+@pytest.fixture(autouse=True)
+def _register_shards_of_three(tmp_path, monkeypatch):
+    link = links.InProcessLink()
+    monkeypatch.setattr(links, "_get_in_process_link", lambda: link)
+    monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
+    path = tmp_path / "rows.jsonl"
+    path.write_text("".join(f"{sample}\n" for sample in SAMPLES))
+    DatasetRegistry().register("rows", path, "jsonl", shard_size=3)
+
+
+@pytest.mark.parametrize("count", range(1, len(SAMPLES)))
+def test_the_next_reader_goes_on_where_a_closed_dataset_has_stopped(count):
+    first = ShardedDataset("rows", mode="dynamic")
+    consumed = list(islice(first, count))
+    first.close()
+
+    assert consumed + list(ShardedDataset("rows", mode="dynamic")) == SAMPLES
+
+
+@pytest.mark.parametrize("count", range(3))
+def test_a_closed_iterator_gives_back_the_shard_that_it_has_not_acknowledged(count):
+    first = ShardIterator("rows", mode="dynamic")
+    consumed = []
+    for shard in islice(first, count):
+        consumed += first.read(shard)
+        first.ack()
+    next(first)
+    first.close()
+
+    second = ShardIterator("rows", mode="dynamic")
+    for shard in second:
+        consumed += second.read(shard)
+        second.ack()
+    assert consumed == SAMPLES

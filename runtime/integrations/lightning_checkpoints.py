@@ -34,6 +34,9 @@ class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
     `ckpt_path=` and `peer-runtime ckpt` read. A path that is a file already stays a file of torch.
     A save that fails in the background raises at the next save, or at the end of `fit`.
 
+    `save_top_k` and `save_last` work as before. For `load_from_checkpoint`, make a file of such a
+    folder with `peer-runtime ckpt export out/last.ckpt model.ckpt`.
+
     Raises `MisuseError` for a URL as the path, and under a strategy that shards the model.
     """
 

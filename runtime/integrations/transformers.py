@@ -87,8 +87,23 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
 
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
 
-    With `hold_steps=10`, every tenth step is held in memory, and the newest is written when the
-    ranks end. Such a training must resume from `find_last_checkpoint(trainer)`.
+    With `hold_steps=10`, every tenth step is an in-memory checkpoint, and the newest is saved to
+    `output_dir/_held` when the ranks end. That needs `peer-runtime launch`, and such a training
+    must resume from `find_last_checkpoint(trainer)`. An in-memory checkpoint has the trainable
+    parameters, the buffers, the optimizer, the schedule, the random generators and the state of
+    Trainer and its callbacks. Each full checkpoint of Trainer drops those before it. DeepSpeed,
+    FSDP1, Megatron and a few options are not supported, such as `auto_find_batch_size`, GaLore and
+    TRL's `sync_ref_model`.
+
+    - A stop saves `checkpoint-N` even with `save_strategy="no"`. If only one rank gets SIGTERM, all
+      ranks save and exit, and that counts as a failure, which `--max-restarts` restarts.
+    - Under FSDP, `save_model` after the training writes whole tensors, also with
+      `SHARDED_STATE_DICT`.
+    - A program that your dataset starts in a `DataLoader`'s worker inherits a blocked SIGTERM, so
+      end it with `kill()`.
+    - Trainer saves mixtures of experts under other names than it loads, and logs at a resume that
+      keys are missing. The callback loads those weights, for which each rank needs host memory for
+      one more copy of the model. FSDP2 needs none of this.
     """
 
     def __init__(
@@ -342,8 +357,9 @@ def find_last_checkpoint(output_dir: Trainer | str | os.PathLike[str]) -> str | 
     Return None if there is none, as at the first start. A checkpoint that a killed process has
     left half written is passed over with a warning.
 
-    Given the Trainer itself, this also finds a step that `hold_steps` has held. It then returns a
-    temporary folder, which serves only that Trainer's next `train()`.
+    Given the Trainer itself, this also finds an in-memory checkpoint of `hold_steps`. It then
+    returns a temporary folder, which serves only that Trainer's next `train()`. To begin at a
+    checkpoint of another run, write `find_last_checkpoint(trainer) or "other/checkpoint-500"`.
     """
     holder = None
     if isinstance(output_dir, Trainer):

@@ -73,6 +73,21 @@ def rollouts(
     or within half a minute if all calls fail from the start and the error is no `OSError`. A wrong
     method raises at once. All ranks get the error.
 
+    These errors show that something was unreachable:
+
+    - a `PeerLostError` in the handler, unless the worker has died with the call and is restarted;
+    - a timeout while some role of the job is starting or restarting, and has no running worker;
+    - a failure to connect, from a socket, urllib, requests, httpx, aiohttp or openai;
+    - a plain `ConnectionError`.
+
+    Any other error counts against its prompt, as do a reset connection and the timeout of a frozen
+    tool. So a prompt that kills or hangs its tool is skipped. A prompt that names a dead address is
+    not, so let the handler catch that. requests and openai have one error for a refused and a reset
+    connection, and both count as unreachable.
+
+    With `max_staleness=0`, deterministic kernels and sampling that is seeded by the prompt, a run
+    with crashes ends with the same weights as one without.
+
     **Large results** pass through the first rank. If the handler returns `runtime.put(value)`, by
     itself or as an item of a tuple, list or dict, each rank fetches only the futures that it reads.
     A value that is lost when its call returns counts as a failure of that call. If its worker dies

@@ -42,18 +42,28 @@ class WeightReceiver:
 
     `replica` lists the workers that hold one model together, as ranks of this role or by name. The
     default is the whole role if that is elastic, as under torchrun. Else it is the ranks of the
-    DTensors' meshes, the whole worker group for `TensorShard`s, or this worker alone.
+    DTensors' meshes, the whole worker group for `TensorShard`s, or this worker alone. So if rank 0
+    of torchrun publishes and rank 1 receives, give the sender `ranks=[0]`, and this `replica=[1]`.
 
     `verify` compares a checksum of each piece with its source's. With `share`, replicas of the
     same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
     `share=False` if you offload the model. A process has one receiver for each name.
 
     If the senders have `adapter_only`, `tensors` is a model of peft with their `LoraConfig` and
-    their base model, which may be quantized. Only its active adapter is written.
+    their base model, which may be quantized. Only its active adapter is written. A few values of
+    the base model are compared with the trainer's, and another one is refused. `load` gets the
+    adapter's tensors under the names of peft's files, and must know the configuration itself.
 
     The receiver may need fewer names than are offered. float64, float32, float16 and bfloat16 are
     converted to each other. For float8 or integers, use `load` and quantize there.
     Non-persistent buffers, such as Llama's `inv_freq`, are not sent.
+
+    The names are those of the senders' `state_dict()`, without the prefixes of DDP and
+    `torch.compile`.
+
+    Between hosts, `update` may use NCCL in this process, so start no collective of that GPU on
+    another thread while it runs. If NCCL fails to connect twice, it warns and uses gloo. With
+    `share`, passing a version on by NCCL takes a helper process with a CUDA context of its own.
     """
 
     def __init__(
@@ -135,7 +145,8 @@ class WeightReceiver:
         called this has returned, or has called it again. The same holds for each of its tasks.
         They do not wait for a plain generator between its items. And until two calls have
         overlapped, they wait only 5 s for a handler that may be stuck at a lock of your own.
-        A warning says when either happens.
+        A warning says when either happens. A task outside any handler keeps its version until its
+        next `await`, and a thread outside any handler needs a lock of your own.
 
         `timeout` limits the wait for a version, for those handlers and for the other ranks, and
         raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,

@@ -56,11 +56,17 @@ class WeightSender:
 
     `tensors` is a module, or a dict of tensors, DTensors and `TensorShard`s. It is read anew at
     each `publish`. Floating-point tensors of 16 bits or more are cast to `dtype`, if given,
-    except for a module's buffers and what transformers keeps in float32.
+    except for a module's buffers and what transformers keeps in float32. Leave `dtype` out if
+    others must stay exact, such as the scales of float8 weights.
 
     With `adapter_only` or `merge_lora`, `tensors` is a model of peft, which is not changed. With
     the former, only its active LoRA adapter is sent, to vLLM or to a model of peft that has the
     same base model. With the latter, receivers get the base model with the adapters merged in.
+
+    `adapter_only` refuses what would stay behind: `modules_to_save`, trained embeddings or biases,
+    DoRA, and adapters on experts. `merge_lora` refuses DoRA, `lora_bias`, trainable tokens and a
+    quantized base model. While it publishes, the merged shard takes host memory a second time, and
+    one adapter's product takes as much GPU memory as its whole weight.
 
     All workers of the caller's role publish each version, each its own shard. If only some do, as
     under `if rank == 0:`, name them in `ranks`.

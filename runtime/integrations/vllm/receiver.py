@@ -75,6 +75,10 @@ class VllmWeightReceiver:
     - `data_parallel_size` above 1 and `enable_eplb` are refused, and so are quantized files. For
       FP8, start from the trainer's files with `quantization="fp8"`.
     - `VLLM_PLUGINS`, if it is set, must include `peer_runtime`.
+    - Sleep mode works, at both levels.
+    - A handler that returns a `RequestOutput` makes its caller import vLLM.
+    - A request that names another adapter runs with that one alone, and needs room in `max_loras`.
+    - An update fails if vLLM would not apply the senders' adapter to some layer.
     - A draft model for speculative decoding is not updated.
     - A rank needs room for two copies of a layer's fused experts.
     - gpt-oss needs direct reloading, which is the default from vLLM 0.35 on. From that version on,

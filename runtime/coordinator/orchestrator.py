@@ -36,6 +36,10 @@ class TrainingOrchestrator:
     Arguments that are left out come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`.
     Without any URL it uses the job that this process belongs to, or else `[coordinator] address`.
     Its methods raise `PeerLostError` if the coordinator is silent for the heartbeat timeout.
+
+    Where no launcher has set a rank, it is taken from torch's process group. The methods are named
+    after the calls of a gRPC coordinator, as `register_worker` is after `RegisterWorker`. For
+    `RegisterDataset` and `GetDataShard`, use `DatasetRegistry.register` and `get_assignment`.
     """
 
     def __init__(

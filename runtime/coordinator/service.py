@@ -34,6 +34,17 @@ class CoordinatorService(Service):
     It listens at `address`, or else at `[coordinator] address`. Port 0 means any free port. Once it
     has started, `.address` is its URL. It has a thread of its own, so the program may block.
     Starting raises `ConfigError` if the address or the key file cannot be used.
+
+    It serves one run at a time, whose first worker sets the world size. When all ranks are gone,
+    the next registration begins a new run. The datasets, their ledgers and the latest checkpoint
+    stay.
+
+    A worker is gone when it exits, or after the heartbeat timeout. Its leased shards then become
+    free, and it gets no share of the epochs that nobody has begun. A worker that registers with the
+    same id takes its place. If the replaced process is still alive, its requests are refused.
+
+    A coordinator does not commit checkpoints. Let one rank call `save(..., alone=True)`, or let all
+    ranks save with `dcp_writer` or as bytes. Then tell the others with `notify_checkpoint`.
     """
 
     def __init__(self, config: Config | None = None, *, address: str | None = None) -> None:

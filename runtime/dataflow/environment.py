@@ -108,7 +108,10 @@ class LocalEnvironment:
         return self._dispatcher
 
     def stop(self, timeout: float | None = None) -> Result | None:
-        """Stop the pipeline as `Dispatcher.stop` does. Return None if it was never submitted."""
+        """Stop the pipeline as `Dispatcher.stop` does, and raise its error if it had one.
+
+        Return None if it was never submitted.
+        """
         if self._dispatcher is None:
             return None
         return self._dispatcher.stop(timeout)

@@ -163,6 +163,8 @@ class Stream(NodeHandle):
     `close()`, which runs even after a failure and may yield last items. `on_error` covers only
     `execute`. Items from one replica to another stay in order. An object with `__call__` but
     without `open`, `flush` and `close` counts as a function, which threads share.
+
+    Replicas take items in turns, except after `key_by`. A full queue makes earlier operators wait.
     """
 
     def map(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:

@@ -174,6 +174,9 @@ class KeyValue:
 
     A value is anything that can be sent, up to 1 MiB. Every change of a key gives it a version that
     no key has had before. All methods raise `Timeout` after `timeout` seconds (None: no limit).
+
+    A newly elected master first sends the whole store to two other hosts, so keep it smaller than
+    what the network carries in a second.
     """
 
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:

@@ -90,6 +90,11 @@ class Worker:
 
         In a worker that serves the drivers, it becomes true only when they have returned, or their
         time is up. Ranks that train together call `agree_to_stop` instead.
+
+        If SIGUSR1 or SIGUSR2 stops the job, a worker that has a handler for that signal gets it in
+        place of SIGTERM. Slurm sends SIGTERM to all processes at once. A worker that serves then
+        still stays for its drivers, unless it has its own handler for SIGTERM. Its child processes
+        are not protected.
         """
         self._stop_request.mark_watched()
         return self._stop_request.is_requested
@@ -145,7 +150,8 @@ class Worker:
         GPU. Raises `MisuseError` for a step that is negative, or not a whole number.
 
         Metrics that a call does not name keep their last values, so training and evaluation can
-        report different ones.
+        report different ones. `peer-runtime why` counts the time until the first reported step as
+        startup, so a first report at step 100 makes 100 steps a part of it.
         """
         if step is not None:
             step = check_int("step", step, 0)

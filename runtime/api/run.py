@@ -74,7 +74,9 @@ def start(
 
     `hosts` is a text as for `--hosts`, or a list. `options` are the launcher's flags, such as
     `log_dir=`, `timeout=` and `ssh_args=`. `output=False` prints nothing. `on_event=` takes a
-    function that is called for each event.
+    function that is called for each event. Without `hang_timeout=`, each role's limit for a hang
+    is the largest of 60 s, ten times its usual gap between signs of progress, and twice its
+    longest gap since startup.
 
     Raise `ConfigError` if the job cannot be planned, and `RuntimeFault` if hosts cannot be used.
     Raise `MisuseError` while this program is a peer of another job.

@@ -103,7 +103,8 @@ def init(
     The first rank of each host starts an agent, which only watches the ranks. If the first host's
     agent is killed, calls by name, barriers and kv fail. A restart by torchrun empties kv.
     RUNTIME_HANG_TIMEOUT sets the limit for hangs. With RUNTIME_ON_HANG=restart the agent kills a
-    hung rank, and your launcher decides what follows.
+    hung rank, and your launcher decides what follows. Of these launchers, only torchrun sets the
+    variables that `init_process_group` needs.
 
     With `config`, it needs no launcher: this process becomes a job of its own, so that a test can
     run a role's code. It is the only worker, `default-0`, and its `job_info.user_config` is a copy

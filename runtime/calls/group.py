@@ -234,6 +234,10 @@ class RoleGroup(Sequence[RoleActor]):
         A member that is restarted has lost the weights. It logs a warning if it answers another
         call before `method` has run again. Pass `warn_after_restart=False` in every broadcast if
         the program restores the weights in another way.
+
+        Each host holds one copy in shared memory, and two while workers keep the previous version.
+        Broadcasts are quicker if `--arena` has room for both. Each worker gets a copy of its own
+        with `--arena 0` or `--transport zmq`, and may get one while earlier calls are unanswered.
         """
         if not isinstance(state_dict, Mapping):
             raise MisuseError(

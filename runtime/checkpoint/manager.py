@@ -119,6 +119,16 @@ class CheckpointManager:
     Saving a step again replaces it. A lost host that wakes up can no longer commit or delete a
     step. One removal or replacement that was under way may still complete, and so damage a step
     that the job has saved again. Files that your code writes by other means are not protected.
+
+    Any job may read a folder, but one that saves in the folder of a running job gets
+    `CheckpointError`, or waits if that job is stopping. So does its `restore` on the same host.
+    A job whose `restore` came before the other's last step gets that error too.
+
+    A job renews its claim to a folder every 1.5 s. If the last owner ran on another host, the next
+    job watches that claim for 7.5 s, from its `restore` on, and its first save waits for the rest
+    of that time. An owner that is frozen or restarting for that long can lose its folder, and then
+    fails. A script outside of any job is not checked, nor are Lightning's own files. With the
+    callback, Trainer's `output_dir` is.
     """
 
     _files: ClassVar[FileSystem] = FileSystem()

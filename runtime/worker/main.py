@@ -78,8 +78,8 @@ def _advise_if_rank_is_missing(error: BaseException | None) -> None:
 
     if is_rank_missing_in(str(error)):
         logger.warning(
-            "another rank has stopped while this one was in a step. Ranks that read should_stop "
-            "can stop in different steps: call agree_to_stop() instead"
+            "another rank has ended while this one was in a step. Unless that rank has failed or "
+            "was killed, it has read should_stop in another step: call agree_to_stop() instead"
         )
 
 

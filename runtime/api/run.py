@@ -76,7 +76,7 @@ def start(
     `log_dir=`, `timeout=` and `ssh_args=`. `output=False` prints nothing. `on_event=` takes a
     function that is called for each event. Without `hang_timeout=`, each role's limit for a hang
     is the largest of 60 s, ten times its usual gap between signs of progress, and twice its
-    longest gap since startup.
+    longest gap since startup. In a Slurm allocation, `hosts` defaults to its nodes.
 
     Raise `ConfigError` if the job cannot be planned, and `RuntimeFault` if hosts cannot be used.
     Raise `MisuseError` while this program is a peer of another job.

@@ -20,7 +20,8 @@ def remote(function_or_class: Any = None, /, **options: Any) -> Any:
     These things differ from Ray:
 
     - The tasks of all processes share the CPUs of the job, the host or the bundle, whatever actors
-      use. A task that asks for more CPUs than there are takes them all.
+      use. A task that asks for more CPUs than there are takes them all. Each process may always run
+      one task.
     - A task runs in a worker of its caller, which ends after 30 idle seconds unless it owns a value
       or an actor. The job remembers each worker, and a task with GPUs gets a new one unless it has
       `max_calls`. So prefer an actor to many thousands of such tasks.
@@ -28,7 +29,9 @@ def remote(function_or_class: Any = None, /, **options: Any) -> Any:
     - A crash uses up a retry of only each caller's oldest open calls, as many as the actor runs at
       once. A method cannot have its own `max_task_retries` or `retry_exceptions`.
     - After a crash, a call may run once more than `max_task_retries` says.
-    - An actor that moves from a lost host uses up none of its `max_restarts`.
+    - An actor that moves from a lost host uses up none of its `max_restarts`. Without those it
+      dies, and its open calls raise `ActorDiedError`. A placement group that had a bundle there is
+      `PENDING` until that bundle fits elsewhere.
     - An actor gets its class's globals and working directory as they are at its own `.remote()`.
       Ray takes them earlier.
     - A GPU tensor is an error for a receiver that has no GPU of the same number. In a job of

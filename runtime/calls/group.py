@@ -309,7 +309,8 @@ class RoleGroup(Sequence[RoleActor]):
 
         A member that is starting, or whose restart has lost a `broadcast`, gets nothing while
         another is ready. A call that could not be sent yet goes to whichever is ready first.
-        `options(affinity=key)` keeps related calls on one member.
+        `options(affinity=key)` keeps related calls on one member. To spread the very first calls
+        over all members, call `wait_ready()` before them.
 
         Members with equally many calls take turns. An `idempotent` call (see `options`) moves to
         another member when its own is lost. A member that has failed this method three times in a

@@ -423,7 +423,7 @@ class CheckpointManager:
         newest step.
 
         It needs the keys as they were saved. `get_state_dict` uses names where an optimizer itself
-        uses numbers.
+        uses numbers. To convert a folder in torch's own format, `dcp.load` it and save it again.
         """
         from runtime.checkpoint.dcp import DcpReader
 

@@ -88,6 +88,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     without a validation, as at `max_steps`.
 
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
+    Saves with `save_weights_only=True` are not, so wrap long ones in `current_worker().phase(...)`.
     """
 
     def __init__(

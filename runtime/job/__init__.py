@@ -157,7 +157,8 @@ class RoleSpec:
     A host's GPUs are those that its container, Slurm and its `CUDA_VISIBLE_DEVICES` allow. A role
     that sets this variable in its `env` sees exactly those GPUs, but they are not reserved for it.
     The ranks of an elastic role each need a different GPU. One with two GPUs also has
-    `cuda:(LOCAL_RANK + LOCAL_WORLD_SIZE)`, and so on for more.
+    `cuda:(LOCAL_RANK + LOCAL_WORLD_SIZE)`, and so on for more. Without `nnodes` and
+    `nproc_per_node`, an elastic role fills the hosts' GPUs in order.
 
     Handlers run with the worker's device set, while a thread that you start begins on device 0. A
     script that sets another device for its handlers must do so before it defines them, and cannot
@@ -203,7 +204,25 @@ class RoleSpec:
     workdir: str | None = None
     preload: tuple[str, ...] | None = None
     """The modules that the fork server imports. None derives them from the entry's imports. In a
-    job file, "none" imports nothing."""
+    job file, "none" imports nothing.
+
+    With None, the launcher preloads less where an early import could change what the program does:
+
+    - Nothing is preloaded if the program sets a variable in `os.environ` before it imports torch.
+      Harmless variables, such as `TOKENIZERS_PARALLELISM` and `NCCL_*`, do not count.
+    - Only torch is preloaded if the program sets a variable later, changes `sys.path`, or patches
+      torch or transformers, as unsloth does.
+    - Only torch is preloaded, too, if a file `.env` in or above the script's folder has a variable
+      of torch, CUDA, Triton or Hugging Face, since a library may load that file. `HF_TOKEN` does
+      not count.
+    - At most torch is preloaded for a class or function that the launching script or notebook
+      defines, and nothing for a role that has its own `python`.
+    - A module is left out, with a warning, if its import starts CUDA, leaves a thread or reads a
+      variable such as `RANK`. That holds for Lightning, and for transformers on a GPU host that has
+      torchao.
+
+    If the file of a preloaded module has changed, `peer-runtime restart` imports the preloads anew.
+    """
     start_method: Literal["fork", "spawn"] = "fork"
     """With "spawn", each worker is a fresh interpreter."""
     init_process_group: bool = False

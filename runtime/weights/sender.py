@@ -77,6 +77,8 @@ class WeightSender:
 
     Parameters that several senders hold must be equal, since a receiver takes each piece from any
     one of them. Extra state and non-persistent buffers are not sent.
+
+    Between hosts the weights are not encrypted. If they must be, use `RoleGroup.broadcast`.
     """
 
     def __init__(

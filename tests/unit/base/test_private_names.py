@@ -61,7 +61,7 @@ def test_all_features_are_on_in_this_python():
     modules = (alarms, program, thread_frames, empty_stubs, hidden_threads, stacks, variables)
     with collect_off_warnings(*modules) as warnings:
         alarms.warn_off_main_thread()
-        stacks._list_pending_tasks()
+        stacks._list_tasks()
         hidden_threads.HiddenThread(lambda: None).join(30)
         assert threading.get_ident() in thread_frames.get_current_frames()
         assert futures._KNOWS_STANDARD_WAITS
@@ -94,7 +94,7 @@ def test_only_older_pythons_need_the_set_of_tasks_for_their_stacks(monkeypatch):
     monkeypatch.delattr(asyncio.tasks, "_scheduled_tasks", raising=False)
     monkeypatch.setattr(stacks, "_find_running_loops", set)
     with collect_off_warnings(stacks) as warnings:
-        assert stacks._list_pending_tasks() == []
+        assert stacks._list_tasks() == []
     assert len(warnings) == (1 if sys.version_info < (3, 14) else 0)
 
 

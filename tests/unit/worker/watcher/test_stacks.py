@@ -158,7 +158,6 @@ def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> Non
     assert thread_errors.describe_thread_death() == read_stacks()[0].error
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio forgets finished tasks")
 @pytest.mark.may_block
 async def test_the_main_stack_names_the_exception_of_a_task_until_it_is_read() -> None:
     async def refill() -> None:
@@ -166,7 +165,8 @@ async def test_the_main_stack_names_the_exception_of_a_task_until_it_is_read() -
 
     task = asyncio.create_task(refill(), name="refill")
     await asyncio.sleep(0)
-    assert read_stacks()[0].error.startswith("has lost its task refill to KeyError: prompt, ")
+    is_named = read_stacks()[0].error.startswith("has lost its task refill to KeyError: prompt, ")
+    assert is_named == (sys.version_info < (3, 14))  # Later versions forget finished tasks.
     task.exception()
     assert read_stacks()[0].error == ""
 

@@ -10,9 +10,14 @@ from pathlib import Path
 
 from bench import common, offline
 
+MONARCH = "Monarch 0.7"
 RAY = "Ray 2.60"
 XOSCAR = "xoscar 0.12"
-_REQUIREMENTS = {"ray": "ray==2.60.0", "xoscar": "xoscar==0.12.2"}
+_REQUIREMENTS = {
+    "ray": "ray==2.60.0",
+    "torchmonarch": "torchmonarch==0.7.0",
+    "xoscar": "xoscar==0.12.2",
+}
 
 
 def prepare_python(package: str) -> str:

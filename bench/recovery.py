@@ -234,10 +234,10 @@ def measure_rows(turns: int = 1) -> list[Row]:
     peers = ["torchrun"]
     return [
         Row("time lost to a `kill -9`", crashes, KILL, "s", peers),
-        Row("the same without the redone steps", crashes, KILL_RESTART, "s", peers),
+        Row("the same without the recomputed steps", crashes, KILL_RESTART, "s", peers),
         Row("time lost to an exception", crashes, EXCEPTION, "s", peers),
         Row("time lost to a hang, beyond its limit", crashes, HANG, "s", peers),
-        Row("most steps redone after one of these", crashes, REDONE, "", peers, has_ratio=False),
+        Row("most steps recomputed after these", crashes, REDONE, "", peers, has_ratio=False),
         Row("time lost to a host's power loss, with a spare", power, POWER, "s", peers),
-        Row("share of a step that goes to holding it", no_faults, SAVE_SHARE, "%"),
+        Row("share of a step that its in-memory checkpoint takes", no_faults, SAVE_SHARE, "%"),
     ]

@@ -138,7 +138,7 @@ def _add_status_command(subparsers: _Subparsers) -> None:
 
 
 def _add_why_command(subparsers: _Subparsers) -> None:
-    summary = "say why a job stands still, is slow, or has failed, and where its time went"
+    summary = "say why a job has stalled, is slow, or has failed, and where its time went"
     parser = _add_command(subparsers, "why", why_command.show_why, summary)
     _add_job_arguments(parser)
     parser.add_argument(

@@ -241,7 +241,7 @@ def _format_event_for_log(event: AgentEvent) -> str:
         case MessageEvent() | DrainingEvent():
             text = event.text
         case VerdictEvent():
-            text = f"the job stands still\n{event.box}"
+            text = f"the job has stalled\n{event.box}"
         case ExitedEvent():
             text = f"{event.name} has ended: {event.cause}"
         case ActorsRestarting():

@@ -76,7 +76,7 @@ _MAX_LATER_FAILURES = 5
 """The same for failures in a row after a success. Storage that has worked may come back."""
 
 _CANNOT_HOLD_WARNING = (
-    "only workers of peer-runtime launch can hold steps, so saves with durable=False are skipped, "
+    "in-memory checkpoints need peer-runtime launch, so saves with durable=False are skipped, "
     "except for those that [checkpoint] interval_steps makes durable"
 )
 
@@ -396,8 +396,9 @@ class CheckpointManager:
         step = self._stager.last_step
         if step is not None and step not in self._catalog.list_state_steps():
             raise FileNotFoundError(
-                f"no checkpoint of step {step} is written in {self._path}. If you have only held "
-                "it, save it without durable=False before export(), or choose another with step="
+                f"no checkpoint of step {step} is written in {self._path}. If it is only in "
+                "memory, save it without durable=False before export(), or choose another with "
+                "step="
             )
         return step
 
@@ -759,6 +760,6 @@ def _warn_if_paths_resume_apart(catalog: Catalog) -> None:
             warn_once(
                 log,
                 f"{catalog.path} resumes from step {resumed.step}, but {other_path} from step "
-                f"{other.step}. Each path keeps its own newest held step, so save what belongs "
-                "together as one state",
+                f"{other.step}. Each path keeps its own newest in-memory checkpoint, so save what "
+                "belongs together as one state",
             )

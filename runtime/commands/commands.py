@@ -27,7 +27,7 @@ from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 
 _STOP_REASON = "stopped by `python -m runtime stop`"
 _LONG_WRITE_NOTICE = (
-    "a held step is still being written: waiting while that makes progress; "
+    "an in-memory checkpoint is still being written: waiting while it progresses; "
     "`stop --force` gives it up"
 )
 _REMAINING_WORKERS_INTERVAL_S = 2.0

@@ -122,7 +122,7 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     notes = [f"{each.worker} is inside {each.inside}" for each in first_culprits if each.inside]
     notes += verdict.notes
     for worker in verdict.also_standing[:_MAX_STANDING_NOTES]:
-        notes.append(f"{worker.worker} stands still, too ({describe_state(worker)})")
+        notes.append(f"{worker.worker} has stalled too ({describe_state(worker)})")
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
     notes += [note for note in slow_rank_notes if note != verdict.summary]
     if status.reason and status.reason not in notes and not snapshot.has_ended:

@@ -191,7 +191,7 @@ def _list_details(strand: Strand) -> list[str]:
     if strand.is_idle:
         details.append("runs none of your code")
     elif is_at_one_line and not stack_clues.has_moved_on(stacks):
-        details.append(f"same line in {len(lines)} looks")
+        details.append(f"same line in {len(lines)} samples")
     elif strand.stack is not None and strand.frames and not any(lines):
         details.append(f"{strand.stack.name} is at {stack_clues.format_place(strand.frames[0])}")
     if _is_computing(worker) and _is_waiting_for_gpu(strand):

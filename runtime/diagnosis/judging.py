@@ -67,7 +67,7 @@ def judge(
     singles = [graph.workers[name] for name in stalled_workers if name in graph.workers]
     verdict = _StalledJob(graph, roles, singles).judge() if roles or singles else None
     if verdict is None:
-        verdict = Verdict("none", waits=list_waits(looks[-1]), summary="nothing stands still")
+        verdict = Verdict("none", waits=list_waits(looks[-1]), summary="nothing has stalled")
     verdict.queues = list(graph.queues.values())
     return verdict
 

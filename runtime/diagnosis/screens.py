@@ -31,7 +31,7 @@ _MAX_FRAMES = 4
 _MAX_NOTES = 3
 _MAX_SLOW_RANKS = 2
 _MAX_QUEUES = 3
-_CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow", "stall": "standing"}
+_CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow", "stall": "stalled"}
 
 
 class _ScreenRow(NamedTuple):
@@ -110,7 +110,7 @@ def _list_culprit_rows(verdict: Verdict) -> list[_ScreenRow]:
 
 
 def _list_also_standing_rows(verdict: Verdict) -> list[_ScreenRow]:
-    return _list_worker_rows(verdict.also_standing, "standing", max_frames=1)
+    return _list_worker_rows(verdict.also_standing, "stalled", max_frames=1)
 
 
 def _list_worker_rows(workers: Sequence[Culprit], label: str, max_frames: int) -> list[_ScreenRow]:

@@ -36,7 +36,7 @@ class Culprit(Payload, omit_defaults=False):
     line: int | None = None
     function: str | None = None
     detail: str = ""
-    """What else was seen, such as "no CPU, same line in 3 looks"."""
+    """What else was seen, such as "no CPU, same line in 3 samples"."""
     frames: tuple[StackFrame, ...] = ()
     """The frames of the user's own code, with the innermost first."""
 
@@ -105,4 +105,4 @@ class Verdict(Payload, omit_defaults=False):
     also_standing: list[Culprit] = field(default_factory=list)
     """Further workers that show no sign of work, although no known wait leads to them."""
     running: list[Culprit] = field(default_factory=list)
-    """Where the workers are, if nothing stands still, but no steps show that the job gets on."""
+    """Where the workers are, if nothing has stalled, but no steps show that the job gets on."""

@@ -98,7 +98,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         self._notes = self._checkpoints.restore({"notes": None}, step)["notes"]
         if self._notes["format"] > _NOTES_FORMAT:
             raise CheckpointError(
-                f"the held step {step} in {self._folder} has format {self._notes['format']}: "
+                f"step {step} in {self._folder} has format {self._notes['format']}: "
                 "upgrade peer-runtime, or remove that folder to resume from Trainer's own "
                 "checkpoint",
                 step,
@@ -134,7 +134,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
 
     def _restore(self, step: int) -> None:
         trainer = self._trainer
-        label = f"the held step {step} in {self._folder}"
+        label = f"step {step} in {self._folder}"
         tensors = list_tensors(trainer.model)
         self._refuse_other_model(label, tensors)
         self._fingerprints = take_fingerprints(
@@ -157,7 +157,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             raise MisuseError(
                 f"{label} was trained with a model that differs in "
                 f"{join_names(sorted(differing), 3)}. To resume, build the same model at each "
-                "start, after set_seed(), since frozen parameters are not held. Give a new run "
+                "start, after set_seed(), since frozen parameters are not saved. Give a new run "
                 "another output_dir"
             )
         if self._notes["frozen"] and not has_same_shards and self._trainer.is_world_process_zero():
@@ -180,14 +180,14 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         steps_per_generation = count_steps_per_generation(trainer.args)
         if interval % steps_per_generation:
             raise MisuseError(
-                f"hold_steps={interval} would hold a step whose completions TRL still needs, and "
-                f"does not save: write a multiple of {steps_per_generation}"
+                f"hold_steps={interval} would checkpoint a step whose completions TRL still needs, "
+                f"and does not save: write a multiple of {steps_per_generation}"
             )
         newest_step = self.find_newest_step()
         if newest_step is not None and newest_step > self._last_step:
             # After a failure, this run would go on from that step of the earlier one.
             raise MisuseError(
-                f"the training begins at step {self._last_step}, but {self._folder} has the held "
+                f"the training begins at step {self._last_step}, but {self._folder} already has "
                 f"step {newest_step}: write train(resume_from_checkpoint="
                 "find_last_checkpoint(trainer)) to go on from there, or remove that folder"
             )
@@ -260,8 +260,8 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         if changed:
             self._has_warned_of_change = True
             log.warning(
-                "the training has changed frozen parameters (%s), and a resume from a held step "
-                "loses that change. If it is more than rounding, leave out hold_steps",
+                "the training has changed frozen parameters (%s), and a resume from an in-memory "
+                "checkpoint loses that change. If it is more than rounding, leave out hold_steps",
                 join_names(sorted(changed), 3),
             )
 
@@ -299,7 +299,7 @@ def start_holding(trainer: Any, interval: int, epoch_generators: EpochGenerators
     holder = find_holder(trainer)
     if holder is None:
         raise MisuseError(
-            f"hold_steps={interval} holds steps that this script would never resume from: write "
+            f"hold_steps={interval} saves steps that this script would never resume from: write "
             "trainer.train(resume_from_checkpoint=find_last_checkpoint(trainer)), with the Trainer "
             "itself and not its folder"
         )
@@ -313,12 +313,12 @@ def open_held_folder(output_dir: str | os.PathLike[str]) -> FolderStore:
 
 def _refuse_what_cannot_be_held(trainer: Any) -> None:
     """Raise unless a held step has all that this Trainer needs in order to go on."""
-    private_names.require("holding steps", "transformers", Trainer, *_RESUMING_METHODS)
+    private_names.require("hold_steps", "transformers", Trainer, *_RESUMING_METHODS)
     obstacle = _name_obstacle(trainer)
     if obstacle is not None:
         raise MisuseError(
-            f"a held step cannot resume a training with {obstacle}: leave out hold_steps, and "
-            "resume from find_last_checkpoint(trainer.args.output_dir)"
+            f"an in-memory checkpoint cannot resume a training with {obstacle}: leave out "
+            "hold_steps, and resume from find_last_checkpoint(trainer.args.output_dir)"
         )
 
 

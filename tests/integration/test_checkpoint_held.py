@@ -82,7 +82,7 @@ def test_disagreement_is_an_error_and_a_write_that_fails_fails_the_job(write, la
     job = launch("-n", "2", "t.py")
     assert job.wait(120) == 1, job.describe()
     assert "could not write its last step" in job.err, job.describe()
-    assert "checkpoint default loses its held steps" in job.err
+    assert "checkpoint default loses its in-memory checkpoint" in job.err
     assert "step 2 could not be written" in job.err
 
 
@@ -125,7 +125,7 @@ def test_the_write_outlasts_the_drain_timeout_unless_a_scheduler_stops(write, la
         job = launch("--drain-timeout=0.1", "t.py")
         job.wait_for_text("held")
         job.signal(stop)
-        job.wait_for_text("while that makes progress" if stop == signal.SIGINT else "exit code")
+        job.wait_for_text("while it progresses" if stop == signal.SIGINT else "exit code")
     finally:
         os.close(lock)
     assert job.wait(120) == 128 + stop, job.describe()
@@ -190,7 +190,7 @@ def test_the_command_stop_waits_for_the_write_beyond_its_time_limit(write, launc
 
     command = [sys.executable, "-c", dedent(stop)]
     stopping = subprocess.Popen(command, env=Terminal(job).env, stderr=subprocess.PIPE, text=True)
-    has_waited = any("while that makes progress" in line for line in stopping.stderr)
+    has_waited = any("while it progresses" in line for line in stopping.stderr)
     os.kill(writer.pid, signal.SIGCONT)
     _, errors = stopping.communicate(timeout=120)
     assert (has_waited, stopping.returncode) == (True, 0), errors

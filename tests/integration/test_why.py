@@ -194,10 +194,10 @@ def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
     code, out, _ = terminal.run("why", "--timeline", str(job.cwd / "trace.json"))
     assert code == 0
     trace = json.loads((job.cwd / "trace.json").read_text())["traceEvents"]
-    starts = [event for event in trace if event["name"] == "starts"]
+    starts = [event for event in trace if event["name"] == "startup"]
     assert len({(event["tid"], event["args"]["incarnation"]) for event in starts}) == 4
     for words in (
-        "% starts",
+        "% startup",
         "failed after 1 restart",
         "t.py:8 in parse    return json.loads(text)",
         "loss became NaN at step 42 in default-[0-1]",
@@ -238,7 +238,7 @@ def test_the_last_screen_of_a_long_job_says_where_the_time_went(tmp_path: Path) 
     )
     assert result.returncode == 0, result.stderr
     _, _, shares = result.stderr.partition("runtime: where the time went")
-    for words in ("% has no calls", "% evaluation", "% waits for generator.generate()"):
+    for words in ("% idle", "% evaluation", "% waiting for generator.generate()"):
         assert words in shares, result.stderr
 
 

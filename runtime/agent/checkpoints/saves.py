@@ -147,7 +147,7 @@ class Saves(aio.Service):
                 break
             last_progress = progress
             if of_all:
-                text = "a held step is still being written: waiting while that makes progress"
+                text = "an in-memory checkpoint is still being written: waiting while it progresses"
                 self._send_event(DrainingEvent(text, extension_s))
             has_ended = await ends_within(extension_s)
 
@@ -231,7 +231,7 @@ class Saves(aio.Service):
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         is_kept = bool(request.mark) and self._keep_copy(request, memory_fd)
         if request.is_held:
-            refusal = SaveEnded("another rank on this host cannot hold its steps")
+            refusal = SaveEnded("another rank on this host cannot keep them in memory")
             _send_line(to_trainer, SaveAccepted() if is_kept else refusal)
             return
 

@@ -44,9 +44,9 @@ class LastLook:
                 self.verdict = await asyncio.to_thread(_judge_resting_roles, looks)
                 await asyncio.sleep(next_look_at - clock())
         except RuntimeFault as error:
-            logger.info("the last look is left out: %s", error)
+            logger.info("the final stacks are left out: %s", error)
         except Exception:  # The diagnosis must never harm the job.
-            logger.exception("the last look has failed")
+            logger.exception("cannot read the final stacks")
 
 
 def _judge_resting_roles(looks: Sequence[JobLook]) -> Verdict:

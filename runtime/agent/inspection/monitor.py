@@ -62,7 +62,7 @@ _OLD_VERDICT_S = 10.0
 _VERDICT_TIMEOUT_S = 7.5
 """How long the master's agent may take for a verdict that a command has asked for."""
 
-_NOTHING_STANDS_STILL = Verdict("none", summary="nothing stands still")
+_NOTHING_STANDS_STILL = Verdict("none", summary="nothing has stalled")
 _NOT_WATCHED = Verdict("none", summary="hangs are not watched for")
 
 
@@ -178,7 +178,7 @@ class HangMonitor(aio.Service):
     # -- slow ranks -------------------------------------------------------------------------------
 
     def _add_slow_ranks(self, verdict: Verdict) -> Verdict:
-        """Return `verdict` with the slow ranks. They are its culprits if nothing stands still."""
+        """Return `verdict` with the slow ranks. They are its culprits if nothing has stalled."""
         slow_ranks = self._slow_rank_finder.slow_ranks
         notes = list(verdict.notes)
         if verdict.verdict == "none":

@@ -108,7 +108,7 @@ class _HeldStage(Stage):
 
     def done(self) -> bool:
         raise MisuseError(
-            f"step {self._step} is only held in memory, and is not written while the ranks run: "
+            f"step {self._step} is only in memory, and is not written while the ranks run: "
             "save it with durable=True to wait for it"
         )
 
@@ -376,8 +376,8 @@ class Stager:
             is_first_to_stop = ask_agent(saver, StopHolding(saver.role, saver.peer), bool)
         if is_first_to_stop:
             log.warning(
-                "held steps need two copies of the state, and are skipped from now on, so a "
-                "failure goes back to the last written step in %s: %s",
+                "in-memory checkpoints need two copies of the state, and are skipped from now on, "
+                "so a failure goes back to the last written step in %s: %s",
                 self._path,
                 reason,
             )

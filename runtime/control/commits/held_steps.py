@@ -125,7 +125,7 @@ class HeldSteps(Payload):
             del self.gatherings[token]
             tokens.append(token)
             missing = [str(rank) for rank in range(gathering.world) if rank not in gathering.offers]
-            reason = f"rank {join_names(missing, 8)} has not ended, or held none"
+            reason = f"rank {join_names(missing, 8)} has not ended, or had none"
             losses.append(HeldStepsLost(role, gathering.path, reason))
         if role in self.losses:
             # The lost host is why the offers are missing.

@@ -406,7 +406,7 @@ class Commits(StateMachine):
                 return Later(_make_save_topic(token), why)
         for token, gathering in self._state.held.gatherings.items():
             if is_selected(gathering.path, gathering.role) and gathering.is_complete:
-                why = f"waiting for a held step to be written to {gathering.path}"
+                why = f"waiting for an in-memory checkpoint to be written to {gathering.path}"
                 return Later(_make_save_topic(token), why)
         return None
 
@@ -445,7 +445,7 @@ class Commits(StateMachine):
             choice = gathering.choose()
             if choice is None:
                 lost = HeldStepsLost(
-                    gathering.role, gathering.path, "there is none that all ranks hold"
+                    gathering.role, gathering.path, "there is none that all ranks have"
                 )
                 self._pending_effects.append(Emit(lost))
                 continue

@@ -54,7 +54,7 @@ def record_held_steps(job: JobState, event: HeldStepChosen | HeldStepEnded | Hel
         fallback += f" in {folder}"
     if save.step is not None and folder in ("", save.path):
         fallback += f", {save.step}"
-    loss = f"{event.role} loses its held steps and falls back to {fallback}"
+    loss = f"{event.role} loses its in-memory checkpoint and falls back to {fallback}"
 
     match event:
         case HeldStepChosen():

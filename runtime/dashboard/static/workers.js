@@ -9,7 +9,7 @@ export const CONDITIONS = {
   failed: { sign: "×", label: "failed" },
   unknown: { sign: "?", label: "not known" },
   slow: { sign: "▾", label: "slow" },
-  standing: { sign: "‖", label: "stands still" },
+  standing: { sign: "‖", label: "stalled" },
   busy: { sign: "▸", label: "busy" },
   waiting: { sign: "⋯", label: "waiting" },
   starting: { sign: "○", label: "starting" },

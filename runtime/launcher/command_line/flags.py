@@ -263,7 +263,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--config-file",
-            "accelerate's config, with its sizes; accelerate's options may stand beside it",
+            "accelerate's config, with its sizes; accelerate's options may be given too",
             "FILE",
             parse_path,
             dest="accelerate_config",

@@ -31,12 +31,13 @@ _MAX_SHOWN_ROLES = 12
 _MAX_SHOWN_USES = 8
 _MIN_SHOWN_SHARE = 0.005
 _WORDS_BY_KIND = {
-    "work": "works",
-    "wait": "waits for other things",
-    "idle": "has no calls",
+    "work": "working",
+    "wait": "other waits",
+    "idle": "idle",
     "phase": "other phases",
-    "save": "saves",
-    "start": "starts",
+    "save": "checkpointing",
+    "start": "startup",
+    "redone": "recomputing",
 }
 
 
@@ -194,7 +195,7 @@ def describe_use(kind: str, what: str) -> str:
     """Return the words for a use of time. They may hold the user's text, which is not escaped."""
     if not what:
         return _WORDS_BY_KIND.get(kind, kind)
-    return f"waits for {what}" if kind == "wait" else what
+    return f"waiting for {what}" if kind == "wait" else what
 
 
 def describe_times(times: JobTimes) -> list[tuple[str, str]]:

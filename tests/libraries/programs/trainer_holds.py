@@ -247,7 +247,7 @@ def check_refusals():
 
     trainer = make_trainer("plain", callbacks=[RuntimeTrainerCallback(hold_steps=1)])
     find_last_checkpoint(trainer)
-    with expect_refusal("begins at step 0, but plain/_held has the held step"):
+    with expect_refusal("begins at step 0, but plain/_held already has step"):
         trainer.train()
 
     with expect_refusal("a model that differs in frozen.weight"):

@@ -56,8 +56,8 @@ def test_a_guess_is_called_one_once() -> None:
     guess, *others = build_overview(JobSnapshot(status, verdict), 0)["headline"]["notes"]
     assert "this is a guess" in guess
     assert [note.partition(" (")[0] for note in others] == [
-        "a-1 stands still, too",
-        "a-2 stands still, too",
+        "a-1 has stalled too",
+        "a-2 has stalled too",
     ]
 
 

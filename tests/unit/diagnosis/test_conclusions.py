@@ -30,8 +30,8 @@ def test_the_facts_have_the_lines_and_no_box() -> None:
     screen = format_verdict(conclude(looks, [Stall("trainer", 50, 50, "facts")]), "job 7")
     assert screen.splitlines()[:3] == [
         "job 7: trainer has made no progress for 50 s, which may be a pause",
-        "standing  trainer-1 on h0, pid 1001: asleep, no CPU, same line in 3 looks",
-        "          train.py:88 in load_batch    code_of_line(88)",
+        "stalled  trainer-1 on h0, pid 1001: asleep, no CPU, same line in 3 samples",
+        "         train.py:88 in load_batch    code_of_line(88)",
     ]
     assert "══" not in screen
 

@@ -58,7 +58,7 @@ def test_the_rank_that_has_not_entered_is_named_with_its_line() -> None:
     assert (verdict.verdict, verdict.is_guess, verdict.seconds) == ("hang", False, 62)
     assert (culprit.worker, culprit.host, culprit.pid) == ("trainer-2", "h0", 1002)
     assert (culprit.file, culprit.line, culprit.function) == ("/data/train.py", 88, "load_batch")
-    assert (culprit.state, culprit.detail) == ("asleep", "no CPU, same line in 3 looks")
+    assert (culprit.state, culprit.detail) == ("asleep", "no CPU, same line in 3 samples")
     assert [(wait.worker, wait.what, wait.on) for wait in verdict.waits] == [
         (f"trainer-{rank}", "all_reduce #10", ["trainer-2"]) for rank in (0, 1, 3)
     ]

@@ -15,7 +15,7 @@ from tests.support.simulated_looks import make_role, make_waiting_trainers, take
 @pytest.mark.parametrize(
     ("activity", "summary"),
     [
-        ({"idle_s": 1.0}, "nothing stands still"),
+        ({"idle_s": 1.0}, "nothing has stalled"),
         ({"idle_s": 45.0}, "no hang so far; trainer has made no progress for 45 s"),
         (
             {"idle_s": None, "age_s": 20.0},

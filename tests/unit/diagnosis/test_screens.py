@@ -30,7 +30,7 @@ def test_the_box_of_a_hang() -> None:
     box = format_verdict(judge(take_looks(trainers), ["trainer"]), "job 7 (sft)", "it runs on")
     assert [line.rstrip("═") for line in box.splitlines()] == [
         "══ job 7 (sft): no progress for 1 min 2 s (a step takes 1.4 s) ",
-        "waited for  trainer-5 on h0, pid 1005: asleep, no CPU, same line in 3 looks",
+        "waited for  trainer-5 on h0, pid 1005: asleep, no CPU, same line in 3 samples",
         "            train.py:88 in load_batch    code_of_line(88)",
         "            train.py:1 in <module>",
         "waiting     trainer-[0-4,6-15] in all_reduce #10 of the default group "
@@ -104,7 +104,7 @@ def test_why_follows_the_waits_across_roles() -> None:
         "rollout-[0-1]  wait for reward.score(),",
         "               served by reward-0, 2 calls, the oldest for 1 min 0 s "
         "at train.py:30 in main",
-        "waited for     reward-0 on h0, pid 1000: asleep, no CPU, same line in 3 looks",
+        "waited for     reward-0 on h0, pid 1000: asleep, no CPU, same line in 3 samples",
         "               train.py:52 in score    code_of_line(52)",
         "before that    trainer-6 on h0 came last in 94 % of the steps, and cost 11 %",
     ]

@@ -86,7 +86,7 @@ SLOW_RANKS = [SlowRank("t-5", "h2", 0.94, 0.11), SlowRank("t-6", "h2", 0.9, 0.1)
 @pytest.mark.parametrize(
     ("verdict", "line"),
     [
-        (Verdict("none", summary="nothing stands still"), ""),
+        (Verdict("none", summary="nothing has stalled"), ""),
         (Verdict("hang", CULPRITS, summary="no progress"), "no progress, held up by t-5"),
         (
             Verdict("hang", CULPRITS, summary="no progress", is_guess=True),

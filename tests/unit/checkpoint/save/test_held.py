@@ -149,9 +149,9 @@ async def test_the_handle_of_a_held_step_cannot_be_waited_for(agent, tmp_path):
     await handle.staged
     for stage in (handle.durable, handle.committed):
         for wait in (stage.result, stage.done):
-            with pytest.raises(MisuseError, match="only held"):
+            with pytest.raises(MisuseError, match="only in memory"):
                 wait()
-        with pytest.raises(MisuseError, match="only held"):
+        with pytest.raises(MisuseError, match="only in memory"):
             await stage
 
 

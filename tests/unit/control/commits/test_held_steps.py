@@ -93,7 +93,7 @@ def test_without_a_common_step_nothing_is_written_and_the_user_is_told(second):
     token = rig.offer(0, 7, 8)
     rig.offer(1, *second)
     assert rig.get_choice(token) is None
-    assert rig.list_losses() == ["there is none that all ranks hold"]
+    assert rig.list_losses() == ["there is none that all ranks have"]
     assert not rig.must_restore_wait()
 
 
@@ -132,7 +132,7 @@ def test_an_offer_does_not_outlast_its_incarnation(state):
     rig.exit(0)
     rig.announce(0, state)
     assert rig.get_choice(old_token) is None
-    assert rig.list_losses() == ["rank 1 has not ended, or held none"]
+    assert rig.list_losses() == ["rank 1 has not ended, or had none"]
     assert isinstance(rig.get_choice(rig.offer(1, 8)), Later)
 
 

@@ -28,7 +28,7 @@ def finish_job(*events):
 @pytest.mark.parametrize("folder", ["/policy", "/policy/trainer"])
 def test_a_durable_save_clears_the_note_of_a_lost_held_step(loss, folder):
     [note] = finish_job(loss)["checkpoints"]
-    assert "loses its held steps" in note
+    assert "loses its in-memory checkpoint" in note
 
     end = finish_job(loss, SaveCommitted("trainer", 8, folder, given_path="/policy"))
     assert end["code"] == 0

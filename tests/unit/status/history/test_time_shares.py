@@ -199,8 +199,8 @@ def test_a_shared_gpu_counts_once():
     hours = [(role["hours"], role["unit"]) for role in build_time_document(times)["roles"]]
     assert hours == [(1.75, "GPU-hours"), (0.25, "GPU-hours"), (0.5, "worker-hours")]
     assert format_times(times)[2:] == [
-        "  critic      15 GPU-minutes: 100 % works",
-        "  reward\\x1b  30 worker-minutes: 100 % works",
+        "  critic      15 GPU-minutes: 100 % working",
+        "  reward\\x1b  30 worker-minutes: 100 % working",
     ]
 
 

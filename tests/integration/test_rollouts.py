@@ -202,6 +202,50 @@ def test_a_single_controller(write, shell):
     assert skips.count("picky() have skipped 1 prompt") == 1
 
 
+def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shell):
+    program = """
+    import torch
+
+    class Engine:
+        def __init__(self):
+            self.weights = runtime.WeightReceiver("policy", torch.nn.Linear(1, 1))
+
+        def generate(self, updates):
+            return self.weights.update() if updates else -1
+
+    group = runtime.WorkerGroup(runtime.VirtualCluster([1]), Engine)
+    model = torch.nn.Linear(1, 1)
+    sender = runtime.WeightSender("policy", model)
+    versions = iter(range(1000))
+
+    def publish():
+        version = next(versions)
+        torch.nn.init.constant_(model.weight, version)
+        sender.publish(version)
+
+    def train(publish_every=1, updates=True, saves=True):
+        print("LOOP", flush=True)
+        publish()
+        batches = rollouts([updates] * 40, group.workers, "generate", global_batch_size=1)
+        for step, _ in enumerate(batches, 1):
+            if step % publish_every == 0:
+                publish()
+            if saves:
+                batches.state_dict()
+
+    train(updates=False)
+    train()
+    train(publish_every=8)  # gradient accumulation
+    train(publish_every=100, saves=False)  # an evaluation
+    train(publish_every=100)
+    train(updates=False)
+    """
+    write("program.py", make_program(program))
+    _, *outputs = shell("python program.py").split("LOOP")
+    warning = "no worker has fetched a new version of the weights 'policy' during 16 batches"
+    assert [output.count(warning) for output in outputs] == [1, 0, 0, 0, 1, 1]
+
+
 JOB = """
 if __name__ == "__main__":
     job = runtime.JobBuilder().role("trainer").run(train).total(int(sys.argv[1]))

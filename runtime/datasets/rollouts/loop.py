@@ -19,6 +19,7 @@ from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.rollouts.collector import RolloutCollector
 from runtime.datasets.rollouts.ledger import COUNT_NAMES, PromptLedger
 from runtime.datasets.rollouts.ranks import LoopingRanks
+from runtime.datasets.rollouts.stale_weights import StaleWeightsCheck
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch, WindowLimits
 from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError
@@ -58,6 +59,8 @@ def rollouts(
     than `max_staleness` batches old, and 0 is on-policy. `prefetch` batches are begun ahead, by
     default `max_staleness`, and the results come in the prompts' order. With a smaller `prefetch`,
     quick results overtake slow ones. A slow one is waited for when it is due, and never dropped.
+    In a job with a `WeightSender`, a checkpointed loop warns once if no receiver has fetched a new
+    version during `max_staleness` + 16 batches.
 
     **Ranks.** All ranks of the role loop together and get the same lists, so slice them by your
     data-parallel rank. If `workers` is a part of that role, as `RoleGroup("default")[2:]` under
@@ -154,6 +157,8 @@ class Rollouts:
         self._current_loop: object = None
         """A token of the loop that the collector serves. An abandoned one may end much later."""
         self._has_ended = False
+        self._stale_weights_check = StaleWeightsCheck(self._name, limits.max_staleness)
+        self._is_checkpointed = False
 
     def __iter__(self) -> Iterator[list[Any]]:
         if self._has_ended:
@@ -177,6 +182,7 @@ class Rollouts:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the last batch that the loop has got."""
+        self._is_checkpointed = True
         ledger = self._ledger
         # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so add none.
         return {
@@ -226,6 +232,9 @@ class Rollouts:
                 f"{self._name} has returned None for every prompt, so there is no batch. "
                 "Does it lack a `return`?"
             )
+        # A loop that nobody saves may be an evaluation, whose weights rightly stay the same.
+        if self._is_checkpointed:
+            self._stale_weights_check.count_batch()
         return batch
 
     def _cancel_calls(self) -> None:

@@ -96,6 +96,19 @@ def finish_if_drivers_are_done(job: JobState) -> None:
         _warn_of_serving_drivers(job, working, len(drivers))
 
 
+def warn_if_role_outlasts_drivers(job: JobState, serving: Role) -> None:
+    """Warn at the start, while the user still watches, that a role will keep the job running."""
+    if job.held or serving.added or not serving.driver:
+        return
+    # Without another program, `finish_if_drivers_are_done` is about to say it.
+    others = [role for role in job.roles.values() if role is not serving]
+    if any(role.drives and _has_unfinished_actors(role) for role in others):
+        job.notify_user(
+            f"{serving.name} only answers calls, so the job will keep running when the other roles "
+            "have returned; driver = false (.not_driver()) lets it end"
+        )
+
+
 def end_job_if_workers_are_gone(job: JobState) -> None:
     """Complete the job's end once its last process has ended."""
     if job.stage not in ("stopping", "finishing"):

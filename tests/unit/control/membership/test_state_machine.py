@@ -115,19 +115,21 @@ def test_an_added_role_fails_the_job_only_if_the_job_waits_for_it(driver, final,
     assert rig.said == ["a-0 failed (KeyError: 1); the job goes on without a-0"] * (not ends)
 
 
-def test_a_driver_that_only_serves_is_named_when_the_job_waits_for_nothing_else():
+def test_a_driver_that_only_serves_is_named_at_its_start_and_when_the_others_have_returned():
     rig = Rig(role("t", 1), role("s", 1))
-    rig.tell(rig.peers["s-0"], op="serves"), rig.exits("t-0", **WELL)
-    assert "waits for s, which never returns" in rig.said[0]
+    rig.tell(rig.peers["s-0"], op="serves")
+    assert "s only answers calls, so the job will keep running" in rig.said[0]
+    rig.exits("t-0", **WELL)
+    assert "waits for s, which never returns" in rig.said[1]
 
 
 def test_a_job_whose_drivers_all_only_serve_says_once_that_it_waits():
     rig = Rig(role("a", 1), role("b", 1))
     rig.tell(rig.peers["a-0"], op="serves")
-    assert rig.said == []
     rig.tell(rig.peers["b-0"], op="serves")
     rig.tell(rig.peers["b-0"], op="serves")
-    (said,) = rig.said
+    at_start, said = rig.said
+    assert "a only answers calls" in at_start
     assert "waits for a, b" in said
     assert "runs until it is stopped" in said
 

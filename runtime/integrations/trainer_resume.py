@@ -53,6 +53,7 @@ def warn_of_inexact_resume(trainer: Any) -> None:
         warn_if_model_only(checkpoint)
         warn_of_other_data(str(checkpoint), _read_data_description(checkpoint), trainer)
         _warn_of_lost_completions(trainer.args, trainer.state)
+        _warn_of_repeated_prompts(checkpoint)
         _warn_of_lost_patience(trainer)
 
 
@@ -210,6 +211,15 @@ def _warn_of_lost_completions(args: TrainingArguments, state: TrainerState) -> N
             "ones and differs from an uninterrupted run. A resume is exact where the step * "
             "gradient_accumulation_steps is a multiple of steps_per_generation * num_iterations",
             state.global_step,
+        )
+
+
+def _warn_of_repeated_prompts(checkpoint: Path) -> None:
+    """Warn if `AsyncGRPOTrainer` resumes, which trains out of order and saves only one position."""
+    if (checkpoint / "rollout_state.json").exists():
+        log.warning(
+            "TRL has saved only the position of the first prompt that it had not trained on. Any "
+            "later prompts that had overtaken that one are trained again"
         )
 
 

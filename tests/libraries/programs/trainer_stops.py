@@ -230,6 +230,12 @@ def check_warnings():
     with tiny.expect_warning("has not saved the completions", rank=0):
         train(make_grpo_trainer("shared", **grpo))
 
+    # AsyncGRPOTrainer needs vLLM, so only its file is here.
+    assert stop(make_trainer("async", max_steps=2), "on_step_begin", 0) == "checkpoint-1"
+    Path("async/checkpoint-1/rollout_state.json").touch()
+    with tiny.expect_warning("are trained again", rank=0):
+        train(make_trainer("async", max_steps=2))
+
     patient = EACH_SECOND_STEP | PLATEAU | {"eval_steps": 1}
     train(make_trainer("patient", max_steps=2, **patient), EarlyStoppingCallback(9))
     with tiny.expect_warning("had counted 1 evaluations", rank=0):

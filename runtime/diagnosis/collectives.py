@@ -88,7 +88,8 @@ class Attendance:
         """Describe two sides of the earlier collective at which the members got out of step.
 
         Ranks may enter a collective by different call paths on purpose, as in two branches of an
-        `if`. But then no rank ever uses both paths.
+        `if`. Then no rank uses both paths, unless they take turns. So ask this only after a
+        mismatch has proven that they are out of step.
         """
         sides_by_number: dict[int, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
         for name, state in self.states.items():

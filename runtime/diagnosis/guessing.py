@@ -22,7 +22,9 @@ def guess_culprits(strands: Sequence[Strand]) -> list[Strand]:
     frozen_and_present = [strand for strand in frozen if not strand.worker.has_exited]
     at_work = [strand for strand in not_waiting if not strand.worker.has_exited]
     at_work = [strand for strand in at_work if not strand.is_idle]
-    candidates = frozen_and_present or at_work or frozen or not_waiting or strands
+    # A line like `irecv(...).wait()` proves nothing, but any other line is a better guess.
+    likeliest = [strand for strand in at_work if not stack_clues.reads_like_wait(strand.frames)]
+    candidates = frozen_and_present or likeliest or at_work or frozen or not_waiting or strands
 
     strands_by_place = defaultdict(list)
     for strand in candidates:

@@ -277,8 +277,8 @@ class _StalledJob:
         minority = [self._graph.get_strand(worker) for worker in list_minority(sides)]
         verdict = self._make_verdict("mismatch", summary, minority)
         _move_to_front(verdict.waits, [worker for side in sides for worker in side])
-        if not attendance.describe_parting():
-            verdict.notes += describe_branches([self._graph.get_strand(side[0]) for side in sides])
+        first_strands = [self._graph.get_strand(side[0]) for side in sides]
+        verdict.notes += attendance.describe_parting() or describe_branches(first_strands)
         return verdict
 
     def _report_unmatched_transfer(self, ranks: list[Strand]) -> Verdict:
@@ -350,7 +350,6 @@ class _StalledJob:
         # A failed thread or call may be the cause, even if no known wait leads to its worker.
         main_strands = map(self._graph.get_strand, self._graph.workers.values())
         errors = describe_errors([*strands, *self._edges_by_strand, *main_strands])
-        partings = (attendance.describe_parting() for attendance in self._attendances)
         return Verdict(
             kind,
             culprits=list(culprits.values()),
@@ -358,7 +357,7 @@ class _StalledJob:
             summary=summary,
             roles=sorted({worker.activity.role for worker in self._stalled_workers}),
             seconds=self._seconds,
-            notes=[*next(filter(None, partings), []), *errors, *notes[:1]],
+            notes=[*errors, *notes[:1]],
             also_standing=[] if kind in DEADLOCK_KINDS else self._list_also_standing(culprits),
         )
 

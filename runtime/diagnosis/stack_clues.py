@@ -147,6 +147,11 @@ def is_in_torch_distributed(frames: Frames) -> bool:
     return _is_in_library(frames[:_WRAPPER_DEPTH], _TORCH_DISTRIBUTED_PATHS)
 
 
+def reads_like_wait(frames: Frames) -> bool:
+    """Return whether the innermost line seems to call a `wait()` of C code."""
+    return bool(frames) and ".wait()" in frames[0].code and "await " not in frames[0].code
+
+
 def find_transfer(frames: Frames) -> str:
     """Return "send" or "recv" if the thread is in such a function of torch's, or else ""."""
     if is_in_torch_distributed(frames) and frames[0].function in _TRANSFER_FUNCTIONS:

@@ -667,6 +667,22 @@ def test_a_line_that_only_reads_like_a_transfer_proves_no_deadlock() -> None:
     assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 35})
 
 
+def test_a_rank_that_waits_for_a_handle_is_not_guessed_to_be_the_cause() -> None:
+    trainers = make_trainers(2)
+    code = "dist.irecv(batch, 1).wait()"
+    trainers[0].frames = (StackFrame("/data/train.py", 35, "main", code, is_user=True),)
+    trainers[1].run("load_batch", 88)
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-1": 88})
+
+
+def test_ranks_that_took_turns_as_the_source_are_not_said_to_have_parted() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    turns = [{"send": [1], "receive": [2]}, {"receive": [1], "send": [2]}]
+    for trainer, numbers in zip(trainers, turns, strict=True):
+        trainer.groups["0"] = replace(trainer.groups["0"], numbers_by_call_path=numbers)
+    assert judge_trainers(trainers).notes == []
+
+
 def test_a_send_may_be_for_a_process_of_another_world() -> None:
     trainers = make_waiting_trainers(2, late=0)
     trainers[0].run("main", 35, in_library("torch/distributed/distributed_c10d.py", "send"))

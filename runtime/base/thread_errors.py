@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import traceback
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -18,6 +19,8 @@ from runtime.base.thread_frames import get_handled_errors
 from runtime.base.user_program.user_code import is_user_file
 
 _MAX_TEXT_LENGTH = 120
+_ANNOUNCEMENT_S = 4.0
+"""The pulse has room for one thread's death. Each stays there so long that the agent reads it."""
 _CONTROL_FLOW_ERRORS = (StopIteration, StopAsyncIteration, GeneratorExit)
 
 
@@ -32,6 +35,8 @@ class ThreadError(NamedTuple):
 
 _thread_deaths: dict[str, ThreadError] = {}
 """The exceptions that have ended threads: the first for each place, such as "train.py:12"."""
+_announced_at: dict[str, float] = {}
+"""When the death at each place was first put into the pulse."""
 _failed_calls: dict[int, ThreadError] = {}
 """The last error of a handler, under the number of calls that had been served with it."""
 
@@ -50,10 +55,14 @@ def record_thread_deaths() -> None:
 
 
 def describe_thread_death() -> str:
-    """Describe the last exception that has ended a thread at a new place, or return ""."""
-    for place, error in reversed(_thread_deaths.copy().items()):
-        return f"{error.text}, raised at {place}"
-    return ""
+    """Describe the deaths of threads in turn, and stay with the last. Return "" if none died."""
+    now = time.monotonic()
+    description = ""
+    for place, error in _thread_deaths.copy().items():
+        description = f"{error.text}, raised at {place}"
+        if now < _announced_at.setdefault(place, now) + _ANNOUNCEMENT_S:
+            break
+    return description
 
 
 def record_failed_call(method: str, error: BaseException, calls_served: int) -> None:

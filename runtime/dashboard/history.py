@@ -16,7 +16,16 @@ from runtime.status.report import describe_cause
 
 _MAX_EVENT_ROWS = 300
 _MAX_NAME_RANGES = 8
-_TROUBLE_KINDS = ("death", "not finite", "host lost", "cut off", "verdict", "slow rank", "gap")
+_TROUBLE_KINDS = (
+    "death",
+    "thread died",
+    "not finite",
+    "host lost",
+    "cut off",
+    "verdict",
+    "slow rank",
+    "gap",
+)
 _PHRASE_BY_ROUTINE_KIND = {"start": "have started", "exit": "have ended"}
 """The kinds of events that every worker has. Hundreds of them would bury the others."""
 _STATE_BY_KIND = {"start": "exited", "exit": "exited", "death": "failed"}

@@ -158,6 +158,18 @@ def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> Non
     assert thread_errors.describe_thread_death() == read_stacks()[0].error
 
 
+def test_threads_that_die_together_are_announced_in_turn(monkeypatch) -> None:
+    deaths = {
+        "train.py:1": thread_errors.ThreadError("the cause", []),
+        "train.py:2": thread_errors.ThreadError("its consequence", []),
+    }
+    monkeypatch.setattr(thread_errors, "_thread_deaths", deaths)
+    monkeypatch.setattr(thread_errors, "_announced_at", {})
+    assert thread_errors.describe_thread_death() == "the cause, raised at train.py:1"
+    monkeypatch.setattr(thread_errors, "_ANNOUNCEMENT_S", 0)
+    assert thread_errors.describe_thread_death() == "its consequence, raised at train.py:2"
+
+
 @pytest.mark.may_block
 async def test_the_main_stack_names_the_exception_of_a_task_until_it_is_read() -> None:
     async def refill() -> None:

@@ -96,6 +96,11 @@ CSM = LSF | {"CSM_ALLOCATION_ID": "7"}
         ("-H /lsf t.py", {"files": LSF_FILES, "env": LSF}, {"batch": 1, "h1": 2}),
         ("-H /lsf t.py", {"files": LSF_FILES, "env": CSM}, {"h1": 2}),
         ("-H /lsf --exclude batch t.py", {"files": LSF_FILES, "env": CSM}, {"h1": 2}),
+        (
+            "-H /lsf --exclude batch t.py",
+            {"files": {"/lsf": "batch\nh1\nh2\nh2\n"}, "env": CSM},
+            {"h1": 1, "h2": 2},
+        ),
     ],
 )
 def test_the_command_line_says_how_many_go_where(

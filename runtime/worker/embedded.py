@@ -104,7 +104,8 @@ def init(
     agent is killed, calls by name, barriers and kv fail. A restart by torchrun empties kv.
     RUNTIME_HANG_TIMEOUT sets the limit for hangs. With RUNTIME_ON_HANG=restart the agent kills a
     hung rank, and your launcher decides what follows. Of these launchers, only torchrun sets the
-    variables that `init_process_group` needs.
+    variables that `init_process_group` needs. RUNTIME_DRAIN_TIMEOUT is the time that the agents
+    have to finish writing checkpoints after the ranks have ended.
 
     With `config`, it needs no launcher: this process becomes a job of its own, so that a test can
     run a role's code. It is the only worker, `default-0`, and its `job_info.user_config` is a copy

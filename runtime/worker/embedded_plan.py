@@ -62,6 +62,8 @@ class EmbeddedJob:
         """Group `records`, which are by rank. Raises `RendezvousError` for wrong local ranks."""
         self._run_id = run_id
         self._hang_policy = _read_hang_policy(os.environ)
+        drain_s = _read_seconds(os.environ, "RUNTIME_DRAIN_TIMEOUT")
+        self._drain_timeout = WorkerOptions.drain_timeout if drain_s is None else drain_s
         self._rank_records = records
         self.nodes = _group_ranks_by_node(records)
         """The ranks of each node, by local rank. The node of rank 0 is the first."""
@@ -122,6 +124,7 @@ class EmbeddedJob:
                 port_range=settings.port_range,
                 hang_timeout=self._hang_policy.timeout_s,
                 on_hang=self._hang_policy.action,
+                drain_timeout=self._drain_timeout,
             ),
             settings=read_config(),
             node_rank=node_rank,
@@ -161,14 +164,17 @@ class EmbeddedJob:
         )
 
 
+def _read_seconds(env: Mapping[str, str], name: str) -> float | None:
+    text = env.get(name, "").strip()
+    try:
+        return parse_seconds(text) if text else None
+    except ValueError as error:
+        raise ConfigError(f"{name}: {text}: {error}") from None
+
+
 def _read_hang_policy(env: Mapping[str, str]) -> HangPolicy:
     """Read the variables that stand for `--hang-timeout` and `--on-hang`. Raise `ConfigError`."""
-    timeout_text = env.get("RUNTIME_HANG_TIMEOUT", "").strip()
-    try:
-        timeout_s = parse_seconds(timeout_text) if timeout_text else None
-    except ValueError as error:
-        raise ConfigError(f"RUNTIME_HANG_TIMEOUT: {timeout_text}: {error}") from None
-
+    timeout_s = _read_seconds(env, "RUNTIME_HANG_TIMEOUT")
     action = env.get("RUNTIME_ON_HANG", "").strip().lower() or WorkerOptions.on_hang
     if action == "report":
         return HangPolicy(timeout_s, "report")

@@ -95,3 +95,11 @@ def test_every_rank_refuses_a_hang_policy_that_cannot_work(
     monkeypatch.setenv("RUNTIME_ON_HANG", action)
     with pytest.raises(ConfigError, match=problem):
         EmbeddedJob("run", [record("a", "", 0)])
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("", 60), ("0", 0), ("500", 500)])
+def test_the_agents_get_the_drain_timeout_of_the_environment(text, seconds, monkeypatch):
+    monkeypatch.setenv("RUNTIME_DRAIN_TIMEOUT", text)
+    job = EmbeddedJob("run", [record("a", "", 0)])
+    assignment = job.build_assignment(0, InitSettings(1.0, "auto", None, None))
+    assert assignment.options.drain_timeout == seconds

@@ -228,7 +228,7 @@ class ProgressCounts:
     items_moved: int = 0
     """The items that this process has put into queues, or got from them."""
     last_call: Any = None
-    """The `calls.incoming.IncomingCall` whose handler has ended last."""
+    """The `IncomingCall` whose handler has ended last."""
 
 
 @dataclass(slots=True)

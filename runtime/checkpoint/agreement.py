@@ -66,8 +66,9 @@ def agree_on_step(
     may_be_bytes: bool = False,
     has_other_saver: bool = False,
 ) -> int | None:
-    """Raise `CheckpointError` if another rank finds another newest step than this one.
+    """Return the step that this rank must restore, or None if it may choose by itself.
 
+    Raise `CheckpointError` if another rank finds another newest step than this one.
     A program that does not take the newest step may choose one that all ranks have. Then it is an
     error only that one rank finds steps and another none.
 

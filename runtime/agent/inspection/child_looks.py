@@ -80,9 +80,9 @@ def _list_descendants(workers: Sequence[InspectedWorker]) -> list[_Descendant]:
 
     descendants = []
     for worker in workers:
-        family = children_by_parent.pop(worker.pid, [])
-        for place, process in enumerate(family):  # The list grows by each one's children.
-            family += children_by_parent.pop(process.pid, [])
+        tree = children_by_parent.pop(worker.pid, [])
+        for place, process in enumerate(tree):  # The list grows by each one's children.
+            tree += children_by_parent.pop(process.pid, [])
             # A fork inherits the title of its worker, which differs from rank to rank.
             title = names.get(worker.pid)
             is_fork = process.name == title and worker.spec.info.name.startswith(process.name)

@@ -32,7 +32,7 @@ from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
 from runtime.status.history.event_log import EventLog, JobEvent
 from runtime.status.history.history_files import HistoryFiles, locate_history_files, name_agent
-from runtime.status.history.time_ledger import TimeLedger, find_gpu_claims
+from runtime.status.history.time_tracker import TimeTracker, find_gpu_claims
 from runtime.status.report import Outcome, describe_cause, describe_restart
 
 _CLOCK_METHOD = "agent.read_job_clock"
@@ -85,7 +85,7 @@ class HostHistory(aio.Service):
         self._reports = ReportRecorder(
             event_log, self._announcer, show, keeps_curves=bool(self._files.curves)
         )
-        self._ledger = TimeLedger()
+        self._time_tracker = TimeTracker()
         self._parts = AsyncExitStack()
         self._logged_host_changes: set[tuple[str, int | None]] = set()
         self._logged_thread_deaths: dict[str, tuple[int, str]] = {}
@@ -97,7 +97,7 @@ class HostHistory(aio.Service):
         parts: list[aio.Service] = []
         if self._files.curves:
             parts.append(HistoryWriter(self._files.curves, self._reports.encode_news))
-            parts.append(HistoryWriter(self._files.times, self._ledger.encode_news))
+            parts.append(HistoryWriter(self._files.times, self._time_tracker.encode_news))
         for part in (*parts, self._announcer, self._reports):
             await part.start()
             self._parts.push_async_callback(part.close)
@@ -125,14 +125,14 @@ class HostHistory(aio.Service):
         if self._files.times:
             claims = find_gpu_claims(spec, role_devices, _count_installed_gpus())
             job_time = self._event_log.read_job_clock()
-            self._ledger.open_account(spec, claims, time.monotonic(), job_time)
+            self._time_tracker.open_account(spec, claims, time.monotonic(), job_time)
         text = f"{spec.info.name} has started on {spec.info.host}, pid {pid}"
         self._event_log.append(_make_worker_event("start", text, spec))
 
     def note_sample(self, spec: WorkerSpec, sample: Sample) -> None:
         """Count a worker's time up to a sample, and log the death of a thread that it shows."""
         name = spec.info.name
-        self._ledger.add_sample(name, sample)
+        self._time_tracker.add_sample(name, sample)
         death = sample.pulse.thread_death if sample.pulse else ""
         if death and self._logged_thread_deaths.get(name) != (spec.incarnation, death):
             self._logged_thread_deaths[name] = (spec.incarnation, death)
@@ -141,7 +141,7 @@ class HostHistory(aio.Service):
     def note_exit(self, spec: WorkerSpec, death: Death, *, was_stopped: bool) -> None:
         """Log the exit of a worker's process. `was_stopped` says that it had been asked to end."""
         step = self._reports.finish(spec)
-        self._ledger.close_account(spec.info.name, time.monotonic(), step)
+        self._time_tracker.close_account(spec.info.name, time.monotonic(), step)
         cause = describe_cause(death) if death.error else death.cause
         if death.exit_code and not was_stopped:
             event = _make_worker_event("death", f"{death.name} has failed: {cause}", spec)

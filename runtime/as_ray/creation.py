@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from runtime.calls import sharing
 from runtime.calls.future import Future
-from runtime.calls.references.ledger import Reference
+from runtime.calls.references.counting import Reference
 from runtime.plan import shipping
 
 

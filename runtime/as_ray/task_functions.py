@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from runtime.as_ray import session
 from runtime.calls import sharing
 from runtime.calls.future import Future
-from runtime.calls.references.ledger import Reference
+from runtime.calls.references.counting import Reference
 
 _MAX_KEPT_FUNCTIONS = 128
 """A worker keeps so many functions. Some programs define a new one for each task."""

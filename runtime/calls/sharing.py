@@ -15,8 +15,8 @@ from runtime.calls.future import shield as shield
 from runtime.calls.gpu_staging import is_in_event_loop
 from runtime.calls.loops import peer_loop
 from runtime.calls.references import arguments
+from runtime.calls.references.counting import Reference
 from runtime.calls.references.encoded_future import EncodedFuture
-from runtime.calls.references.ledger import Reference
 from runtime.errors import MisuseError
 from runtime.wire import carried
 

@@ -29,7 +29,7 @@ class InspectedWorker(NamedTuple):
     server: ServerHealth | None = None
 
 
-class WorkerOwner(Protocol):
+class WorkerSupervisor(Protocol):
     """The part of an agent that knows the worker processes of its host."""
 
     def list_inspected_workers(self) -> list[InspectedWorker]:

@@ -21,7 +21,7 @@ from runtime.agent.exits import read_wall_clock
 from runtime.agent.inspection import look_messages, watcher_client
 from runtime.agent.inspection.child_looks import look_at_children
 from runtime.agent.inspection.connection_looks import look_at_connections
-from runtime.agent.inspection.inspected import InspectedWorker, ServerHealth, WorkerOwner
+from runtime.agent.inspection.inspected import InspectedWorker, ServerHealth, WorkerSupervisor
 from runtime.agent.inspection.outside_stacks import OutsideStackReader, read_process_state
 from runtime.agent.inspection.worker_looks import look_at_worker, look_through_watcher
 from runtime.agent.inspection.wrapped_pythons import find_watched_python
@@ -55,11 +55,11 @@ class HostInspector(aio.Service):
     def __init__(
         self,
         endpoint: Endpoint,
-        owner: WorkerOwner,
+        supervisor: WorkerSupervisor,
         on_sample: Callable[[WorkerSpec, Sample], None] | None = None,
     ) -> None:
         super().__init__("inspector")
-        self._owner = owner
+        self._supervisor = supervisor
         self._on_sample = on_sample
         """This gets each sample, with the spec of its worker."""
         self._clock = AwakeClock()
@@ -156,7 +156,7 @@ class HostInspector(aio.Service):
         return sampled
 
     def _list_workers(self) -> list[InspectedWorker]:
-        return [find_watched_python(worker) for worker in self._owner.list_inspected_workers()]
+        return [find_watched_python(worker) for worker in self._supervisor.list_inspected_workers()]
 
     def _make_tracker(self, worker: InspectedWorker) -> ActivityTracker:
         info = worker.spec.info
@@ -235,7 +235,7 @@ class HostInspector(aio.Service):
             case look_messages.ReadClock():
                 return read_wall_clock()
             case look_messages.KillWorker(name, incarnation, cause, evidence):
-                return self._owner.kill_with_cause(name, incarnation, cause, evidence)
+                return self._supervisor.kill_with_cause(name, incarnation, cause, evidence)
 
 
 def _take_sample(worker: InspectedWorker) -> Sample:

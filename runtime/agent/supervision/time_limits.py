@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from runtime.agent.inspection.inspected import InspectedWorker, WorkerOwner
+from runtime.agent.inspection.inspected import InspectedWorker, WorkerSupervisor
 from runtime.agent.inspection.signal_stacks import collect_stacks
 from runtime.base.user_program.user_code import is_user_file
 from runtime.diagnosis.activity import AwakeClock
@@ -23,7 +23,7 @@ _CHECK_INTERVAL_S = 0.5
 _STACK_TIMEOUT_S = 1.0
 
 
-async def enforce_time_limits(owner: WorkerOwner) -> None:
+async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
     """Watch the limited calls of this host's workers, until this is cancelled."""
     clock = AwakeClock()  # A job that its scheduler has suspended is not running.
     while True:
@@ -31,18 +31,18 @@ async def enforce_time_limits(owner: WorkerOwner) -> None:
         now = time.monotonic()
         clock.tick(now)
         kills = []
-        for worker in owner.list_inspected_workers():
+        for worker in supervisor.list_inspected_workers():
             calls = limited_calls.read_notes(worker.spec.address)
             overdue = [call for call in calls if clock.measure(call.started_at, now) > call.limit_s]
             if overdue:
                 # The later ones may only be waiting for the first, as for a lock that it holds.
                 first = min(overdue, key=lambda call: call.started_at)
-                kills.append(_kill_for_call(owner, worker, first))
+                kills.append(_kill_for_call(supervisor, worker, first))
         await asyncio.gather(*kills)
 
 
 async def _kill_for_call(
-    owner: WorkerOwner, worker: InspectedWorker, call: limited_calls.LimitedCall
+    supervisor: WorkerSupervisor, worker: InspectedWorker, call: limited_calls.LimitedCall
 ) -> None:
     """Kill a worker whose `call` is overdue, and name the line at which that call stands."""
     spec = worker.spec
@@ -56,7 +56,7 @@ async def _kill_for_call(
     if any(is_in_debugger(stack.frames) for stack in stacks):
         return
     cause = describe_overdue_call(call, stacks, spec.entry.target)
-    owner.kill_with_cause(spec.info.name, spec.incarnation, cause, "")
+    supervisor.kill_with_cause(spec.info.name, spec.incarnation, cause, "")
 
 
 def describe_overdue_call(

@@ -21,7 +21,7 @@ from runtime.base.concurrency.threads import run_on_thread
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.calls.loops import peer_loop
 from runtime.calls.method import RESERVED_PREFIX, is_internal
-from runtime.calls.references.ledger import Reference
+from runtime.calls.references.counting import Reference
 from runtime.calls.serving.stream_producer import NEXT_ITEMS_METHOD
 from runtime.control.membership.records import ACCELERATOR
 from runtime.plan.devices import MASK_VARIABLE

@@ -37,7 +37,7 @@ from runtime.as_ray.tasks.task_runner import (
 from runtime.base.concurrency.threads import run_on_thread
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions
-from runtime.calls.references.ledger import Reference
+from runtime.calls.references.counting import Reference
 from runtime.control.membership.records import CPU
 from runtime.wire.codec import encode_arguments
 

@@ -1,12 +1,12 @@
 """Pass futures between processes, and free their values when nobody refers to them any more.
 
-Begin with `ledger.py`. `calls/sharing.py` has `put`, and what else programs and packages call.
+Begin with `counting.py`. `calls/sharing.py` has `put`, and what else programs and packages call.
 
 The process that has made a future, by `put` or by a call, is its *owner*, and keeps its value. Any
 other process that has got the future is a *borrower*, and fetches the value when it is first read.
 A *holder* is the owner's record of one borrower, and the value stays while it has a holder. The
 futures inside a payload are *carried* beside its body, as its last buffer. Sending them is a
-*hand-over*. The *ledger* is the state machine in each process that counts holders and hand-overs.
+*hand-over*. The *counter* is the state machine in each process that counts holders and hand-overs.
 
     sender ── the payload ──▶ receiver ── `AddHolder` ──▶ owner
     sender ◀── a receipt ──── receiver ◀───────────────── owner

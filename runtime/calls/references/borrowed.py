@@ -17,8 +17,8 @@ from runtime.calls.calling.routes import SpawnFunction
 from runtime.calls.discovery.directory import CAUSE_LEFT, PeerAddress, get_actor_name
 from runtime.calls.future import Future, shield
 from runtime.calls.outgoing import CallOptions
+from runtime.calls.references.counting import Reference
 from runtime.calls.references.encoded_future import EncodedFuture, Sender
-from runtime.calls.references.ledger import Reference
 from runtime.calls.references.messages import OWNER_METHOD, FetchOutcome, WaitUntilDone
 from runtime.errors import Closed, PeerLostError, RuntimeFault, ValueLostError
 from runtime.wire import codec

@@ -1,4 +1,4 @@
-"""Send and receive the records that carry futures, and carry out what the `Ledger` decides.
+"""Send and receive the records that carry futures, and carry out what the counter decides.
 
 A hand-over lacks its receipt if one of its two processes dies, or if their link ends. The receiver
 may be registering with the owner at that moment, and nobody can tell. So what was held for a dead
@@ -25,10 +25,10 @@ from runtime.calls.calling.caller import Caller
 from runtime.calls.calling.routes import SpawnFunction
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
-from runtime.calls.references import enclosed, ledger
+from runtime.calls.references import counting, enclosed
 from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
+from runtime.calls.references.counting import Effect, Holder, Reference, ReferenceCounter
 from runtime.calls.references.encoded_future import EncodedCopy, EncodedFuture, Sender
-from runtime.calls.references.ledger import Effect, Holder, Ledger, Reference
 from runtime.calls.references.messages import AddHolder, EnclosedValue, HandOver, RemoveHolder
 from runtime.calls.references.table import FutureTable
 from runtime.errors import MisuseError, ValueLostError, WireError
@@ -42,7 +42,7 @@ RELEASE_DELAY_S = 3.0
 """How long futures are still kept for a process that has died, or for a link that has ended."""
 
 _NO_RECEIPT = 0
-"""The number of a hand-over in which no future is borrowed. The ledger counts from 1."""
+"""The number of a hand-over in which no future is borrowed. The counter counts from 1."""
 
 _ENCODING_THREADS = 4
 """The threads that encode the results which have been passed on before they came."""
@@ -77,11 +77,11 @@ class FutureExchange:
         self._endpoint = endpoint
         self._peer = peer
         self._loop = endpoint.mailbox.loop
-        self._ledger = Ledger(peer)
+        self._counter = ReferenceCounter(peer)
         self._client = OwnerClient(endpoint.caller, spawn)
         self._encoding_threads = ThreadRunner("runtime-encode", threads=_ENCODING_THREADS)
         self._kept: dict[str, Future[Any]] = {}
-        """The futures that the ledger wants kept, by id."""
+        """The futures that the counter wants kept, by id."""
         self.table = FutureTable(endpoint.mailbox, self._on_collected)
         self.on_first_share: Callable[[], None] | None = None
         """Is called, on any thread, when this process first passes a future on."""
@@ -136,7 +136,7 @@ class FutureExchange:
 
         number = _NO_RECEIPT
         if future_ids:
-            number, effects = self._ledger.begin_hand_over(link, future_ids)
+            number, effects = self._counter.begin_hand_over(link, future_ids)
             self._apply(effects)
         body = msgspec.msgpack.encode(hand_over)
         try:
@@ -148,7 +148,7 @@ class FutureExchange:
 
     def on_receipt(self, link: Link, number: int) -> None:
         """Let go of the futures of a hand-over, since its receiver holds them now."""
-        self._apply(self._ledger.end_hand_over(link, number))
+        self._apply(self._counter.end_hand_over(link, number))
 
     def _make_reference(self, future: Future[Any]) -> Reference:
         owner = future.owner if isinstance(future, BorrowedFuture) else self._endpoint.address
@@ -183,13 +183,13 @@ class FutureExchange:
             buffers.insert(place, CarriedFutures(futures))
             all_references += references
         if all_references:
-            self._apply(self._ledger.receive(link, record.id, all_references))
+            self._apply(self._counter.receive(link, record.id, all_references))
         return Record(hand_over.header, buffers)
 
     def borrow(self, reference: Reference) -> Future[Any]:
         """Return the future of a reference that has come without a hand-over."""
         future = self._find_or_create(reference)
-        self._apply(self._ledger.borrow([reference]))
+        self._apply(self._counter.borrow([reference]))
         return future
 
     def _find_or_create(self, reference: Reference) -> Future[Any]:
@@ -202,7 +202,7 @@ class FutureExchange:
         return future
 
     def _on_collected(self, future_ids: list[str]) -> None:
-        self._apply(self._ledger.drop(future_ids))
+        self._apply(self._counter.drop(future_ids))
 
     # -- as an owner ----------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ class FutureExchange:
         found = map(self.table.find, future_ids)
         futures = [future for future in found if future is not None]
         for future in futures:
-            self._apply(self._ledger.add_holder(future.id, holder))
+            self._apply(self._counter.add_holder(future.id, holder))
         if self._endpoint.caller.is_dead(holder.peer):  # The news of its death has come first.
             self.on_death(holder.peer)
         return futures
@@ -232,12 +232,12 @@ class FutureExchange:
     def remove_holder(self, peer: str, registrations: dict[str, int]) -> None:
         """Stop keeping futures for the process `peer`."""
         for future_id, registration in registrations.items():
-            self._apply(self._ledger.remove_holder(future_id, Holder(peer, registration)))
+            self._apply(self._counter.remove_holder(future_id, Holder(peer, registration)))
 
     @property
     def is_needed(self) -> bool:
         """Return whether another process would lose a future if this one ended."""
-        return self._ledger.is_needed or self._has_unsent_futures()
+        return self._counter.is_needed or self._has_unsent_futures()
 
     async def wait_until_not_needed(self) -> None:
         """Wait until no other process would lose a future if this one ended."""
@@ -258,21 +258,21 @@ class FutureExchange:
 
     def on_death(self, peer: str) -> None:
         """Release, after a delay, what was kept for the dead process `peer`."""
-        if not self._ledger.is_needed:
+        if not self._counter.is_needed:
             return
-        self._loop.call_later(RELEASE_DELAY_S, lambda: self._apply(self._ledger.forget_peer(peer)))
-        for link in cast("list[Link]", self._ledger.list_links()):
+        self._loop.call_later(RELEASE_DELAY_S, lambda: self._apply(self._counter.forget_peer(peer)))
+        for link in cast("list[Link]", self._counter.list_links()):
             if link.peer == peer:
                 self.on_link_lost(link)
 
     def on_link_lost(self, link: Link) -> None:
         """Release, after a delay, what was handed over on a link that has ended."""
-        if self._ledger.is_needed:
+        if self._counter.is_needed:
             self._loop.call_later(
-                RELEASE_DELAY_S, lambda: self._apply(self._ledger.forget_link(link))
+                RELEASE_DELAY_S, lambda: self._apply(self._counter.forget_link(link))
             )
 
-    # -- the effects of the ledger --------------------------------------------------------------
+    # -- the effects of the counter --------------------------------------------------------------
 
     def _apply(self, effects: Iterable[Effect]) -> None:
         """Carry out `effects`. Once the endpoint closes, its end tells the others all they need."""
@@ -280,28 +280,28 @@ class FutureExchange:
             return
         for effect in effects:
             match effect:
-                case ledger.Keep(future_id):
+                case counting.Keep(future_id):
                     future = self.table.find(future_id)
-                    assert future is not None  # Whoever has told the ledger still refers to it.
+                    assert future is not None  # Whoever has told the counter still refers to it.
                     self._kept[future_id] = future
-                case ledger.LetGo(future_id):
+                case counting.LetGo(future_id):
                     del self._kept[future_id]
-                case ledger.Register():
+                case counting.Register():
                     self._client.spawn(self._register(effect))
-                case ledger.Release():
+                case counting.Release():
                     self._client.spawn(self._release(effect))
-                case ledger.SendReceipt(link, number):
+                case counting.SendReceipt(link, number):
                     receipt = messages.encode(messages.ReceiptRecord(number))
                     cast("Link", link).send(receipt, ordered=False)
 
-    async def _register(self, effect: ledger.Register) -> None:
+    async def _register(self, effect: counting.Register) -> None:
         request = AddHolder(effect.future_ids, effect.registration)
         waits_by_id = await self._client.tell(effect.owner, request) or {}
         for future_id, owners_waits in waits_by_id.items():
             future = self._kept.get(future_id)
             if isinstance(future, BorrowedFuture):
                 future.owners_waits += owners_waits
-        self._apply(self._ledger.confirm(effect.registration))
+        self._apply(self._counter.confirm(effect.registration))
 
-    async def _release(self, effect: ledger.Release) -> None:
+    async def _release(self, effect: counting.Release) -> None:
         await self._client.tell(effect.owner, RemoveHolder(effect.registrations))

@@ -7,7 +7,7 @@ from typing import Literal
 from runtime.base.messages import Payload, Request
 from runtime.base.wait_records import OpenWait
 from runtime.calls.method import RESERVED_PREFIX
-from runtime.calls.references.ledger import Reference
+from runtime.calls.references.counting import Reference
 
 OWNER_METHOD = RESERVED_PREFIX + "futures"
 """The method by which an owner answers each `OwnerRequest`."""

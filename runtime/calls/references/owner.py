@@ -9,9 +9,9 @@ from runtime.base.messages import decode, encode
 from runtime.base.wait_records import OpenWait
 from runtime.calls.future import Future, shield
 from runtime.calls.handlers.handler_context import get_current_call
+from runtime.calls.references.counting import Holder
 from runtime.calls.references.encoded_future import EncodedFuture, get_encoded
 from runtime.calls.references.exchange import FutureExchange
-from runtime.calls.references.ledger import Holder
 from runtime.calls.references.messages import (
     AddHolder,
     FetchOutcome,

@@ -12,11 +12,11 @@ from runtime.diagnosis.activity import Sample
 from runtime.diagnosis.worker_state import Pulse
 from runtime.errors import WireError
 from runtime.job import ActorInfo, Entry, JobSpec, Resource, Restart, RoleSpec
-from runtime.status.history import time_ledger
+from runtime.status.history import time_tracker
 from runtime.status.history.event_log import JobEvent
-from runtime.status.history.time_ledger import TimeLedger, find_gpu_claims
 from runtime.status.history.time_records import JobTimes, read_times
 from runtime.status.history.time_shares import build_time_document, sum_job
+from runtime.status.history.time_tracker import TimeTracker, find_gpu_claims
 from runtime.status.history.timeline import build_timeline
 from runtime.status.history.why_screen import format_times
 from runtime.status.pulse import IDLE, WORK
@@ -44,13 +44,13 @@ def make_spec(role="trainer", rank=0, incarnation=0, kind="elastic", mask=None, 
 class FakeProcess:
     """A worker whose agent samples it each second."""
 
-    def __init__(self, ledger, spec, now=0, claims=None):
-        self.ledger = ledger
+    def __init__(self, tracker, spec, now=0, claims=None):
+        self.tracker = tracker
         self.name = spec.info.name
         self.now = now
         self.step = None
         self.sums = Counter()
-        ledger.open_account(spec, claims or {}, now, EPOCH + now)
+        tracker.open_account(spec, claims or {}, now, EPOCH + now)
 
     def spend(self, use, seconds, step=None, **counters):
         """Spend some seconds on `use`, and report `step` at their end."""
@@ -60,7 +60,7 @@ class FakeProcess:
             if second == seconds and step is not None:
                 self.step = step
             pulse = Pulse(self.now, seconds_by_use=dict(self.sums), **counters)
-            self.ledger.add_sample(self.name, Sample(self.now, self.step, pulse))
+            self.tracker.add_sample(self.name, Sample(self.now, self.step, pulse))
 
     def train(self, steps):
         for step in steps:
@@ -68,11 +68,11 @@ class FakeProcess:
             self.spend(WORK, 1, step)
 
     def exit(self):
-        self.ledger.close_account(self.name, self.now, self.step)
+        self.tracker.close_account(self.name, self.now, self.step)
 
 
-def read(*ledgers, problems=()):
-    files = [read_times(ledger.encode_news(), with_runs=True) for ledger in ledgers]
+def read(*trackers, problems=()):
+    files = [read_times(tracker.encode_news(), with_runs=True) for tracker in trackers]
     return JobTimes(files, list(problems))
 
 
@@ -102,14 +102,14 @@ def crash_and_resume(first_host, second_host, second_rank=0, kind="elastic"):
 @pytest.mark.parametrize("kind", ["elastic", "simple"])
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_a_restart_counts_its_gap_its_start_and_its_redone_steps(kind, has_moved):
-    hosts = [TimeLedger(), TimeLedger()] if has_moved else [TimeLedger()]
+    hosts = [TimeTracker(), TimeTracker()] if has_moved else [TimeTracker()]
     crash_and_resume(hosts[0], hosts[-1], kind=kind)
     expected = {"start": 12 + 7 + 12, "redone": 2 * 29, "work": 59, "wait": 59, "phase": 100}
     assert sum_kinds(read(*hosts)) == {"trainer": expected}
 
 
 def test_a_gang_stands_in_for_a_rank_whose_host_is_lost_and_for_one_that_reports_no_steps():
-    survivor, spare = TimeLedger(), TimeLedger()
+    survivor, spare = TimeTracker(), TimeTracker()
     crash_and_resume(survivor, survivor)
     silent = FakeProcess(spare, make_spec(rank=1, incarnation=1), now=117)
     silent.spend(WORK, 11)
@@ -123,7 +123,7 @@ def test_a_gang_stands_in_for_a_rank_whose_host_is_lost_and_for_one_that_reports
 
 
 def test_a_rank_that_reports_no_steps_starts_until_the_first_step_of_its_gang():
-    host = TimeLedger()
+    host = TimeTracker()
     for rank, first_step in enumerate([1, None]):
         process = FakeProcess(host, make_spec(rank=rank))
         process.spend(WORK, 60, first_step, collectives_done=1)
@@ -133,7 +133,7 @@ def test_a_rank_that_reports_no_steps_starts_until_the_first_step_of_its_gang():
 
 
 def test_a_process_that_dies_before_its_first_step_has_only_started():
-    host = TimeLedger()
+    host = TimeTracker()
     for incarnation, steps in enumerate([range(1, 11), (), range(1, 6), range(1, 13)]):
         process = FakeProcess(host, make_spec(incarnation=incarnation), now=incarnation * 30)
         process.spend(WORK, 3)
@@ -144,7 +144,7 @@ def test_a_process_that_dies_before_its_first_step_has_only_started():
 
 
 def test_what_is_not_seen_is_not_called_work():
-    host = TimeLedger()
+    host = TimeTracker()
     FakeProcess(host, make_spec("vllm", kind="simple", ready="/health"))
     FakeProcess(host, make_spec("binary", kind="simple"))
     for now in range(1, 11):
@@ -186,7 +186,7 @@ def test_the_gpus_of_a_worker(spec, role_devices, installed, expected):
 
 
 def test_a_shared_gpu_counts_once():
-    host = TimeLedger()
+    host = TimeTracker()
     actor = FakeProcess(host, make_spec("actor"), claims={"0": 1.0, "1": 1.0})
     critic = FakeProcess(host, make_spec("critic"), claims={"0": 1.0})
     reward = FakeProcess(host, make_spec("reward\x1b"))
@@ -205,9 +205,9 @@ def test_a_shared_gpu_counts_once():
 
 
 def test_the_file_stays_small_and_loses_no_time(monkeypatch):
-    monkeypatch.setattr(time_ledger, "MAX_ENDED_PROCESSES", 4)
-    monkeypatch.setattr(time_ledger, "MAX_RUNS_PER_HOST", 100)
-    host = TimeLedger()
+    monkeypatch.setattr(time_tracker, "MAX_ENDED_PROCESSES", 4)
+    monkeypatch.setattr(time_tracker, "MAX_RUNS_PER_HOST", 100)
+    host = TimeTracker()
     sizes = []
     now = 0
     for incarnation in range(60):
@@ -227,7 +227,7 @@ def test_the_file_stays_small_and_loses_no_time(monkeypatch):
 
 
 def test_the_slices_of_a_worker_follow_one_another():
-    hosts = [TimeLedger(), TimeLedger()]
+    hosts = [TimeTracker(), TimeTracker()]
     crash_and_resume(*hosts)
     events = [
         JobEvent("death", "it died", EPOCH + 110, worker="trainer-0", role="trainer"),

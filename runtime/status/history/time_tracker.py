@@ -204,7 +204,7 @@ def _shows_progress(sample: Sample, is_server: bool) -> bool:
     return is_serving or bool(pulse.calls_served or pulse.items_moved or pulse.collectives_done)
 
 
-class TimeLedger:
+class TimeTracker:
     """The accounts of all processes that have run on one host."""
 
     def __init__(self) -> None:

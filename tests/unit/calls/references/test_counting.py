@@ -7,13 +7,13 @@ from functools import partial
 from random import Random
 
 from runtime.calls.discovery.directory import PeerAddress
-from runtime.calls.references.ledger import (
+from runtime.calls.references.counting import (
     Effect,
     Holder,
     Keep,
-    Ledger,
     LetGo,
     Reference,
+    ReferenceCounter,
     Register,
     Release,
     SendReceipt,
@@ -23,38 +23,38 @@ OWNER = PeerAddress("owner", "somewhere")
 
 
 def test_the_receipt_waits_for_the_owner_also_when_the_future_comes_a_second_time() -> None:
-    ledger = Ledger("me")
+    counter = ReferenceCounter("me")
     references = [Reference("x", OWNER)]
-    assert ledger.receive("link", 7, references) == [Keep("x"), Register(OWNER, 1, ["x"])]
-    assert ledger.receive("link", 8, references) == []
-    assert ledger.confirm(1) == [LetGo("x"), SendReceipt("link", 7), SendReceipt("link", 8)]
-    assert ledger.receive("link", 9, references) == [SendReceipt("link", 9)]
-    assert ledger.drop(["x"]) == [Release(OWNER, {"x": 1})]
+    assert counter.receive("link", 7, references) == [Keep("x"), Register(OWNER, 1, ["x"])]
+    assert counter.receive("link", 8, references) == []
+    assert counter.confirm(1) == [LetGo("x"), SendReceipt("link", 7), SendReceipt("link", 8)]
+    assert counter.receive("link", 9, references) == [SendReceipt("link", 9)]
+    assert counter.drop(["x"]) == [Release(OWNER, {"x": 1})]
 
 
 def test_a_future_that_comes_home_needs_no_registration() -> None:
-    ledger = Ledger(OWNER.peer)
-    assert ledger.receive("link", 1, [Reference("x", OWNER)]) == [SendReceipt("link", 1)]
-    assert ledger.drop(["x"]) == []
+    counter = ReferenceCounter(OWNER.peer)
+    assert counter.receive("link", 1, [Reference("x", OWNER)]) == [SendReceipt("link", 1)]
+    assert counter.drop(["x"]) == []
 
 
 def test_a_late_release_does_not_undo_a_newer_registration() -> None:
-    ledger = Ledger(OWNER.peer)
-    assert ledger.add_holder("x", Holder("other", 1)) == [Keep("x")]
-    assert ledger.add_holder("x", Holder("other", 2)) == []
-    assert ledger.remove_holder("x", Holder("other", 1)) == []
-    assert ledger.remove_holder("x", Holder("other", 1)) == []
-    assert ledger.is_needed
-    assert ledger.remove_holder("x", Holder("other", 2)) == [LetGo("x")]
-    assert not ledger.is_needed
+    counter = ReferenceCounter(OWNER.peer)
+    assert counter.add_holder("x", Holder("other", 1)) == [Keep("x")]
+    assert counter.add_holder("x", Holder("other", 2)) == []
+    assert counter.remove_holder("x", Holder("other", 1)) == []
+    assert counter.remove_holder("x", Holder("other", 1)) == []
+    assert counter.is_needed
+    assert counter.remove_holder("x", Holder("other", 2)) == [LetGo("x")]
+    assert not counter.is_needed
 
 
 class Process:
-    """A ledger, and the futures that the program and the runtime of its process refer to."""
+    """A counter, and the futures that the program and the runtime of its process refer to."""
 
     def __init__(self, peer: str) -> None:
         self.peer = peer
-        self.ledger = Ledger(peer)
+        self.counter = ReferenceCounter(peer)
         self.used: dict[str, Reference] = {}
         self.kept: set[str] = set()
         self.existing: set[str] = set()
@@ -88,13 +88,13 @@ class Job:
         references = self.random.sample(list(sender.used.values()), min(2, len(sender.used)))
         receiver = self.random.choice(list(self.processes.values()))
         future_ids = [reference.id for reference in references]
-        number, effects = sender.ledger.begin_hand_over(receiver.peer, future_ids)
+        number, effects = sender.counter.begin_hand_over(receiver.peer, future_ids)
         self.apply(sender, effects)
 
         def arrive() -> None:
             receiver.used.update({reference.id: reference for reference in references})
             receiver.existing.update(future_ids)
-            self.apply(receiver, receiver.ledger.receive(sender.peer, number, references))
+            self.apply(receiver, receiver.counter.receive(sender.peer, number, references))
 
         self.messages.append((receiver.peer, arrive))
 
@@ -105,7 +105,7 @@ class Job:
     def collect(self, process: Process) -> None:
         unused = sorted(process.existing - process.used.keys() - process.kept)
         process.existing.difference_update(unused)
-        self.apply(process, process.ledger.drop(unused))
+        self.apply(process, process.counter.drop(unused))
 
     def deliver(self, _: object = None) -> None:
         if self.messages:
@@ -125,8 +125,8 @@ class Job:
         """Forget the dead. The delay is assumed to outlast the messages that were under way."""
         for peer in self.recently_dead:
             for process in self.processes.values():
-                self.apply(process, process.ledger.forget_peer(peer))
-                self.apply(process, process.ledger.forget_link(peer))
+                self.apply(process, process.counter.forget_peer(peer))
+                self.apply(process, process.counter.forget_link(peer))
         self.recently_dead.clear()
 
     def apply(self, process: Process, effects: list[Effect]) -> None:
@@ -151,10 +151,10 @@ class Job:
         for future_id in effect.future_ids:
             if owner is not None and future_id in owner.existing:
                 holder = Holder(borrower.peer, effect.registration)
-                self.apply(owner, owner.ledger.add_holder(future_id, holder))
+                self.apply(owner, owner.counter.add_holder(future_id, holder))
 
         def confirm() -> None:
-            self.apply(borrower, borrower.ledger.confirm(effect.registration))
+            self.apply(borrower, borrower.counter.confirm(effect.registration))
 
         self.messages.append((borrower.peer, confirm))
 
@@ -162,11 +162,11 @@ class Job:
         owner = self.processes[effect.owner.peer]
         for future_id, registration in effect.registrations.items():
             holder = Holder(borrower.peer, registration)
-            self.apply(owner, owner.ledger.remove_holder(future_id, holder))
+            self.apply(owner, owner.counter.remove_holder(future_id, holder))
 
     def take_receipt(self, sender: str, receiver: str, number: int) -> None:
         process = self.processes[sender]
-        self.apply(process, process.ledger.end_hand_over(receiver, number))
+        self.apply(process, process.counter.end_hand_over(receiver, number))
 
     def check_that_used_values_exist(self) -> None:
         for process in self.processes.values():
@@ -192,4 +192,4 @@ def test_no_order_of_events_frees_a_value_too_early_or_leaves_one_held() -> None
         job.drop_everything()
         for process in job.processes.values():
             assert not process.existing, f"seed {seed}"
-            assert not process.ledger.is_needed, f"seed {seed}"
+            assert not process.counter.is_needed, f"seed {seed}"

@@ -1,7 +1,7 @@
 """Count who holds which future, as a state machine without I/O or a clock.
 
-Each process has one `Ledger`. Its methods take events, and return the effects that `exchange`
-carries out. The ledger has the process keep a future, whether or not the program still refers to
+Each process has one `ReferenceCounter`. It takes events, and returns the effects that `exchange`
+carries out. The counter has the process keep a future, whether or not the program still refers to
 it, for three reasons:
 
 - This process owns it, and a borrower holds it.
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from runtime.calls.discovery.directory import PeerAddress
 
 LinkKey = object
-"""Stands for a link. The ledger only tells links apart."""
+"""Stands for a link. The counter only tells links apart."""
 
 
 class Reference(NamedTuple):
@@ -51,7 +51,7 @@ class LetGo(NamedTuple):
 
 
 class Register(NamedTuple):
-    """The effect that tells an owner of a new holder. `Ledger.confirm` takes the answer."""
+    """The effect that tells an owner of a new holder. `confirm` takes the answer."""
 
     owner: PeerAddress
     registration: int
@@ -76,7 +76,7 @@ class SendReceipt(NamedTuple):
 Effect = Keep | LetGo | Register | Release | SendReceipt
 
 
-class Ledger:
+class ReferenceCounter:
     """Records the futures that the process `peer` has lent, borrowed and handed over."""
 
     def __init__(self, peer: str) -> None:

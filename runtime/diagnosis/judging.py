@@ -45,6 +45,7 @@ from runtime.diagnosis.verdicts import (
 )
 from runtime.diagnosis.wait_graph import WaitGraph, list_waits
 
+_QUEUE_WAITS = ("queue get", "queue put")
 _DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
 GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
 _CIRCLE_NOTE = "these waits form a circle, unless somebody else can end one of them"
@@ -103,6 +104,8 @@ class _StalledJob:
             if not blockers.is_guess
             for strand in blockers.strands
         }
+        queue_blockers = {edge.blockers for edge in self._edges if edge.wait.kind in _QUEUE_WAITS}
+        self._queue_users = {strand for blockers in queue_blockers for strand in blockers.strands}
         self._attendances = list(
             dict.fromkeys(edge.attendance for edge in self._edges if edge.attendance)
         )
@@ -135,7 +138,13 @@ class _StalledJob:
                 stuck += end
                 continue
             # A strand that only may be waiting is more likely stuck by itself than in a circle.
-            doubtful = [strand for strand in end if not self._is_certainly_waiting(strand)]
+            # And it may be any thread of a worker that uses a queue.
+            doubtful = [
+                strand
+                for strand in end
+                if not self._is_certainly_waiting(strand)
+                or (strand in self._queue_users and strand.other_stacks)
+            ]
             stuck += doubtful
             if not doubtful:
                 circles.append(end)
@@ -328,10 +337,10 @@ class _StalledJob:
         culprit = describe_culprit(strands[0])
         if culprit.frames:
             summary += f", now at {stack_clues.format_place(culprit.frames[0])}"
-        if culprit.inside:
-            summary += f", inside {culprit.inside}"
         if waiters := {edge.wait.worker for edge in self._edges} - names:
             summary += f"; that holds up {fold_names(waiters, MAX_NAME_RANGES)}"
+        if culprit.inside:  # This comes last, since a long line is cut off.
+            summary += f" (inside {culprit.inside})"
         return self._make_verdict("busy", summary, strands)
 
     def _make_verdict(self, kind: VerdictKind, summary: str, strands: list[Strand]) -> Verdict:

@@ -119,11 +119,12 @@ def _list_worker_rows(workers: Sequence[Culprit], label: str, max_frames: int) -
     for culprit in workers:
         # The folders are left out, since they may differ from host to host.
         file_name = posixpath.basename(culprit.file or "")
-        place = (file_name, culprit.function, culprit.line, culprit.inside)
+        callers = tuple(map(format_frame, culprit.frames[1:max_frames]))
+        place = (file_name, culprit.function, culprit.line, callers, culprit.inside)
         culprits_by_place[culprit.state, place].append(culprit)
     groups = list(culprits_by_place.values())
 
-    frame_limit = max_frames if len(groups) == 1 else 1
+    frame_limit = max_frames // max(len(groups), 1)
     rows = []
     for group in groups[:_MAX_CULPRIT_GROUPS]:
         rows.append(_ScreenRow(label, _describe_culprits(group)))

@@ -81,7 +81,7 @@ class Stall(NamedTuple):
             return f"{who} {verb} been at the same work for {duration}"
         if self.has_begun:
             return f"{who} has made no progress for {duration}"
-        return f"{who} has shown no first step, collective or call in {duration}"
+        return f"{who} has shown no first step, collective or served call in {duration}"
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,16 @@ from runtime.as_ray import values
 from runtime.as_ray.actor_handle import ActorHandle, kill
 from runtime.as_ray.decorator import remote
 from runtime.as_ray.object_ref import ObjectRef
+from runtime.base import waits
 from runtime.base.concurrency.aio import wait_at_most
+from runtime.base.wait_records import OpenWait, QueueLevel
+from runtime.worker.identity import current_worker
 
 _MAX_WAITING_CALLS = 1_000_000
 """The actor's concurrency. Blocked readers must never keep out the writer that they wait for."""
+_NAME = "ray.util.queue"
+_WAIT_FOR_ITEMS = OpenWait("queue get", "items", queue=_NAME)
+_WAIT_FOR_ROOM = OpenWait("queue put", "room", queue=_NAME)
 
 
 class Empty(queue.Empty):
@@ -33,6 +39,11 @@ class QueueStore:
         self._maxsize = maxsize
         self._items: deque[Any] = deque()
         self._changed = asyncio.Condition()
+        # With these, the verdict of a hang leads past this actor to whoever should call it.
+        self._owner = current_worker().actor_info.name
+        self._producers: set[str] = set()
+        self._consumers: set[str] = set()
+        waits.queue_level_sources.add(self._list_levels)
 
     def count(self) -> int:
         """Return the number of items."""
@@ -44,8 +55,9 @@ class QueueStore:
         def has_room() -> bool:
             return self._maxsize <= 0 or len(self._items) + len(items) <= self._maxsize
 
+        self._producers.add(_get_caller_name())
         async with self._changed:
-            if not await self._wait_until(has_room, timeout):
+            if not await self._wait_until(has_room, timeout, _WAIT_FOR_ROOM):
                 return False
             self._items.extend(items)
             self._changed.notify_all()
@@ -57,16 +69,26 @@ class QueueStore:
 
     async def take(self, timeout: float | None, count: int) -> list[Any] | None:
         """Remove the first `count` items. Return None if they do not come within `timeout`."""
+        self._consumers.add(_get_caller_name())
         async with self._changed:
-            if not await self._wait_until(lambda: len(self._items) >= count, timeout):
+            if not await self._wait_until(lambda: self.count() >= count, timeout, _WAIT_FOR_ITEMS):
                 return None
             self._changed.notify_all()
             return [self._items.popleft() for _ in range(count)]
 
-    async def _wait_until(self, condition: Callable[[], bool], timeout: float | None) -> bool:
+    async def _wait_until(
+        self, condition: Callable[[], bool], timeout: float | None, awaited: OpenWait
+    ) -> bool:
         if timeout != 0:
-            await wait_at_most(timeout, self._changed.wait_for(condition))
+            with waits.Wait(lambda: [awaited], is_task=True):
+                await wait_at_most(timeout, self._changed.wait_for(condition))
         return condition()
+
+    def _list_levels(self) -> list[QueueLevel]:
+        capacity = self._maxsize if self._maxsize > 0 else None
+        producers = tuple(self._producers)
+        consumers = tuple(self._consumers)
+        return [QueueLevel(_NAME, self._owner, self.count(), capacity, producers, consumers)]
 
 
 class Queue:
@@ -160,6 +182,11 @@ class Queue:
     def _check_added(self, is_added: bool) -> None:
         if not is_added:
             raise Full(f"the queue has too little room, with maxsize={self.maxsize}")
+
+
+def _get_caller_name() -> str:
+    name: str = waits.current_handler.get().describe().caller
+    return name
 
 
 def _choose_wait(block: bool, timeout: float | None) -> float | None:

@@ -13,10 +13,12 @@ from lifetime import Keeper
 from ray.exceptions import ActorDiedError, TaskCancelledError
 from ray.experimental.state import api as state_api
 from ray.scripts.scripts import memory_summary
+from ray.util.queue import Queue
 
 from runtime.as_ray.actor_handle import call_method
 from runtime.as_ray.session import ensure_started
 from runtime.as_ray.tasks import task_workers
+from runtime.base import waits
 from runtime.calls.discovery.locator import PING
 from runtime.plan.hostinfo import list_interfaces
 
@@ -263,3 +265,20 @@ def test_a_single_host_is_also_known_by_the_addresses_of_its_interfaces(own):
     [free] = ray._private.state.available_resources_per_node().values()
     assert free.keys() >= bundle.keys()
     assert own(ray.util.placement_group([bundle])).wait()
+
+
+def test_a_queue_tells_the_verdict_what_it_waits_for_and_who_fills_it():
+    queue = Queue(maxsize=4)
+    queue.put("first")
+    taken = queue.actor.take.remote(None, 2)
+    assert stays_pending(taken)
+
+    def inspect(store):
+        return waits.list_open_waits(), waits.list_queue_levels()
+
+    [wait], [level] = ray.get(queue.actor.__ray_call__.remote(inspect))
+    assert (wait.kind, wait.queue) == ("queue get", level.name)
+    assert (level.size, level.capacity, level.producers) == (1, 4, ("driver-0",))
+    queue.put("second")
+    assert ray.get(taken) == ["first", "second"]
+    queue.shutdown()

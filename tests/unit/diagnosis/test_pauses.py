@@ -19,7 +19,7 @@ from tests.support.simulated_looks import make_role, make_waiting_trainers, take
         ({"idle_s": 45.0}, "no hang so far; trainer has made no progress for 45 s"),
         (
             {"idle_s": None, "age_s": 20.0},
-            "no hang so far; trainer has shown no first step, collective or call in 20 s",
+            "no hang so far; trainer has shown no first step, collective or served call in 20 s",
         ),
         (
             {"phase": "eval", "phase_s": 30.0},

@@ -6,6 +6,7 @@ There is no limit on lines, since such limits make code dense. `self` counts as 
 from __future__ import annotations
 
 import ast
+import gc
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -37,6 +38,8 @@ _BLOCKS = (
     ast.TryStar,
     ast.Match,
 )
+_WITHOUT_OWN_BLOCKS = Function | ast.ClassDef | ast.expr
+"""Definitions are measured by themselves, and an expression holds no block."""
 
 
 def name(path: Path) -> str:
@@ -55,13 +58,17 @@ def nodes(path: Path) -> list[ast.AST]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _forget_trees() -> Iterator[None]:
-    """Free the trees, or each garbage collection of a later test would walk through them."""
+    """Keep the garbage collector from walking through the trees, here and in later tests."""
+    gc.disable()
     yield
+    functions.cache_clear()
     nodes.cache_clear()
     tree.cache_clear()
+    gc.enable()
 
 
-def functions(path: Path) -> Iterator[tuple[Function, bool]]:
+@cache
+def functions(path: Path) -> list[tuple[Function, bool]]:
     """Every function of a file, and whether it is a method with a `self` or `cls`."""
     methods = {
         id(node)
@@ -70,9 +77,7 @@ def functions(path: Path) -> Iterator[tuple[Function, bool]]:
         for node in owner.body
         if isinstance(node, Function) and not has_decorator(node, "staticmethod")
     }
-    for node in nodes(path):
-        if isinstance(node, Function):
-            yield node, id(node) in methods
+    return [(node, id(node) in methods) for node in nodes(path) if isinstance(node, Function)]
 
 
 def has_decorator(node: Function, name: str) -> bool:
@@ -84,9 +89,7 @@ def nesting(node: ast.AST) -> int:
     deepest = 0
     for field, value in ast.iter_fields(node):
         for child in value if isinstance(value, list) else [value]:
-            if not isinstance(child, ast.AST) or isinstance(
-                child, Function | ast.ClassDef | ast.Lambda
-            ):
+            if not isinstance(child, ast.AST) or isinstance(child, _WITHOUT_OWN_BLOCKS):
                 continue
             elif_ = isinstance(node, ast.If) and field == "orelse" and len(node.orelse) == 1
             deeper = isinstance(child, _BLOCKS) and not (elif_ and isinstance(child, ast.If))

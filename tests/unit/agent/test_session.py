@@ -35,7 +35,8 @@ from runtime.status.outcome import list_failures
 from tests.sim.network import MemoryNetwork
 from tests.unit.control.rig import spread
 
-pytestmark = pytest.mark.looptime
+# By default the loop idles for 42 turns before each step of its clock, and here are many steps.
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 TIMEOUT_S = 5.0
 """The heartbeat timeout."""

@@ -19,7 +19,8 @@ from runtime.wire import codec
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World, echo, settle, world
 
-pytestmark = pytest.mark.looptime
+# By default the loop idles for 42 turns before each step of its clock, and here are many steps.
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 RUNS = int(os.environ.get("RUNTIME_TEST_BROADCASTS", "40"))
 LARGE = WINDOW_BYTES * 5 // 8

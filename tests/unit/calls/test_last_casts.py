@@ -2,9 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from runtime.calls.last_casts import wait_for_last_casts
 from runtime.wire import codec
 from tests.unit.calls.support import Handlers, world
+
+pytestmark = pytest.mark.looptime
 
 
 async def test_a_cast_from_another_thread_is_awaited_until_its_callee_has_started(caplog):

@@ -21,7 +21,8 @@ from runtime.errors import MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World
 
-pytestmark = pytest.mark.looptime
+# By default the loop idles for 42 turns before each step of its clock, and here are many steps.
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 
 class Pool:

@@ -282,7 +282,7 @@ def test_no_schedule_breaks_a_promise():
 
 RARE = {
     "a vote is given twice": 579,
-    "questions do not wait": 80,
+    "questions do not wait": 350,
     "a beat confirms entries": 213,
     "the state lacks waiters": 110,
     "the state lacks answers": 251,

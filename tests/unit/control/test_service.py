@@ -22,7 +22,8 @@ from runtime.errors import BarrierBroken, Closed, MisuseError, PeerLostError, Ti
 from tests.sim.network import NetworkSettings
 from tests.unit.control.cluster import actors, ask_own, job, running
 
-pytestmark = pytest.mark.looptime
+# By default the loop idles for 42 turns before each step of its clock, and here are many steps.
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 
 class _ToNobody(ControlRequest[None], tag="x"):

@@ -287,7 +287,9 @@ def play(seed: int) -> Record:
     # Times are sums of drawn delays: each is a time of its own, none may be rounded to just before
     # it.
     real = asyncio.new_event_loop()
-    loop = looptime.patch_event_loop(real, start=0, resolution=2.0**-60, _enabled=True)
+    loop = looptime.patch_event_loop(
+        real, start=0, resolution=2.0**-60, noop_cycles=0, _enabled=True
+    )
     plan = Plan.of(seed)
 
     async def bounded() -> Record:

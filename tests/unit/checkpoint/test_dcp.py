@@ -4,7 +4,8 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from runtime import CheckpointManager, MisuseError
+from runtime import CheckpointError, CheckpointManager, MisuseError
+from tests.unit.checkpoint.test_writer import bits, save
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
@@ -49,3 +50,50 @@ def test_a_checkpoint_id_is_refused_since_the_manager_has_the_path(tmp_path):
     dcp.save(state, storage_writer=writer)
     with pytest.raises(MisuseError, match="leave checkpoint_id out"):
         dcp.load(state, checkpoint_id=elsewhere, storage_reader=manager.dcp_reader())
+
+
+def make_nested_state(value):
+    matrix = torch.arange(6.0).view(2, 3) * value
+    return {"layers": [{"w": matrix}, [matrix + 1, value]], "sizes": [value, 2], "step": value}
+
+
+@pytest.mark.parametrize("is_by_torch", [False, True])
+def test_nested_values_come_back_in_both_ways_whoever_has_saved_them(tmp_path, is_by_torch):
+    manager = CheckpointManager(tmp_path)
+    saved = make_nested_state(3)
+    if is_by_torch:
+        dcp.save(saved, storage_writer=manager.dcp_writer(0))
+    else:
+        assert not save(tmp_path, saved, step=0)
+    loaded = make_nested_state(0)
+    dcp.load(loaded, storage_reader=manager.dcp_reader(0))
+    assert bits(loaded) == bits(manager.restore()) == bits(saved)
+    paths = manager.dcp_reader().read_metadata().planner_data
+    assert paths["layers.0.w"] == ("layers", 0, "w")
+
+
+def test_ranks_that_do_not_work_together_are_refused(tmp_path):
+    manager = CheckpointManager(tmp_path)
+    assert not save(tmp_path, {"n": 1})
+    writer = manager.dcp_writer(2)
+    writer.set_up_storage_writer(True)
+    with pytest.raises(MisuseError, match="use_collectives=False"):
+        writer.set_up_storage_writer(True, use_collectives=False)
+    plans = [dcp.LoadPlan([], storage_data=folder) for folder in "ab"]
+    with pytest.raises(CheckpointError, match=r"see different checkpoints \(a, b\)"):
+        manager.dcp_reader().prepare_global_plan(plans)
+
+
+@pytest.mark.usefixtures("writer_on_thread")
+@pytest.mark.parametrize("is_by_torch", [False, True])
+def test_a_save_removes_orphaned_parts_but_not_those_of_an_open_writer(tmp_path, is_by_torch):
+    manager = CheckpointManager(tmp_path)
+    folders = [tmp_path / f"checkpoint-{step}.0123456789ab.parts" for step in (1, 2)]
+    for folder in folders:
+        folder.mkdir()
+    _open_writer = manager.dcp_writer(2)
+    if is_by_torch:
+        dcp.save({"n": 3}, storage_writer=manager.dcp_writer(3))
+    else:
+        manager.save({"n": 3}, 3).committed.result()
+    assert [folder.exists() for folder in folders] == [False, True]

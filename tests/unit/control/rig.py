@@ -10,10 +10,12 @@ from typing import Any
 import msgpack
 
 from runtime.base.messages import decode, encode
+from runtime.control.membership import messages
 from runtime.control.membership.events import ActorsRestarting, MessageEvent
 from runtime.control.membership.messages import PackedEnd
 from runtime.control.membership.state_machine import Membership
-from runtime.control.state_machine import CallId, Emit, Fail, Reply, decode_request
+from runtime.control.state_machine import CallId, Changed, Emit, Fail, Later, Reply, decode_request
+from runtime.errors import RuntimeFault
 
 KILLED = {"code": 0, "signal": 9, "cause": "SIGKILL"}
 STOPPED = {"signal": 15, "cause": "SIGTERM", "stopped": True}
@@ -49,6 +51,7 @@ class Rig:
         self.said = []
         self._desired = {}
         self._has_ended = False
+        self._waiting_queries = []
 
         nodes = nodes or [{}] * (roles[0].get("nnodes") or [1])[-1]
         nodes = [{"name": f"h{number}", **node} for number, node in enumerate(nodes)]
@@ -88,6 +91,7 @@ class Rig:
         state = as_received(self.machine.dump())
         self.machine = Membership("driver")
         self.machine.load(state)
+        self._check_wakeups(effects)
 
         changes = {}
         for node in range(len(state["nodes"])):
@@ -98,6 +102,25 @@ class Rig:
             self._has_ended = True
             changes["end"] = {"op": "end", **encode(decode(desired["end"], PackedEnd).unpack())}
         return list(changes.values())
+
+    def _check_wakeups(self, effects) -> None:
+        """Fail if a query that had to wait has an answer now, and nothing would wake it."""
+        woken = {effect.topic for effect in effects if isinstance(effect, Changed)}
+        for query, topic in self._waiting_queries:
+            assert topic in woken or self._find_awaited_topic(query), f"{query} is not woken"
+
+        queries = [messages.WaitForDrivers(), messages.WaitForEnd()]
+        for actor in self.machine._job.iter_actors():
+            queries += [messages.ResolveActor(actor.name), messages.GetExitCause(actor.peer)]
+        topics = [(query, self._find_awaited_topic(query)) for query in queries]
+        self._waiting_queries = [(query, topic) for query, topic in topics if topic]
+
+    def _find_awaited_topic(self, query) -> str | None:
+        try:
+            (effect,) = self.machine.handle(query, CallId("c", 0), self.now)
+        except RuntimeFault:
+            return None
+        return effect.topic if isinstance(effect, Later) else None
 
     def _collect_changes(self, name, role, changes) -> None:
         for worker in role["workers"]:

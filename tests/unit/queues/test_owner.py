@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Coroutine
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from runtime.base.weight_versions import PublicationId
 from runtime.errors import Closed, LeaseLost, MisuseError
+from runtime.queues import owner as owner_module
 from runtime.queues.messages import GetItems, PutItems, PutResult
 from runtime.queues.owner import QueueOwner
 from runtime.wire.codec import Encoded, split_payloads
@@ -319,3 +321,71 @@ async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> 
     request = GetItems(1, 9, 9, lease=False, resumes=(PublicationId("policy", 21, 10),))
     _, found = split_payloads(await queue.owner.get(request, "c", 99))
     assert [item.body[0] for item in found] == [0, 2, 3, 4]
+
+
+async def test_the_bounds_can_be_reached_exactly() -> None:
+    queue = Queue(size=2, max_bytes=10)
+    assert await queue.put(1, 2, size=5, whole=True, timeout=0) == 2
+    answer = await queue.owner.put(PutItems(timeout=0), items(3))
+    result, _ = split_payloads(answer, PutResult)
+    assert result.why == "queue 'q' has no room: 2 of 2 items, 10 of 10 bytes; 0 of 1 went in"
+    assert await queue.get(least=2) == [1, 2]
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_items_and_statistics_are_those_of_a_list(seed: int) -> None:
+    rng = random.Random(seed)
+    queue = Queue()
+    assert not any(queue.owner.compute_statistics())
+    assert queue.owner.drained.is_set()
+    versions: dict[int, int] = {}
+    totals = dict.fromkeys(["put_total", "got_total", "dropped", "came_back"], 0)
+    for step in range(20):
+        for number in range(3 * step, 3 * step + 3):
+            versions[number] = rng.randrange(4)
+            totals["put_total"] += await queue.put(number, version=versions[number], size=2)
+        oldest = rng.randrange(3)
+        kept = [number for number, version in versions.items() if version >= oldest]
+        taken = await queue.get(2, version=oldest, took=False)
+        assert taken == kept[:2]
+        totals["dropped"] += len(versions) - len(kept)
+        totals["got_total"] += len(taken)
+        if rng.random() < 0.5:
+            queue.owner.give_back("c", queue.calls)
+            totals["came_back"] += len(taken)
+        else:
+            queue.owner.confirm_delivery("c", queue.calls)
+            del kept[:2]
+        versions = {number: versions[number] for number in kept}
+        expected = totals | {"depth": len(kept), "bytes": 2 * len(kept), "waiting_consumers": 0}
+        assert expected.items() <= queue.owner.compute_statistics()._asdict().items()
+        assert queue.owner.drained.is_set() == (not kept)
+
+
+async def test_a_get_stops_at_the_buffers_that_one_message_can_carry(monkeypatch) -> None:
+    monkeypatch.setattr(owner_module, "LIMITS", SimpleNamespace(record_buffers=2))
+    queue = Queue()
+    await queue.owner.put(PutItems(), [Encoded(bytes([number]), [b"x"]) for number in range(6)])
+    assert await queue.get() == [0, 1]
+    assert await queue.get(least=3) == [2, 3, 4]
+
+
+async def test_only_the_latest_dead_consumers_are_remembered(monkeypatch) -> None:
+    monkeypatch.setattr(owner_module, "_MAX_REMEMBERED_IDS", 2)
+    queue = Queue()
+    for peer in "abc":
+        queue.owner.handle_loss(peer, "SIGKILL")
+    assert await queue.get(peer="a") == []
+    with pytest.raises(Closed, match="b is dead"):
+        await queue.get(peer="b")
+
+
+async def test_a_rate_counts_from_the_oldest_sample_of_the_last_ten_seconds() -> None:
+    queue = Queue()
+    for count in (50, 7, 3):
+        await queue.put(*range(count))
+        await queue.get()
+        await asyncio.sleep(1)
+    await asyncio.sleep(8)
+    statistics = queue.owner.compute_statistics()
+    assert (statistics.put_rate, statistics.get_rate) == (1, 1)

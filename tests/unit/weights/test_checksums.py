@@ -6,6 +6,7 @@ from torch import nn
 
 from runtime.base.tensors.geometry import Box
 from runtime.weights import checksums
+from runtime.weights.checksums import _sum_on_device
 from runtime.weights.planning.layouts import TensorPiece
 from runtime.weights.shards import TensorShard, locate_tensors
 from tests.support.played_transfers import index_offers
@@ -88,3 +89,13 @@ def test_buffers_and_different_boxes_are_not_compared():
 
     shards = [TensorShard(make_weight(rank), (30 * rank, 0), (60, 20)) for rank in range(2)]
     assert compare([locate(w=shard) for shard in shards]) is None
+
+
+@pytest.mark.parametrize("length", [5, 8])
+def test_a_sum_on_a_device_notices_each_byte_and_not_where_they_lie(length):
+    data = torch.arange(1, 1 + length, dtype=torch.uint8)
+    shifted = [torch.cat([data[:offset], data])[offset:] for offset in range(6)]
+    changed = list(data + torch.eye(length, dtype=torch.uint8))
+    sums = _sum_on_device(iter(shifted + changed), torch.device("cpu")).tolist()
+    assert len(set(sums[: len(shifted)])) == 1
+    assert len(set(sums)) == 1 + length

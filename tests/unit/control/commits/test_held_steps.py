@@ -3,6 +3,7 @@
 import pytest
 
 from runtime.control.commits.events import HeldStepChosen, HeldStepEnded, HeldStepsLost, RankExited
+from runtime.control.commits.held_steps import HeldSteps
 from runtime.control.commits.messages import (
     BeginSave,
     GetHeldChoice,
@@ -211,3 +212,9 @@ def test_progress_is_counted_while_a_held_step_is_written():
     assert rig.ask(GetHeldProgress()) > before
     rig.ask(ReportCommitted(token, 0, "p", "t-0"))
     assert rig.ask(GetHeldProgress()) is None
+
+
+def test_only_the_holders_of_a_lost_agent_are_forgotten():
+    held = HeldSteps(holders={"a": {"a-0": "lost", "a-1": "alive"}, "b": {"b-0": "lost"}})
+    held.record_loss("lost", "no answer")
+    assert held.holders == {"a": {"a-1": "alive"}}

@@ -92,3 +92,30 @@ def test_nobody_waits_for_an_added_server_that_is_gone():
 def test_a_broken_worker_is_restarted_as_a_killed_one_is():
     rig = Rig(role("rollout", 1, "one", only_killed=True))
     assert ops(rig.raises("rollout-0", kind="runtime.BrokenWorkerError")) == ["start"]
+
+
+def test_a_server_is_starting_until_its_health_check_passes_and_waits_say_why():
+    def list_states():
+        return [member["state"] for member in rig.ask("members")]
+
+    rig = Rig(server(2, "gang", kind="elastic"))
+    rig.tell(op="server", peer=rig.peers["llm-0"], url="a", is_ready=False, problem="HTTP 503")
+    assert rig.ask("urls", role="llm") == "waiting for llm-0 to be ready; HTTP 503"
+    assert "its health check (HTTP 503)" in str(rig.ask("status")["server_waits"])
+    assert list_states() == ["starting"] * 2
+    report_ready(rig, "llm-0", "a")
+    assert rig.said[-1].startswith("llm-0 is ready at a after")
+    assert list_states() == ["running"] * 2
+
+
+@pytest.mark.parametrize(
+    ("policy", "started"), [("one", ["client-0"]), ("gang", ["client-0", "client-1"])]
+)
+def test_a_client_that_has_ended_starts_for_a_new_url_only_in_a_gang(policy, started):
+    rig = Rig(server(), role("client", 2, policy, wait_for=["llm"], named_servers=["llm"]))
+    report_ready(rig, "llm-0", "old")
+    rig.exits("client-1", **WELL)
+    rig.exits("llm-0", **KILLED)
+    report_ready(rig, "llm-0", "new")
+    assert "llm has a new URL, so client-0 must start again" in rig.said
+    assert rig.exits("client-0", **STOPPED)[0]["names"] == started

@@ -341,3 +341,19 @@ def test_wrong_requests_are_refused_and_change_nothing():
         with pytest.raises(MisuseError, match=words):
             request()
         assert rig.machine.dump() == state
+
+
+def test_a_deferred_role_starts_once_when_it_is_admitted_and_may_be_removed_twice():
+    rig = job_on(1)
+    add(rig, deferred=True)
+    assert rig.changes == []
+    (name,) = rig.machine._job.pending_roles
+    assert ops(rig.tell(op="admit role", role=name)) == ["start"]
+    assert rig.tell(op="admit role", role=name) == []
+    with pytest.raises(MisuseError):
+        rig.tell(op="admit role", role="unknown")
+
+    # The answer says whether the caller has removed itself.
+    assert send(rig, RemoveRole(name), by=f"{name}-0") is True
+    rig.exits(f"{name}-0", **STOPPED)
+    assert send(rig, RemoveRole(name)) is False

@@ -6,7 +6,7 @@ import pytest
 
 from runtime.errors import Closed, MisuseError
 from runtime.weights.control import messages
-from runtime.weights.control.messages import AttemptReport, TransferOrder
+from runtime.weights.control.messages import UNKNOWN_ATTEMPT, AttemptReport, TransferOrder
 from tests.unit.weights.control.rig import NAME, WAITING, Rig, list_source_workers
 
 PAIR = ("rollout-0", "rollout-1")
@@ -117,3 +117,25 @@ def test_a_step_out_of_turn_is_refused_and_changes_nothing() -> None:
     assert isinstance(rig.pin("rollout-0", attempt).answer, MisuseError)
     assert isinstance(rig.confirm("rollout-1", attempt).answer, MisuseError)
     assert rig.machine.dump() == before
+
+
+def test_a_rank_that_has_missed_its_order_ends_the_attempt_of_the_others() -> None:
+    rig = Rig(trainer=1, rollout=2)
+    rig.publish(0)
+    order = rig.begin_all(rig.roles["rollout"])[0].answer
+    pinned = rig.pin("rollout-0", order.attempt)
+    rig.fail("rollout-1", UNKNOWN_ATTEMPT)
+    assert pinned.answer.report.outcome == "retry"
+
+
+def test_a_delivery_is_given_up_at_the_third_failure_since_the_last_success() -> None:
+    rig = Rig(trainer=1, rollout=1)
+    rig.publish(0)
+    rig.fail("rollout-0", rig.begin("rollout-0").answer.attempt)
+    rig.update("rollout-0")
+    rig.publish(1)
+    delivery = rig.wait_for_delivery()
+    for _ in range(3):
+        assert delivery.answer == "waiting"
+        rig.fail("rollout-0", rig.begin("rollout-0").answer.attempt)
+    assert delivery.answer[0].failure.startswith("3 attempts have failed")

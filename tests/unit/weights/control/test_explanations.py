@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runtime.weights.control import messages
+from runtime.weights.control import messages, sources
 from tests.unit.weights.control.rig import Rig
 
 
@@ -76,3 +76,29 @@ def test_a_rank_that_gives_up_its_update_is_awaited_again() -> None:
 
     rig.cancel(update)
     assert rig.explain(delivery).awaited.on == ("rollout-0", "rollout-1")
+
+
+def test_each_stage_of_an_update_names_the_rank_that_is_behind() -> None:
+    rig = Rig(trainer=1, rollout=2)
+    replica = rig.roles["rollout"]
+    rig.publish(3)
+    delivery = rig.wait_for_delivery()
+    first = rig.begin("rollout-0", replica)
+    assert rig.explain(first).why.endswith("must call update(); waiting for rollout-1")
+    assert rig.explain(delivery).why.endswith("waiting for rollout-1 to call update()")
+    attempt = rig.begin("rollout-1", replica).answer.attempt
+    assert rig.explain(delivery).why.endswith("waiting for rollout-[0-1] to finish update()")
+    pinned = rig.pin("rollout-0", attempt)
+    assert "rollout-1 of this replica to reach the sources of version 3" in rig.explain(pinned).why
+    rig.pin("rollout-1", attempt)
+    confirmed = rig.confirm("rollout-1", attempt)
+    assert "rollout-0 of this replica to receive version 3" in rig.explain(confirmed).why
+
+
+def test_a_replica_that_waits_for_its_turn_is_told_who_is_served(monkeypatch) -> None:
+    monkeypatch.setattr(sources, "MAX_GROUPS_AT_SENDERS", 1)
+    rig = Rig(trainer=1, rollout=2)
+    rig.publish(3)
+    rig.begin("rollout-0")
+    waiting = rig.begin("rollout-1", layout="another")
+    assert rig.explain(waiting).why.endswith("the sources of version 3 are busy with rollout-0")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from runtime.control.membership.recovery import hangs
 from tests.unit.control.rig import KILLED, WELL, Rig, end_of, ops, role
 
 STOPPED = {"code": 0, "signal": 15, "cause": "SIGTERM"}
@@ -80,3 +82,27 @@ def test_a_hung_job_fails_with_124_and_stops_all_roles_at_once() -> None:
     rig.exits("w-0", **STOPPED)
     end = end_of(rig.exits("server-0", **STOPPED))
     assert (end["code"], end["reason"], end["has_hung"]) == (124, "no progress", True)
+
+
+def test_the_monitor_learns_who_has_returned_and_who_can_be_restarted() -> None:
+    rig = Rig(role("w", 2), role("spent", 1, most=0), role("never", 1, "never"))
+    rig.exits("w-1", **WELL)
+    states = hangs.describe_roles(rig.machine._job).roles
+    assert [name for name, state in states.items() if state.has_restarts_left] == ["w"]
+    assert states["w"].returned == {"w-1"}
+    assert not states["w"].is_restarting
+
+
+@pytest.mark.parametrize("is_guess", [False, True])
+def test_a_sure_verdict_blames_its_culprit_at_the_step_of_its_role(monkeypatch, is_guess) -> None:
+    monkeypatch.setattr(hangs, "summarize_in_one_line", lambda verdict: "evidence")
+    workers = {
+        name: SimpleNamespace(name=name, role="w", incarnation=2, pid=7, step=step)
+        for name, step in [("w-0", 5), ("w-1", None)]
+    }
+    places = [SimpleNamespace(worker=f"w-{rank}", file="a.py", line=8) for rank in range(3)]
+    verdict = SimpleNamespace(culprits=places[1:], waits=places, is_guess=is_guess)
+    hang = hangs.describe_hang(verdict, workers)
+    blamed = [(culprit.name, culprit.place, culprit.step) for culprit in hang.culprits]
+    assert blamed == ([] if is_guess else [("w-1", "a.py:8", 5)])
+    assert hang.waiting == {"w-0": (2, 5)}

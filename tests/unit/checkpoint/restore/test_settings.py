@@ -11,6 +11,8 @@ from runtime.base.logs import warn_once
 from runtime.checkpoint import manager
 from runtime.checkpoint.restore import draws
 
+pytestmark = pytest.mark.usefixtures("writer_on_thread")
+
 
 @pytest.fixture(autouse=True)
 def forget_other_tests(monkeypatch):

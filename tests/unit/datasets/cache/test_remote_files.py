@@ -1,0 +1,69 @@
+"""Read a bucket's files in blocks, ahead and once. A folder takes the place of the bucket."""
+
+import gzip
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from runtime import DatasetRegistry
+from runtime.datasets.cache import parts
+from runtime.datasets.files import storage
+from runtime.datasets.registry import look_up
+from runtime.datasets.samples import SampleReader
+from runtime.storage.folder import FolderStore
+
+ROWS = list(range(100, 140))
+LINES = "".join(f"{row}\n" for row in ROWS).encode()
+
+
+@pytest.fixture
+def bucket(tmp_path, monkeypatch):
+    """Provide a plain and a compressed file, as another host than the one that has scanned them."""
+    contents = {"a.jsonl": LINES, "b.jsonl.gz": gzip.compress(LINES)}
+    for name, content in contents.items():
+        (tmp_path / name).write_bytes(content)
+    folder = FolderStore(str(tmp_path))
+
+    def download(name, ahead):
+        bucket.downloads.append(name)
+        return folder.open(name, ahead)
+
+    bucket = SimpleNamespace(
+        path="s3://bucket",
+        open=download,
+        list_sizes=lambda prefix: {name: len(content) for name, content in contents.items()},
+        read_stamp=lambda name: (len(contents[name]), bucket.tag),
+        tag=str(tmp_path),
+        downloads=[],
+    )
+    monkeypatch.setattr(storage, "_open_bucket", lambda address: bucket)
+    monkeypatch.setattr(parts, "BLOCK_BYTES", 39)
+    monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
+    DatasetRegistry().register(tmp_path.name, "s3://bucket", "jsonl")
+    shutil.rmtree(tmp_path / "cache")
+    bucket.downloads.clear()
+    bucket.reader = SampleReader(look_up(tmp_path.name, None).index)
+    return bucket
+
+
+def test_only_the_expected_blocks_are_fetched_ahead_and_none_twice(bucket):
+    reader = bucket.reader
+    reader.prepare()
+    reader.expect([range(10, 20)], later=[range(39, 41)])
+    reader._prefetch_executor.submit(int).result(30)
+    assert sorted(bucket.downloads) == ["a.jsonl", "a.jsonl", "b.jsonl.gz"]
+    assert reader.read([10, 19, 39, 40]) == [110, 119, 139, 100]
+    assert len(bucket.downloads) == 3
+    assert reader.read(range(80)) == ROWS * 2
+    assert len(bucket.downloads) == 5
+
+
+def test_an_edited_file_is_fetched_whole_with_a_warning(bucket, tmp_path, caplog):
+    assert bucket.reader.read([0]) == [100]
+    (tmp_path / "a.jsonl").write_bytes(LINES.replace(b"100", b"999"))
+    bucket.tag = "edited"
+    bucket.reader.expect([])
+    assert bucket.reader.read([0, 39]) == [999, 139]
+    assert bucket.downloads == ["a.jsonl"] * 2
+    assert "was written while it is being read" in caplog.text

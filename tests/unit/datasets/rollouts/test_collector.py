@@ -1,0 +1,222 @@
+"""Loop over rollouts whose calls fail, on one rank and on two, in a job of threads."""
+
+import errno
+import pickle
+from collections import Counter, defaultdict
+from queue import SimpleQueue
+from types import SimpleNamespace
+
+import pytest
+
+from runtime import MisuseError, RemoteError, RoleGroup, ShardedDataset
+from runtime.calls import context
+from runtime.datasets.rollouts import collector, loop, ranks, retries, unreachable
+from runtime.errors import NotExposedError, PeerLostError, ValueLostError
+from runtime.wire import codec
+from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, find_wait
+
+
+@pytest.fixture
+def job(monkeypatch):
+    monkeypatch.setattr(retries, "PAUSE_S", 0.001)
+    monkeypatch.setattr(collector, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(collector, "_skipped_by_loop", defaultdict(dict))
+    monkeypatch.setattr(collector, "_skipped_by_method", {})
+    with ThreadedJob(driver=1, trainer=2, engine=1) as job:
+        yield job
+
+
+def serve(job, handler):
+    async def generate(prompt):
+        return handler(prompt)
+
+    job["engine-0"].export("generate", generate)
+
+
+def make_rollouts(prompts=range(5), **options):
+    options = {"global_batch_size": 2} | options
+    return loop.rollouts(prompts, RoleGroup("engine"), "generate", **options)
+
+
+def test_a_resume_trains_each_prompt_once_in_each_epoch(job):
+    serve(job, lambda prompt: None if prompt == 1 else prompt)
+    batches = make_rollouts(epochs=2)
+    expected = [[0, 2], [3, 4], [0, 2], [3, 4]]
+    states = [batches.state_dict() for _ in batches]
+    assert [state["position"] for state in states] == [3, 5, 8, 10]
+    with pytest.raises(MisuseError, match="has ended"):
+        list(batches)
+    for done, state in enumerate(states, 1):
+        batches.load_state_dict(state)
+        assert list(batches) == expected[done:]
+        assert batches.state_dict()["filtered"] == 2
+
+
+def test_by_default_no_call_begins_ahead_and_a_load_sets_the_running_loop_back(job):
+    called = []
+    serve(job, lambda prompt: called.append(prompt) or prompt)
+    batches = make_rollouts(ShardedDataset(range(5)))
+    state = batches.state_dict()
+    running = iter(batches)
+    assert next(running) == [0, 1]
+    job.settle()
+    assert called == [0, 1]
+    batches.load_state_dict(state)
+    assert list(running) == [[0, 1], [2, 3], [4]]
+
+
+def test_wrong_arguments_and_states_are_refused(job):
+    batches = make_rollouts(prefetch=0)
+    state = batches.state_dict()
+    for call, words in [
+        (lambda: loop.rollouts([1], [], "generate", global_batch_size=1), "workers is a list"),
+        (lambda: make_rollouts(ShardedDataset([1]), shuffle=True), "go to ShardedDataset"),
+        (lambda: make_rollouts(ShardedDataset([1]), seed=0), "go to ShardedDataset"),
+        (lambda: make_rollouts(prefetch=1), "older than max_staleness=0"),
+        (lambda: batches.load_state_dict({}), "is not the state_dict"),
+        (lambda: batches.load_state_dict(state | {"format": 2}), "reads only format 1"),
+        (lambda: make_rollouts(range(6)).load_state_dict(state), "was saved with"),
+    ]:
+        with pytest.raises(MisuseError, match=words):
+            call()
+    with pytest.raises(NotExposedError):
+        list(batches)
+
+
+def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):
+    serve(job, lambda prompt: 12 // (prompt - 1))
+    assert list(make_rollouts()) == [[-12, 12], [6, 4]]
+    assert caplog.text.count("which is repeated") == 1
+    assert caplog.text.count("the prompt 1 (position 1 of epoch 0) is skipped") == 1
+    metrics = {name.rpartition("/")[2]: value for name, value in job["driver-0"].metrics.items()}
+    assert metrics.pop("repeated") > 0
+    assert {name: value for name, value in metrics.items() if value} == {"skipped": 1}
+    assert collector._skipped_by_method == {}
+
+
+@pytest.mark.parametrize(("error", "tries"), [(MisuseError, 30), (OSError, 8)])
+def test_an_outage_warns_once_and_raises_in_the_end(job, monkeypatch, caplog, error, tries):
+    def fail(_prompt):
+        raise error("the engine is down")
+
+    monkeypatch.setattr(collector, "_CANARIES_BEFORE_ERROR", 8)
+    serve(job, fail)
+    with pytest.raises(RemoteError, match=f"no result in {tries} tries"):
+        list(make_rollouts())
+    (warning,) = [text for text in caplog.messages if "fails for every prompt" in text]
+    assert "the engine is down" in warning
+
+
+def test_a_prompt_that_cannot_reach_its_tool_is_never_skipped(job, monkeypatch, caplog):
+    calls = Counter()
+
+    def use_tool(prompt):
+        calls[prompt] += 1
+        if prompt in (1, 3) and calls[prompt] < 12:
+            raise ConnectionRefusedError
+        return prompt
+
+    serve(job, use_tool)
+    assert list(make_rollouts()) == [[0, 1], [2, 3], [4]]
+    assert caplog.text.count("cannot reach what it needs") == 2
+
+    calls.clear()
+    monkeypatch.setattr(collector, "_MAX_UNREACHABLE_S", 0)
+    with pytest.raises(RemoteError, match="cannot reach what it needs for the prompt 1"):
+        list(make_rollouts())
+
+
+@pytest.mark.parametrize("count", [199, 200])
+def test_a_handler_that_returns_nothing_is_named(job, caplog, count):
+    serve(job, lambda prompt: None)
+    with pytest.raises(MisuseError, match="None for every prompt"):
+        list(make_rollouts(range(count), global_batch_size=50))
+    assert ("prompts in a row" in caplog.text) == (count == 200)
+
+
+def test_the_seventh_loss_of_a_value_raises(job, monkeypatch):
+    # Each value lives when its call returns, and has died when its batch is complete.
+    is_lost = iter([False, True] * 7)
+    monkeypatch.setattr(collector, "_holds_lost_value", lambda result: next(is_lost))
+    serve(job, str)
+    with pytest.raises(ValueLostError, match="lost 7 times"):
+        list(make_rollouts([0]))
+    assert list(is_lost) == []
+
+
+@pytest.mark.parametrize("state", ["running", "starting", "failed"])
+def test_only_an_error_of_an_undelivered_request_counts_as_unreachable(monkeypatch, state):
+    def send(error):
+        return codec.decode_error(*codec.encode_error(error), role="engine", rank=0)
+
+    tool = SimpleNamespace(role="tool", rank=0, state=state)
+    monkeypatch.setattr(unreachable, "members", lambda: [tool])
+    lost = PeerLostError("gone", "tool-0.0", "tool", 0, "host", "SIGKILL")
+    for error, expected in [
+        (send(ConnectionError()), True),
+        (send(ConnectionResetError()), False),
+        (send(ValueError()), False),
+        (ExceptionGroup("", [ValueError(), OSError(errno.EHOSTUNREACH, "")]), True),
+        (TimeoutError(), state == "starting"),
+        (lost, False),
+        (send(lost), state == "failed"),
+    ]:
+        assert unreachable.is_unreachable(error) == expected, error
+
+
+@pytest.fixture
+def make_for_rank(job, monkeypatch):
+    """Provide a function that makes a trainer's rollouts. Each trainer gets its own inbox."""
+    inboxes = defaultdict(SimpleQueue)
+
+    def take_own_message(timeout):
+        return inboxes[context.get_identity().info.rank].get(timeout=timeout)
+
+    def make(rank, **options):
+        monkeypatch.setattr(ranks, "_deliver", lambda message: inbox.put(message))
+        inbox = inboxes[rank]
+        return job[f"trainer-{rank}"].run(make_rollouts, **options)
+
+    free_lock = SimpleNamespace(acquire=lambda blocking: True, release=lambda: None)
+    monkeypatch.setattr(ranks, "_inbox_lock", free_lock)
+    monkeypatch.setattr(ranks, "_inbox", SimpleNamespace(get=take_own_message))
+    serve(job, int)
+    return make
+
+
+@pytest.mark.parametrize("early_rank", range(2))
+def test_all_ranks_get_the_same_batches_and_no_rest_that_is_too_short(
+    job, make_for_rank, early_rank
+):
+    late_rank = 1 - early_rank
+    early = job[f"trainer-{early_rank}"].start(list, make_for_rank(early_rank))
+    if early_rank == 0:
+        assert find_wait("all ranks to ask for a batch").on == ("trainer-1",)
+    late = job[f"trainer-{late_rank}"].start(list, make_for_rank(late_rank))
+    assert early.result(WAIT_S) == late.result(WAIT_S) == [[0, 1], [2, 3, 4]]
+    assert type(early.result()[0]) is list
+
+
+def test_ranks_with_other_arguments_all_get_the_error(job, make_for_rank):
+    batches = [make_for_rank(rank, epochs=1 + rank) for rank in range(2)]
+    loops = [job[f"trainer-{rank}"].start(list, batches[rank]) for rank in range(2)]
+    for each in loops:
+        with pytest.raises(MisuseError, match=r"with epochs 1 \(trainer-1 has 2\)\. All"):
+            each.result(WAIT_S)
+
+
+def test_a_rank_that_is_set_apart_as_a_worker_does_not_loop(job):
+    workers = RoleGroup("trainer")[1:]
+    assert len(job["trainer-0"].run(ranks.LoopingRanks, workers, "a loop")) == 1
+    with pytest.raises(MisuseError, match="trainer-1 is one of the workers"):
+        job["trainer-1"].run(ranks.LoopingRanks, workers, "a loop")
+
+
+def test_only_the_empty_slice_of_a_rank_warns(caplog):
+    loop._warn_of_empty_slice.cache_clear()
+    batch = loop._ShortBatch([0])
+    assert (batch[0], batch[0::2], batch[1:]) == (0, [0], [])
+    assert type(pickle.loads(pickle.dumps(batch))) is list
+    assert not caplog.messages
+    assert batch[1::2] == []
+    assert "slice of a batch of 1 rollout is empty" in caplog.text

@@ -1,0 +1,178 @@
+"""Merge and select adapters. The quick tests lack peft, so small classes take the place of its own.
+
+`tests/libraries` compares the results with those of the real one.
+"""
+
+import runpy
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+import runtime.weights.peft
+from runtime import MisuseError
+
+
+class TunerLayer(nn.Module):
+    merged = False
+    disable_adapters = False
+    active_adapters = ("default", "of other layers")
+
+
+class LoraLayer(TunerLayer):
+    """A layer whose weights are ones, and whose adapter adds its scaling to each."""
+
+    def __init__(self, scaling=2.0):
+        super().__init__()
+        self.base_layer = nn.Linear(2, 2, bias=False).requires_grad_(False)
+        self.lora_A = nn.ModuleDict({"default": nn.Linear(2, 1, bias=False)})
+        self.lora_B = nn.ModuleDict({"default": nn.Linear(1, 2, bias=False)})
+        self.r = {"default": 1}
+        self.scaling = {"default": scaling}
+        self.lora_variant = {}
+        self.lora_bias = {}
+        for parameter in self.parameters():
+            nn.init.ones_(parameter)
+
+    def get_base_layer(self):
+        return self.base_layer
+
+    def get_delta_weight(self, adapter):
+        return self.lora_B[adapter].weight @ self.lora_A[adapter].weight * self.scaling[adapter]
+
+
+class TrainedCopy(nn.Module):
+    active_adapters = ("default",)
+
+    def __init__(self, is_disabled=False):
+        super().__init__()
+        self.disable_adapters = is_disabled
+        self.original_module = nn.Linear(2, 2, bias=False)
+        self.modules_to_save = nn.ModuleDict({"default": nn.Linear(2, 2, bias=False)})
+
+
+class PeftModel(nn.Module):
+    def __init__(self, **layers):
+        super().__init__()
+        self.active_peft_config = SimpleNamespace(is_prompt_learning=False)
+        self.base_model = nn.ModuleDict({"model": nn.ModuleDict(layers)})
+
+
+def load_module(name):
+    """Run a module on the classes above. No other test can import what this returns."""
+    peft = SimpleNamespace(
+        PeftModel=PeftModel,
+        PeftMixedModel=PeftModel,
+        LoraLayer=LoraLayer,
+        BaseTunerLayer=TunerLayer,
+        ModulesToSaveWrapper=TrainedCopy,
+        AuxiliaryTrainingWrapper=TrainedCopy,
+    )
+    path = Path(runtime.weights.peft.__file__).with_name(f"{name}.py")
+    with pytest.MonkeyPatch.context() as patch:
+        for suffix in ("", ".tuners.lora", ".tuners.tuners_utils", ".utils", ".utils.other"):
+            patch.setitem(sys.modules, f"peft{suffix}", peft)
+        return SimpleNamespace(**runpy.run_path(str(path)))
+
+
+@pytest.fixture(scope="module")
+def merge():
+    return torch.no_grad()(load_module("lora").list_merged_weights)
+
+
+@pytest.fixture(scope="module")
+def adapters():
+    return load_module("adapters")
+
+
+def make_layer(**attributes):
+    layer = LoraLayer()
+    vars(layer).update(attributes)
+    return layer
+
+
+@pytest.mark.parametrize("is_disabled", [False, True])
+def test_merged_weights_have_plain_names_and_leave_the_model_alone(merge, is_disabled):
+    layer = LoraLayer()
+    head = TrainedCopy(is_disabled)
+    values = merge(PeftModel(q=layer, head=head), None).values
+    assert list(values) == ["q.weight", "head.weight"]
+    assert values["q.weight"][0].local.tolist() == [[3, 3], [3, 3]]
+    assert layer.base_layer.weight.tolist() == [[1, 1], [1, 1]]
+    used = head.original_module if is_disabled else head.modules_to_save["default"]
+    assert values["head.weight"].equal(used.weight)
+
+
+@pytest.mark.parametrize("flag", ["merged", "disable_adapters"])
+def test_a_merged_or_disabled_adapter_is_not_added(merge, flag):
+    values = merge(PeftModel(q=make_layer(**{flag: True})), None).values
+    assert values["q.weight"].tolist() == [[1, 1], [1, 1]]
+
+
+def test_a_change_that_is_lost_in_rounding_warns_once(merge, caplog):
+    merge(PeftModel(q=LoraLayer()), torch.bfloat16)
+    model = PeftModel(q=LoraLayer(scaling=2**-12).bfloat16())
+    (exact,) = merge(model, torch.float32).values["q.weight"]
+    assert exact.local[0, 0].item() == 1 + 2**-12
+    assert not caplog.messages
+    for _ in range(2):
+        merge(model, None)
+    assert caplog.text.count("rounding to bfloat16 loses about 100 %") == 1
+
+
+def test_what_cannot_be_merged_is_refused(merge):
+    grouped = LoraLayer()
+    grouped.base_layer.groups = 2
+    prompted = PeftModel()
+    prompted.active_peft_config.is_prompt_learning = True
+    for layer, words in [
+        (nn.Identity(), "has no adapter of peft"),
+        (prompted, "a learned prompt"),
+        (TunerLayer(), "and not LoRA"),
+        (grouped, "grouped convolution"),
+        (LoraLayer().to(torch.float8_e4m3fn), "is quantized"),
+        (make_layer(parameter_name="experts"), "is no weight of its LoraLayer"),
+        (make_layer(merged=True, disable_adapters=True), "merged and disabled"),
+        (make_layer(lora_variant={"default": "dora"}), "a variant of LoRA"),
+        (make_layer(lora_bias={"default": True}), "a variant of LoRA"),
+        (make_layer(get_delta_weight=lambda adapter: torch.ones(4)), "another shape"),
+    ]:
+        with pytest.raises(MisuseError, match=words):
+            merge(nn.Sequential(nn.Linear(1, 1), layer), None)
+
+
+def test_an_adapter_goes_only_into_the_same_base_with_the_same_settings(adapters):
+    sent = adapters.locate_adapter(PeftModel(q=LoraLayer()))
+    names = [tensor.name for tensor in sent.layout]
+    assert names == [f"base_model.model.q.lora_{half}.weight" for half in "AB"]
+    layer = LoraLayer()
+    received = adapters.locate_receiving_adapter(PeftModel(q=layer), sent.adapter)
+    assert (received.layout, received.adapter) == (sent.layout, sent.adapter)
+
+    layer.base_layer.weight.zero_()
+    for other, words in [
+        (layer, r"another base model, in which 'q\.weight' differs"),
+        (LoraLayer(scaling=4), "scaling 4 here, but an adapter of rank 1 and scaling 2"),
+        (nn.Linear(2, 2), "has no adapter here"),
+    ]:
+        with pytest.raises(MisuseError, match=words):
+            adapters.locate_receiving_adapter(PeftModel(q=other), sent.adapter)
+
+
+def test_an_adapter_that_cannot_travel_alone_is_refused(adapters):
+    for layer, words in [
+        (make_layer(active_adapters=()), "no active LoRA adapter"),
+        (LoraLayer().requires_grad_(True), "is trained too"),
+        (TrainedCopy(), "is in modules_to_save"),
+        (TunerLayer(), "another kind of adapter"),
+        (make_layer(merged=True), "merged or disabled"),
+        (make_layer(r=dict.fromkeys(TunerLayer.active_adapters)), "several active adapters"),
+        (make_layer(lora_bias={"default": True}), "a variant of LoRA"),
+        (make_layer(parameter_name="experts"), "on experts"),
+        (make_layer(lora_A=None), "on an embedding"),
+    ]:
+        with pytest.raises(MisuseError, match=words):
+            adapters.locate_adapter(PeftModel(q=layer))

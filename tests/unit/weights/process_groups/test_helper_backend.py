@@ -1,0 +1,87 @@
+"""Send rounds through the NCCL helper's protocol. The helper is a thread, and NCCL a recorder."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from runtime.base.concurrency.threads import run_on_thread
+from runtime.weights.process_groups import helper_backend, nccl_helper
+from runtime.weights.process_groups.group_backend import TensorMessage
+from runtime.weights.process_groups.helper_messages import HelperConnection
+
+
+@pytest.fixture
+def events():
+    return []
+
+
+@pytest.fixture
+def backend(monkeypatch, events):
+    """Provide a connected backend, and check afterwards that its helper has cleaned up."""
+
+    class RecordingNccl:
+        def __init__(self, store, rank, size, timeout_s, device):
+            assert (rank, size, timeout_s) == (0, 3, 9.0)
+            self._store = store
+
+        def connect(self):
+            self._store.set("echo", self._store.get("id"))
+
+        def post(self, messages, ready):
+            if any(message.rank > 2 or not message.is_send for message in messages):
+                raise ValueError("no such link")
+            return [(message.rank, message.tensor.tolist()) for message in messages]
+
+        def wait(self, posted):
+            events.append(posted)
+
+        def abort(self):
+            events.append("abort")
+
+        def destroy(self):
+            events.append("destroy")
+
+    def hand_over(end):
+        group = nccl_helper._HelperGroup(HelperConnection(end.dup()))
+        helpers.append(run_on_thread("helper", group.run))
+
+    helpers = []
+    stream = SimpleNamespace(record_event=lambda: None)
+    monkeypatch.setattr(helper_backend._helper, "hand_over", hand_over)
+    monkeypatch.setattr(nccl_helper, "NcclBackend", RecordingNccl)
+    monkeypatch.setattr(nccl_helper, "_find_gpu", torch.device)
+    monkeypatch.setattr(nccl_helper.MemoryPin, "try_once", lambda *_: None)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: stream)
+
+    values = {"id": b"group"}
+    store = SimpleNamespace(get=values.get, set=values.__setitem__)
+    backend = helper_backend.HelperBackend(store, 0, 3, 9.0, "cpu")
+    backend.connect()
+    yield backend
+    backend.abort()
+    helpers[0].result(30)
+    backend.destroy()
+    assert values["echo"] == b"group"
+    assert events[-2:] == ["abort", "destroy"]
+
+
+def make_message(rank, values):
+    return TensorMessage(rank, torch.tensor(values, dtype=torch.uint8), is_send=True)
+
+
+def test_rounds_arrive_whole_in_memory_that_grows_by_powers_of_two(backend, events):
+    for length, capacity in [(3, 4), (1, 4), (4, 8)]:
+        parts = [(2, list(range(length))), (1, [length])]
+        backend.post([make_message(*part) for part in parts], None)
+        assert events[-2:] == parts
+        assert len(backend._memory) == capacity
+
+
+def test_a_failure_of_the_helper_is_raised_and_an_aborted_group_sends_nothing(backend):
+    with pytest.raises(RuntimeError, match=r"^no such link$"):
+        backend.post([make_message(3, [1])], None)
+    backend.abort()
+    with pytest.raises(RuntimeError, match="was aborted"):
+        backend.post([make_message(1, [1])], None)

@@ -42,6 +42,7 @@ class StopSignalListener:
         if self._watched_worker is not None:
             # The first read tells the worker that its program ends by itself.
             _ = self._watched_worker.should_stop
+            self._watched_worker._stop_request.is_agreed_among_ranks = True
 
         handler = signal.getsignal(signal.SIGTERM)
         is_handled_by_worker = isinstance(getattr(handler, "__self__", None), StopRequest)

@@ -284,7 +284,8 @@ class _WorkerLifecycle:
         else:
             exit_code = program.convert_error_to_exit_code(error)
         self._report_error_once(error)
-        if self._stop_request.is_requested and self._stop_request.is_watched_by_program:
+        stop = self._stop_request
+        if stop.is_requested and stop.is_watched_by_program and not stop.is_agreed_among_ranks:
             _advise_if_rank_is_missing(error)
         has_obeyed_stop = error is None and self._stop_request.is_requested
         if not has_obeyed_stop and not error_report.is_reportable(error):

@@ -81,6 +81,8 @@ class StopRequest:
         self._stop_note_path = note_path
         self._estimated_deadline: float | None = None
         self.is_watched_by_program = False
+        self.is_agreed_among_ranks = False
+        """Whether the program decides by a collective when to stop, as `agree_to_stop` does."""
         self._has_handler_run = False
         self._has_resent_signal = False
         self._stop_note_wait_lock = threading.Lock()

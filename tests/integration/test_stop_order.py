@@ -146,8 +146,9 @@ def test_a_failed_save_is_told_though_a_stop_ended_the_program(write, launch, en
     assert words in job.err, job.describe()
 
 
-def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell):
-    program = """
+@pytest.mark.parametrize("agrees", [False, True])
+def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell, agrees):
+    program = f"""
         import os, time
         import torch, torch.distributed as dist
         import runtime
@@ -155,6 +156,8 @@ def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell):
         worker = runtime.current_worker()
         assert not worker.should_stop
         dist.init_process_group("gloo")
+        if {agrees}:
+            worker.agree_to_stop()
         dist.barrier()
         os.kill(os.getpid(), 15)
         while not worker.should_stop:
@@ -163,4 +166,4 @@ def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell):
             dist.all_reduce(torch.ones(1))
         """
     output = shell(f"peer-runtime launch -n 2 {write('train.py', program)} || true")
-    assert "call agree_to_stop() instead" in output
+    assert ("call agree_to_stop() instead" in output) is not agrees

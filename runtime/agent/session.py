@@ -587,7 +587,7 @@ class AgentSession(Service):
         if master.peer == self._replica.me:
             return f"{self._assignment.host} lost its place as master: {cause}"
         master_host = master.host or self._assignment.first_host
-        return f"{self._assignment.host} lost the control plane on {master_host}: {cause}"
+        return f"{self._assignment.host} lost contact with the master on {master_host}: {cause}"
 
     def _mark_cut_off(self, reason: str) -> None:
         """Have this host leave the job, unless it is already leaving for another reason."""

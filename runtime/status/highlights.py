@@ -94,7 +94,7 @@ def _describe_loop(loop: RolloutMetrics) -> str:
     calls = f"{loop.in_flight:.0f} in flight"
     if loop.in_flight:
         calls += f", the oldest for {format_duration(loop.oldest_s)} (position {loop.oldest:.0f})"
-    ages = f"mean age {loop.age_mean:.1f}, highest {loop.age_max:.0f}"
+    ages = f"mean staleness {loop.age_mean:.1f}, highest {loop.age_max:.0f}"
     counts = (
         f"{loop.repeated:.0f} repeated, {loop.filtered:.0f} filtered, {loop.skipped:.0f} skipped"
     )

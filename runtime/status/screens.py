@@ -56,7 +56,7 @@ _MAX_BOX_WIDTH = 120
 _MAX_HOST_ROWS = 16
 _MAX_WORKER_ROWS = 32
 _JOB_COLUMN_TITLES = ("job", "name", "stage", "started", "hosts", "code", "command")
-_HOST_COLUMN_TITLES = ("host", "agent", "heartbeat", "gpus", "")
+_HOST_COLUMN_TITLES = ("host", "agent pid", "heartbeat", "gpus", "")
 
 
 class ListedJob(NamedTuple):

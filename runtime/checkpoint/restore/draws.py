@@ -51,7 +51,7 @@ def warn_of_repeated_draws(draws: list[int] | None, state: Any, index: Any, path
         warn_once(
             log,
             f"the training in {path} draws random numbers, but its state holds no generator, so "
-            'the numbers of its first steps come again: add "random": runtime.RandomState() '
+            'it repeats the draws of its first steps: add "random": runtime.RandomState() '
             "to the state",
         )
 

@@ -29,7 +29,7 @@ _FRAME_PATTERN = r'File "(.+)", line (\d+),? in (.+)(?:\n    (.+))?'
 def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
     """Return the verdict on a job that has ended or is lost. `events` may be incomplete."""
     if isinstance(end, MissingJob):
-        outcome = Outcome(HOST_LOST, "is lost", detail=end.reason)
+        outcome = Outcome(HOST_LOST, "its outcome is not known", detail=end.reason)
     else:
         outcome = end.outcome
     if not outcome.code:

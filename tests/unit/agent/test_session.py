@@ -212,7 +212,7 @@ async def test_a_host_that_cannot_reach_the_first_says_so_and_leaves() -> None:
         await asyncio.sleep(20)
         assert job.supervisors[1].left == [0.0]
         end = job.supervisors[1].ended.result()
-        assert end.lost.startswith("h2 lost the control plane on h1: agent: ")
+        assert end.lost.startswith("h2 lost contact with the master on h1: agent: ")
         assert not job.supervisors[0].ended.done(), "that is the launcher's to tell"
 
 
@@ -224,7 +224,7 @@ async def test_a_host_that_is_stopped_records_whether_the_master_has_died(is_mas
             job.part(1)
         await job.followers[1].handle_termination("SIGTERM", 0.2)
         await asyncio.sleep(1)
-        loss = "h2 lost the control plane on h1: it does not answer"
+        loss = "h2 lost contact with the master on h1: it does not answer"
         assert job.cut_offs == ([loss] if is_master_dead else [])
 
 
@@ -276,7 +276,7 @@ async def test_a_long_cut_loses_the_host_and_its_agent_leaves_by_itself() -> Non
         await asyncio.sleep(3)
         assert job.supervisors[1].left == [0.0]
         end = job.supervisors[1].ended.result()
-        assert end.lost.startswith("h2 lost the control plane on h1: its heartbeat")
+        assert end.lost.startswith("h2 lost contact with the master on h1: its heartbeat")
         assert job.supervisors[0].ops() == ["start", "stop"]
         await job.exits(0, code=0, signal=15, cause="SIGTERM")
         first = job.supervisors[0].ended.result().first

@@ -258,10 +258,10 @@ async def test_a_link_that_ends_is_told_to_the_first_agent_with_its_reason() -> 
 async def test_an_agent_that_is_cut_off_is_told_to_the_first_one() -> None:
     async with play("h1", "h2") as job:
         _obliging(job.agents[0])
-        job.agents[1].says("end", lost="h2 lost the control plane on h1: silence")
+        job.agents[1].says("end", lost="h2 lost contact with the master on h1: silence")
         await asyncio.sleep(0.1)
         (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
-        assert lost["cause"] == "h2 lost the control plane on h1: silence"
+        assert lost["cause"] == "h2 lost contact with the master on h1: silence"
         job.ends_with(69, reason="gone")
 
 

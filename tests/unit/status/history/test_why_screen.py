@@ -108,12 +108,18 @@ def test_after_an_abort_the_line_comes_from_the_stack_that_python_has_printed() 
 def test_a_lost_job_is_explained_by_its_events() -> None:
     lost = MissingJob("lost", "its control plane is gone")
     assert explain_end(lost, [HANG]).culprits == [LATE]
-    assert explain_end(lost, []) == Verdict("failed", summary="is lost", notes=[lost.reason])
+    assert explain_end(lost, []) == Verdict(
+        "failed", summary="its outcome is not known", notes=[lost.reason]
+    )
 
 
 def test_a_lost_master_is_the_first_failure_unless_workers_have_started_since() -> None:
-    losses = [JobEvent("cut off", f"{host} lost the control plane on h1") for host in ("h2", "h3")]
-    assert explain(STOPPED, losses).notes == ["first failure: h2 lost the control plane on h1"]
+    losses = [
+        JobEvent("cut off", f"{host} lost contact with the master on h1") for host in ("h2", "h3")
+    ]
+    assert explain(STOPPED, losses).notes == [
+        "first failure: h2 lost contact with the master on h1"
+    ]
     assert explain(STOPPED, [*losses, JobEvent("start", "t-0 has started")]).notes == []
 
 

@@ -54,7 +54,7 @@ def record_thread_deaths() -> None:
     threading.excepthook = record_and_print
 
 
-def describe_thread_death() -> str:
+def announce_thread_death() -> str:
     """Describe the deaths of threads in turn, and stay with the last. Return "" if none died."""
     now = time.monotonic()
     description = ""

@@ -138,7 +138,7 @@ class _StalledJob:
                 stuck += end
                 continue
             # A strand that only may be waiting is more likely stuck by itself than in a circle.
-            # And it may be any thread of a worker that uses a queue.
+            # The same holds if another thread of its worker may yet fill or empty the queue.
             doubtful = [
                 strand
                 for strand in end

@@ -124,6 +124,7 @@ def _list_worker_rows(workers: Sequence[Culprit], label: str, max_frames: int) -
         culprits_by_place[culprit.state, place].append(culprit)
     groups = list(culprits_by_place.values())
 
+    # The groups share the room. Each shows its innermost frame in any case.
     frame_limit = max_frames // max(len(groups), 1)
     rows = []
     for group in groups[:_MAX_CULPRIT_GROUPS]:

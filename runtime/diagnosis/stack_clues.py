@@ -148,7 +148,7 @@ def is_in_torch_distributed(frames: Frames) -> bool:
 
 
 def reads_like_wait(frames: Frames) -> bool:
-    """Return whether the innermost line seems to call a `wait()` of C code."""
+    """Return whether the innermost line has the text of a blocking `wait()`."""
     return bool(frames) and ".wait()" in frames[0].code and "await " not in frames[0].code
 
 

@@ -70,12 +70,12 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
         hosts = parse_hostfile(facts.files[options.hostfile], options.hostfile)
     else:
         hosts = (Host("localhost"),)
-    first_name = hosts[0].name
+    first_host = hosts[0]
     hosts = select_hosts(hosts, options.include, options.exclude)
     # Under IBM's CSM, LSF's file begins with one slot of a launch node, which is not for workers.
     is_from_lsf = options.hostfile == facts.env.get("LSB_DJOB_HOSTFILE", "")
-    if is_from_lsf and "CSM_ALLOCATION_ID" in facts.env and hosts[0].slots == 1:
-        hosts = tuple(host for host in hosts if host.name != first_name) or hosts
+    if is_from_lsf and "CSM_ALLOCATION_ID" in facts.env and first_host.slots == 1:
+        hosts = tuple(host for host in hosts if host.name != first_host.name) or hosts
     hosts = mark_local(hosts, facts.own_names)
 
     # The other nodes of a per-node launch need a better name for this one than "localhost".

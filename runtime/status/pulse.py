@@ -72,7 +72,7 @@ class PulseFile:
         self, counters: PulseCounters, seconds_by_use: dict[TimeUse, float] | None = None
     ) -> None:
         """Store the counters, the sums, the queues' drops, a thread's death and the time."""
-        thread_death = thread_errors.describe_thread_death()
+        thread_death = thread_errors.announce_thread_death()
         fields = counters._asdict()
         fields["waiting_for"] = shorten_description(counters.waiting_for)
         fields["serving_method"] = shorten_description(counters.serving_method)

@@ -26,7 +26,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     long_text = "\udc80" + "\U0001f600" * 999
     levels = [QueueLevel("\U0001f600" * 200, "a-0", 0, 1, (), (), 9, dropped) for dropped in (0, 2)]
     monkeypatch.setattr(waits, "list_queue_levels", lambda: levels)
-    monkeypatch.setattr(thread_errors, "describe_thread_death", lambda: long_text)
+    monkeypatch.setattr(thread_errors, "announce_thread_death", lambda: long_text)
     file.write_counters(PulseCounters(1, 2, 3, True, long_text, 4.0, 2**62, long_text), sums)
 
     pulse = read_pulse(spec)

@@ -52,7 +52,7 @@ def test_a_status_names_the_job_its_hosts_and_each_worker() -> None:
                                       hosts=hosts), 1065.0)  # fmt: skip
     assert "job 2026-ab (train): running for 1 min 5 s\n" in text
     assert "logs       /logs on each host\n" in text
-    assert "h2                      does not answer" in text
+    assert "h2                          does not answer" in text
     assert "t-0     h1    7    running\n" in text
     assert "t-1     h1         failed   SIGKILL\n" in text
     assert "restarts" not in text

@@ -155,7 +155,7 @@ def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> Non
     thread.join()
     assert read_stacks()[0].error.startswith("has lost its thread prefetch to KeyError: label, ")
     assert len(printed) == 1
-    assert thread_errors.describe_thread_death() == read_stacks()[0].error
+    assert thread_errors.announce_thread_death() == read_stacks()[0].error
 
 
 def test_threads_that_die_together_are_announced_in_turn(monkeypatch) -> None:
@@ -165,9 +165,9 @@ def test_threads_that_die_together_are_announced_in_turn(monkeypatch) -> None:
     }
     monkeypatch.setattr(thread_errors, "_thread_deaths", deaths)
     monkeypatch.setattr(thread_errors, "_announced_at", {})
-    assert thread_errors.describe_thread_death() == "the cause, raised at train.py:1"
+    assert thread_errors.announce_thread_death() == "the cause, raised at train.py:1"
     monkeypatch.setattr(thread_errors, "_ANNOUNCEMENT_S", 0)
-    assert thread_errors.describe_thread_death() == "its consequence, raised at train.py:2"
+    assert thread_errors.announce_thread_death() == "its consequence, raised at train.py:2"
 
 
 @pytest.mark.may_block

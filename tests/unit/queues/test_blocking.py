@@ -49,6 +49,7 @@ def test_each_kind_of_get_takes_one_item_by_default(queue):
 
 def test_a_queue_holds_a_thousand_items_by_default(job):
     queue = DataQueue("q", is_master=True)
+    assert queue.qsize() == 0  # This waits for the look-up of the owner, however long it takes.
     with pytest.raises(Full) as caught:
         queue.put_nowait(*range(1001))
     assert caught.value.taken == 1000
@@ -297,7 +298,7 @@ def test_a_queue_has_a_level_until_it_is_both_closed_and_empty(job, monkeypatch)
     queue.close()
     assert len(list_levels()) == 1
     assert list(queue) == ["a"]
-    assert len(list_levels()) == 0
+    assert list_levels() == []
 
 
 def test_get_nowait_does_not_let_the_owner_wait(queue, monkeypatch):

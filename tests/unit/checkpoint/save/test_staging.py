@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import json
+import os
 import socket
 import threading
 from argparse import Namespace
@@ -14,7 +15,7 @@ import torch
 from runtime import CheckpointError, CheckpointManager, MisuseError, Timeout
 from runtime.base import waits
 from runtime.base.concurrency.threads import run_on_thread
-from runtime.checkpoint import commands, writer
+from runtime.checkpoint import commands, output, writer
 from runtime.checkpoint.format import manifests
 from runtime.checkpoint.identity import SaverIdentity
 from runtime.checkpoint.save import earlier_saves, staging
@@ -236,3 +237,30 @@ def test_an_export_joins_the_tensors_that_ranks_have_inside_a_list(tmp_path, cap
     CheckpointManager(tmp_path).export(tmp_path / "out.pt")
     assert torch.load(tmp_path / "out.pt", weights_only=True) == {"layers": [{"a": 1, "b": 1}]}
     assert "state['layers'][1]['c'] of rank 1 is left out" in caplog.text
+
+
+def test_step_0_is_a_step_like_any_other(tmp_path):
+    async def use_async_methods():
+        await checkpoints.save_async(b"data", 0)
+        assert await checkpoints.load(0) == b"data"
+        assert await checkpoints.verify(0)
+        await checkpoints.delete(0)
+        assert await checkpoints.list_checkpoints() == []
+
+    checkpoints = CheckpointManager(tmp_path, keep_last_n=1, rank=0)
+    assert not any(vars(checkpoints.statistics()).values())
+    asyncio.run(use_async_methods())
+    checkpoints.save_sync(b"data", 0)
+    assert checkpoints.verify_sync(0)
+    checkpoints.delete_sync(0)
+    assert checkpoints.list_checkpoints_sync() == []
+
+
+def test_an_exported_file_is_on_the_disk_before_it_gets_its_name(tmp_path, monkeypatch):
+    path = tmp_path / "out"
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((path.exists(), os.fstat(fd))))
+    with output.replace_atomically(str(path)) as file:
+        file.write(b"data")
+    assert [has_name for has_name, _ in synced] == [False, True]
+    assert synced[0][1].st_size == 4

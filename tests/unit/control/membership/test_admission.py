@@ -1,7 +1,10 @@
 """Let hosts and roles into a job, and refuse those that do not fit."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from runtime.control.membership.scheduling import placement, reservations
 from runtime.errors import MisuseError
 from tests.unit.control.rig import STOPPED, Rig, end_of, ops, role
 
@@ -87,3 +90,21 @@ def test_a_job_ends_when_its_last_driver_is_removed():
     rig.tell(op="remove", role="w")
     rig.exits("w-0", **STOPPED)
     assert not rig.ask("role states")["is_running"]
+
+
+def test_node_ranks_differ_only_if_both_are_given():
+    nodes = [SimpleNamespace(order=order) for order in (None, 0, 1)]
+    pairs = [
+        (new.order, old.order)
+        for new in nodes
+        for old in nodes
+        if placement._has_other_node_rank(new, old)
+    ]
+    assert pairs == [(0, 1), (1, 0)]
+
+
+@pytest.mark.parametrize(("hosts", "is_on_gpus"), [(["h0"], False), (["h1"], True), ([], True)])
+def test_a_cluster_is_on_gpus_if_its_own_hosts_have_some(hosts, is_on_gpus):
+    job = Rig(role("w", 1), nodes=[{}, {"devices": ["0"]}]).machine._job
+    cluster = SimpleNamespace(use_gpus=None, hosts=hosts)
+    assert reservations._is_on_gpus(job, cluster) == is_on_gpus

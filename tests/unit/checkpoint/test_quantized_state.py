@@ -79,3 +79,10 @@ def test_a_quantized_weight_is_filled_in_place_and_only_if_its_class_is_the_same
         assert ("was saved with 'signed'" in caplog.text) == (settings == "unsigned")
     with pytest.raises(CheckpointError, match="convert the model in the same way"):
         CheckpointManager(tmp_path).restore({"w": OtherCodes(weight.codes, weight.scale, "signed")})
+
+
+def test_an_unsharded_moment_may_have_another_shape_than_its_parameter():
+    moment = ScaledCodes(torch.tensor([1, 2]), torch.tensor(0.5), None)
+    saved = quantized_state._take_tensor_apart(moment, torch.zeros(2, 3))
+    assert isinstance(saved, dict)
+    assert saved[RECIPE]["place"]["shape"] == [2, 3]

@@ -457,3 +457,11 @@ def test_a_tensor_whose_elements_share_memory_can_be_sent_but_not_received_into(
     sender.publish(2, tensors=expanded)
     with pytest.raises(MisuseError, match="'w'"):
         WeightReceiver("policy", expanded)
+
+
+def test_a_second_close_does_not_tell_the_master_which_may_know_a_successor(job):
+    receiver = job.open_receiver("trainer-0", load=len)
+    receiver.close()
+    notice = receiver._state.closing_notice
+    receiver.close()
+    assert receiver._state.closing_notice is notice

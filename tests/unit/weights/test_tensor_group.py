@@ -190,3 +190,13 @@ def test_a_death_fails_all_members_that_wait_in_a_broadcast(job):
     for call in calls:
         with pytest.raises(PeerLostError, match="student-1 is gone"):
             call.result(WAIT_S)
+
+
+def test_the_death_of_a_third_member_does_not_end_a_wait(job):
+    sending = job.start(TEACHER, "send", torch.ones(1), FIRST)
+    find_wait("send()")
+    job.settle()
+    job.kill(SECOND)
+    receiving = job.start(FIRST, "recv", torch.zeros(1), TEACHER)
+    sending.result(WAIT_S)
+    assert receiving.result(WAIT_S).item() == 1

@@ -6,7 +6,7 @@ import pytest
 
 from runtime.control.membership.scheduling import placement, reservations
 from runtime.errors import MisuseError
-from tests.unit.control.rig import STOPPED, Rig, end_of, ops, role
+from tests.unit.control.rig import STOPPED, Rig, end_of, ops, role, spread
 
 
 def test_a_job_begins_once_and_a_lost_host_cannot_register_again():
@@ -108,3 +108,11 @@ def test_a_cluster_is_on_gpus_if_its_own_hosts_have_some(hosts, is_on_gpus):
     job = Rig(role("w", 1), nodes=[{}, {"devices": ["0"]}]).machine._job
     cluster = SimpleNamespace(use_gpus=None, hosts=hosts)
     assert reservations._is_on_gpus(job, cluster) == is_on_gpus
+
+
+def test_an_elastic_rank_can_take_the_last_slot_of_a_host():
+    job = Rig(spread("w"), spread("other")).machine._job
+    moving = job.roles["w"].actors[:1]
+    host = SimpleNamespace(slots=1, workers=0)
+    assert placement._has_slots_for_elastic_ranks(job, moving, host, [])
+    assert not placement._has_slots_for_elastic_ranks(job, moving, host, ["other"])

@@ -115,3 +115,27 @@ def test_gloo_listens_on_the_first_named_interface_or_else_at_the_address_of_its
         assert gloo_backend._choose_network() == {"hostname": expected}
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "first,second")
     assert gloo_backend._choose_network() == {"interface": "first"}
+
+
+def test_a_backend_that_cannot_be_aborted_is_named_and_still_freed(open_group, caplog):
+    def fail():
+        raise RuntimeError("it is stuck")
+
+    backend = FaultyBackend(None)
+    backend.abort = fail
+    open_group(backend).close("enough")
+    assert backend.destroyed.wait(WAIT_S)
+    assert "could not be aborted: it is stuck" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("backend", "expected"), [("NcclBackend", "meta"), ("HelperBackend", "cpu")]
+)
+def test_only_nccl_in_this_process_takes_tensors_on_the_device(job, monkeypatch, backend, expected):
+    monkeypatch.setattr(side_group, "uses_nccl", lambda members: True)
+    monkeypatch.setattr(side_group, backend, lambda *_: FaultyBackend(None))
+    spec = SideGroupSpec("id", (side_group.describe_participant(CPU),))
+    has_helper = backend == "HelperBackend"
+    group = side_group.SideGroup(spec, torch.device("meta"), WAIT_S, use_nccl_helper=has_helper)
+    group.close("enough")
+    assert group.device.type == expected

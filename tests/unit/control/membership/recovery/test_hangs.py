@@ -106,3 +106,11 @@ def test_a_sure_verdict_blames_its_culprit_at_the_step_of_its_role(monkeypatch, 
     blamed = [(culprit.name, culprit.place, culprit.step) for culprit in hang.culprits]
     assert blamed == ([] if is_guess else [("w-1", "a.py:8", 5)])
     assert hang.waiting == {"w-0": (2, 5)}
+
+
+def test_the_successor_of_a_culprit_is_not_blamed() -> None:
+    rig = Rig(role("w", 2, "one"))
+    report_hang(rig)
+    assert ops(rig.exits("w-1", **KILLED)) == ["start"]
+    rig.raises("w-0", step=5)
+    assert [death.cause for death in rig.machine._job.failures] == ["SIGKILL", "exit 1"]

@@ -146,8 +146,11 @@ def test_a_writer_stays_without_the_memory_is_replaced_and_ends_with_its_trainer
     assert save(2) == first
     assert manager.restore().sum() == 2 << 20
     first.kill()
-    while first.status() != "zombie" or first.num_threads() > 1:
-        time.sleep(0.01)
+    try:
+        while first.status() != "zombie" or first.num_threads() > 1:
+            time.sleep(0.01)
+    except psutil.NoSuchProcess:
+        pass  # The agent has reaped it already.
     assert save(3) != first
     save(4)
     os._exit(7)

@@ -18,6 +18,7 @@ WaitKind = Literal[
     "weights",
     "other",
 ]
+QUEUE_WAITS = ("queue get", "queue put")
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from runtime.base.text.phrases import fold_names, format_duration
+from runtime.base.wait_records import QUEUE_WAITS
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.activity import has_work_of_its_own, measure_own_standstill
 from runtime.diagnosis.collectives import Attendance, describe_input
@@ -45,7 +46,6 @@ from runtime.diagnosis.verdicts import (
 )
 from runtime.diagnosis.wait_graph import WaitGraph, list_waits
 
-_QUEUE_WAITS = ("queue get", "queue put")
 _DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
 GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
 _CIRCLE_NOTE = "these waits form a circle, unless somebody else can end one of them"
@@ -104,7 +104,7 @@ class _StalledJob:
             if not blockers.is_guess
             for strand in blockers.strands
         }
-        queue_blockers = {edge.blockers for edge in self._edges if edge.wait.kind in _QUEUE_WAITS}
+        queue_blockers = {edge.blockers for edge in self._edges if edge.wait.kind in QUEUE_WAITS}
         self._queue_users = {strand for blockers in queue_blockers for strand in blockers.strands}
         self._attendances = list(
             dict.fromkeys(edge.attendance for edge in self._edges if edge.attendance)

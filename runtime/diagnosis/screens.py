@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from runtime.base.text.columns import clip, count_columns, wrap
 from runtime.base.text.phrases import fold_names, format_duration
+from runtime.base.wait_records import QUEUE_WAITS
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stack_clues import format_frame
@@ -212,7 +213,7 @@ def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
 
 def _introduce_awaited(wait: WorkerWait) -> str:
     """Return the words that stand before the names of the workers that a wait is for."""
-    if wait.kind in ("queue get", "queue put") and not wait.detail:
+    if wait.kind in QUEUE_WAITS and not wait.detail:
         return "held up by"  # No owner has told the queue's level and its users.
     words_by_kind = {
         "call": "served by",

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from runtime.base.text.phrases import fold_names, format_duration
+from runtime.base.wait_records import QUEUE_WAITS
 from runtime.diagnosis.activity import (
     IDLE_CPU_PERCENT,
     SET_UP_PROGRESS_COUNT,
@@ -359,7 +360,7 @@ class StallTracker:
         for wait in waits:
             if waiter := self._workers.get(wait.worker):
                 waits_by_worker[wait.worker].append(wait)
-                if waiter.incarnation > 0 and wait.kind in ("queue get", "queue put"):
+                if waiter.incarnation > 0 and wait.kind in QUEUE_WAITS:
                     self._resumed.add((waiter.name, waiter.incarnation))
 
         for name in roles:

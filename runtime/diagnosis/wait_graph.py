@@ -9,7 +9,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
+from runtime.base.wait_records import QUEUE_WAITS, OpenWait, QueueLevel, ServedCall
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.activity import is_silent_server, measure_idle_time, measure_own_standstill
 from runtime.diagnosis.children import find_awaited_child, list_child_frames
@@ -261,7 +261,7 @@ class WaitGraph:
         detail = ""
         if wait.kind == "call":
             blockers = self._find_callees(worker, wait)
-        elif wait.kind in ("queue get", "queue put"):
+        elif wait.kind in QUEUE_WAITS:
             queue = self._find_queue(worker, wait)
             blockers = self._find_queue_users(wait, queue)
             detail = f"({describe_level(queue)})" if queue else ""

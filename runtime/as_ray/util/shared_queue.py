@@ -15,6 +15,7 @@ from runtime.as_ray.object_ref import ObjectRef
 from runtime.base import waits
 from runtime.base.concurrency.aio import wait_at_most
 from runtime.base.wait_records import OpenWait, QueueLevel
+from runtime.calls.handlers.handler_context import get_current_call
 from runtime.worker.identity import current_worker
 
 _MAX_WAITING_CALLS = 1_000_000
@@ -55,7 +56,7 @@ class QueueStore:
         def has_room() -> bool:
             return self._maxsize <= 0 or len(self._items) + len(items) <= self._maxsize
 
-        self._producers.add(_get_caller_name())
+        self._producers.add(get_current_call().describe().caller)
         async with self._changed:
             if not await self._wait_until(has_room, timeout, _WAIT_FOR_ROOM):
                 return False
@@ -69,7 +70,7 @@ class QueueStore:
 
     async def take(self, timeout: float | None, count: int) -> list[Any] | None:
         """Remove the first `count` items. Return None if they do not come within `timeout`."""
-        self._consumers.add(_get_caller_name())
+        self._consumers.add(get_current_call().describe().caller)
         async with self._changed:
             if not await self._wait_until(lambda: self.count() >= count, timeout, _WAIT_FOR_ITEMS):
                 return None
@@ -182,11 +183,6 @@ class Queue:
     def _check_added(self, is_added: bool) -> None:
         if not is_added:
             raise Full(f"the queue has too little room, with maxsize={self.maxsize}")
-
-
-def _get_caller_name() -> str:
-    name: str = waits.current_handler.get().describe().caller
-    return name
 
 
 def _choose_wait(block: bool, timeout: float | None) -> float | None:

@@ -287,7 +287,8 @@ class _StalledJob:
         verdict = self._make_verdict("mismatch", summary, minority)
         _move_to_front(verdict.waits, [worker for side in sides for worker in side])
         first_strands = [self._graph.get_strand(side[0]) for side in sides]
-        verdict.notes += attendance.describe_parting() or describe_branches(first_strands)
+        parting = attendance.describe_parting() or describe_branches(first_strands)
+        verdict.notes = parting + verdict.notes  # A screen has room for only the first few.
         return verdict
 
     def _report_unmatched_transfer(self, ranks: list[Strand]) -> Verdict:

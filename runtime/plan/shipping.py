@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import io
+import logging
 import os
 import re
 import sys
 from collections.abc import Callable
 from typing import Any
 
+from runtime.base.user_program import top_level
 from runtime.job import Entry
 from runtime.plan.by_value import Pickler
 from runtime.plan.code import modules, torch_settings
@@ -27,10 +29,13 @@ def make_entry(function: Callable[..., Any]) -> Entry:
     target = f"{module}:{name}"
     if modules.is_importable(function):
         return Entry("object", target)
+    is_seeded = top_level.is_torch_seeded()
+    code = modules.Deferred(top_level.apply_and_return, logging.root.level, is_seeded, function)
     settings = torch_settings.find_changed()
-    with_settings = modules.Deferred(torch_settings.apply_and_return, settings, function)
     # Code that comes without settings must not make its workers import torch.
-    return Entry("object", target, code=pickle_for_workers(with_settings if settings else function))
+    if settings:
+        code = modules.Deferred(torch_settings.apply_and_return, settings, code)
+    return Entry("object", target, code=pickle_for_workers(code))
 
 
 def pickle_for_workers(value: Any) -> bytes:

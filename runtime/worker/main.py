@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from runtime.base.user_program import alarms, exit_checks, program
+from runtime.base.user_program import alarms, exit_checks, program, top_level
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
 from runtime.plan.hostinfo import steer_gloo_to
@@ -201,6 +201,7 @@ class _WorkerLifecycle:
             self._run_optional_stage(instance, "setup")
             self._stage_runner.adopt_gpu_and_start_tasks()
             if not has_run:
+                top_level.warn_of_unseeded_draws()  # A `run` may yet set the seed.
                 self._require_something_to_serve(node_thread)
             # Others find this worker only now, so calls wait at their caller during the set-up.
             node_thread.run(node_thread.node.join())
@@ -287,6 +288,7 @@ class _WorkerLifecycle:
         stop = self._stop_request
         if stop.is_requested and stop.is_watched_by_program and not stop.is_agreed_among_ranks:
             _advise_if_rank_is_missing(error)
+        top_level.warn_of_unseeded_draws()
         has_obeyed_stop = error is None and self._stop_request.is_requested
         if not has_obeyed_stop and not error_report.is_reportable(error):
             self._exit_note.write(SystemExit() if error is None else error, exit_code)

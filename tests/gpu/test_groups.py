@@ -208,3 +208,17 @@ def test_a_restarted_driver_gets_the_gpus_of_its_old_group(write, shell):
     output = shell(f"{variables} python -m runtime.launch -n 1 --max-restarts 1 driver.py")
     assert "attempt 0 [0, 1]" in output
     assert "attempt 1 [0, 1]" in output
+
+
+def test_unseeded_draws_on_a_gpu_are_named_once_if_the_script_is_seeded(run):
+    output = run(
+        choose_gpu_count(2),
+        """
+    torch.manual_seed(0)
+    with VirtualCluster([2]) as cluster:
+        for make in (torch.ones, torch.rand):
+            with WorkerGroup(cluster, Worker) as group:
+                each(group, lambda worker: make(1, device="cuda").item())
+    """,
+    )
+    assert output.count("unseeded random numbers") == 1

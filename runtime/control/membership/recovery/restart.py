@@ -349,6 +349,15 @@ def _restart_if_allowed(
     )
     job.emit(event)
 
+    # A program that does not resume would lose its work without a word. Whether it has checkpoints
+    # of another library is not known here, so the line must be true either way.
+    is_first_restart = not any(actor.incarnation for actor in role.actors)
+    if is_first_restart and role.drives and role.name not in job.last_saves:
+        job.notify_user(
+            f"{role.name} runs its program from the beginning, "
+            "and keeps only the progress that it loads from a checkpoint"
+        )
+
     # All ranks of a gang have the same incarnation, also those that it has just gained.
     gang_incarnation = leader.incarnation + 1
     for actor in actors:

@@ -464,6 +464,21 @@ def test_the_save_that_follows_a_failure_earns_nothing() -> None:
     rig.exits("trainer-0", **STOPPED)
     rig.now += HOUR_S
     rig.exits("trainer-1", **KILLED)
+    rig.said.clear()
     commit_after(rig, 0, 100)
     assert rig.said == []
     assert end_of(rig.exits("trainer-0", **STOPPED))["code"] == 137
+
+
+@pytest.mark.parametrize(
+    ("driver", "has_saved", "count"), [(True, False, 1), (True, True, 0), (False, False, 0)]
+)
+def test_a_program_without_a_known_checkpoint_is_told_once_that_it_begins_again(
+    driver, has_saved, count
+):
+    rig = Rig(role("trainer", 2, "one", driver=driver))
+    if has_saved:
+        commit_after(rig, 0, 100)
+    rig.exits("trainer-1", **KILLED)
+    rig.exits("trainer-0", **KILLED)
+    assert sum("from the beginning" in line for line in rig.said) == count

@@ -319,6 +319,7 @@ def _read_role(name: str, table: Any, problems: list[str]) -> tuple[RoleSpec, bo
     entry = values.pop("entry", Entry("object", UNKNOWN_ENTRY))
     kind: Kind = values.pop("kind", "simple")
 
+    values["is_explicit_driver"] = values.get("driver", False)
     # A server is meant to run until the job ends, so it is restarted however it has ended.
     is_server = "ready" in values
     if is_server:

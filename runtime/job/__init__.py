@@ -246,6 +246,9 @@ class RoleSpec:
     server, those whose URLs stand in its arguments or its `env`."""
     rank_variables: bool = True
     """False if the workers get none of torchrun's variables. `env` may then set those."""
+    is_explicit_driver: bool = field(default=False, compare=False, repr=False)
+    """True if the job file says `driver = true`. Only then does a class without `run()` keep the
+    job running after the other drivers have returned."""
 
     @property
     def is_server(self) -> bool:
@@ -283,7 +286,9 @@ def convert_role_to_table(role: RoleSpec) -> dict[str, Any]:
         if key not in table and value != getattr(defaults, key):
             table[key] = value
 
-    # Three keys have a notation of their own.
+    # Four keys have a notation of their own.
+    if table.pop("is_explicit_driver", False):
+        table["driver"] = role.driver
     if role.restart.only_killed:
         table.pop("restart", None)
     else:

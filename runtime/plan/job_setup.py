@@ -97,6 +97,8 @@ class RoleDescription(Payload):
     """All other roles that restart when this one does."""
     driver: bool = False
     """Whether the job waits for the role to return."""
+    is_explicit_driver: bool = False
+    """Whether the job waits for the role even if it only answers calls."""
     join_timeout_s: float = 0.0
     """The role's own `JobSettings.join_timeout_s`, if it is not 0."""
     reservation: str = ""
@@ -163,6 +165,7 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         has_default_max=bool(restart.has_default_max),
         together_with=list(restart.together_with),
         driver=bool(role.driver),
+        is_explicit_driver=role.is_explicit_driver,
         join_timeout_s=float(join_timeout_s),
         is_server=role.is_server,
         is_program=role.entry.form == "program",

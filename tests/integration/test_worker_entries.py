@@ -407,3 +407,23 @@ def test_an_entry_that_yields_is_refused_instead_of_doing_nothing(
     job = launch("--job", "job.toml")
     assert job.wait() == 1
     assert "rollout() is a generator that nobody reads" in job.err
+
+
+def test_a_class_without_run_ends_with_the_program_that_calls_it(write, launch):
+    write(
+        "app.py",
+        """
+        from runtime import RoleGroup, rpc
+        class Reward:
+            @rpc
+            def score(self): return 4
+            def teardown(self): print("torn down")
+        def train():
+            assert RoleGroup("reward").call_any("score").result() == 4
+        """,
+    )
+    write("job.toml", '[roles.reward]\nentry = "app:Reward"\n[roles.trainer]\nentry = "app:train"')
+    job = launch("--job", "job.toml")
+    assert job.wait() == 0, job.describe()
+    assert _lines(job) == ["torn down"]
+    assert "driver" not in job.err

@@ -87,6 +87,10 @@ def finish_if_drivers_are_done(job: JobState) -> None:
             return  # Its failure may yet end the job.
 
     drivers = [role for role in job.roles.values() if role.driver]
+    # A class that only answers calls never returns, so by default it ends with the programs that
+    # it was launched with. Without such a program, it is there for those who attach.
+    if any(role.drives and not role.added for role in drivers):
+        drivers = [role for role in drivers if role.drives or role.is_explicit_driver]
     working = [role for role in drivers if _has_unfinished_actors(role)]
     if not working:
         # A job that has never had a driver runs until it is stopped.
@@ -94,19 +98,6 @@ def finish_if_drivers_are_done(job: JobState) -> None:
             stop_job(job, "", 0, "finishing")
     elif all(role.serves for role in working):
         _warn_of_serving_drivers(job, working, len(drivers))
-
-
-def warn_if_role_outlasts_drivers(job: JobState, serving: Role) -> None:
-    """Warn at the start, while the user still watches, that a role will keep the job running."""
-    if job.held or serving.added or not serving.driver:
-        return
-    # Without another program, `finish_if_drivers_are_done` is about to say it.
-    others = [role for role in job.roles.values() if role is not serving]
-    if any(role.drives and _has_unfinished_actors(role) for role in others):
-        job.notify_user(
-            f"{serving.name} only answers calls, so the job will keep running when the other roles "
-            "have returned; driver = false (.not_driver()) lets it end"
-        )
 
 
 def end_job_if_workers_are_gone(job: JobState) -> None:

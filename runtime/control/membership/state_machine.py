@@ -297,7 +297,6 @@ class Membership(StateMachine):
         role = self._job.roles[actor.role]
         if not role.serves:
             self._job.wake_agents_of(role)
-            job_end.warn_if_role_outlasts_drivers(self._job, role)
         role.serves = True
         if role.added:
             role.driver = False

@@ -60,3 +60,9 @@ def test_only_our_variables_are_replaced():
 def test_a_mistake_is_named(text, message):
     with pytest.raises(ConfigError, match=message):
         job_from_toml(text)
+
+
+@pytest.mark.parametrize("line", ["", "driver = true", "driver = false"])
+def test_an_explicit_driver_is_written_back_as_one(line):
+    written = job_to_toml(job_from_toml(CLIENT + line))
+    assert job_from_toml(written).roles["client"].is_explicit_driver == (line == "driver = true")

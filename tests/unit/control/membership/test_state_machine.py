@@ -115,12 +115,31 @@ def test_an_added_role_fails_the_job_only_if_the_job_waits_for_it(driver, final,
     assert rig.said == ["a-0 failed (KeyError: 1); the job goes on without a-0"] * (not ends)
 
 
-def test_a_driver_that_only_serves_is_named_at_its_start_and_when_the_others_have_returned():
+@pytest.mark.parametrize("is_service_slow", [False, True])
+def test_a_class_that_only_serves_ends_with_the_other_drivers(is_service_slow):
     rig = Rig(role("t", 1), role("s", 1))
+    if is_service_slow:
+        assert ops(rig.exits("t-0", **WELL)) == []
+        rig.tell(rig.peers["s-0"], op="serves")
+    else:
+        rig.tell(rig.peers["s-0"], op="serves")
+        assert ops(rig.exits("t-0", **WELL)) == ["stop"]
+    assert end_of(rig.exits("s-0", **STOPPED))["code"] == 0
+    assert rig.said == []
+
+
+def test_an_explicit_driver_that_only_serves_keeps_the_job_running():
+    rig = Rig(role("t", 1), role("s", 1, is_explicit_driver=True))
     rig.tell(rig.peers["s-0"], op="serves")
-    assert "s only answers calls, so the job will keep running" in rig.said[0]
-    rig.exits("t-0", **WELL)
-    assert "waits for s, which never returns" in rig.said[1]
+    assert ops(rig.exits("t-0", **WELL)) == []
+    assert "waits for s, which never returns" in rig.said[0]
+
+
+def test_a_job_of_services_outlasts_a_program_that_is_added_later():
+    rig = Rig(role("s", 1))
+    rig.tell(rig.peers["s-0"], op="serves")
+    rig.adds(role("a", 1))
+    assert ops(rig.exits("a-0", **WELL)) == []
 
 
 def test_a_job_whose_drivers_all_only_serve_says_once_that_it_waits():
@@ -128,8 +147,7 @@ def test_a_job_whose_drivers_all_only_serve_says_once_that_it_waits():
     rig.tell(rig.peers["a-0"], op="serves")
     rig.tell(rig.peers["b-0"], op="serves")
     rig.tell(rig.peers["b-0"], op="serves")
-    at_start, said = rig.said
-    assert "a only answers calls" in at_start
+    [said] = rig.said
     assert "waits for a, b" in said
     assert "runs until it is stopped" in said
 

@@ -55,6 +55,9 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
+    # Actors and worker groups come later, with restarts of their own.
+    if not options.driven and not options.as_ray:
+        unused.warn_of_hang_action(plan.job, options.on_hang)
     resource_warnings.warn_of_allocation(options, plan, facts)
     foreign_warnings.warn_of_differences(options, facts)
     return check_plan(plan, facts.cwd)

@@ -32,3 +32,15 @@ def warn_of_resources(job: JobSpec) -> None:
     if "memory" in asked:
         message += ". To limit a worker's memory, give its role a `memory_limit`"
     warn_once(log, message)
+
+
+def warn_of_hang_action(job: JobSpec, on_hang: str) -> None:
+    """Warn if hung workers are to be restarted, though no role has a restart."""
+    restarts = [role.restart for role in job.roles.values()]
+    can_restart = any(restart.policy != "never" and restart.max for restart in restarts)
+    if on_hang == "restart" and restarts and not can_restart:
+        warn_once(
+            log,
+            "--on-hang restart: no role may be restarted, so one that hangs ends the job. "
+            "Add --max-restarts, or give the role a `restart`",
+        )

@@ -42,7 +42,10 @@ def hand_over(arguments: Sequence[str], refusal: ConfigError) -> None:
         if command is None or _is_stand_in(command):
             continue
         reason = str(refusal).splitlines()[0]
-        sys.stderr.write(f"runtime: {command} takes over, since we refuse this line ({reason})\n")
+        sys.stderr.write(
+            f"runtime: {command} takes over, since we refuse this line ({reason}). "
+            "It ignores options in RUNTIME_ variables\n"
+        )
         sys.stderr.flush()
         os.execv(command, [command, *arguments])
 

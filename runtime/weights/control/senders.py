@@ -40,7 +40,8 @@ def check_announcement(
     if role != publications.role:
         raise MisuseError(
             f"{subject} are published by the role {publications.role!r}, so {worker} cannot "
-            "publish them; give its WeightSender another name, or close the other senders first"
+            "publish them; give its WeightSender another name, or close the other senders first. "
+            "Actors of `ray` that share a model gather it with full_tensor(), and one publishes"
         )
     raise MisuseError(
         f"{subject}: the senders disagree on who publishes: {worker} names "

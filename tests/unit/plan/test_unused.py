@@ -4,6 +4,7 @@ import pytest
 
 from runtime.api.builder import JobBuilder
 from runtime.base.logs import warn_once
+from runtime.plan.unused import warn_of_hang_action
 
 
 @pytest.fixture(autouse=True)
@@ -19,3 +20,18 @@ def test_resources_that_are_not_reserved_are_named_once(caplog):
     builder.build()
     [message] = caplog.messages
     assert message.startswith("resource cpu, memory: no effect")
+
+
+@pytest.mark.parametrize(
+    ("on_hang", "restart", "warns"),
+    [
+        ("restart", {"max": 0}, True),
+        ("restart", {"policy": "never"}, True),
+        ("restart", {"max": 1}, False),
+        ("fail", {"max": 0}, False),
+    ],
+)
+def test_restarts_after_hangs_need_a_role_that_may_restart(on_hang, restart, warns, caplog):
+    job = JobBuilder().run("m:f").restart(**restart).build()
+    warn_of_hang_action(job, on_hang)
+    assert ("Add --max-restarts" in caplog.text) == warns

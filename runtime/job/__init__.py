@@ -183,7 +183,7 @@ class RoleSpec:
     per_group: int = 1
     """The number of neighbouring ranks that must share a host."""
     driver: bool = True
-    """True if the job lasts until this role has returned."""
+    """True if the job lasts until this role has returned. Also see `is_explicit_driver`."""
     env: Mapping[str, str] = field(default_factory=dict)
     resource: Resource = field(default_factory=Resource)
     restart: Restart = field(
@@ -246,7 +246,7 @@ class RoleSpec:
     server, those whose URLs stand in its arguments or its `env`."""
     rank_variables: bool = True
     """False if the workers get none of torchrun's variables. `env` may then set those."""
-    is_explicit_driver: bool = field(default=False, compare=False, repr=False)
+    is_explicit_driver: bool = False
     """True if the job file says `driver = true`. Only then does a class without `run()` keep the
     job running after the other drivers have returned."""
 

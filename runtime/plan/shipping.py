@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import logging
 import os
 import re
 import sys
@@ -29,8 +28,9 @@ def make_entry(function: Callable[..., Any]) -> Entry:
     target = f"{module}:{name}"
     if modules.is_importable(function):
         return Entry("object", target)
+    log_level = top_level.find_screen_log_level()
     is_seeded = top_level.is_torch_seeded()
-    code = modules.Deferred(top_level.apply_and_return, logging.root.level, is_seeded, function)
+    code = modules.Deferred(top_level.apply_and_return, log_level, is_seeded, function)
     settings = torch_settings.find_changed()
     # Code that comes without settings must not make its workers import torch.
     if settings:

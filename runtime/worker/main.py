@@ -201,7 +201,8 @@ class _WorkerLifecycle:
             self._run_optional_stage(instance, "setup")
             self._stage_runner.adopt_gpu_and_start_tasks()
             if not has_run:
-                top_level.warn_of_unseeded_draws()  # A `run` may yet set the seed.
+                # A class with `run` may set its seed there, so it is checked only at its end.
+                top_level.warn_of_unseeded_draws()
                 self._require_something_to_serve(node_thread)
             # Others find this worker only now, so calls wait at their caller during the set-up.
             node_thread.run(node_thread.node.join())
@@ -288,7 +289,8 @@ class _WorkerLifecycle:
         stop = self._stop_request
         if stop.is_requested and stop.is_watched_by_program and not stop.is_agreed_among_ranks:
             _advise_if_rank_is_missing(error)
-        top_level.warn_of_unseeded_draws()
+        if exit_code in (0, STOPPED_EXIT_CODE):
+            top_level.warn_of_unseeded_draws()
         has_obeyed_stop = error is None and self._stop_request.is_requested
         if not has_obeyed_stop and not error_report.is_reportable(error):
             self._exit_note.write(SystemExit() if error is None else error, exit_code)

@@ -426,4 +426,4 @@ def test_a_class_without_run_ends_with_the_program_that_calls_it(write, launch):
     job = launch("--job", "job.toml")
     assert job.wait() == 0, job.describe()
     assert _lines(job) == ["torn down"]
-    assert "driver" not in job.err
+    assert "ends without waiting for reward" in job.err

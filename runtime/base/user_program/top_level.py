@@ -21,6 +21,14 @@ log = logging.getLogger(__name__)
 _is_script_seeded = False
 
 
+def find_screen_log_level() -> int:
+    """Return the lowest level of the log records that this process shows on the screen."""
+    handlers = logging.root.handlers
+    levels = [each.level for each in handlers if not isinstance(each, logging.FileHandler)]
+    handler_level = min(levels, default=logging.WARNING)
+    return max(logging.root.level, handler_level)
+
+
 def is_torch_seeded() -> bool:
     """Return whether this process has chosen torch's seed."""
     torch = get_imported("torch")
@@ -32,7 +40,7 @@ def apply_and_return(log_level: int, is_seeded: bool, code: T) -> T:
     """Take over the state of the script. This runs in the worker, when `code` is unpickled."""
     global _is_script_seeded
     _is_script_seeded = is_seeded
-    if log_level != logging.WARNING and logging.lastResort is not None:
+    if log_level < logging.WARNING and logging.lastResort is not None:
         logging.root.setLevel(log_level)
         # A handler of ours on the root would make the worker's own `basicConfig` do nothing.
         logging.lastResort.setLevel(log_level)
@@ -49,7 +57,8 @@ def warn_of_unseeded_draws() -> None:
         warn_once(
             log,
             "this worker has drawn unseeded random numbers, since the launching script's seed "
-            "does not reach it: call torch.manual_seed() in its constructor or function",
+            "does not reach it: call torch.manual_seed() in its constructor or function. "
+            "Add the rank to the seed if the workers must sample differently",
         )
 
 

@@ -87,17 +87,13 @@ def finish_if_drivers_are_done(job: JobState) -> None:
             return  # Its failure may yet end the job.
 
     drivers = [role for role in job.roles.values() if role.driver]
-    # A class that only answers calls never returns, so by default it ends with the programs that
-    # it was launched with. Without such a program, it is there for those who attach.
-    if any(role.drives and not role.added for role in drivers):
-        drivers = [role for role in drivers if role.drives or role.is_explicit_driver]
     working = [role for role in drivers if _has_unfinished_actors(role)]
     if not working:
         # A job that has never had a driver runs until it is stopped.
         if drivers or job.had_drivers:
             stop_job(job, "", 0, "finishing")
     elif all(role.serves for role in working):
-        _warn_of_serving_drivers(job, working, len(drivers))
+        _finish_or_keep_serving(job, working, drivers)
 
 
 def end_job_if_workers_are_gone(job: JobState) -> None:
@@ -118,16 +114,21 @@ def _has_unfinished_actors(role: Role) -> bool:
     return any(actor.start_pending or not (actor.gone or actor.returned) for actor in role.actors)
 
 
-def _warn_of_serving_drivers(job: JobState, serving: list[Role], driver_count: int) -> None:
-    """Warn once that the job cannot end, because its remaining drivers only answer calls and never
-    return.
-    """
-    if job.has_warned_of_serving_driver:
-        return
-    job.has_warned_of_serving_driver = True
+def _finish_or_keep_serving(job: JobState, serving: list[Role], drivers: list[Role]) -> None:
+    """Decide on a job whose remaining drivers only answer calls, and so never return."""
     names = ", ".join(role.name for role in serving)
-    if len(serving) < driver_count:
-        advice = "driver = false (.not_driver()) lets it end"
-    else:
-        advice = "all its drivers only serve calls, so it runs until it is stopped"
-    job.notify_user(f"the job waits for {names}, which never returns; {advice}")
+    # A job that was launched without a program is there for those who attach.
+    had_program = any(role.drives and not role.added for role in drivers)
+    is_kept_running = any(role.is_explicit_driver for role in serving)
+    if had_program and not is_kept_running:
+        # Such a class may have work in the background, so it is not stopped without a word.
+        job.notify_user(
+            f"the job ends without waiting for {names}, which only answers calls; "
+            "driver = false (.not_driver()) confirms that, and driver = true keeps it running"
+        )
+        stop_job(job, "", 0, "finishing")
+    elif not job.has_warned_of_serving_driver:
+        job.has_warned_of_serving_driver = True
+        job.notify_user(
+            f"the job waits for {names}, which never returns, so it runs until it is stopped"
+        )

@@ -41,7 +41,7 @@ def check_announcement(
         raise MisuseError(
             f"{subject} are published by the role {publications.role!r}, so {worker} cannot "
             "publish them; give its WeightSender another name, or close the other senders first. "
-            "Actors of `ray` that share a model gather it with full_tensor(), and one publishes"
+            "If both hold shards of one model, gather it with full_tensor(), and let one publish"
         )
     raise MisuseError(
         f"{subject}: the senders disagree on who publishes: {worker} names "

@@ -48,8 +48,8 @@ def test_only_unseeded_draws_under_a_seeded_script_warn(
     assert torch.equal(torch.get_rng_state(), state)
 
 
-def test_the_log_level_travels_and_leaves_basic_config_to_the_worker(monkeypatch, capsys):
-    logging.root.setLevel(logging.INFO)
+def test_the_log_level_travels_and_leaves_basic_config_to_the_worker(monkeypatch, capsys, caplog):
+    caplog.set_level(logging.INFO)
     entry = shipping.make_entry(lambda: logging.getLogger("mine").info("shown"))
     logging.root.setLevel(logging.WARNING)
 
@@ -61,3 +61,19 @@ def test_the_log_level_travels_and_leaves_basic_config_to_the_worker(monkeypatch
         function()
 
     assert capsys.readouterr().err == "shown\nown: shown\n"
+
+
+@pytest.mark.parametrize(
+    "options", [{"level": "ERROR"}, {"level": "DEBUG", "filename": "/dev/null"}]
+)
+def test_a_script_with_a_quiet_screen_leaves_the_workers_level_alone(options, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        logging.basicConfig(**options)
+        entry = shipping.make_entry(lambda: None)
+        logging.root.handlers[0].close()
+    logging.root.setLevel(logging.WARNING)
+
+    pickle.loads(entry.code)
+
+    assert logging.root.level == logging.WARNING

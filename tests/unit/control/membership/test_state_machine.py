@@ -125,7 +125,8 @@ def test_a_class_that_only_serves_ends_with_the_other_drivers(is_service_slow):
         rig.tell(rig.peers["s-0"], op="serves")
         assert ops(rig.exits("t-0", **WELL)) == ["stop"]
     assert end_of(rig.exits("s-0", **STOPPED))["code"] == 0
-    assert rig.said == []
+    [said] = rig.said
+    assert "ends without waiting for s" in said
 
 
 def test_an_explicit_driver_that_only_serves_keeps_the_job_running():

@@ -57,7 +57,7 @@ def warn_of_unseeded_draws() -> None:
         warn_once(
             log,
             "this worker has drawn unseeded random numbers, since the launching script's seed "
-            "does not reach it: call torch.manual_seed() in its constructor or function. "
+            "does not reach it: seed torch, numpy and random in its constructor or function. "
             "Add the rank to the seed if the workers must sample differently",
         )
 

@@ -145,7 +145,8 @@ def commit(
     highest = max({step, *heads}.difference(expired))
     if highest > step:
         log.warning(
-            f"step {step} is saved, but restore() takes the highest: "
+            f"step {step} is saved, but restore() takes the highest. To resume from step "
+            f"{highest}, call restore() before you train. If you have gone back on purpose, "
             f"`peer-runtime ckpt rm {store.path} {highest}` removes that"
         )
     return CommittedStep(compute_part_sizes(manifest).total(), len(expired))

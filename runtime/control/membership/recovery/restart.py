@@ -349,10 +349,10 @@ def _restart_if_allowed(
     )
     job.emit(event)
 
-    # A program that does not resume would lose its work without a word. Whether it has checkpoints
-    # of another library is not known here, so the line must be true either way.
+    # A program that does not resume would lose its work without a word. Whether it loads a
+    # checkpoint is not known here, so the line must be true either way.
     is_first_restart = not any(actor.incarnation for actor in role.actors)
-    if is_first_restart and role.drives and role.name not in job.last_saves:
+    if is_first_restart and role.drives:
         job.notify_user(
             f"{role.name} runs its program from the beginning, "
             "and keeps only the progress that it loads from a checkpoint"

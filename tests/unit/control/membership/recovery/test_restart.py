@@ -471,11 +471,9 @@ def test_the_save_that_follows_a_failure_earns_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("driver", "has_saved", "count"), [(True, False, 1), (True, True, 0), (False, False, 0)]
+    ("driver", "has_saved", "count"), [(True, False, 1), (True, True, 1), (False, False, 0)]
 )
-def test_a_program_without_a_known_checkpoint_is_told_once_that_it_begins_again(
-    driver, has_saved, count
-):
+def test_a_restarted_program_is_told_once_that_it_begins_again(driver, has_saved, count):
     rig = Rig(role("trainer", 2, "one", driver=driver))
     if has_saved:
         commit_after(rig, 0, 100)

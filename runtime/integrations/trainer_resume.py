@@ -55,6 +55,7 @@ def warn_of_inexact_resume(trainer: Any) -> None:
         _warn_of_lost_completions(trainer.args, trainer.state)
         _warn_of_repeated_prompts(checkpoint)
         _warn_of_lost_patience(trainer)
+        _warn_of_lost_reference(trainer.args, trainer.state)
 
 
 def warn_of_changed_arguments(trainer: Any) -> None:
@@ -220,6 +221,15 @@ def _warn_of_repeated_prompts(checkpoint: Path) -> None:
         log.warning(
             "TRL has saved only the position of the first prompt that it had not trained on. Any "
             "later prompts that had overtaken that one are trained again"
+        )
+
+
+def _warn_of_lost_reference(args: Any, state: TrainerState) -> None:
+    """Warn if TRL had moved its reference model toward the policy, which no checkpoint holds."""
+    if getattr(args, "sync_ref_model", False) and state.global_step >= args.ref_model_sync_steps:
+        log.warning(
+            "TRL has not saved the reference model that sync_ref_model=True had updated. Unless "
+            "your program saves and loads trainer.ref_model, it is back at its first weights"
         )
 
 

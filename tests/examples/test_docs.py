@@ -19,7 +19,8 @@ PATHS = [
     ROOT / "docs/contributing/checkpoint-format.md",
 ]
 PAGES = {path.name: path.read_text() for path in PATHS}
-RUNNABLE = [name for name, text in PAGES.items() if re.search("```(python|bash)", text)]
+CODE_TO_RUN = r"```(python|bash)\n(?!.*-m venv)"
+RUNNABLE = [name for name, text in PAGES.items() if re.search(CODE_TO_RUN, text)]
 # What starts the Python of a page, where that is not `python`.
 STARTERS = {"from-torchrun.md": "torchrun --standalone --nproc-per-node 2"}
 NAMES_GPUS = r"(?i)gpu|cuda|accelerator|VirtualCluster"

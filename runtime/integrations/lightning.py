@@ -19,7 +19,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
-from torch.utils.data import DataLoader
+from torch.utils.data import RandomSampler
 
 from runtime.base import private_names
 from runtime.base.concurrency.futures import is_main_thread
@@ -32,6 +32,7 @@ from runtime.checkpoint.restore.settings import (
 )
 from runtime.datasets.trainer import find_progress
 from runtime.errors import MisuseError
+from runtime.integrations import lightning_loops
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
 from runtime.integrations.lightning_checkpoints import RuntimeCheckpointIO, refuse_sharded_strategy
 from runtime.integrations.stop_signal import StopSignalListener
@@ -50,6 +51,9 @@ log = logging.getLogger(__name__)
 
 _SHORT_EPOCH_KEY = "runtime_ends_short_epoch"
 """Marks a checkpoint from the last batch of an epoch that had fewer than Lightning expected."""
+
+_BEFORE_VALIDATION_KEY = "runtime_precedes_validation"
+"""Marks a checkpoint from between a batch and its validation."""
 
 _GENERATORS_KEY = "runtime_generators"
 """The states of the random generators in a checkpoint, by rank."""
@@ -81,7 +85,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
 
     Lightning saves no random generators. With `save_generators=True`, each checkpoint gets those of
     all ranks, and a resume goes on from them. It then draws other numbers than an uninterrupted run
-    only if a plain `DataLoader` begins an epoch, or a validation is left out: both draw a seed.
+    only if a plain `DataLoader` draws a seed at another time: when it resumes within an epoch, when
+    its persistent workers start, or when its validation is left out.
 
     Lightning's own handler for SIGTERM is replaced during `fit`, but one of yours is still called.
     Checkpoints hold no metrics. So `EarlyStopping` needs `strict=False` if a resumed epoch can end
@@ -103,7 +108,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_stopping = False
         self._has_warned_of_plateau = False
         self._resumed_generators: dict[str, Any] | None = None
-        """This rank's generators, from when a checkpoint is read until the first batch."""
+        """This rank's generators, as the checkpoint that was read has them."""
         self._is_just_resumed = False
         """True in rank 0 from a resume without generators until the end of its first batch."""
         self._generators_before_batch = _Generators(seed=0, states=[])
@@ -145,18 +150,21 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._remove_lightnings_handler()
         if self._handles_sigterm:
             self._stop_signal.watch()
+        if trainer.ckpt_path is not None:
+            lightning_loops.correct_resumed_loops(trainer)
         if trainer.is_global_zero:
             warn_of_unshielded_workers(trainer.train_dataloader)
-            _warn_of_repeated_samples(trainer)
+            lightning_loops.warn_of_repeated_samples(trainer)
+            lightning_loops.warn_of_lost_gradients(trainer)
             _warn_of_ignored_settings(self._resumed_settings, self._built_settings)
         # Before this, the program may draw what must be as at its first start, such as a split.
         if self._resumed_generators is not None:
             RandomState().load_state_dict(self._resumed_generators)
-        else:
-            self._is_just_resumed = trainer.ckpt_path is not None and trainer.is_global_zero
+        elif trainer.ckpt_path is not None and trainer.is_global_zero:
+            self._is_just_resumed = True
+            self._generators_before_batch = _read_generators(trainer)
         self._is_training = True
         self._is_stopping = False
-        _begin_new_epoch_after_resume(trainer)
         report_progress(trainer.global_step)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -203,11 +211,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     ) -> None:
         self._phase.end()
         self._step_before_batch = trainer.global_step
-        if self._resumed_generators is not None and batch_idx == 0 and trainer.enable_validation:
-            # After a resume at an epoch's end, Lightning has drawn its validation's seed once more.
-            RandomState().load_state_dict(self._resumed_generators)
-        self._resumed_generators = None
-        if self._is_just_resumed:
+        if self._is_just_resumed and _may_draw_unused_seed(trainer.train_dataloader):
             self._generators_before_batch = _read_generators(trainer)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
@@ -284,8 +288,11 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             checkpoint[_SETTINGS_KEY] = settings
             if self._saves_generators:
                 checkpoint[_GENERATORS_KEY] = _gather_generators(trainer)
-            if _is_at_end_of_short_epoch(trainer):
+            if lightning_loops.is_at_end_of_short_epoch(trainer):
                 checkpoint[_SHORT_EPOCH_KEY] = True
+            # A stop saves after the validation, whatever its rewound counters say.
+            if not self._is_stopping and lightning_loops.is_before_validation(trainer):
+                checkpoint[_BEFORE_VALIDATION_KEY] = True
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -302,6 +309,11 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
                 "run adds batches to that epoch: choose a limit_train_batches that divides the "
                 "loader's length"
             )
+        if checkpoint.get(_BEFORE_VALIDATION_KEY) and is_fitting and trainer.is_global_zero:
+            log.warning(
+                "this checkpoint was saved just before a validation, and Lightning leaves that "
+                "validation out. Without every_n_train_steps, ModelCheckpoint saves after it"
+            )
 
     def _save_last_checkpoint(self, trainer: Trainer) -> None:
         """Save where `ckpt_path="last"` looks, and return when that is written."""
@@ -314,7 +326,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             os.unlink(path)  # With `save_last="link"`, it leads to one of the best checkpoints.
         trainer.strategy.barrier()
 
-        _rewind_counters_after_epoch(trainer)
+        lightning_loops.rewind_counters_after_epoch(trainer)
         trainer.save_checkpoint(path, weights_only=False)
         trainer.strategy.checkpoint_io.teardown()  # This waits for a save in the background.
         if trainer.is_global_zero:
@@ -361,6 +373,12 @@ def _read_generators(trainer: Trainer) -> _Generators:
     return _Generators(torch.initial_seed(), states)
 
 
+def _may_draw_unused_seed(loader: Any) -> bool:
+    """Return whether a loader's draws prove nothing: a plain one draws a seed in any case."""
+    shuffles_randomly = isinstance(getattr(loader, "sampler", None), RandomSampler)
+    return find_progress(loader) is None and not shuffles_randomly
+
+
 def _warn_of_random_draws(before: _Generators, after: _Generators) -> None:
     """Warn if a resumed batch has drawn random numbers without seeding the generators first."""
     has_drawn = not all(map(torch.equal, before.states, after.states))
@@ -388,24 +406,6 @@ def _warn_of_ignored_settings(saved: dict[str, str], built: dict[str, str]) -> N
         log.warning("the checkpoint has put back %s", changes)
 
 
-def _warn_of_repeated_samples(trainer: Trainer) -> None:
-    """Warn if the training resumes within an epoch, with a loader that has no saved position."""
-    loader = trainer.train_dataloader
-    batches = trainer.fit_loop.epoch_loop.batch_progress
-    read_count = batches.current.ready
-    is_within_epoch = 0 < read_count < trainer.num_training_batches and not batches.is_last_batch
-    if trainer.ckpt_path is None or not is_within_epoch or not isinstance(loader, DataLoader):
-        return
-    parts = (loader, loader.dataset, loader.sampler, loader.batch_sampler)
-    if not any(hasattr(part, "load_state_dict") for part in parts):
-        log.warning(
-            "the training resumes after %d batches of an epoch, but a plain DataLoader begins that "
-            "epoch anew, so samples are repeated or left out. runtime.data.loader(dataset, ...) "
-            "goes on at the next sample",
-            read_count,
-        )
-
-
 def _gather_generators(trainer: Trainer) -> list[dict[str, Any]]:
     """Return the generators of all ranks, since only rank 0 writes the checkpoint."""
     own = RandomState().state_dict()
@@ -414,16 +414,6 @@ def _gather_generators(trainer: Trainer) -> list[dict[str, Any]]:
     if trainer.world_size > 1 and distributed is not None:
         distributed.all_gather_object(generators, own)
     return generators
-
-
-def _is_at_end_of_short_epoch(trainer: Trainer) -> bool:
-    """Return whether our loader has given an epoch's last batch, and Lightning expects more."""
-    progress = find_progress(trainer.train_dataloader)
-    batches = trainer.fit_loop.epoch_loop.batch_progress
-    epochs = trainer.fit_loop.epoch_progress.current
-    is_within_epoch = epochs.processed < epochs.started and not batches.is_last_batch
-    expects_more = is_within_epoch and batches.current.ready < trainer.num_training_batches
-    return progress is not None and expects_more and progress.cursor.is_spent()
 
 
 def _choose_model_checkpoint(trainer: Trainer) -> ModelCheckpoint:
@@ -447,35 +437,3 @@ def _locate_last_checkpoint(trainer: Trainer, model_checkpoint: ModelCheckpoint)
         path = model_checkpoint.format_checkpoint_name({}, name, ver=version)
         version += 1
     return path
-
-
-def _rewind_counters_after_epoch(trainer: Trainer) -> None:
-    """After a completed epoch, set Lightning's counters as they were at its last batch's end.
-
-    Otherwise Lightning would resume without the loader's position or, with `max_steps`, add one
-    more batch to that epoch. From the end of a last batch it goes on rightly.
-    """
-    epochs = trainer.fit_loop.epoch_progress
-    batches = trainer.fit_loop.epoch_loop.batch_progress
-    is_epoch_completed = epochs.current.completed == epochs.current.started
-    # Lightning knows that a batch was the last one only by their number.
-    has_had_all_batches = batches.current.completed >= trainer.num_training_batches
-    if not (is_epoch_completed and has_had_all_batches):
-        return
-    batches.is_last_batch = True
-    for counter in (epochs.current, epochs.total):
-        counter.processed -= 1
-        counter.completed -= 1
-    for counter in (batches.current, batches.total):
-        counter.completed -= 1
-
-
-def _begin_new_epoch_after_resume(trainer: Trainer) -> None:
-    """After a resume from an epoch's last batch, have Lightning begin the next epoch properly.
-
-    It counts the old epoch as completed, and yet believes that it is in the middle of one. So it
-    would leave out `on_train_epoch_start`, and write wrong counters into all later checkpoints.
-    """
-    epochs = trainer.fit_loop.epoch_progress.current
-    if trainer.fit_loop.restarted_mid_epoch and epochs.started == epochs.processed:
-        trainer.fit_loop.reset_restart_stage()

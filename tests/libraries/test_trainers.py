@@ -37,6 +37,7 @@ STOPS = [
     "lightning_stops.check_stops",
     "lightning_stops.check_repeated_stops_with_plateau",
     "lightning_stops.check_sharded_model",
+    "lightning_crashes.check_crashes",
 ]
 CALLBACKS = ["callbacks.check_trainer", "callbacks.check_lightning"]
 

@@ -1,0 +1,154 @@
+"""Have Lightning's loops go on where a checkpoint was saved, and warn where they cannot.
+
+Lightning infers that place from its counters of epochs and batches, each of which goes through
+`ready`, `started`, `processed` and `completed`. Within an epoch that works. Between two epochs the
+result depends on the hook that has saved and on `max_steps`, so all those cases are made the
+ordinary start of an epoch here.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from lightning.pytorch import Trainer
+from torch.utils.data import DataLoader
+
+from runtime.base import private_names
+from runtime.datasets.cursors import OrderedCursor
+from runtime.datasets.loading import ShardedLoader
+from runtime.datasets.trainer import find_progress
+
+log = logging.getLogger(__name__)
+
+_RESUMING = private_names.Feature(
+    "resuming at an epoch's end",
+    "lightning",
+    "a resumed run may count an epoch twice, or repeat an earlier order of the samples",
+)
+_RESUMING_NAMES = (
+    "fit_loop._data_fetcher.length",
+    "fit_loop._combined_loader_states_to_load",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._should_check_val_fx",
+)
+
+
+def correct_resumed_loops(trainer: Trainer) -> None:
+    """Correct the loops of a trainer that has read a checkpoint, before its first epoch."""
+    fit_loop = trainer.fit_loop
+    epochs = fit_loop.epoch_progress
+    is_within_epoch = epochs.current.processed < epochs.current.ready
+    if is_within_epoch or not _RESUMING.finds(trainer, *_RESUMING_NAMES):
+        return
+    if fit_loop.restarted_on_epoch_end and _has_batches_left(trainer):
+        # `max_steps` has cut this epoch short. Lightning goes on with it, and counts it again.
+        epochs.current.processed -= 1
+        epochs.total.processed -= 1
+    elif not fit_loop.restarting or not _has_batches_left(trainer):
+        _begin_next_epoch(trainer)
+
+
+def _has_batches_left(trainer: Trainer) -> bool:
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    if batches.is_last_batch or batches.current.ready >= trainer.num_training_batches:
+        return False
+    # Under `limit_train_batches`, our loader's data may end before Lightning's epoch does.
+    progress = find_progress(trainer.train_dataloader)
+    cursor = None if progress is None else progress.cursor
+    return not isinstance(cursor, OrderedCursor) or cursor.get_position() != (0, 0)
+
+
+def _begin_next_epoch(trainer: Trainer) -> None:
+    """Put the loops into the state that an uninterrupted run has between two epochs."""
+    fit_loop = trainer.fit_loop
+    epoch_loop = fit_loop.epoch_loop
+    for counter in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
+        counter.completed = counter.processed
+    if epoch_loop.restarted_on_train_batch_end:
+        epoch_loop.batch_progress.increment_completed()
+        epoch_loop._batches_that_stepped += 1
+    for loop in (fit_loop, epoch_loop, epoch_loop.val_loop):
+        loop.on_iteration_done()
+
+    # Lightning has made an iterator before it set the sampler's epoch, and will now make another.
+    # A stream keeps the first, which has already fetched a batch.
+    if fit_loop._data_fetcher.length is None:
+        fit_loop._resuming_from_checkpoint = True
+        return
+
+    # Lightning loads no position here, but under `limit_train_batches` our loader goes on at one.
+    loader = trainer.train_dataloader
+    unloaded_states = fit_loop._combined_loader_states_to_load
+    is_ours = isinstance(loader, ShardedLoader)
+    if unloaded_states and is_ours and trainer.num_training_batches < len(loader):
+        loader.load_state_dict(unloaded_states.pop())
+
+
+def rewind_counters_after_epoch(trainer: Trainer) -> None:
+    """After a completed epoch, set Lightning's counters as they were at its last batch's end.
+
+    Otherwise Lightning would resume without the loader's position or, with `max_steps`, add one
+    more batch to that epoch. From the end of a last batch it goes on rightly.
+    """
+    epochs = trainer.fit_loop.epoch_progress
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    is_epoch_completed = epochs.current.completed == epochs.current.started
+    # Lightning knows that a batch was the last one only by their number.
+    has_had_all_batches = batches.current.completed >= trainer.num_training_batches
+    if not (is_epoch_completed and has_had_all_batches):
+        return
+    batches.is_last_batch = True
+    for counter in (epochs.current, epochs.total):
+        counter.processed -= 1
+        counter.completed -= 1
+    for counter in (batches.current, batches.total):
+        counter.completed -= 1
+
+
+def is_at_end_of_short_epoch(trainer: Trainer) -> bool:
+    """Return whether our loader has given an epoch's last batch, and Lightning expects more."""
+    progress = find_progress(trainer.train_dataloader)
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    epochs = trainer.fit_loop.epoch_progress.current
+    is_within_epoch = epochs.processed < epochs.started and not batches.is_last_batch
+    expects_more = is_within_epoch and batches.current.ready < trainer.num_training_batches
+    return progress is not None and expects_more and progress.cursor.is_spent()
+
+
+def is_before_validation(trainer: Trainer) -> bool:
+    """Return whether a batch is ending, and a validation is to follow it."""
+    epoch_loop = trainer.fit_loop.epoch_loop
+    batches = epoch_loop.batch_progress.current
+    if batches.completed == batches.processed or not _RESUMING.finds(trainer, *_RESUMING_NAMES):
+        return False
+    return bool(epoch_loop._should_check_val_fx(trainer.fit_loop._data_fetcher))
+
+
+def warn_of_repeated_samples(trainer: Trainer) -> None:
+    """Warn if the training resumes within an epoch, with a loader that has no saved position."""
+    loader = trainer.train_dataloader
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    read_count = batches.current.ready
+    is_within_epoch = 0 < read_count < trainer.num_training_batches and not batches.is_last_batch
+    if trainer.ckpt_path is None or not is_within_epoch or not isinstance(loader, DataLoader):
+        return
+    parts = (loader, loader.dataset, loader.sampler, loader.batch_sampler)
+    if not any(hasattr(part, "load_state_dict") for part in parts):
+        log.warning(
+            "the training resumes after %d batches of an epoch, but a plain DataLoader begins that "
+            "epoch anew, so samples are repeated or left out. runtime.data.loader(dataset, ...) "
+            "goes on at the next sample",
+            read_count,
+        )
+
+
+def warn_of_lost_gradients(trainer: Trainer) -> None:
+    """Warn if the training resumes between two batches of one optimizer step."""
+    read_count = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+    pending_count = read_count % trainer.accumulate_grad_batches
+    if pending_count and trainer.fit_loop.restarting and _has_batches_left(trainer):
+        log.warning(
+            "the checkpoint was saved within an optimizer step, so the gradients of %d of its "
+            "batches are lost: make val_check_interval a multiple of accumulate_grad_batches",
+            pending_count,
+        )

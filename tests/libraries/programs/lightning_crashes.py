@@ -1,0 +1,105 @@
+"""Crash Lightning after each kind of save by `ModelCheckpoint`, and resume it."""
+
+import itertools
+from unittest import TestCase
+
+import lightning
+import pytest
+import tiny
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.utils.data import DataLoader
+from with_lightning import make_trainer
+
+import runtime
+from runtime.integrations.lightning import RuntimeLightningCallback
+
+FOLDER_NUMBERS = itertools.count()
+
+
+class NoisyRows:
+    """Gives two ranks four batches of one row each."""
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        return index + torch.rand(1)
+
+
+class Recorder(lightning.LightningModule):
+    def __init__(self, crash_step, dropout):
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Linear(1, 8), torch.nn.Dropout(dropout))
+        self.crash_step = crash_step
+        self.batches = []
+
+    def training_step(self, batch, index):
+        if self.global_step == self.crash_step:
+            raise ZeroDivisionError
+        loss = self.layers(batch).square().mean()
+        self.batches.append((self.current_epoch, index, batch.item(), loss.item()))
+        return loss
+
+    def validation_step(self, batch, index):
+        self.layers(batch)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters())
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
+def fit(folder, crash_step=None, *, workers=None, every=None, generators=True, **options):
+    """Return what was trained. With `workers`, the loader is a plain one."""
+    torch.manual_seed(0)
+    module = Recorder(crash_step, dropout=0.5 if generators else 0)
+    callbacks = [
+        ModelCheckpoint(folder, save_last=True, every_n_train_steps=every),
+        RuntimeLightningCallback(save_generators=generators),
+    ]
+    options = {"max_epochs": 4, "accumulate_grad_batches": 1} | options
+    if workers is None:
+        loader = runtime.data.loader(NoisyRows(), batch_size=1, shuffle=True)
+    else:
+        loader = DataLoader(NoisyRows(), shuffle=True, num_workers=workers)
+    trainer = make_trainer(callbacks=callbacks, **options)
+    trainer.fit(module, loader, DataLoader(torch.ones(2, 1)), ckpt_path="last")
+    return module.batches
+
+
+def crash_and_resume(crash_steps, **options):
+    folder = f"crashed-{next(FOLDER_NUMBERS)}"
+    for step in crash_steps:
+        with pytest.raises(ZeroDivisionError):
+            fit(folder, step, **options)
+    return fit(folder, **options)
+
+
+def check_exact(crash_steps, resumed_step, **options):
+    expected = crash_and_resume([], **options)
+    with TestCase().assertNoLogs(tiny.LOGGER):
+        resumed = crash_and_resume(crash_steps, **options)
+    assert resumed == expected[resumed_step:], (options, resumed, expected)
+
+
+def check_crashes():
+    for limit in ({}, {"max_steps": 15}):
+        check_exact([5, 9], 8, **limit)
+        check_exact([5, 9], 8, limit_val_batches=0, **limit)
+        check_exact([5, 9], 8, limit_val_batches=0, every=4, **limit)
+        check_exact([5, 11], 10, val_check_interval=2, **limit)
+        check_exact([3, 7], 6, limit_train_batches=2, **limit)
+        check_exact([3, 5], 4, limit_train_batches=3, **limit)
+        check_exact([9], 8, workers=1, **limit)
+
+    # A finished run gets more steps.
+    fit("extended", max_steps=6, limit_val_batches=0)
+    extended = fit("extended", max_steps=15, limit_val_batches=0)
+    assert extended == crash_and_resume([], max_steps=15, limit_val_batches=0)[6:]
+
+    with tiny.expect_warning("gradients of 1 of its", rank=0):
+        crash_and_resume([2], val_check_interval=3, accumulate_grad_batches=2)
+    with tiny.expect_warning("leaves that validation out", rank=0):
+        crash_and_resume([5], every=4)
+    with tiny.expect_warning("save_generators=True", rank=0):
+        crash_and_resume([5], generators=False)

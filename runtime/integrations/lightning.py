@@ -5,7 +5,7 @@ calls `on_exception`. The callback keeps that way out. It only replaces how the 
 
 Lightning's handler for SIGTERM is replaced, since it starts a broadcast inside the handler. The
 callback uses a few private names, such as the loops' counters, which tests against the real library
-guard.
+guard. `lightning_loops.py` corrects those counters at a resume.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+from copy import deepcopy
 from typing import Any, NamedTuple
 
 import torch
@@ -85,7 +86,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
 
     Lightning saves no random generators. With `save_generators=True`, each checkpoint gets those of
     all ranks, and a resume goes on from them. It then draws other numbers than an uninterrupted run
-    only if a plain `DataLoader` draws a seed at another time: when it resumes within an epoch, when
+    only if a loader other than the runtime's draws a seed at another time, as when it resumes, when
     its persistent workers start, or when its validation is left out.
 
     Lightning's own handler for SIGTERM is replaced during `fit`, but one of yours is still called.
@@ -114,6 +115,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._generators_before_batch = _Generators(seed=0, states=[])
         self._built_settings: dict[str, str] = {}
         self._resumed_settings: dict[str, str] = {}
+        self._resumed_loader_states: list[dict[str, Any]] = []
         self._step_before_batch = 0
         self._reported_metrics: dict[str, Any] = {}
 
@@ -151,7 +153,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         if self._handles_sigterm:
             self._stop_signal.watch()
         if trainer.ckpt_path is not None:
-            lightning_loops.correct_resumed_loops(trainer)
+            lightning_loops.correct_resumed_loops(trainer, self._resumed_loader_states)
         if trainer.is_global_zero:
             warn_of_unshielded_workers(trainer.train_dataloader)
             lightning_loops.warn_of_repeated_samples(trainer)
@@ -299,6 +301,10 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     ) -> None:
         is_fitting = trainer.state.fn == "fit"
         self._resumed_settings = checkpoint.get(_SETTINGS_KEY, {})
+        fit_loop = checkpoint.get("loops", {}).get("fit_loop", {})
+        # Loading a state may change it, and Lightning loads these first.
+        loader_states = fit_loop.get("state_dict", {}).get("combined_loader", [])
+        self._resumed_loader_states = deepcopy(loader_states)
         generators = checkpoint.get(_GENERATORS_KEY)
         if generators and self._saves_generators:
             # A new rank gets another rank's, from which `RandomState` makes a seed of its own.

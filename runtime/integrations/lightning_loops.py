@@ -1,17 +1,20 @@
 """Have Lightning's loops go on where a checkpoint was saved, and warn where they cannot.
 
 Lightning infers that place from its counters of epochs and batches, each of which goes through
-`ready`, `started`, `processed` and `completed`. Within an epoch that works. Between two epochs the
-result depends on the hook that has saved and on `max_steps`, so all those cases are made the
-ordinary start of an epoch here.
+`ready`, `started`, `processed` and `completed`. What it does then depends on the hook that has
+saved, and on `max_steps`. Here each resume either continues an epoch, or begins the next as usual.
+
+`restarting` is Lightning's word for a resume that loads the loaders' states and the batch counters.
+That is any resume within an epoch, and with `max_steps` also one after it.
 """
 
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 from lightning.pytorch import Trainer
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from runtime.base import private_names
 from runtime.datasets.cursors import OrderedCursor
@@ -21,44 +24,60 @@ from runtime.datasets.trainer import find_progress
 log = logging.getLogger(__name__)
 
 _RESUMING = private_names.Feature(
-    "resuming at an epoch's end",
+    "exact resuming",
     "lightning",
     "a resumed run may count an epoch twice, or repeat an earlier order of the samples",
 )
 _RESUMING_NAMES = (
     "fit_loop._data_fetcher.length",
-    "fit_loop._combined_loader_states_to_load",
+    "fit_loop._resuming_from_checkpoint",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._should_check_val_fx",
 )
 
 
-def correct_resumed_loops(trainer: Trainer) -> None:
+def correct_resumed_loops(trainer: Trainer, loader_states: list[dict[str, Any]]) -> None:
     """Correct the loops of a trainer that has read a checkpoint, before its first epoch."""
     fit_loop = trainer.fit_loop
-    epochs = fit_loop.epoch_progress
-    is_within_epoch = epochs.current.processed < epochs.current.ready
-    if is_within_epoch or not _RESUMING.finds(trainer, *_RESUMING_NAMES):
+    epochs = fit_loop.epoch_progress.current
+    if not epochs.started or not _RESUMING.finds(trainer, *_RESUMING_NAMES):
         return
-    if fit_loop.restarted_on_epoch_end and _has_batches_left(trainer):
-        # `max_steps` has cut this epoch short. Lightning goes on with it, and counts it again.
-        epochs.current.processed -= 1
-        epochs.total.processed -= 1
-    elif not fit_loop.restarting or not _has_batches_left(trainer):
-        _begin_next_epoch(trainer)
+    if epochs.processed < epochs.ready:
+        _continue_in_order_of_epoch(trainer, loader_states)
+    elif fit_loop.restarting and _has_batches_left(trainer):
+        # `max_steps` has cut this epoch short. Lightning goes on with it, and would count it twice.
+        for counter in (epochs, fit_loop.epoch_progress.total):
+            counter.processed -= 1
+            counter.completed = counter.processed
+        fit_loop.update_restart_stage()
+        _continue_in_order_of_epoch(trainer, loader_states)
+    else:
+        _begin_next_epoch(trainer, loader_states)
+
+
+def _continue_in_order_of_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> None:
+    """Resume a `StatefulDataLoader` anew, since Lightning did so before it set the epoch."""
+    loader = trainer.train_dataloader
+    sampler = getattr(loader, "sampler", None)
+    has_state = loader_states and hasattr(loader, "load_state_dict")
+    if has_state and isinstance(sampler, DistributedSampler):
+        sampler.set_epoch(trainer.current_epoch)
+        loader.load_state_dict(loader_states[0])
+        iter(trainer.fit_loop._data_fetcher)
 
 
 def _has_batches_left(trainer: Trainer) -> bool:
     batches = trainer.fit_loop.epoch_loop.batch_progress
     if batches.is_last_batch or batches.current.ready >= trainer.num_training_batches:
         return False
-    # Under `limit_train_batches`, our loader's data may end before Lightning's epoch does.
+    # Under `limit_train_batches`, a `ShardedLoader` may run out before Lightning's epoch does.
+    # Its position is then the start of its own next epoch.
     progress = find_progress(trainer.train_dataloader)
     cursor = None if progress is None else progress.cursor
     return not isinstance(cursor, OrderedCursor) or cursor.get_position() != (0, 0)
 
 
-def _begin_next_epoch(trainer: Trainer) -> None:
+def _begin_next_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> None:
     """Put the loops into the state that an uninterrupted run has between two epochs."""
     fit_loop = trainer.fit_loop
     epoch_loop = fit_loop.epoch_loop
@@ -68,27 +87,25 @@ def _begin_next_epoch(trainer: Trainer) -> None:
         epoch_loop.batch_progress.increment_completed()
         epoch_loop._batches_that_stepped += 1
     for loop in (fit_loop, epoch_loop, epoch_loop.val_loop):
-        loop.on_iteration_done()
+        loop.on_iteration_done()  # This clears all flags of a resume.
 
     # Lightning has made an iterator before it set the sampler's epoch, and will now make another.
-    # A stream keeps the first, which has already fetched a batch.
+    # A loader without a length keeps the first, which has already fetched a batch.
     if fit_loop._data_fetcher.length is None:
         fit_loop._resuming_from_checkpoint = True
         return
 
-    # Lightning loads no position here, but under `limit_train_batches` our loader goes on at one.
+    # Under `limit_train_batches`, a `ShardedLoader` continues where the last epoch has stopped.
     loader = trainer.train_dataloader
-    unloaded_states = fit_loop._combined_loader_states_to_load
-    is_ours = isinstance(loader, ShardedLoader)
-    if unloaded_states and is_ours and trainer.num_training_batches < len(loader):
-        loader.load_state_dict(unloaded_states.pop())
+    is_limited = isinstance(loader, ShardedLoader) and trainer.num_training_batches < len(loader)
+    if loader_states and is_limited:
+        loader.load_state_dict(loader_states[0])
 
 
 def rewind_counters_after_epoch(trainer: Trainer) -> None:
     """After a completed epoch, set Lightning's counters as they were at its last batch's end.
 
-    Otherwise Lightning would resume without the loader's position or, with `max_steps`, add one
-    more batch to that epoch. From the end of a last batch it goes on rightly.
+    Otherwise the resume would not count as `restarting`, and would leave out the loaders' states.
     """
     epochs = trainer.fit_loop.epoch_progress
     batches = trainer.fit_loop.epoch_loop.batch_progress
@@ -103,6 +120,8 @@ def rewind_counters_after_epoch(trainer: Trainer) -> None:
         counter.completed -= 1
     for counter in (batches.current, batches.total):
         counter.completed -= 1
+    if _RESUMING.finds(trainer, *_RESUMING_NAMES):
+        trainer.fit_loop.epoch_loop._batches_that_stepped -= 1  # This is the loggers' step.
 
 
 def is_at_end_of_short_epoch(trainer: Trainer) -> bool:

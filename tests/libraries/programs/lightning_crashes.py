@@ -8,7 +8,8 @@ import pytest
 import tiny
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
+from torchdata.stateful_dataloader import StatefulDataLoader
 from with_lightning import make_trainer
 
 import runtime
@@ -49,8 +50,16 @@ class Recorder(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
 
-def fit(folder, crash_step=None, *, workers=None, every=None, generators=True, **options):
-    """Return what was trained. With `workers`, the loader is a plain one."""
+def make_plain_loader():
+    return DataLoader(NoisyRows(), shuffle=True, num_workers=1)
+
+
+def make_stateful_loader():
+    return StatefulDataLoader(NoisyRows(), sampler=DistributedSampler(NoisyRows()))
+
+
+def fit(folder, crash_step=None, *, make_loader=None, every=None, generators=True, **options):
+    """Return what was trained."""
     torch.manual_seed(0)
     module = Recorder(crash_step, dropout=0.5 if generators else 0)
     callbacks = [
@@ -58,10 +67,10 @@ def fit(folder, crash_step=None, *, workers=None, every=None, generators=True, *
         RuntimeLightningCallback(save_generators=generators),
     ]
     options = {"max_epochs": 4, "accumulate_grad_batches": 1} | options
-    if workers is None:
+    if make_loader is None:
         loader = runtime.data.loader(NoisyRows(), batch_size=1, shuffle=True)
     else:
-        loader = DataLoader(NoisyRows(), shuffle=True, num_workers=workers)
+        loader = make_loader()
     trainer = make_trainer(callbacks=callbacks, **options)
     trainer.fit(module, loader, DataLoader(torch.ones(2, 1)), ckpt_path="last")
     return module.batches
@@ -90,7 +99,8 @@ def check_crashes():
         check_exact([5, 11], 10, val_check_interval=2, **limit)
         check_exact([3, 7], 6, limit_train_batches=2, **limit)
         check_exact([3, 5], 4, limit_train_batches=3, **limit)
-        check_exact([9], 8, workers=1, **limit)
+        check_exact([9], 8, make_loader=make_plain_loader, **limit)
+        check_exact([7], 6, make_loader=make_stateful_loader, val_check_interval=2, **limit)
 
     # A finished run gets more steps.
     fit("extended", max_steps=6, limit_val_batches=0)

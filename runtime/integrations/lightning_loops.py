@@ -30,7 +30,6 @@ _RESUMING = private_names.Feature(
 )
 _RESUMING_NAMES = (
     "fit_loop._data_fetcher.length",
-    "fit_loop._resuming_from_checkpoint",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._should_check_val_fx",
 )
@@ -92,6 +91,7 @@ def _begin_next_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> 
     # Lightning has made an iterator before it set the sampler's epoch, and will now make another.
     # A loader without a length keeps the first, which has already fetched a batch.
     if fit_loop._data_fetcher.length is None:
+        # Lightning 2.5.0 lacks this flag, so it is not among the required names.
         fit_loop._resuming_from_checkpoint = True
         return
 

@@ -116,6 +116,7 @@ class GroupSupervisor:
         self._restart_lock = threading.RLock()
         self._restarts_left = max_restarts
         self._death_noticed = threading.Event()
+        self._restart_thread_lock = threading.Lock()
         self._restart_thread: threading.Thread | None = None
         self._restarts_ranks_alone = False
         """True once that thread has found that only the dead ranks restart."""
@@ -408,12 +409,14 @@ class GroupSupervisor:
 
     def _begin_restart(self) -> None:
         """Begin a restart on a thread of its own, so that any thread may call this."""
-        if self._is_closed or self._death_noticed.is_set():
-            return
-        if threading.main_thread().is_alive():
-            self._death_noticed.set()
-            name = f"restart of {self.name}"
-            self._restart_thread = start_daemon(name, self._restart_in_background)
+        # A second caller must find the thread, or it would do the restart itself, and block.
+        with self._restart_thread_lock:
+            if self._is_closed or self._death_noticed.is_set():
+                return
+            if threading.main_thread().is_alive():
+                self._death_noticed.set()
+                name = f"restart of {self.name}"
+                self._restart_thread = start_daemon(name, self._restart_in_background)
 
     def _is_restarting_in_background(self) -> bool:
         return self._restart_thread is not None and self._restart_thread.is_alive()

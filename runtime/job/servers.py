@@ -18,9 +18,11 @@ PORT_VARIABLE = "RUNTIME_PORT"
 READY_BY_TCP = "tcp"
 """The `ready` of a server that counts as ready as soon as it accepts connections."""
 
-_VARIABLE_PATTERN = r"RUNTIME_(?:IP|PORT|URLS?_\w+)\b"
-_REFERENCE_PATTERN = rf"\$({_VARIABLE_PATTERN})|\$\{{({_VARIABLE_PATTERN})\}}"
+_REFERENCE_PATTERN = r"\$(RUNTIME_\w+)|\$\{(RUNTIME_\w+)\}"
 """This matches `$NAME` and `${NAME}`. Any other dollar sign belongs to the program."""
+_SERVER_VARIABLE_PATTERN = r"RUNTIME_(?:IP|PORT|URLS?_\w+)"
+_SHELL_WITH_SCRIPT_PATTERN = r"(?:^|[ /])(?:ba|da|k|z)?sh (?:.* )?-[a-z]*c[a-z]* "
+"""This matches command lines such as `sh -c SCRIPT` and `env bash -e -lc SCRIPT`."""
 
 
 # -- variables ----------------------------------------------------------------------------------
@@ -57,32 +59,43 @@ def bypass_proxy(env: MutableMapping[str, str], urls: Iterable[str]) -> None:
         env["no_proxy"] = env["NO_PROXY"] = ",".join(filter(None, unique_entries))
 
 
-def expand_variables(role: RoleSpec, values: Mapping[str, str]) -> RoleSpec:
-    """Return the role with the `values` of the servers' variables in its arguments and its `env`.
+def expand_variables(role: RoleSpec, worker_env: Mapping[str, str]) -> RoleSpec:
+    """Return the role with a worker's `RUNTIME_` variables filled into its arguments and `env`.
 
-    Raise `ConfigError` if a value is missing, which happens when a server is gone for good.
+    Raise `ConfigError` if a server's variable is missing, as when that server is gone for good.
+    Any other name that the worker lacks stays as it is.
     """
-
-    def look_up(reference: re.Match[str]) -> str:
-        name = reference[1] or reference[2]
-        if name not in values:
-            raise ConfigError(f"${name} has no value, since its server has left the job")
-        return values[name]
-
-    if not _list_named_variables(role):
-        return role
-    args = tuple(re.sub(_REFERENCE_PATTERN, look_up, argument) for argument in role.entry.args)
-    env = {name: re.sub(_REFERENCE_PATTERN, look_up, text) for name, text in role.env.items()}
+    env = {name: _expand(text, worker_env) for name, text in role.env.items()}
+    values = {**worker_env, **env}
+    command_line = " ".join([role.entry.target, *role.entry.args])
+    if role.entry.form == "program" and re.search(_SHELL_WITH_SCRIPT_PATTERN, command_line):
+        # The shell expands the others. If we pasted their text into its script, it would run that.
+        values = {name: values[name] for name in values if _is_server_variable(name)}
+    args = tuple(_expand(argument, values) for argument in role.entry.args)
     return replace(role, entry=replace(role.entry, args=args), env=env)
 
 
-def _list_named_variables(role: RoleSpec) -> list[str]:
-    """Return the servers' variables that stand in a role's arguments or in its `env`."""
+def _expand(text: str, values: Mapping[str, str]) -> str:
+    def look_up(reference: re.Match[str]) -> str:
+        name = reference[1] or reference[2]
+        if name not in values and _is_server_variable(name):
+            raise ConfigError(f"${name} has no value, since its server has left the job")
+        return values.get(name, reference[0])
+
+    return re.sub(_REFERENCE_PATTERN, look_up, text)
+
+
+def _is_server_variable(name: str) -> bool:
+    return re.fullmatch(_SERVER_VARIABLE_PATTERN, name) is not None
+
+
+def _list_server_variables(*texts: str) -> list[str]:
+    """Return the servers' variables that stand in these texts, each once."""
     names = []
-    for text in (*role.entry.args, *role.env.values()):
+    for text in texts:
         if "$" in text:
             names += [bare or braced for bare, braced in re.findall(_REFERENCE_PATTERN, text)]
-    return list(dict.fromkeys(names))
+    return [name for name in dict.fromkeys(names) if _is_server_variable(name)]
 
 
 # -- who waits for whom -------------------------------------------------------------------------
@@ -95,7 +108,7 @@ def list_servers(job: JobSpec) -> list[str]:
 
 def list_named_servers(job: JobSpec, role: RoleSpec) -> list[str]:
     """Return the server roles whose URLs stand in the arguments or the `env` of `role`."""
-    variables = set(_list_named_variables(role))
+    variables = set(_list_server_variables(*role.entry.args, *role.env.values()))
     return [name for name in list_servers(job) if variables.intersection(name_url_variables(name))]
 
 
@@ -119,7 +132,7 @@ def find_server_problems(job: JobSpec) -> list[str]:
         problems += [f"{where}.{problem}" for problem in _find_key_problems(job, role)]
         problems += [f"{where}: {problem}" for problem in _find_variable_problems(job, role)]
     for name, text in job.global_env.items():
-        if "$" in text and re.search(_REFERENCE_PATTERN, text):
+        if _list_server_variables(text):
             problems.append(f"global_env.{name}: a server's variable belongs in a role's `env`")
 
     servers_by_variable: dict[str, str] = {}
@@ -175,7 +188,7 @@ def _find_variable_problems(job: JobSpec, role: RoleSpec) -> list[str]:
         variable: name for name in list_servers(job) for variable in name_url_variables(name)
     }
     problems = []
-    for variable in _list_named_variables(role):
+    for variable in _list_server_variables(*role.entry.args, *role.env.values()):
         server = servers_by_variable.get(variable)
         if variable in (IP_VARIABLE, PORT_VARIABLE):
             if not role.is_server:

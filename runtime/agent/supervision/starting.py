@@ -35,7 +35,7 @@ from runtime.plan.assignment import AddedProgram, Assignment
 from runtime.plan.devices import compute_masks
 from runtime.plan.plan import Facts
 from runtime.plan.planning import list_actors
-from runtime.plan.worker_env import WorkerStart, make_server_env, make_worker_env, plan_worker_envs
+from runtime.plan.worker_env import WorkerStart, make_worker_env, plan_worker_envs
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import child, spawn, zygote
 from runtime.processes.disks import run_on_disk
@@ -150,7 +150,8 @@ class WorkerFactory:
                 port = self._server_ports.assign(worker.name)
                 start = start._replace(listen_on=(assignment.address or _LOOPBACK, port))
             starts[worker.name] = start
-            expanded_roles[worker.name] = expand_variables(role, make_server_env(start))
+            unexpanded_env = make_worker_env(envs[worker.name], assignment.env, start)
+            expanded_roles[worker.name] = expand_variables(role, unexpanded_env)
 
         prepared = []
         for worker in workers:

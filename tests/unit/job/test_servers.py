@@ -40,6 +40,21 @@ def test_only_our_variables_are_replaced():
         expand_variables(job.roles["a"], {})
 
 
+def test_all_runtime_variables_of_the_worker_are_replaced():
+    entry = "serve.sh -c $RUNTIME_GLOBAL_RANK ${RUNTIME_ACTOR}.log $RUNTIME_OUT"
+    job = job_from_toml(f'[roles.a]\nentry = "{entry}"\nenv.RUNTIME_OUT = "out/$RUNTIME_ACTOR"')
+    role = expand_variables(job.roles["a"], {"RUNTIME_GLOBAL_RANK": "3", "RUNTIME_ACTOR": "a-1"})
+    assert role.entry.args == ("-c", "3", "a-1.log", "out/a-1")
+
+
+@pytest.mark.parametrize("shell", ["sh -c", "/bin/bash -o pipefail -ec", "env A=1 bash -c"])
+def test_no_text_is_pasted_into_the_script_of_a_shell(shell):
+    entry = f"{shell} 'serve $RUNTIME_PORT $RUNTIME_NOTE'"
+    job = job_from_toml(f'[roles.a]\nentry = "{entry}"\nready = "tcp"')
+    role = expand_variables(job.roles["a"], {"RUNTIME_PORT": "8", "RUNTIME_NOTE": "a; b"})
+    assert role.entry.args[-1] == "serve 8 $RUNTIME_NOTE"
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [

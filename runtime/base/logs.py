@@ -8,8 +8,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache, partial
-from typing import TextIO
+from functools import cache, partial, wraps
+from typing import ParamSpec, TextIO, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _ANSI_COLOUR_BY_LEVEL = {"DEBUG": "2", "WARNING": "33", "ERROR": "31", "CRITICAL": "1;31"}
 
@@ -95,3 +98,21 @@ def _write_and_flush(stream: TextIO, text: str) -> None:
 def warn_once(logger: logging.Logger, text: str) -> None:
     """Log a warning, unless this process has logged the same one before."""
     logger.warning("%s", text)
+
+
+def advisory(check: Callable[P, T]) -> Callable[P, T | None]:
+    """Make a function that serves only a warning return None instead of raising.
+
+    Such a check looks at objects of the user and of libraries, which may behave in any way. Its
+    failure must not end a program that would have run without it.
+    """
+
+    @wraps(check)
+    def run_check(*args: P.args, **kwargs: P.kwargs) -> T | None:
+        try:
+            return check(*args, **kwargs)
+        except Exception:
+            logging.getLogger(__name__).debug("%s is skipped", check.__qualname__, exc_info=True)
+            return None
+
+    return run_check

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 from runtime.checkpoint.format import manifests
 from runtime.checkpoint.format.layout import PARTS_FOLDER_NAME, name_manifest
 from runtime.checkpoint.format.saved import SavedStep
@@ -98,6 +98,7 @@ class Catalog:
         advice = "a state, by save(): read it with restore()"
         raise self._explain_missing_step(step, self.list_state_steps(), advice)
 
+    @advisory
     def warn_of_later_steps(self) -> None:
         """Warn a program that takes step 0 for "the latest", and would train from the start again.
 
@@ -166,7 +167,7 @@ class Catalog:
 
         notes = manifest.get("notes", {})
         self.restored_settings = notes.get("settings", {})
-        built_settings = read_built_settings(state)
+        built_settings = read_built_settings(state) or {}
         changes = describe_changes(self.restored_settings, built_settings, place="after restore()")
         # The notes are those of one rank, and another pipeline stage has other optimizers.
         if changes and notes["rank"] % world == rank:

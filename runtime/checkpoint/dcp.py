@@ -38,6 +38,7 @@ from torch.distributed.checkpoint.planner import (
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
+from runtime.base.logs import advisory
 from runtime.base.tensors.geometry import Box
 from runtime.base.tensors.local_shards import LocalShard, is_sharded
 from runtime.checkpoint.catalog import Catalog
@@ -248,6 +249,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
         self._warn_of_unread_moments(plans)
         return plans
 
+    @advisory
     def _warn_of_unread_moments(self, plans: list[LoadPlan]) -> None:
         """Warn if an optimizer's `param_groups` are read, but no rank reads its saved `state`.
 

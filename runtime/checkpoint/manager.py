@@ -25,7 +25,7 @@ from runtime.base.checks import check_int, encode_metadata
 from runtime.base.concurrency.aio import signal_first_done
 from runtime.base.concurrency.futures import SafeFuture, wait_for_all
 from runtime.base.concurrency.serial import SerialExecutor
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.user_program.exit_delay import delay_exit
 from runtime.base.wait_records import OpenWait
@@ -257,7 +257,7 @@ class CheckpointManager:
             claims.claim_folder(self._store)
         notes = {
             "rank": saver.rank,
-            "settings": read_settings_in_effect(state, self._catalog.restored_settings),
+            "settings": read_settings_in_effect(state, self._catalog.restored_settings) or {},
             "draws": describe_draws(state, self._path),
         }
         options = SaveOptions(
@@ -551,6 +551,7 @@ class CheckpointManager:
         result = self._series.commit(step, data)
         return SaveResult(result.stored_bytes, len(result.expired))
 
+    @advisory
     def _warn_if_another_actor_saves_here(self) -> None:
         if self._has_warned_of_actor:
             return
@@ -630,6 +631,7 @@ class CheckpointManager:
         self._add_to_statistics(loads=1)
         return data
 
+    @advisory
     def _warn_if_rank_is_unknown(self) -> None:
         """Warn a spawned rank that reads before it has its process group, and so its own folder."""
         is_first_read = self.statistics().loads == 0
@@ -747,6 +749,7 @@ def _check_bytes(data: object) -> None:
         )
 
 
+@advisory
 def _warn_if_paths_resume_apart(catalog: Catalog) -> None:
     """Warn if a failure has come between a program's held saves to two paths.
 

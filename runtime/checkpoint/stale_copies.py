@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any
 
+from runtime.base.logs import advisory
 from runtime.base.tensors import fsdp_groups
 from runtime.base.tensors.local_shards import is_torch_instance
 from runtime.checkpoint.format.index import MisfitError, Path, format_path
@@ -30,6 +31,7 @@ def refuse_gathered_parameters(targets: Iterable[tuple[Path, Any]]) -> None:
             )
 
 
+@advisory
 def warn_of_early_optimizer_dicts(state: Mapping[Any, Any]) -> None:
     """Warn of an entry that is an optimizer's `state_dict()` from before its first step."""
     # Beside the optimizer itself, a program may keep such a dict to start anew from it.
@@ -41,6 +43,7 @@ def warn_of_early_optimizer_dicts(state: Mapping[Any, Any]) -> None:
 
 
 @cache  # This searches all objects of the process, so it runs once.
+@advisory
 def _warn_if_optimizer_has_state(key: Any, group_sizes: tuple[int, ...]) -> None:
     """Warn if all optimizers with such groups have state. A dict does not say whose it is."""
     kinds = [sys.modules["torch"].optim.Optimizer] if "torch" in sys.modules else []

@@ -20,6 +20,7 @@ from typing import Any
 from runtime.base import gpu, ranks
 from runtime.base.annotations import read_signature
 from runtime.base.imports import get_imported
+from runtime.base.logs import advisory
 from runtime.base.messages import decode, encode
 from runtime.base.user_program import top_level
 from runtime.calls import context
@@ -237,6 +238,7 @@ def _copy_grad_mode_to_user_loop() -> None:
         user_loop.get().call_soon_threadsafe(torch.set_grad_enabled, False)
 
 
+@advisory
 def _warn_if_gpu_changed(own_gpu: int | None) -> None:
     """Warn if the constructor has left this worker on another GPU than its own."""
     if own_gpu is None or own_gpu == gpu.get_selected():

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runtime.base.annotations import read_signature
+from runtime.base.logs import advisory
 from runtime.dataflow import callables
 from runtime.errors import MisuseError, suggest_name
 
@@ -143,6 +144,7 @@ def check_keywords(node: GraphNode, options: Sequence[str]) -> None:
         raise MisuseError(f"{node.name}: {error}{hints}") from None
 
 
+@advisory
 def warn_of_shadowed_keywords(node: GraphNode, options: Iterable[str]) -> None:
     """Warn if the operator has a parameter named like one of the node's `options`.
 

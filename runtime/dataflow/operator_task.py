@@ -16,6 +16,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
 from runtime.base import waits
+from runtime.base.logs import advisory
 from runtime.base.wait_records import OpenWait
 from runtime.dataflow import callables, failing_replicas
 from runtime.dataflow.contexts import TaskContext
@@ -119,6 +120,7 @@ class BaseTask(ReplicaTask):
 
     # -- warnings -----------------------------------------------------------------------------
 
+    @advisory
     def _warn_if_state_was_lost(self) -> None:
         """Warn after a restart if the operator seems to keep items in memory until its `close`."""
         survives_restart = self._node.replay or hasattr(self.operator, "flush")

@@ -17,6 +17,7 @@ from typing import Any
 from torch.utils.data import dataloader
 
 from runtime.base.concurrency.threads import start_daemon
+from runtime.base.logs import advisory
 from runtime.base.private_names import Feature
 from runtime.integrations.training import find_caller
 
@@ -38,6 +39,7 @@ def shield_data_workers() -> None:
         os.register_at_fork(after_in_child=_shield_if_data_worker)
 
 
+@advisory
 def warn_of_unshielded_workers(loader: Any) -> None:
     """Warn if a `DataLoader` has workers that are not forked, which nothing here can reach."""
     if not isinstance(loader, dataloader.DataLoader) or not loader.num_workers:

@@ -24,6 +24,7 @@ from torch.utils.data import RandomSampler
 
 from runtime.base import private_names
 from runtime.base.concurrency.futures import is_main_thread
+from runtime.base.logs import advisory
 from runtime.calls.identity import get_torch_distributed
 from runtime.checkpoint.random_state import RandomState
 from runtime.checkpoint.restore.settings import (
@@ -139,7 +140,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         # The optimizers exist now, and no checkpoint has replaced their settings yet.
         self._built_settings = {}
         for name, owner in _find_optimizers_and_schedulers(trainer).items():
-            self._built_settings |= read_settings(owner, name)
+            self._built_settings |= read_settings(owner, name) or {}
 
     def on_sanity_check_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._remove_lightnings_handler()
@@ -206,7 +207,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         is_resumed = trainer.ckpt_path is not None
         if is_resumed and trainer.is_global_zero and not self._has_warned_of_plateau:
-            self._has_warned_of_plateau = _warn_of_missed_plateau_steps(trainer, pl_module)
+            self._has_warned_of_plateau = bool(_warn_of_missed_plateau_steps(trainer, pl_module))
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -347,6 +348,7 @@ def _list_plateau_metrics(trainer: Trainer) -> list[str | None]:
     return [config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
 
 
+@advisory
 def _warn_of_missed_plateau_steps(trainer: Trainer, module: LightningModule) -> bool:
     """Warn if a plateau scheduler lags behind the epochs, and return whether one does."""
     steps_by_itself = type(module).lr_scheduler_step is not LightningModule.lr_scheduler_step
@@ -385,6 +387,7 @@ def _may_draw_unused_seed(loader: Any) -> bool:
     return find_progress(loader) is None and not shuffles_randomly
 
 
+@advisory
 def _warn_of_random_draws(before: _Generators, after: _Generators) -> None:
     """Warn if a resumed batch has drawn random numbers without seeding the generators first."""
     has_drawn = not all(map(torch.equal, before.states, after.states))
@@ -406,6 +409,7 @@ def _find_optimizers_and_schedulers(trainer: Trainer) -> dict[str, Any]:
     return owners
 
 
+@advisory
 def _warn_of_ignored_settings(saved: dict[str, str], built: dict[str, str]) -> None:
     changes = describe_changes(saved, built, place="in on_train_start")
     if changes:

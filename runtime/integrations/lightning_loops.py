@@ -17,6 +17,7 @@ from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader, DistributedSampler
 
 from runtime.base import private_names
+from runtime.base.logs import advisory
 from runtime.datasets.cursors import OrderedCursor
 from runtime.datasets.loading import ShardedLoader
 from runtime.datasets.trainer import find_progress
@@ -143,6 +144,7 @@ def is_before_validation(trainer: Trainer) -> bool:
     return bool(epoch_loop._should_check_val_fx(trainer.fit_loop._data_fetcher))
 
 
+@advisory
 def warn_of_repeated_samples(trainer: Trainer) -> None:
     """Warn if the training resumes within an epoch, with a loader that has no saved position."""
     loader = trainer.train_dataloader
@@ -161,6 +163,7 @@ def warn_of_repeated_samples(trainer: Trainer) -> None:
         )
 
 
+@advisory
 def warn_of_lost_gradients(trainer: Trainer) -> None:
     """Warn if the training resumes between two batches of one optimizer step."""
     read_count = trainer.fit_loop.epoch_loop.batch_progress.current.ready

@@ -25,6 +25,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
 from runtime.base import private_names
+from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import is_sharded
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.checkpoint.random_state import read_generators, restore_generators
@@ -252,6 +253,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             if written_step is not None and written_step < step:
                 self._checkpoints.delete_sync(written_step)
 
+    @advisory
     def _warn_if_frozen_have_changed(self, tensors: dict[str, Any]) -> None:
         # This is no error, since merging an adapter and unmerging it changes the last bits.
         if self._has_warned_of_change:
@@ -377,6 +379,7 @@ def _restore_callbacks(trainer: Any) -> None:
                 setattr(callback, attribute, value)
 
 
+@advisory
 def _warn_of_saving_callbacks(label: str, trainer: Any) -> None:
     """Name the callbacks that may add files to Trainer's checkpoints, which a held step lacks."""
     # Those of transformers only upload a checkpoint.

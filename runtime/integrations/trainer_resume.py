@@ -15,6 +15,7 @@ from accelerate.utils import gather
 from transformers import EarlyStoppingCallback, TrainerState, TrainingArguments
 from transformers.trainer_utils import has_length
 
+from runtime.base.logs import advisory
 from runtime.datasets.trainer import find_progress, warn_if_epochs_differ
 from runtime.errors import MisuseError
 from runtime.integrations.trainer_weights import find_resumed_checkpoint
@@ -45,6 +46,7 @@ def check_ranks_begin_at_same_step(args: TrainingArguments, state: TrainerState)
             )
 
 
+@advisory
 def warn_of_inexact_resume(trainer: Any) -> None:
     """Warn of all that the checkpoint, which `trainer` has just read, has not brought back."""
     checkpoint = find_resumed_checkpoint(trainer.args, trainer.state)
@@ -58,6 +60,7 @@ def warn_of_inexact_resume(trainer: Any) -> None:
         _warn_of_lost_reference(trainer.args, trainer.state)
 
 
+@advisory
 def warn_of_changed_arguments(trainer: Any) -> None:
     """Warn where a resumed Trainer silently does something else than its arguments say."""
     if not trainer.is_world_process_zero():
@@ -158,6 +161,7 @@ def drop_gradients_of_extra_step(trainer: Any) -> None:
 
 
 @functools.cache  # Both `find_last_checkpoint` and the callback ask.
+@advisory
 def warn_if_model_only(checkpoint: Path) -> None:
     """Warn of a checkpoint from which Trainer would silently resume with a new optimizer."""
     # The optimizer's files differ between DDP, FSDP and DeepSpeed. These are saved whenever it is.
@@ -189,6 +193,7 @@ def _read_data_description(checkpoint: Path) -> Any:
         return None
 
 
+@advisory
 def warn_of_other_data(checkpoint: str, saved: Any, trainer: Any) -> None:
     """Warn if Trainer skips samples in another dataset, or another order, than it has read."""
     progress = find_progress(trainer.callback_handler.train_dataloader)

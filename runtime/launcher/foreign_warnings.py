@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 from runtime.base.text.textfile import read_text
 from runtime.errors import ConfigError
 from runtime.job import LOCAL_RANK_MACRO, Entry
@@ -30,6 +30,7 @@ _TRAINING_SETTING_PATTERN = (
 _SEVERAL_WORKERS_PATTERN = r"distributed_type\W+MULTI_\w+"
 
 
+@advisory
 def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     for name in options.ignored_flags:
         warn_once(log, f"{name} has no effect here: {REASON_BY_IGNORED_FLAG[name]}")

@@ -7,7 +7,7 @@ import os
 from collections import Counter
 from contextlib import suppress
 
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 from runtime.base.text.phrases import format_count
 from runtime.base.text.textfile import read_text
 from runtime.errors import ConfigError
@@ -18,6 +18,7 @@ from runtime.plan.plan import Facts, Plan
 log = logging.getLogger(__name__)
 
 
+@advisory
 def warn_of_allocation(options: LaunchOptions, plan: Plan, facts: Facts) -> None:
     """Warn of scarce CPUs, of a scheduler's unused hosts, and of GPUs that were not counted."""
     placed_counts = Counter(launch.info.host for launch in plan.launches)

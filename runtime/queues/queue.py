@@ -10,6 +10,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 
 from runtime.base import waits, weight_versions
 from runtime.base.checks import check_int, check_seconds
+from runtime.base.logs import advisory
 from runtime.base.messages import AnswerT
 from runtime.base.pickles import pickle_by_public_name
 from runtime.calls.context import get_current
@@ -471,6 +472,7 @@ class DataQueue(Generic[T]):
             logger.error(text)
         return values
 
+    @advisory
     def _warn_of_undone_versions(self, request: GetItems, result: GetResult) -> None:
         """Warn of items that are ahead of a resumed trainer, but could not be proven undone."""
         published = max(weight_versions.published_versions.values())

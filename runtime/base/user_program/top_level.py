@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from runtime.base import ranks
 from runtime.base.imports import get_imported
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 
 T = TypeVar("T")
 
@@ -47,6 +47,7 @@ def apply_and_return(log_level: int, is_seeded: bool, code: T) -> T:
     return code
 
 
+@advisory
 def warn_of_unseeded_draws() -> None:
     """Warn if the script has seeded torch, while this worker has drawn numbers without a seed."""
     torch = get_imported("torch")

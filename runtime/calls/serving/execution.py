@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, Protocol
 from runtime.base import gpu, limits
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.threads import SyncRunner, ThreadRunner
+from runtime.base.logs import advisory
 from runtime.calls import gpu_staging
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.handlers.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
@@ -368,6 +369,7 @@ class HandlerExecutor:
         self._posted_call_watch.add(call, _BLOCKED_LOOP_WARNING_S)
         self._user_loop.post(self._start_on_user_loop, call)
 
+    @advisory
     def _warn_of_blocked_user_loop(self, call: IncomingCall) -> None:
         """Warn once that some code blocks the user loop so that calls cannot start, and name it."""
         assert self._user_loop is not None

@@ -10,7 +10,7 @@ from typing import Any
 
 from runtime.base import gpu
 from runtime.base.imports import get_imported
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 
 log = logging.getLogger(__name__)
 
@@ -23,6 +23,7 @@ _last_generators: dict[tuple[str, int], list[Any]] = {}
 """By path and seed, the states of torch's generators at this process's last save."""
 
 
+@advisory
 def describe_draws(state: Any, path: str) -> list[int] | None:
     """Return the seed and the state's length, if torch has drawn numbers since the last save."""
     torch = get_imported("torch")
@@ -37,6 +38,7 @@ def describe_draws(state: Any, path: str) -> list[int] | None:
     return [seed, len(state)] if _has_drawn(torch, earlier, generators) else None
 
 
+@advisory
 def warn_of_repeated_draws(draws: list[int] | None, state: Any, index: Any, path: str) -> None:
     """Warn after a restore, given what `describe_draws` has said of the step, and its index."""
     torch = get_imported("torch")

@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from runtime.base.annotations import read_signature
+from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import is_torch_instance
 
 _DERIVED_SETTINGS = ("base_lrs", "min_lrs", "schedule_phases")
@@ -22,6 +23,7 @@ _built_settings = WeakKeyDictionary[Any, dict[str, str]]()
 """The settings that each object had when it was first seen."""
 
 
+@advisory
 def read_settings(owner: Any, name: str, *, is_new: bool = True) -> dict[str, str]:
     """Return the settings of an optimizer or a scheduler, which the script calls `name`.
 
@@ -41,23 +43,25 @@ def read_settings(owner: Any, name: str, *, is_new: bool = True) -> dict[str, st
         key: repr(each) for key, each in values.items() if not re.search("[<\n]", repr(each))
     }
     for number, part in enumerate(getattr(owner, "_schedulers", ())):
-        settings |= read_settings(part, f"{name}._schedulers[{number}]")
+        settings |= read_settings(part, f"{name}._schedulers[{number}]") or {}
     return settings
 
 
+@advisory
 def read_built_settings(state: Any, *, is_new: bool = False) -> dict[str, str]:
     """Return the settings that the entries of a state had when this function first saw them."""
     settings: dict[str, str] = {}
     for name, owner in _find_owners(state).items():
         if owner not in _built_settings:
-            _built_settings[owner] = read_settings(owner, name, is_new=is_new)
+            _built_settings[owner] = read_settings(owner, name, is_new=is_new) or {}
         settings |= _built_settings[owner]
     return settings
 
 
+@advisory
 def read_settings_in_effect(state: Any, restored: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that a checkpoint of `state` records."""
-    return keep_ignored_settings(read_built_settings(state), restored, _find_owners(state))
+    return keep_ignored_settings(read_built_settings(state) or {}, restored, _find_owners(state))
 
 
 def keep_ignored_settings(
@@ -67,7 +71,7 @@ def keep_ignored_settings(
     settings = dict(built)
     if _list_changed(restored, built):
         for owner_name, owner in owners.items():
-            present = read_settings(owner, owner_name)
+            present = read_settings(owner, owner_name) or {}
             settings |= {name: text for name, text in present.items() if restored.get(name) == text}
     return settings
 

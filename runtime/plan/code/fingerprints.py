@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
+from runtime.base.logs import advisory
 from runtime.plan.code import lazy_annotations, modules, reducers, variables
 from runtime.wire import tensors, values
 from runtime.wire.sharded import ShardError
@@ -275,6 +276,7 @@ def _replace_slices(constant: Any) -> Any:
     return constant
 
 
+@advisory
 def _warn_if_unseeded(value: Any, place: str) -> None:
     """Warn if a value is a NumPy generator that was made without a seed.
 

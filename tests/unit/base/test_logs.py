@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from runtime.base.logs import LogSpec, configure_logging
+from runtime.base.logs import LogSpec, advisory, configure_logging
 from runtime.config import parse_log_spec
 
 
@@ -105,3 +105,18 @@ def test_a_stream_that_fails_does_not_end_the_program(capsys: pytest.CaptureFixt
     configure_logging(LogSpec(), broken)
     logging.getLogger("runtime.wire").warning("late")
     assert "no more lines" in capsys.readouterr().err
+
+
+def test_an_advisory_check_logs_its_error_but_lets_a_stop_through() -> None:
+    @advisory
+    def check(error: BaseException | None) -> str:
+        if error is not None:
+            raise error
+        return "finding"
+
+    stream = configured("debug")
+    assert check(None) == "finding"
+    assert check(AttributeError("no state")) is None
+    assert re.search(r"(?s)debug .*check is skipped.*no state", stream.getvalue())
+    with pytest.raises(SystemExit):
+        check(SystemExit(143))

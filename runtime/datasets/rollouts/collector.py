@@ -137,6 +137,7 @@ class RolloutCollector:
         if error is None and _holds_lost_value(future.result()):
             error = ValueLostError("its result holds a value whose owner has died")
         is_canary = prompt is self._window.retries.canary
+        may_strike = prompt.failures > 0 and self._window.retries.may_strike(prompt)
         if error is None:
             self._window.record_result(prompt, future.result(), time.monotonic())
         else:
@@ -146,15 +147,15 @@ class RolloutCollector:
                 raise error
             self._last_error = error
             # Thousands of calls may fail at once, so the master is asked only where it matters.
-            if prompt is self._window.retries.lone_retest and is_unreachable(error):
+            if may_strike and is_unreachable(error):
                 self._window.record_failure(prompt, time.monotonic(), is_unreachable=True)
                 self._check_unreachable(prompt, error)
                 return
-            self._window.record_failure(prompt, time.monotonic())
+            self._window.record_failure(prompt, time.monotonic(), error_type=_name_type(error))
             self._warn_of_failure(prompt, error)
         # Any other end of a retest, or a success after failures, shows that the outage is over.
         has_recovered = prompt.failures > 0 and error is None
-        if prompt is self._window.retries.lone_retest or has_recovered:
+        if may_strike or has_recovered:
             self._unreachable_since = math.inf
         if has_recovered:
             self._warned_of.discard("unreachable")
@@ -310,6 +311,15 @@ def _holds_lost_value(result: Any) -> bool:
         return False
     caller = context.get_current().endpoint.caller
     return any(type(item) is BorrowedFuture and caller.is_dead(item.owner.peer) for item in items)
+
+
+def _name_type(error: BaseException) -> str | None:
+    """Return the name of an error's type, or None if a process or a connection was lost."""
+    if isinstance(error, BaseExceptionGroup):
+        return _name_type(error.exceptions[0])
+    if isinstance(error, ConnectionError | ValueLostError):
+        return None
+    return error.type_name if isinstance(error, RemoteError) else type(error).__name__
 
 
 def _summarize(error: BaseException) -> str:

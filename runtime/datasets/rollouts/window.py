@@ -7,12 +7,15 @@ fill `max_staleness - prefetch` batches. Then the batch waits for it.
 Whatever overtakes a prompt also overtakes all older ones. So one count, that of the oldest prompt,
 bounds every age, and no step looks at the whole window.
 
+A repeated call gets new weights. So where results may overtake, a prompt that has failed leaves the
+line, and its next call joins at the back.
+
 Repeating a slow prompt later would save a little time, but would never train the longest episodes.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -46,8 +49,9 @@ class PromptWindow:
     def __init__(self, limits: WindowLimits, ledger: PromptLedger) -> None:
         self._limits = limits
         self._unbegun, self._unbegun_count = ledger.list_unfinished(limits.end)
-        self._line = deque[Prompt]()
+        self._line = OrderedDict[Prompt, None]()
         """The prompts in the order of their beginning, from the oldest that is not taken."""
+        self._max_overtakers = (limits.max_staleness - limits.prefetch) * limits.batch_size
         self._overtakers = 0
         """How many results in the line are taken."""
         self._ready = OrderedDict[Prompt, None]()
@@ -76,8 +80,10 @@ class PromptWindow:
         limits = self._limits
         capacity = max(limits.batch_size * (limits.prefetch + 1), self._get_batch_size())
         room = max(capacity - self._live_count, 0)
-        new_prompts = [Prompt(position) for position in islice(self._unbegun, room)]
-        self._line += new_prompts
+        new_prompts = [
+            Prompt(position, results_before=self.retries.result_count)
+            for position in islice(self._unbegun, room)
+        ]
         self._unbegun_count -= len(new_prompts)
         self._live_count += len(new_prompts)
 
@@ -85,6 +91,8 @@ class PromptWindow:
         for prompt in prompts:
             prompt.called_at = now
             prompt.called_in_batch = self._batch_number
+            if prompt is not self.retries.canary:
+                self._line[prompt] = None  # One that is still in the line keeps its place.
         return prompts
 
     def record_result(self, prompt: Prompt, result: Any, now: float) -> None:
@@ -99,11 +107,18 @@ class PromptWindow:
         prompt.outcome = "kept" if has_result else "filtered"
         self._make_ready(prompt)
 
-    def record_failure(self, prompt: Prompt, now: float, is_unreachable: bool = False) -> None:
-        """Note that a call has failed. The prompt's outcome tells whether that skips it."""
+    def record_failure(
+        self, prompt: Prompt, now: float, is_unreachable: bool = False, error_type: str | None = ""
+    ) -> None:
+        """Note that a call has failed. The prompt's outcome tells whether that skips it.
+
+        `error_type` is None if a process or a connection was lost, perhaps through another prompt.
+        """
         if prompt is self.retries.canary:
             self.retries.record_canary(False, now)
-        elif self.retries.record_failure(prompt, now, is_unreachable):
+        elif self.retries.record_failure(prompt, now, is_unreachable, error_type):
+            if self._max_overtakers:
+                del self._line[prompt]
             self.counts["repeated"] += 1
             self._batch_counts["repeated"] += 1
         else:
@@ -114,20 +129,19 @@ class PromptWindow:
         """Take a result out of the next batch since it cannot be read, and repeat its prompt."""
         del self.batch[position]
         prompt = Prompt(position)
-        self._line.appendleft(prompt)
-        self.record_failure(prompt, now)
+        self._line[prompt] = None
+        self._line.move_to_end(prompt, last=False)
+        self.record_failure(prompt, now, error_type=None)
 
     def fill_batch(self) -> bool:
         """Move into the next batch what may go there. Return whether it is complete."""
-        limits = self._limits
-        max_overtakers = (limits.max_staleness - limits.prefetch) * limits.batch_size
         size = self._get_batch_size()
         while self._line:
-            prompt = self._line[0]
+            prompt = next(iter(self._line))
             if prompt.is_taken:
                 self._leave_line()
                 continue
-            if prompt.outcome == "open" and self._ready and self._overtakers < max_overtakers:
+            if prompt.outcome == "open" and self._ready and self._overtakers < self._max_overtakers:
                 prompt = next(iter(self._ready))
             if prompt.outcome == "open" or (prompt.outcome == "kept" and len(self.batch) == size):
                 break
@@ -174,7 +188,7 @@ class PromptWindow:
             self._batch_counts[prompt.outcome] += 1
 
     def _leave_line(self) -> None:
-        prompt = self._line.popleft()
+        prompt, _ = self._line.popitem(last=False)
         if prompt.outcome == "kept":
             self._overtakers -= 1
             self._streak = 0

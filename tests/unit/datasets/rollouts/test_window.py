@@ -261,6 +261,57 @@ def test_a_prompt_that_kills_the_only_worker_takes_no_other_with_it(seed):
     assert world.now < 500  # One by one, they would take 1,200 s.
 
 
+def test_batches_go_on_while_a_prompt_is_repeated():
+    world = World(lambda position, now: (3, FAILURE) if position == 20 else (1, True))
+    world.start(WindowLimits(400, 4, max_staleness=8, prefetch=2), PromptLedger())
+    while world.next_batch():
+        world.now += 1
+    assert world.skipped == [20]
+    assert world.now == 1 + 100  # the first episode, and the steps
+
+
+@pytest.mark.parametrize("bad_count", [10, 100])
+def test_many_bad_prompts_take_little_longer_than_one(bad_count):
+    def measure(count):
+        world = World(lambda position, now: (60, FAILURE if position < count else True))
+        assert world.play(WindowLimits(256, 256, 0, 0)) == [list(range(count, 256))]
+        return world.now
+
+    assert measure(bad_count) < 1.5 * measure(1)
+
+
+@pytest.mark.parametrize(
+    ("error_type", "killer_count"), [("Http500", 1), ("Http500", 2), (None, 4)]
+)
+@pytest.mark.parametrize("max_staleness", [3, 12])
+def test_prompts_that_break_a_tool_take_none_of_its_few_other_users_with_them(
+    error_type, killer_count, max_staleness
+):
+    tool_users = range(0, 200, 10)
+
+    class SharedToolWorld(World):
+        def _settle(self, prompt, value, version):
+            if prompt.position in killers:
+                self.in_flight = [
+                    (self.now, *call[1:3], FAILURE, 0) if call[2].position in tool_users else call
+                    for call in self.in_flight
+                ]
+                heapq.heapify(self.in_flight)
+            if value is FAILURE:
+                self.window.record_failure(prompt, self.now, error_type=error_type)
+            else:
+                super()._settle(prompt, value, version)
+
+    def answer(position, now):
+        return (1, FAILURE) if position in killers else (rng.uniform(2, 10), True)
+
+    for seed in range(10):
+        rng = random.Random(seed)
+        killers = set(rng.sample(tool_users, killer_count))
+        batches = SharedToolWorld(answer).play(WindowLimits(400, 50, max_staleness, 3))
+        assert set(range(400)) - set(flatten(batches)) == killers, seed
+
+
 @pytest.mark.parametrize("extra_staleness", [0, 100])
 def test_the_work_for_a_result_does_not_grow_with_the_window(extra_staleness):
     def count_lines_per_result(prefetch):

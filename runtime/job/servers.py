@@ -68,7 +68,7 @@ def expand_variables(role: RoleSpec, worker_env: Mapping[str, str]) -> RoleSpec:
     env = {name: _expand(text, worker_env) for name, text in role.env.items()}
     values = {**worker_env, **env}
     command_line = " ".join([role.entry.target, *role.entry.args])
-    if role.entry.form == "program" and re.search(_SHELL_WITH_SCRIPT_PATTERN, command_line):
+    if re.search(_SHELL_WITH_SCRIPT_PATTERN, command_line):
         # The shell expands the others. If we pasted their text into its script, it would run that.
         values = {name: values[name] for name in values if _is_server_variable(name)}
     args = tuple(_expand(argument, values) for argument in role.entry.args)

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import Dataset, default_collate, get_worker_info
 
 from runtime.base.hashing import stable_hash
+from runtime.base.logs import advisory
 from runtime.datasets.cursors import ReadTask
 from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import Stage
@@ -83,6 +84,7 @@ def keep_unchanged(value: Any) -> Any:
     return value
 
 
+@advisory
 def _warn_of_transposed_lists(sample: Any) -> None:
     """Warn if a sample has lists of integers, which torch's default would transpose."""
     values = sample.values() if isinstance(sample, Mapping) else [sample]

@@ -13,6 +13,7 @@ from runtime.base import ranks
 from runtime.base.checks import check_int
 from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.hashing import stable_hash
+from runtime.base.logs import advisory
 from runtime.base.private_names import Feature
 from runtime.calls import context, group_store
 from runtime.calls.identity import identify_rank
@@ -72,6 +73,7 @@ def check_model_parallelism(cursor: Cursor) -> None:
 
 
 @functools.cache
+@advisory
 def _warn_of_model_parallel_mesh(world: int) -> None:
     """Look for such a mesh only once, since that visits all objects of the process."""
     from torch.distributed.device_mesh import DeviceMesh

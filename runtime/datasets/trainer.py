@@ -12,12 +12,14 @@ import logging
 import sys
 from typing import Any
 
+from runtime.base.logs import advisory
 from runtime.datasets.cursors import Cursor, OrderedCursor
 from runtime.datasets.progress import ReadProgress
 
 log = logging.getLogger(__name__)
 
 
+@advisory
 def warn_of_shifted_resume(cursor: Cursor, size: int) -> None:
     """Warn if a Trainer begins to train at `cursor`, more than a step from where it had stopped.
 

@@ -14,6 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from runtime.base.logs import advisory
 from runtime.datasets.files import storage
 from runtime.datasets.files.splits import DatasetSplit, find_splits
 from runtime.datasets.files.storage import Listing
@@ -332,6 +333,7 @@ def _keep_requested_splits(
 # -- warnings ---------------------------------------------------------------------------------
 
 
+@advisory
 def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], result: DatasetFiles) -> None:
     """Warn if the files belong to several splits, and the user has chosen none."""
     files_by_split = defaultdict[str, list[str]](list)
@@ -348,6 +350,7 @@ def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], result: DatasetFiles)
     )
 
 
+@advisory
 def _warn_of_several_configs(
     listing: Listing, files: list[str], splits: dict[str, DatasetSplit], result: DatasetFiles
 ) -> None:
@@ -360,6 +363,7 @@ def _warn_of_several_configs(
         )
 
 
+@advisory
 def _warn_of_files_left_out(format: str, result: DatasetFiles) -> None:
     """Warn of files that were left out but may be data."""
     usual_endings = _EXTENSIONS_BY_FORMAT[format]
@@ -384,6 +388,7 @@ def _warn_of_files_left_out(format: str, result: DatasetFiles) -> None:
         )
 
 
+@advisory
 def _warn_of_doubtful_files(times_listed: Counter[str], result: DatasetFiles) -> None:
     """Warn of files that were taken but are listed twice, are no data, or are copies."""
     repeated = [file for file, times in times_listed.items() if times > 1]

@@ -12,18 +12,20 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
 from numbers import Real
 from typing import Any
 
 from runtime.base.checks import check_int
 from runtime.base.logs import warn_once
 from runtime.calls.identity import identify_rank
+from runtime.datasets.blend_change import BlendChange, begin_change, decode_sources, encode_sources
 from runtime.datasets.blend_order import WEIGHT_RESOLUTION, BlendOrder
 from runtime.datasets.cursors import OrderedCursor
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
-from runtime.datasets.source import SampleSource
+from runtime.datasets.source import SampleSource, SavedPlace
 from runtime.errors import MisuseError, join_names
 
 log = logging.getLogger(__name__)
@@ -36,6 +38,7 @@ def blend(
     epoch_size: int | str = "first_exhausted",
     shuffle: bool = False,
     seed: int | None = None,
+    allow_changes: bool = False,
 ) -> Blend:
     """Return a dataset for `loader` or `ShardedDataset` that takes from `datasets` by `weights`.
 
@@ -46,7 +49,13 @@ def blend(
 
     Weights need not add up to 1. In any stretch of the order, each dataset is less than 4 samples
     from its share. That holds for all ranks together, so with small batches one rank may always get
-    the same dataset. A resume is refused if any argument has changed.
+    the same dataset.
+
+    A resume is refused if any argument has changed. With `allow_changes=True`, `loader` and
+    `rollouts` resume with other weights, another `epoch_size`, and datasets that were added at the
+    end. Each dataset goes on where it stood, and what it has given counts towards the current
+    epoch. To drop a dataset, give it the weight 0. The datasets themselves must stay the same, also
+    one that is a blend.
     """
     if not isinstance(datasets, list | tuple) or not datasets:
         raise MisuseError(
@@ -57,12 +66,15 @@ def blend(
     seed = choose_seed(datasets, shuffle, seed)
 
     sources = []
+    source_weights = []
     for number, dataset in enumerate(datasets):
-        if checked_weights[number] > 0:
+        # A dataset whose weight has become 0 still has a position, and may owe prompts.
+        if checked_weights[number] > 0 or allow_changes:
             # With one seed for all, datasets of equal length would have the same order.
             own_seed = None if seed is None else seed + number
             sources.append(_open_blended_source(dataset, own_seed))
-    blended = Blend(sources, [weight for weight in checked_weights if weight > 0], epoch_size)
+            source_weights.append(checked_weights[number])
+    blended = Blend(sources, source_weights, epoch_size, allow_changes)
     if identify_rank().rank == 0:
         announce(blended.summarize())
     return blended
@@ -71,14 +83,24 @@ def blend(
 class Blend(SampleSource):
     """Reads `sources` in the proportions of `weights`. See `blend`."""
 
+    # These defaults serve the pickles of earlier releases, too.
+    _change: BlendChange | None = None
+    _epoch_size: int | str = "first_exhausted"
+
     def __init__(
-        self, sources: Sequence[SampleSource], weights: Sequence[float], epoch_size: int | str
+        self,
+        sources: Sequence[SampleSource],
+        weights: Sequence[float],
+        epoch_size: int | str,
+        allows_changes: bool = False,
     ) -> None:
         self.name = f"blend of {join_names([source.name for source in sources], 4)}"
+        self.allows_changes = allows_changes
         self._sources = sources
         self._sizes = [len(source) for source in sources]
         self._order = BlendOrder(weights)
-        self._length = self._measure_epoch(epoch_size)
+        self._epoch_size = epoch_size
+        self._length = self._measure_epoch(self._sizes)
 
     def __len__(self) -> int:
         return self._length
@@ -92,26 +114,60 @@ class Blend(SampleSource):
             "weights": [parts / WEIGHT_RESOLUTION for parts in self._order.parts],
             # These are texts, since torch's checkpoints refuse a state with other nested keys
             # before `find_differences` can say why.
-            "sources": json.dumps(facts),
+            "sources": encode_sources(facts, self._change),
             "content": json.dumps(contents),
         }
 
     def find_differences(self, saved: Mapping[str, Any]) -> list[str]:
         if "sources" not in saved:
             return ["a single dataset (now a blend)"]
-        saved_sources = json.loads(saved["sources"])
+        saved_sources, change = decode_sources(saved)
         if len(saved_sources) != len(self._sources):
-            return [f"{len(saved_sources)} sources (now {len(self._sources)})"]
+            differences = [f"{len(saved_sources)} sources (now {len(self._sources)})"]
+        else:
+            blend_facts = {key: saved.get(key) for key in ("samples", "weights")}
+            differences = super().find_differences(self.describe() | blend_facts)
+        if change != self._change:
+            differences.append("other weights earlier in the run")
 
         # Each source judges its own facts, since not every change voids a position.
-        blend_facts = {key: saved.get(key) for key in ("samples", "weights")}
-        differences = super().find_differences(self.describe() | blend_facts)
-        saved_contents = json.loads(saved["content"])
-        for number, source in enumerate(self._sources):
-            saved_facts = saved_sources[number] | {"content": saved_contents[number]}
-            for difference in source.find_differences(saved_facts):
+        for number, source in enumerate(self._sources[: len(saved_sources)]):
+            for difference in source.find_differences(saved_sources[number]):
                 differences.append(f"{difference} in source {number}, {source.name!r}")
         return differences
+
+    def find_obstacles(self, saved: Mapping[str, Any]) -> list[str]:
+        if "sources" not in saved:
+            return self.find_differences(saved)
+        saved_sources, change = decode_sources(saved)
+        differences = self._with_change(change).find_differences(saved)
+        if not differences:
+            return []
+        has_all_sources = len(saved_sources) - 1 in self._match_sources(saved_sources)
+        if has_all_sources and self.allows_changes:
+            return []
+        differences[-1] += (
+            ". With allow_changes=True, the outermost blend() may get other weights, and new "
+            "datasets at the end. Its earlier datasets must stay as they were, if only at weight 0"
+        )
+        return differences
+
+    def resume(
+        self, saved: Mapping[str, Any], place: SavedPlace, min_rest: int = 1
+    ) -> tuple[SampleSource, SavedPlace]:
+        saved_sources, last_change = decode_sources(saved)
+        facts = self.describe()
+        if all(saved[key] == facts[key] for key in ("samples", "weights")):
+            return self._with_change(last_change), place
+
+        change = begin_change(saved, place, self._match_sources(saved_sources))
+        rest = self._measure_rest(change)
+        has_epoch_ended = place.position == saved["samples"] or rest < min_rest
+        position = self._length if has_epoch_ended else self._length - rest
+        origin = place.epoch * self._length + position
+        owed = range(origin - len(place.owed), origin)
+        changed = self._with_change(change._replace(origin=origin))
+        return changed, SavedPlace(place.epoch, position, owed)
 
     def prepare(self) -> None:
         for source in self._sources:
@@ -121,7 +177,7 @@ class Blend(SampleSource):
         # Each source is asked once for all that is needed of one of its epochs.
         requests = defaultdict[tuple[int, int], list[tuple[int, int]]](list)
         for slot, position in enumerate(positions):
-            number, served_before = self._order.locate(epoch * self._length + position)
+            number, served_before = self._locate(epoch * self._length + position)
             own_epoch, own_position = divmod(served_before, self._sizes[number])
             requests[number, own_epoch].append((slot, own_position))
 
@@ -145,12 +201,47 @@ class Blend(SampleSource):
             shares.append(f"{amount} the {len(source):,} in {source.name!r}")
         return f"an epoch of the blend has {self._length:,} samples: {join_names(shares)}"
 
-    def _measure_epoch(self, epoch_size: int | str) -> int:
-        """Return the number of samples that the argument `epoch_size` stands for."""
+    def _locate(self, position: int) -> tuple[int, int]:
+        if self._change is None:
+            return self._order.locate(position)
+        return self._change.locate(self._order, position)
+
+    def _with_change(self, change: BlendChange | None) -> Blend:
+        if change == self._change:
+            return self
+        changed = copy(self)
+        changed._change = change
+        return changed
+
+    def _match_sources(self, saved_sources: Sequence[Mapping[str, Any]]) -> list[int | None]:
+        """Return the number that each source has among the saved ones, or None if it is new.
+
+        New ones may stand in between: without `allow_changes`, those of weight 0 are not saved.
+        """
+        numbers: list[int | None] = [None] * len(self._sources)
+        matched = 0
+        for number, source in enumerate(self._sources):
+            if matched < len(saved_sources) and not source.find_differences(saved_sources[matched]):
+                numbers[number] = matched
+                matched += 1
+        return numbers
+
+    def _measure_rest(self, change: BlendChange) -> int:
+        """Return how many samples the epoch of a change has left."""
+        counts = zip(change.served, change.served_before_epoch, strict=True)
+        taken = [max(0, served - before_epoch) for served, before_epoch in counts]
+        if not isinstance(self._epoch_size, str):
+            return max(0, self._length - sum(taken))
+        left = [max(0, size - count) for size, count in zip(self._sizes, taken, strict=True)]
+        return self._measure_epoch(left)
+
+    def _measure_epoch(self, sizes: Sequence[int]) -> int:
+        """Return the number of samples that `epoch_size` stands for, with sources of `sizes`."""
+        epoch_size = self._epoch_size
         if epoch_size == "first_exhausted":
-            return self._order.find_first_exhausted(self._sizes)
+            return self._order.find_first_exhausted(sizes)
         if epoch_size == "all_exhausted":
-            return self._order.find_all_exhausted(self._sizes)
+            return self._order.find_all_exhausted(sizes)
         if isinstance(epoch_size, str):
             raise MisuseError(
                 f"epoch_size={epoch_size!r}: allowed are 'first_exhausted', 'all_exhausted' "
@@ -175,6 +266,15 @@ class _MappedSource(SampleSource):
 
     def find_differences(self, saved: Mapping[str, Any]) -> list[str]:
         return self._source.find_differences(saved)
+
+    def find_obstacles(self, saved: Mapping[str, Any]) -> list[str]:
+        return self._source.find_obstacles(saved)
+
+    def resume(
+        self, saved: Mapping[str, Any], place: SavedPlace, min_rest: int = 1
+    ) -> tuple[SampleSource, SavedPlace]:
+        source, place = self._source.resume(saved, place, min_rest)
+        return _MappedSource(source, self._functions), place
 
     def prepare(self) -> None:
         self._source.prepare()

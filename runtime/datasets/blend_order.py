@@ -43,16 +43,20 @@ class _BlendNode(NamedTuple):
 class BlendOrder:
     """The order in which a blend takes samples from its sources, in proportion to `weights`.
 
-    The weights are above 0. Sources are numbered from 0.
+    Sources are numbered from 0, and one of weight 0 gets no position. Stored weights have been
+    normalized, and doing that again might round them otherwise.
     """
 
-    def __init__(self, weights: Sequence[float]) -> None:
-        total = sum(map(Fraction, weights))
+    def __init__(self, weights: Sequence[float], is_normalized: bool = False) -> None:
+        total = 1 if is_normalized else sum(map(Fraction, weights))
         self.parts = [
-            max(1, round(Fraction(weight) / total * WEIGHT_RESOLUTION)) for weight in weights
+            max(1, round(Fraction(weight) / total * WEIGHT_RESOLUTION)) if weight else 0
+            for weight in weights
         ]
-        nodes = sorted(_BlendNode(parts, source) for source, parts in enumerate(self.parts))
-        for number in range(len(weights), 2 * len(weights) - 1):
+        nodes = sorted(
+            _BlendNode(parts, source) for source, parts in enumerate(self.parts) if parts
+        )
+        for number in range(len(weights), len(weights) + len(nodes) - 1):
             lighter = heapq.heappop(nodes)
             heavier = heapq.heappop(nodes)
             fork = _BlendNode(lighter.parts + heavier.parts, number, (lighter, heavier))
@@ -102,8 +106,17 @@ class BlendOrder:
 
     def find_first_exhausted(self, sizes: Sequence[int]) -> int:
         """Return the longest epoch length at which no source has to repeat a sample."""
-        return min(self.find_position(source, size) for source, size in enumerate(sizes))
+        return min(
+            self.find_position(source, size)
+            for source, size in enumerate(sizes)
+            if self.parts[source]
+        )
 
     def find_all_exhausted(self, sizes: Sequence[int]) -> int:
         """Return the shortest epoch length at which every source has given all of its samples."""
-        return 1 + max(self.find_position(source, size - 1) for source, size in enumerate(sizes))
+        ends = [
+            self.find_position(source, size - 1) + 1
+            for source, size in enumerate(sizes)
+            if size and self.parts[source]
+        ]
+        return max(ends, default=0)

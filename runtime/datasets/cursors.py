@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from runtime.base.position_keys import RANKS_DIFFERED
-from runtime.datasets.source import SampleSource
+from runtime.datasets.source import SampleSource, SavedPlace
 from runtime.errors import MisuseError, join_names
 
 log = logging.getLogger(__name__)
@@ -130,7 +130,7 @@ class Cursor:
             for key, now in (("format", _STATE_FORMAT), ("mode", self.mode))
             if state.get(key) != now
         ]
-        differences += self.source.find_differences(state)
+        differences += self.source.find_obstacles(state)
         if differences:
             raise MisuseError(
                 f"this position in {self.source.name!r} was saved with {', '.join(differences)}. "
@@ -145,6 +145,9 @@ class OrderedCursor(Cursor):
     """
 
     mode = "ordered"
+    was_saved_within_epoch = False
+    """True if the loaded state had begun its epoch. A changed blend may still go on at 0."""
+    _source_before_loads: SampleSource | None = None
 
     def __init__(
         self, source: SampleSource, epoch: int, group: ReaderGroup, drop_last: bool
@@ -233,6 +236,10 @@ class OrderedCursor(Cursor):
         self.in_step = True
         self._is_loaded = False
 
+    def reset(self) -> None:
+        super().reset()
+        self.source = self._source_before_loads or self.source
+
     def go_to_step(self, step: int, size: int) -> None:
         """Go to a step of this epoch; past the last step, to the epoch's end."""
         firsts, end = self.list_steps(0, size)
@@ -275,8 +282,20 @@ class OrderedCursor(Cursor):
             )
         if RANKS_DIFFERED in state:
             self._check_saved_rank_positions(state[RANKS_DIFFERED])
+
+        saved_place = SavedPlace(state["epoch"], state["position"])
+        source, place = self.source.resume(state, saved_place, min_rest=self.world)
+        if state.get("own") and source.find_differences(state):
+            raise MisuseError(
+                f"{source.name!r} cannot change at this position, which was saved within a step, "
+                "after a filter, or with unequal slices: resume with the blend as it was, and save "
+                "between the steps of runtime.data.loader()"
+            )
         super().load(state)
-        self.begin = (state["position"], taken)
+        self._source_before_loads = self._source_before_loads or self.source
+        self.source = source
+        self.was_saved_within_epoch = saved_place.position > 0
+        self.begin = (place.position, taken)
         self.size = size
         self.in_step = in_step
         self._is_loaded = True

@@ -122,6 +122,8 @@ class ShardedLoader(DataLoader[Any]):
     """
 
     dataset: ShardedDataset
+    _inner_source: object = None
+    """What the inner loader reads. Loading the position of a changed blend replaces the source."""
 
     def __init__(
         self, dataset: ShardedDataset, size: BatchSize, collate: Collate, options: dict[str, Any]
@@ -139,9 +141,10 @@ class ShardedLoader(DataLoader[Any]):
 
     def __iter__(self) -> Any:
         def read(cursor: Cursor) -> MarkedItems:
-            if self._inner is None:
+            if self._inner is None or self._inner_source is not cursor.source:
                 trainer.warn_of_shifted_resume(cursor, self._size.get_global_size(cursor))
                 self._inner = self._make_inner_loader(cursor)
+                self._inner_source = cursor.source
             for task, batch in self._inner:
                 yield (task, task.end), batch
 

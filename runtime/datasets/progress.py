@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from runtime.base.checks import check_int
+from runtime.base.logs import advisory
 from runtime.datasets import callers, groups
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
@@ -195,7 +196,8 @@ class ReadProgress:
             return
         self._is_epoch_followed = True
         # The loaded position is exact, even if the steps had another size when it was saved.
-        if not cursor.is_at_loaded_position or cursor.get_position() == (0, 0):
+        has_begun = cursor.was_saved_within_epoch or cursor.get_position() != (0, 0)
+        if not (cursor.is_at_loaded_position and has_begun):
             self.move(lambda cursor: cursor.go_to_step(steps, size))
 
     def read_epoch(
@@ -247,6 +249,11 @@ class ReadProgress:
         if not isinstance(cursor, OrderedCursor) or workers > _MAX_WORKERS:
             raise MisuseError(
                 "the workers of a plain DataLoader cannot lease shards: "
+                "use runtime.data.loader(dataset, num_workers=...)"
+            )
+        if cursor.source.allows_changes:
+            raise MisuseError(
+                "the workers of a plain DataLoader cannot follow blend(allow_changes=True): "
                 "use runtime.data.loader(dataset, num_workers=...)"
             )
         self._follow_programs_group()
@@ -344,6 +351,7 @@ class ReadProgress:
                 cursor.epoch + 1,
             )
 
+    @advisory
     def _warn_of_repeated_samples(self) -> None:
         """Warn if the source is shuffled. Otherwise the program may validate on its beginning."""
         if self.source.describe().get("seed") is not None:

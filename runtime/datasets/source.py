@@ -8,7 +8,16 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
+
+
+class SavedPlace(NamedTuple):
+    """How far a reader has come: to a position within an epoch."""
+
+    epoch: int
+    position: int
+    owed: Sequence[int] = ()
+    """The earlier positions that it has yet to read, counted through all epochs."""
 
 
 class SampleSource(ABC):
@@ -21,6 +30,8 @@ class SampleSource(ABC):
 
     name: str
     """The name of this source in messages."""
+    allows_changes = False
+    """True if it may take over the position of a source with another order."""
 
     @abstractmethod
     def __len__(self) -> int:
@@ -48,3 +59,17 @@ class SampleSource(ABC):
             for key, now in self.describe().items()
             if saved.get(key) != now
         ]
+
+    def find_obstacles(self, saved: Mapping[str, Any]) -> list[str]:
+        """Name the differences that `resume` cannot bridge."""
+        return self.find_differences(saved)
+
+    def resume(
+        self, saved: Mapping[str, Any], place: SavedPlace, min_rest: int = 1
+    ) -> tuple[SampleSource, SavedPlace]:
+        """Return the source and the place with which a reader goes on, if there is no obstacle.
+
+        This source stays as it is, since other readers may share it. If a change leaves the epoch
+        fewer than `min_rest` samples, they go to the next one.
+        """
+        return self, place

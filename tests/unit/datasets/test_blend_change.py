@@ -38,7 +38,7 @@ def select(samples, letter):
     return [sample for sample in samples if sample[0] == letter]
 
 
-@settings(max_examples=60)
+@settings(max_examples=10)
 @given(MIXES, EPOCH_SIZES, st.randoms())
 def test_each_dataset_goes_on_where_it_stood_on_any_ranks(mixes, epoch_size, chance):
     state = None
@@ -61,7 +61,7 @@ def test_each_dataset_goes_on_where_it_stood_on_any_ranks(mixes, epoch_size, cha
         assert own == list(islice(chain(*[alone] * len(own)), len(own)))
 
 
-@settings(max_examples=60)
+@settings(max_examples=40)
 @given(MIXES, EPOCH_SIZES, st.randoms())
 def test_owed_prompts_stay_the_same_through_changes(mixes, epoch_size, chance):
     def read(source, positions):

@@ -20,6 +20,11 @@ WaitKind = Literal[
 ]
 QUEUE_WAITS = ("queue get", "queue put")
 
+DRAINING = "the requests that use the weights"
+"""How the `what` begins when an update of weights waits for running requests."""
+REPEATS = "repeats of"
+"""How the `what` begins when a loop over `rollouts` waits for prompts that keep failing."""
+
 
 @dataclass(frozen=True)
 class OpenWait:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from runtime.base.wait_records import REPEATS
 from runtime.diagnosis.activity import is_phase_overdue
 from runtime.diagnosis.culprits import describe_culprit
 from runtime.diagnosis.judging import GUESS_NOTE, judge
@@ -36,11 +37,32 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
     if verdict.verdict in ("busy", "stall") and _is_expected(verdict, stalls, is_in_phase):
         verdict = judge(looks, ())
     if verdict.verdict != "none":
-        return verdict
+        return _name_repeated_prompts(verdict, looks)
     if all(worker.step is None for worker in workers):
         # Calls and collectives also go on in a loop that polls, or that never ends.
         verdict.running = _describe_running_workers(looks, verdict)
     return mention_pause(verdict, workers, looks[-1].roles)
+
+
+def _name_repeated_prompts(verdict: Verdict, looks: Sequence[JobLook]) -> Verdict:
+    """Blame the prompts instead of the engines, if a loop stands still for their repeats."""
+    waiting = {wait.worker for wait in verdict.waits}
+    sentences = [
+        f"{name} waits for {wait.what}"
+        for name, worker in observe_workers(looks).items()
+        if name in waiting or worker.activity.role in verdict.roles
+        for wait in worker.waits
+        if wait.what.startswith(REPEATS)
+    ]
+    if sentences and verdict.verdict in ("busy", "stall"):
+        return Verdict(
+            "busy",
+            waits=verdict.waits,
+            summary=sentences[0],
+            roles=verdict.roles,
+            seconds=verdict.seconds,
+        )
+    return replace(verdict, notes=sentences + verdict.notes)
 
 
 def _describe_running_workers(looks: Sequence[JobLook], verdict: Verdict) -> list[Culprit]:

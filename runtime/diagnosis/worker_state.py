@@ -22,6 +22,21 @@ SOME_COLLECTIVE = "a collective"
 
 
 @dataclass(frozen=True)
+class LoopBottleneck:
+    """What limits a loop over `rollouts`. This is stored with a job's times."""
+
+    cause: str
+    """One of "draining", "oldest", "prefetch", "repeats", "engines" and "trainer"."""
+    seconds: float
+    """For how long the loop was measured."""
+    waiting_share: float
+    """The share of that time in which the trainer has waited for a batch."""
+    lost_share: float
+    """The same or, if the trainer is the cause, the share in which no call was in flight."""
+    advice: str
+
+
+@dataclass(frozen=True)
 class Pulse:
     """The counters that a watcher writes once a second, and that its agent reads from a file."""
 
@@ -53,6 +68,7 @@ class Pulse:
     """The last exception that has ended a thread at a new line, in words, or "" if none has."""
     seconds_by_use: dict[tuple[str, str], float] = field(default_factory=dict)
     """How much time the worker has spent so far on each of its recent `pulse.TimeUse`s."""
+    bottleneck: LoopBottleneck | None = None
 
 
 @dataclass(frozen=True)

@@ -107,6 +107,10 @@ class Launcher:
         return self.is_first and self._session is not None
 
     @property
+    def has_had_rollouts(self) -> bool:
+        return self._session is not None and self._session.has_had_rollouts
+
+    @property
     def shows_outcome(self) -> bool:
         """Return False if another launcher shows the job's outcome in the same output of `srun`."""
         if not self.options.slurm_step or self._session is None:

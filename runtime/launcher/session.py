@@ -226,6 +226,11 @@ class LaunchSession(aio.Service):
         return end_report is not None and not (end_report.decides or end_report.undecided)
 
     @property
+    def has_had_rollouts(self) -> bool:
+        """Return whether a worker that has exited had a loop over `rollouts`."""
+        return bool(self._skipped_prompts)  # It has a count for each loop, even if that is 0.
+
+    @property
     def was_turned_away(self) -> bool:
         """Return whether this host has failed to get into the job, and still wants to."""
         return self._first_stop_request is None and any(

@@ -20,7 +20,7 @@ from runtime.base.imports import get_imported
 from runtime.status.checked_record import map_file, read_record, write_record
 
 if TYPE_CHECKING:
-    from runtime.diagnosis.worker_state import Pulse
+    from runtime.diagnosis.worker_state import LoopBottleneck, Pulse
     from runtime.plan.worker_spec import WorkerSpec
 
 PULSE_INTERVAL_S = 1.0
@@ -42,8 +42,11 @@ MAX_TIME_USES = 14
 """So many sums fit beside the counters, if their texts have been through `shorten_description`."""
 
 _COUNTERS_OFFSET = 0
-_PHASES_OFFSET = 8192
-_PULSE_FILE_BYTES = 10240
+_PHASES_OFFSET = 10240
+_PULSE_FILE_BYTES = 12288
+
+bottlenecks_by_loop: dict[object, LoopBottleneck] = {}
+"""What limits this process's loops over `rollouts`. Each loop keeps its own entry up to date."""
 
 
 class PulseCounters(NamedTuple):
@@ -79,6 +82,11 @@ class PulseFile:
         fields["queue_drops"] = _describe_queue_drops()
         fields["thread_death"] = _replace_surrogates(thread_death[:_MAX_THREAD_DEATH_LENGTH])
         fields["seconds_by_use"] = seconds_by_use or {}
+        # The longest loop is the training, and others are evaluations within its steps.
+        longest = max(
+            bottlenecks_by_loop.copy().values(), key=lambda loop: loop.seconds, default=None
+        )
+        fields["bottleneck"] = None if longest is None else vars(longest)
         fields["at"] = time.monotonic()
         write_record(self._mapped_file, _COUNTERS_OFFSET, marshal.dumps(fields))
 
@@ -97,7 +105,8 @@ def read_pulse(spec: WorkerSpec) -> Pulse | None:
 
     The pulse names the innermost phase, unless another open phase has outlasted its timeout.
     """
-    from runtime.diagnosis.worker_state import Pulse  # Its dataclasses take milliseconds to make.
+    # These dataclasses take milliseconds to make.
+    from runtime.diagnosis.worker_state import LoopBottleneck, Pulse
 
     try:
         with open(_locate_pulse_file(spec), "rb", buffering=0) as file:
@@ -109,6 +118,8 @@ def read_pulse(spec: WorkerSpec) -> Pulse | None:
         return None
 
     counters = marshal.loads(counters_record)
+    if counters["bottleneck"] is not None:
+        counters["bottleneck"] = LoopBottleneck(**counters["bottleneck"])
     name, since, timeout_s = _choose_phase(*marshal.loads(phases_record))
     return Pulse(
         **counters, phase=_replace_surrogates(name), phase_since=since, phase_timeout_s=timeout_s

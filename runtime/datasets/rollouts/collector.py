@@ -7,24 +7,35 @@ import copy
 import logging
 import math
 import time
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from runtime.base.wait_records import OpenWait
+from runtime.base.logs import advisory
+from runtime.base.wait_records import REPEATS, OpenWait
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.references.borrowed import BorrowedFuture
+from runtime.datasets.rollouts.bottleneck import BottleneckMeter
 from runtime.datasets.rollouts.ledger import COUNT_NAMES
 from runtime.datasets.rollouts.retries import Prompt
 from runtime.datasets.rollouts.unreachable import is_unreachable
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch
 from runtime.datasets.source import SampleSource
-from runtime.errors import Closed, MisuseError, NotExposedError, RemoteError, ValueLostError
+from runtime.errors import (
+    Closed,
+    MisuseError,
+    NotExposedError,
+    RemoteError,
+    ValueLostError,
+    join_names,
+)
+from runtime.status import pulse
 from runtime.status.rollout_metrics import RolloutMetrics, describe_skips
 from runtime.worker.identity import publish_metrics
 
@@ -41,6 +52,7 @@ _CANARIES_BEFORE_ERROR_IF_NEVER_WORKED = 30
 
 _MAX_UNREACHABLE_S = 1800.0
 _MAX_LOSSES = 7
+_MAX_NAMED_PROMPTS = 3
 _UNUSUAL_STREAK = 200
 """A filter that drops nine prompts in ten leaves out so many in a row once in 10**10 prompts."""
 
@@ -76,8 +88,15 @@ class RolloutCollector:
         self._warned_of: set[object] = set()
         self._next_report_at = 0.0
 
+        self._meter = BottleneckMeter(window)
+        self._last_failed = deque[Prompt](maxlen=_MAX_NAMED_PROMPTS)
+        self._step_began_at: float | None = None
+        self._next_bottleneck_at = 0.0
+
     def collect(self) -> RolloutBatch:
         """Wait for the next batch, and keep the window full meanwhile."""
+        self._record_step()
+        counted_until = time.monotonic()
         while True:
             while not self._answered.empty():
                 self._settle(self._answered.get())
@@ -88,9 +107,15 @@ class RolloutCollector:
                 break
             if time.monotonic() >= self._next_report_at:
                 self._report()
-            self._wait_for_answer()
+            answered = self._wait_for_answer()
+            now = time.monotonic()
+            self._meter.record_wait(now - counted_until)
+            counted_until = now
+            if answered is not None:
+                self._settle(answered)
         batch = self._window.take_batch()
         self._report()
+        self._step_began_at = time.monotonic()
         return batch
 
     def close(self) -> None:
@@ -102,17 +127,24 @@ class RolloutCollector:
         self._report()
 
     def list_awaited(self) -> list[OpenWait]:
-        """Describe the wait for the oldest call. Any thread may ask."""
+        """Describe the waits for the oldest call and for bad prompts. Any thread may ask."""
+        awaited: list[OpenWait] = []
         # There may be no call, or it may just be ending.
         with suppress(StopIteration, RuntimeError, KeyError):
-            return list(next(iter(self._calls.values()))._list_awaited())
-        return [OpenWait("other", f"the next tries of {self._name}")]
+            awaited += next(iter(self._calls.values()))._list_awaited()
+        with suppress(RuntimeError, KeyError):
+            bad_prompts = self._window.retries.list_bad_prompts()
+            if bad_prompts and self._window.is_waiting_for_repeats():
+                what = f"{REPEATS} {self._name} for {self._name_positions(bad_prompts)}"
+                awaited.append(OpenWait("other", what))
+        return awaited or [OpenWait("other", f"the next tries of {self._name}")]
 
     # -- calls and their answers ------------------------------------------------------------------
 
     def _call(self, prompts: list[Prompt]) -> None:
         values = self._read([prompt.position for prompt in prompts])
         for prompt, value in zip(prompts, values, strict=True):
+            prompt.calls_ahead = len(self._calls)
             future = self._workers.call_any(self._method, value)
             self._calls[prompt] = future
             future.add_done_callback(partial(_announce_answer, self._answered, prompt))
@@ -124,12 +156,11 @@ class RolloutCollector:
             values += self._source.read(epoch, [position % length for position in run])
         return values
 
-    def _wait_for_answer(self) -> None:
+    def _wait_for_answer(self) -> Prompt | None:
         try:
-            prompt = self._answered.get(timeout=_POLL_INTERVAL_S)
+            return self._answered.get(timeout=_POLL_INTERVAL_S)
         except Empty:
-            return
-        self._settle(prompt)
+            return None
 
     def _settle(self, prompt: Prompt) -> None:
         future = self._calls.pop(prompt)
@@ -138,6 +169,7 @@ class RolloutCollector:
             error = ValueLostError("its result holds a value whose owner has died")
         is_canary = prompt is self._window.retries.canary
         may_strike = prompt.failures > 0 and self._window.retries.may_strike(prompt)
+        self._meter.record_call(prompt, is_kept=error is None and future.result() is not None)
         if error is None:
             self._window.record_result(prompt, future.result(), time.monotonic())
         else:
@@ -146,6 +178,7 @@ class RolloutCollector:
             if is_final and not isinstance(error, RemoteError):
                 raise error
             self._last_error = error
+            self._last_failed.append(prompt)
             # Thousands of calls may fail at once, so the master is asked only where it matters.
             if may_strike and is_unreachable(error):
                 self._window.record_failure(prompt, time.monotonic(), is_unreachable=True)
@@ -179,6 +212,7 @@ class RolloutCollector:
                     f"{self._describe(self._window.batch[position])} was lost {_MAX_LOSSES} times "
                     "before its batch was complete: return the value itself"
                 )
+            self._last_failed.append(self._window.batch[position])
             self._window.record_loss(position, time.monotonic())
         return bool(lost)
 
@@ -262,6 +296,27 @@ class RolloutCollector:
         [value] = self._read([prompt.position])
         return f"the prompt {value!r:.200} (position {place} of epoch {epoch})"
 
+    def _name_positions(self, prompts: Iterable[Prompt]) -> str:
+        places = sorted({prompt.position % len(self._source) for prompt in prompts})
+        subject = "the prompt at position" if len(places) == 1 else "the prompts at positions"
+        return f"{subject} {join_names(list(map(str, places)), _MAX_NAMED_PROMPTS)}"
+
+    def _record_step(self) -> None:
+        """Tell the meter of the time since the last batch."""
+        if self._step_began_at is None:
+            return
+        now = time.monotonic()
+        idle_since = now
+        if self._answered.qsize() == len(self._calls):
+            idle_since = max([self._step_began_at, *(each.answered_at for each in self._calls)])
+        self._meter.record_step(now - self._step_began_at, max(now - idle_since, 0))
+
+    @advisory
+    def _report_bottleneck(self) -> None:
+        bottleneck = self._meter.find_bottleneck(self._name_positions(self._last_failed))
+        if bottleneck is not None:
+            pulse.bottlenecks_by_loop[self._name, len(self._source)] = bottleneck
+
     def _report(self) -> None:
         """Show the loop among this worker's metrics, which `status` and the dashboard read."""
         now = time.monotonic()
@@ -277,6 +332,9 @@ class RolloutCollector:
             _skipped_by_method[self._method] = counts["skipped"]
         if not is_worker:
             return  # No agent reads the reports of a program that has only attached to its job.
+        if now >= self._next_bottleneck_at:  # This is too costly for each batch of a quick loop.
+            self._next_bottleneck_at = now + _REPORT_INTERVAL_S
+            self._report_bottleneck()
         oldest = next(iter(self._calls), None)
         ages = self._window.ages or [0]
         metrics = RolloutMetrics(
@@ -297,6 +355,7 @@ def _warn_of_skipped_prompts() -> None:
 
 
 def _announce_answer(answered: SimpleQueue[Prompt], prompt: Prompt, _: Future[Any]) -> None:
+    prompt.answered_at = time.monotonic()  # The loop may be in its step for much longer.
     answered.put(prompt)
 
 

@@ -69,6 +69,7 @@ def rollouts(
     empty, taking that slice logs a warning.
 
     **Failures.** A prompt whose call fails is repeated, so a handler may run more than once for it.
+    With a `prefetch` below `max_staleness`, the batches go on without it meanwhile.
     It is skipped, with a warning that names it, only if it fails at least seven times while other
     prompts succeed in between. To find that out, another prompt may be called once more, and that
     result is thrown away. The loop waits and skips nothing while all calls fail, and while a prompt
@@ -101,7 +102,7 @@ def rollouts(
     `state_dict()` is the position after the last batch that the loop has got, and holds no results.
     `break` cancels the calls in flight, and the next `for` goes on at that position. `peer-runtime
     status` and the dashboard show the loop, if the launcher has started its process. The numbers
-    are the first rank's metrics `rollouts/METHOD/...`.
+    are the first rank's metrics `rollouts/METHOD/...`. `peer-runtime why` says what limits it.
     """
     if not isinstance(workers, RoleGroup):
         raise MisuseError(

@@ -44,6 +44,9 @@ class Prompt:
     """True once the window has counted it to a batch."""
     called_at: float = 0.0
     called_in_batch: int = 0
+    calls_ahead: int = 0
+    """How many calls were in flight when its last one began."""
+    answered_at: float = 0.0
     failed_at: float = 0.0
     failures: int = 0
     strikes: int = 0
@@ -118,6 +121,14 @@ class Retries:
         if prompt in self._retests:
             return self._is_one_of_few(prompt)
         return prompt is self._lone_retest
+
+    def list_bad_prompts(self) -> list[Prompt]:
+        """Return the prompts that keep failing while the workers seem to be well."""
+        if self.failed_canaries:
+            return []
+        return [
+            each for each in list(self.failing) if each.failures > 1 and self._is_one_of_few(each)
+        ]
 
     def record_answer(self, prompt: Prompt, has_result: bool) -> None:
         """Note that a call has returned. A None shows nothing: it may have needed no engine."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 
+from runtime.base.logs import advisory
 from runtime.control.messages import ListVersions
 from runtime.control.public import ask_sync
 from runtime.control.summaries import WeightsStatus
@@ -30,6 +31,7 @@ class StaleWeightsCheck:
         self._versions_by_name: dict[str, set[int | None]] = {}
         self._has_warned = False
 
+    @advisory
     def count_batch(self) -> None:
         is_due = self._batch_count % self._interval == 0
         self._batch_count += 1

@@ -47,7 +47,8 @@ class PromptWindow:
     """The prompts that are begun and not finished, starting from those that `ledger` lacks."""
 
     def __init__(self, limits: WindowLimits, ledger: PromptLedger) -> None:
-        self._limits = limits
+        self.limits = limits
+        self.capacity = limits.batch_size * (limits.prefetch + 1)
         self._unbegun, self._unbegun_count = ledger.list_unfinished(limits.end)
         self._line = OrderedDict[Prompt, None]()
         """The prompts in the order of their beginning, from the oldest that is not taken."""
@@ -58,6 +59,8 @@ class PromptWindow:
         """The prompts that have an outcome and are not taken, in the order of their answers."""
         self._live_count = 0
         """How many prompts are begun, and neither handed out, filtered nor skipped."""
+        self._open_count = 0
+        """How many of those have no result yet."""
 
         self._batch_number = 0
         self.batch: dict[int, Prompt] = {}
@@ -77,8 +80,7 @@ class PromptWindow:
 
     def take_calls(self, now: float) -> list[Prompt]:
         """Return the prompts that are to be called now. Ask only while the loop waits."""
-        limits = self._limits
-        capacity = max(limits.batch_size * (limits.prefetch + 1), self._get_batch_size())
+        capacity = max(self.capacity, self._get_batch_size())
         room = max(capacity - self._live_count, 0)
         new_prompts = [
             Prompt(position, results_before=self.retries.result_count)
@@ -86,6 +88,7 @@ class PromptWindow:
         ]
         self._unbegun_count -= len(new_prompts)
         self._live_count += len(new_prompts)
+        self._open_count += len(new_prompts)
 
         prompts = self.retries.take_due(now) + new_prompts
         for prompt in prompts:
@@ -128,6 +131,7 @@ class PromptWindow:
     def record_loss(self, position: int, now: float) -> None:
         """Take a result out of the next batch since it cannot be read, and repeat its prompt."""
         del self.batch[position]
+        self._open_count += 1
         prompt = Prompt(position)
         self._line[prompt] = None
         self._line.move_to_end(prompt, last=False)
@@ -165,14 +169,26 @@ class PromptWindow:
         self._batch_counts.clear()
         return batch
 
+    def is_waiting_for_oldest(self) -> bool:
+        """Return whether there are enough results for the batch, if only they could overtake."""
+        return self._live_count - self._open_count >= self._get_batch_size()
+
+    def is_waiting_for_repeats(self) -> bool:
+        """Return whether it is prompts that have failed which hold the batch back."""
+        failing = self.retries.failing
+        if self.is_waiting_for_oldest():
+            return next(iter(self._line), None) in failing
+        return 0 < self._open_count == len(failing)
+
     def _get_batch_size(self) -> int:
         """Return how many results the next batch needs, as far as is known."""
         left = self._live_count + self._unbegun_count
-        is_last = left < self._limits.batch_size + self._limits.min_last_batch
-        return left if is_last else self._limits.batch_size
+        is_last = left < self.limits.batch_size + self.limits.min_last_batch
+        return left if is_last else self.limits.batch_size
 
     def _make_ready(self, prompt: Prompt) -> None:
         self._ready[prompt] = None
+        self._open_count -= 1
         if prompt.outcome != "kept":
             self._live_count -= 1  # The next prompt fills its place.
             self.counts[prompt.outcome] += 1

@@ -42,6 +42,8 @@ _ERASE_BARS_S = 0.1
 _CTRL_C_EXIT_CODE = 128 + signal.SIGINT
 _LONG_JOB_S = 600.0
 """The last screen of a longer job says where its time went."""
+_LONG_JOB_WITH_ROLLOUTS_S = 60.0
+"""A loop over `rollouts` is sized in short trials, which should show its bottleneck."""
 _TIMES_TIMEOUT_S = 5.0
 _DEFAULT_WIDTH = 100
 _MAX_WIDTH = 120
@@ -105,7 +107,8 @@ class _Terminal:
             if not self._launcher.shows_outcome:
                 return outcome.code
             duration_s = loop.time() - started_at
-            if duration_s > _LONG_JOB_S and self._launcher.knows_whole_job:
+            long_s = _LONG_JOB_WITH_ROLLOUTS_S if self._launcher.has_had_rollouts else _LONG_JOB_S
+            if duration_s > long_s and self._launcher.knows_whole_job:
                 await self._show_times()
             duration = format_duration(duration_s)
             self._print(report.format_failure_box(outcome, _measure_failure_box_width(), duration))

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import field
 
 from runtime.base.messages import Payload
+from runtime.diagnosis.worker_state import LoopBottleneck
 from runtime.errors import WireError
 
 FORMAT_VERSION = 1
@@ -57,6 +58,7 @@ class ProcessTime(Payload):
     runs: list[UseRun] = field(default_factory=list)
     """The last runs of equal pulses. The first has begun at `runs_since`."""
     runs_since: float = 0.0
+    bottleneck: LoopBottleneck | None = None
 
 
 class RoleTime(Payload):

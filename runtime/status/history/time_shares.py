@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from runtime.base.text.phrases import format_count
 from runtime.job.role_names import generalize_role
+from runtime.status.history.loop_limits import NOTABLE_SHARE, describe_bottleneck, find_bottlenecks
 from runtime.status.history.time_records import JobTimes, ProcessTime, RoleTime, UseSeconds
 from runtime.status.pulse import WORK, TimeUse
 
@@ -198,12 +200,15 @@ def describe_use(kind: str, what: str) -> str:
     return f"waiting for {what}" if kind == "wait" else what
 
 
-def describe_times(times: JobTimes) -> list[tuple[str, str]]:
-    """Return a label and a sentence for each role, and then for whatever is left out."""
+def describe_times(times: JobTimes, min_lost_share: float = NOTABLE_SHARE) -> list[tuple[str, str]]:
+    """Return a label and a sentence for each role, each loop's bottleneck, and what is left out."""
     roles = sum_job(times)
     # By size, roles that have run equally long would keep changing places on the page.
     shown = sorted(roles[:_MAX_SHOWN_ROLES], key=lambda role: (not role.has_gpus, role.role))
     rows = [(role.role, _describe_role_time(role)) for role in shown]
+    for name, bottleneck in find_bottlenecks(times, roles).items():
+        if bottleneck.lost_share >= min_lost_share:
+            rows.append(("bottleneck", describe_bottleneck(name, bottleneck)))
     if len(roles) > _MAX_SHOWN_ROLES:
         hidden = format_count(len(roles) - _MAX_SHOWN_ROLES, "more role")
         rows.append(("not shown", f"{hidden}, which `why --json` lists"))
@@ -236,8 +241,9 @@ def _describe_role_time(role: RoleTime) -> str:
 
 def build_time_document(times: JobTimes) -> dict[str, Any]:
     """Return the part `time` of `why --json`."""
+    sums = sum_job(times)
     roles = []
-    for role in sum_job(times):
+    for role in sums:
         total_s = _sum_seconds(role)
         shares = [
             {"kind": kind, "what": what, "share": seconds / total_s}
@@ -252,4 +258,5 @@ def build_time_document(times: JobTimes) -> dict[str, Any]:
                 "shares": shares,
             }
         )
-    return {"roles": roles, "problems": times.problems}
+    bottlenecks = {name: asdict(each) for name, each in find_bottlenecks(times, sums).items()}
+    return {"roles": roles, "bottlenecks": bottlenecks, "problems": times.problems}

@@ -107,6 +107,8 @@ class _ProcessAccount:
         else:
             self._count_pulse(pulse)
         self._sampled_at = now
+        if pulse is not None:
+            self._record.bottleneck = pulse.bottleneck
 
         if self._is_starting and _shows_progress(sample, self._is_server):
             self._end_start()

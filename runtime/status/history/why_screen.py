@@ -17,6 +17,7 @@ from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.screens import WIDTH, format_why
 from runtime.diagnosis.verdicts import Verdict
 from runtime.status.history.event_log import JobEvent
+from runtime.status.history.loop_limits import NOTABLE_SHARE
 from runtime.status.history.non_finite import fold_non_finite_events
 from runtime.status.history.time_records import JobTimes
 from runtime.status.history.time_shares import build_time_document, describe_times
@@ -80,7 +81,7 @@ def format_answer(answer: WhyAnswer) -> str:
     """Return the text of `why`, without a line break at its end."""
     lines = [format_why(answer.verdict, f"job {answer.job.job_id} ({answer.job.name})")]
 
-    time_lines = format_times(answer.times)
+    time_lines = format_times(answer.times, min_lost_share=0)
     if time_lines:
         lines += ["", *time_lines]
 
@@ -99,11 +100,11 @@ def format_answer(answer: WhyAnswer) -> str:
     return "\n".join(lines)
 
 
-def format_times(times: JobTimes) -> list[str]:
+def format_times(times: JobTimes, min_lost_share: float = NOTABLE_SHARE) -> list[str]:
     """Return the lines that say where each role's time has gone, or none if that is not known."""
     rows = [
         (clip(escape_for_terminal(label), _MAX_ROLE_WIDTH), escape_for_terminal(text))
-        for label, text in describe_times(times)
+        for label, text in describe_times(times, min_lost_share)
     ]
     if not rows:
         return []

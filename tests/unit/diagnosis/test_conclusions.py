@@ -63,3 +63,17 @@ def test_behind_a_driver_that_polls_and_prints_the_lines_are_still_listed() -> N
     verdict = conclude(take_looks([driver, collector, *make_role("buffer", 1)]), stalls)
     lines = {each.worker: each.line for each in verdict.running}
     assert (verdict.verdict, lines) == ("none", {"collector-0": 55, "driver-0": 5})
+
+
+def test_a_wait_for_repeats_names_the_prompt_unless_the_engine_is_halted() -> None:
+    repeats = "repeats of engine.play() for the prompt at position 9"
+    engine = make_role("engine", 1)[0].serve("play", "trainer-0", in_user_code("play", 7))
+    trainer = make_role("trainer", 1)[0].wait("call", ["engine-0"], "engine.play()")
+    trainer.wait("other", [], repeats)
+    stalls = [Stall("trainer", 60, 60, "facts")]
+    verdict = conclude(take_looks([trainer, engine]), stalls)
+    assert (verdict.verdict, verdict.culprits) == ("busy", [])
+    assert format_verdict(verdict, "job 7") == f"job 7: trainer-0 waits for {repeats}"
+    engine.stop()
+    verdict = conclude(take_looks([trainer, engine]), stalls)
+    assert (verdict.verdict, verdict.culprits[0].worker) == ("hang", "engine-0")

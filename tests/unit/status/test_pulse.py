@@ -4,6 +4,7 @@ from pathlib import Path
 
 from runtime.base import thread_errors, waits
 from runtime.base.wait_records import QueueLevel
+from runtime.diagnosis.worker_state import LoopBottleneck
 from runtime.job import Entry
 from runtime.status.pulse import (
     MAX_PHASE_NAME_LENGTH,
@@ -27,6 +28,9 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     levels = [QueueLevel("\U0001f600" * 200, "a-0", 0, 1, (), (), 9, dropped) for dropped in (0, 2)]
     monkeypatch.setattr(waits, "list_queue_levels", lambda: levels)
     monkeypatch.setattr(thread_errors, "announce_thread_death", lambda: long_text)
+    training = LoopBottleneck("oldest", 900.0, 0.5, 0.5, "x" * 500)
+    loops = {"play": training, "evaluate": LoopBottleneck("prefetch", 60.0, 1.0, 1.0, "")}
+    monkeypatch.setattr("runtime.status.pulse.bottlenecks_by_loop", loops)
     file.write_counters(PulseCounters(1, 2, 3, True, long_text, 4.0, 2**62, long_text), sums)
 
     pulse = read_pulse(spec)
@@ -37,6 +41,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     assert pulse.serving_method == pulse.waiting_for
     assert pulse.phase == name + "?"
     assert pulse.seconds_by_use == sums
+    assert pulse.bottleneck == training
     assert pulse.thread_death == "?" + "\U0001f600" * 299
     assert pulse.queue_drops.startswith("2 of 9 items dropped from '")
 

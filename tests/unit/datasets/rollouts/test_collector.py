@@ -1,7 +1,9 @@
 """Loop over rollouts whose calls fail, on one rank and on two, in a job of threads."""
 
+import asyncio
 import errno
 import pickle
+import threading
 from collections import Counter, defaultdict
 from queue import SimpleQueue
 from types import SimpleNamespace
@@ -22,6 +24,7 @@ def job(monkeypatch):
     monkeypatch.setattr(collector, "_POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(collector, "_skipped_by_loop", defaultdict(dict))
     monkeypatch.setattr(collector, "_skipped_by_method", {})
+    monkeypatch.setattr(collector.pulse, "bottlenecks_by_loop", {})
     with ThreadedJob(driver=1, trainer=2, engine=1) as job:
         yield job
 
@@ -92,6 +95,27 @@ def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):
     assert metrics.pop("repeated") > 0
     assert {name: value for name, value in metrics.items() if value} == {"skipped": 1}
     assert collector._skipped_by_method == {}
+
+
+def test_a_loop_that_waits_for_repeats_names_the_prompt(job, monkeypatch):
+    calls = Counter()
+    may_succeed = threading.Event()
+
+    async def generate(prompt):
+        calls[prompt] += 1
+        if prompt == 9 and calls[prompt] < 3:
+            raise ValueError
+        while prompt == 9 and not may_succeed.is_set():
+            await asyncio.sleep(0.001)
+        return prompt
+
+    monkeypatch.setattr(collector, "_REPORT_INTERVAL_S", 0)
+    job["engine-0"].export("generate", generate)
+    looping = job["driver-0"].start(list, make_rollouts(range(10)))
+    assert find_wait("repeats of engine.generate() for the prompt at position 9")
+    may_succeed.set()
+    assert len(looping.result(WAIT_S)) == 5
+    assert collector.pulse.bottlenecks_by_loop["engine.generate()", 10].waiting_share > 0
 
 
 @pytest.mark.parametrize(("error", "tries"), [(MisuseError, 30), (OSError, 8)])

@@ -8,8 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from runtime.base.wait_records import DRAINING
 from runtime.diagnosis.activity import Sample
-from runtime.diagnosis.worker_state import Pulse
+from runtime.diagnosis.worker_state import LoopBottleneck, Pulse
 from runtime.errors import WireError
 from runtime.job import ActorInfo, Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.status.history import time_tracker
@@ -251,3 +252,28 @@ def test_a_later_format_and_a_damaged_file_are_refused():
         read_times(msgspec.msgpack.encode({"format": 2, "processes": 1}), with_runs=False)
     with pytest.raises(WireError, match="damaged"):
         read_times(b"\x82", with_runs=False)
+
+
+@pytest.mark.parametrize(
+    ("draining_s", "waiting_share", "cause", "remedy"),
+    [
+        (1, 0.5, "oldest", "Use more"),
+        (1, 0.15, "oldest", "Use more"),
+        (9, 0.5, "draining", '"keep"'),
+    ],
+)
+def test_a_bottleneck_is_stored_and_shown_from_a_fifth_of_the_time_on(
+    draining_s, waiting_share, cause, remedy
+):
+    tracker = TimeTracker()
+    trainer = FakeProcess(tracker, make_spec())
+    bottleneck = LoopBottleneck("oldest", 20.0, waiting_share, waiting_share, "Use more")
+    trainer.spend(WORK, 20, bottleneck=bottleneck)
+    trainer.exit()
+    engine = FakeProcess(tracker, make_spec("engine"))
+    engine.spend(WORK, 20 - draining_s, calls_served=1)
+    engine.spend(("wait", f"{DRAINING} 'policy'"), draining_s)
+    times = read(tracker)
+    assert build_time_document(times)["bottlenecks"]["trainer"]["cause"] == cause
+    assert format_times(times, min_lost_share=0)[-1].endswith(remedy)
+    assert ("bottleneck" in "".join(format_times(times))) == (waiting_share >= 0.2)

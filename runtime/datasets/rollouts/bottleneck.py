@@ -1,0 +1,162 @@
+"""Measure what a loop waits for, and work out the setting that would end the wait.
+
+A *step* is the time from one batch until the loop asks for the next. To have a batch after each
+step, `prefetch` must cover the mean call, counted in steps (Little's law). `max_staleness` must
+cover the long calls on top of that.
+
+Whether engines drain for their updates is known only to them. `status/history/loop_limits.py`
+adds that.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from statistics import correlation, fmean, linear_regression
+from typing import NamedTuple
+
+from runtime.base.text.phrases import format_duration
+from runtime.datasets.rollouts.retries import Prompt
+from runtime.datasets.rollouts.window import PromptWindow
+from runtime.diagnosis.worker_state import LoopBottleneck
+
+_MIN_STEPS = 3
+_KEPT_CALLS = 2048
+_MIN_WAITING_SHARE = 0.1
+"""A trainer that waits for less of its time is the bottleneck itself."""
+_HEADROOM = 1.25
+_AMPLE_PREFETCH = 4
+"""A queue inside an engine may not show. From this `prefetch` on, it is the likelier cause."""
+_MAX_ADVISED_PREFETCH = 64
+_MIN_STANDARD_ERRORS = 4
+
+
+class _EndedCall(NamedTuple):
+    seconds: float
+    calls_ahead: int
+    is_kept: bool
+
+
+class BottleneckMeter:
+    """Adds up one loop's time from its first batch on, since no setting avoids the first wait."""
+
+    def __init__(self, window: PromptWindow) -> None:
+        self._window = window
+        self._limits = window.limits
+        self._calls = deque[_EndedCall](maxlen=_KEPT_CALLS)
+        self._step_count = 0
+        self._training_s = 0.0
+        self._workers_idle_s = 0.0
+        self._waiting_s = defaultdict[str, float](float)
+        """By what was awaited: "repeats", the "oldest" prompt, or any "results"."""
+        self._failing_share_s = 0.0
+        """The waits for any results, weighted by the share of the window that was failing."""
+
+    def record_call(self, prompt: Prompt, is_kept: bool) -> None:
+        """Note the end of a call, and whether it has given a result for a batch."""
+        seconds = prompt.answered_at - prompt.called_at
+        self._calls.append(_EndedCall(seconds, prompt.calls_ahead, is_kept))
+
+    def record_step(self, seconds: float, workers_idle_s: float) -> None:
+        """Note a step, and for how much of it no call was in flight."""
+        self._step_count += 1
+        self._training_s += seconds
+        self._workers_idle_s += workers_idle_s
+
+    def record_wait(self, seconds: float) -> None:
+        """Note that the loop has waited with the window as it is now."""
+        if not self._step_count:
+            return
+        window = self._window
+        if window.is_waiting_for_repeats():
+            self._waiting_s["repeats"] += seconds
+        elif window.is_waiting_for_oldest():
+            self._waiting_s["oldest"] += seconds
+        else:
+            self._waiting_s["results"] += seconds
+            self._failing_share_s += seconds * len(window.retries.failing) / window.capacity
+
+    def find_bottleneck(self, failed_prompts: str) -> LoopBottleneck | None:
+        """Return what limits the loop, or None if it is too early to tell."""
+        if self._step_count < _MIN_STEPS or not self._training_s:
+            return None
+        waiting_s = sum(self._waiting_s.values())
+        total_s = self._training_s + waiting_s
+        if waiting_s < _MIN_WAITING_SHARE * total_s:
+            advice = "To go faster, shorten its step or give it more GPUs"
+            idle_share = self._workers_idle_s / total_s
+            return LoopBottleneck("trainer", total_s, waiting_s / total_s, idle_share, advice)
+        cause, advice = self._explain_waits(total_s, failed_prompts)
+        return LoopBottleneck(cause, total_s, waiting_s / total_s, waiting_s / total_s, advice)
+
+    def _explain_waits(self, total_s: float, failed_prompts: str) -> tuple[str, str]:
+        """Return the main cause of the waits, and its remedy."""
+        limits = self._limits
+        awaited = self._find_longest_wait(total_s)
+        may_overtake = limits.prefetch < limits.max_staleness
+        if awaited == "repeats" and may_overtake:
+            return "repeats", f"Fix what fails, or return None for it: see {failed_prompts}"
+
+        factor = total_s / self._training_s
+        add_engines = f"Use {factor:.1f} times as many engines"
+        if awaited != "repeats" and self._are_calls_queued(total_s / self._step_count):
+            return "engines", f"Calls queue behind each other. {add_engines}"
+
+        step_s = self._training_s / self._step_count
+        prefetch = self._compute_prefetch(step_s)
+        if awaited == "results":
+            prefetch = max(prefetch, limits.prefetch + 1)
+        long_s = max(call.seconds for call in self._calls)
+        slack = math.ceil(_HEADROOM * long_s / step_s)
+        if awaited == "oldest":
+            # The call that holds the batch back may not have ended yet.
+            slack = max(slack, 2 * (limits.max_staleness - limits.prefetch))
+        remedy = f"max_staleness={prefetch + slack}, prefetch={prefetch}"
+        if not limits.max_staleness:
+            remedy += " (off-policy)"
+        if prefetch > _MAX_ADVISED_PREFETCH:
+            remedy = "a larger global_batch_size, or fewer GPUs for the trainer"
+
+        if awaited == "repeats":
+            return "repeats", f"So that others overtake {failed_prompts}, use {remedy}"
+        if awaited == "oldest":
+            return "oldest", f"Calls take up to {_compare(long_s, step_s)}. Use {remedy}"
+        mean_s = fmean(call.seconds for call in self._calls)
+        if limits.prefetch >= _AMPLE_PREFETCH:
+            return "engines", f"{add_engines}. Only if they have room for more calls, use {remedy}"
+        return "prefetch", f"The mean call takes {_compare(mean_s, step_s)}. Use {remedy}"
+
+    def _find_longest_wait(self, total_s: float) -> str:
+        waiting_s = self._waiting_s.copy()
+        if waiting_s["results"]:
+            # Failing prompts take the place of others, which slows the whole loop by their share.
+            failing_share = self._failing_share_s / waiting_s["results"]
+            displaced_s = min(failing_share * total_s, waiting_s["results"])
+            waiting_s["repeats"] += displaced_s
+            waiting_s["results"] -= displaced_s
+        return max(waiting_s, key=waiting_s.__getitem__)
+
+    def _are_calls_queued(self, batch_interval_s: float) -> bool:
+        """Return whether calls delay each other so much that this explains the loop's pace."""
+        loads = [call.calls_ahead for call in self._calls]
+        durations = [call.seconds for call in self._calls]
+        if len(set(loads)) == 1 or len(set(durations)) == 1:
+            return False
+        if correlation(loads, durations) < _MIN_STANDARD_ERRORS / math.sqrt(len(loads)):
+            return False
+        delay_per_call_s = linear_regression(loads, durations).slope
+        calls_per_batch = self._limits.batch_size * self._count_calls_per_result()
+        generation_s = delay_per_call_s * calls_per_batch
+        return generation_s > max(self._training_s / self._step_count, batch_interval_s / 2)
+
+    def _compute_prefetch(self, step_s: float) -> int:
+        # A call's place stays empty until the loop next asks, for half a step on average.
+        steps_per_call = fmean(call.seconds for call in self._calls) / step_s + 0.5
+        return math.ceil(_HEADROOM * steps_per_call * self._count_calls_per_result())
+
+    def _count_calls_per_result(self) -> float:
+        return len(self._calls) / max(sum(call.is_kept for call in self._calls), 1)
+
+
+def _compare(call_s: float, step_s: float) -> str:
+    return f"{format_duration(call_s)}, or {call_s / step_s:,.1f} steps"

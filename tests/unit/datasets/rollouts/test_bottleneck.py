@@ -1,0 +1,76 @@
+"""Follow the advice on a loop's bottleneck, in fake time. A step takes 10 s."""
+
+import heapq
+import random
+import re
+
+import pytest
+
+from runtime.datasets.rollouts.bottleneck import BottleneckMeter
+from runtime.datasets.rollouts.ledger import PromptLedger
+from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
+
+STEP_S = 10
+
+
+def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=()):
+    """Return the bottleneck after 60 steps, with engines that serve `slots` calls at a time."""
+    window = PromptWindow(WindowLimits(10**6, 16, max_staleness, prefetch), PromptLedger())
+    meter = BottleneckMeter(window)
+    slots_free_at = [0] * slots
+    calls = []
+    now = 0
+    steps = 0
+    while steps < 60:
+        for prompt in [each for each in calls if each.answered_at <= now]:
+            calls.remove(prompt)
+            meter.record_call(prompt, is_kept=prompt.position not in bad)
+            if prompt.position in bad:
+                window.record_failure(prompt, now)
+            else:
+                window.record_result(prompt, True, now)
+        for prompt in window.take_calls(now):
+            seconds = draw_seconds(random.Random(prompt.position))
+            prompt.calls_ahead = len(calls)
+            prompt.answered_at = max(now, slots_free_at[0]) + seconds
+            heapq.heapreplace(slots_free_at, prompt.answered_at)
+            calls.append(prompt)
+        if window.fill_batch():
+            window.take_batch()
+            meter.record_step(STEP_S, workers_idle_s=0)
+            steps += 1
+            now += STEP_S
+        else:
+            meter.record_wait(1)
+            now += 1
+    return meter.find_bottleneck("the bad prompts")
+
+
+@pytest.mark.parametrize(
+    ("draw_seconds", "bad", "cause"),
+    [
+        (lambda rng: rng.uniform(45, 50), (), "prefetch"),
+        (lambda rng: rng.lognormvariate(3, 0.8), (), "oldest"),
+        (lambda rng: 200 if rng.random() < 0.03 else 5, (), "oldest"),
+        (lambda rng: rng.uniform(5, 10), range(50, 2000, 50), "repeats"),
+    ],
+)
+def test_the_advised_settings_keep_the_trainer_busy(draw_seconds, bad, cause):
+    before = run_loop(draw_seconds, bad=bad)
+    assert before.cause == cause
+    assert before.waiting_share > 0.4
+    settings = {name: int(value) for name, value in re.findall(r"(\w+)=(\d+)", before.advice)}
+    assert run_loop(draw_seconds, bad=bad, **settings).cause == "trainer"
+
+
+@pytest.mark.parametrize("settings", [(1, 1), (8, 2), (16, 4)])
+def test_full_engines_are_not_given_more_prompts(settings):
+    bottleneck = run_loop(lambda rng: rng.uniform(4, 6), *settings, slots=4)
+    assert bottleneck.cause == "engines"
+    assert bottleneck.advice.endswith("Use 2.0 times as many engines")
+
+
+def test_bad_prompts_that_fill_the_window_are_named():
+    bottleneck = run_loop(lambda rng: rng.uniform(15, 25), 12, 3, bad=range(0, 2000, 8))
+    assert bottleneck.cause == "repeats"
+    assert bottleneck.advice.endswith("see the bad prompts")

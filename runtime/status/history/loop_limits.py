@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from runtime.base.wait_records import DRAINING
+from runtime.base.wait_records import CANNOT_PAUSE, DRAINING
 from runtime.diagnosis.worker_state import LoopBottleneck
 from runtime.status.history.time_records import JobTimes, RoleTime
 
@@ -53,7 +53,8 @@ def _consider_draining(bottleneck: LoopBottleneck, roles: Sequence[RoleTime]) ->
         if draining_s <= min(NOTABLE_SHARE, bottleneck.waiting_share) * total_s:
             continue
         remedy = 'Give its weight receiver pause_mode="keep"'
-        if any("(they may" in what for what in drains):
+        # A stored wait is cut short if the weights have a long name.
+        if any(CANNOT_PAUSE[:8] in what for what in drains):
             remedy = "Its requests may compute on a thread, so let them update between their turns"
         advice = f"{role.role} drains for {100 * draining_s / total_s:.0f} % of its time. {remedy}"
         return replace(bottleneck, cause="draining", advice=advice)

@@ -3,8 +3,8 @@
 import asyncio
 import errno
 import pickle
-import threading
 from collections import Counter, defaultdict
+from concurrent.futures import Future
 from queue import SimpleQueue
 from types import SimpleNamespace
 
@@ -99,21 +99,21 @@ def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):
 
 def test_a_loop_that_waits_for_repeats_names_the_prompt(job, monkeypatch):
     calls = Counter()
-    may_succeed = threading.Event()
+    may_succeed = Future()
 
     async def generate(prompt):
         calls[prompt] += 1
         if prompt == 9 and calls[prompt] < 3:
             raise ValueError
-        while prompt == 9 and not may_succeed.is_set():
-            await asyncio.sleep(0.001)
+        if prompt == 9:
+            await asyncio.wrap_future(may_succeed)
         return prompt
 
     monkeypatch.setattr(collector, "_REPORT_INTERVAL_S", 0)
     job["engine-0"].export("generate", generate)
     looping = job["driver-0"].start(list, make_rollouts(range(10)))
     assert find_wait("repeats of engine.generate() for the prompt at position 9")
-    may_succeed.set()
+    may_succeed.set_result(None)
     assert len(looping.result(WAIT_S)) == 5
     assert collector.pulse.bottlenecks_by_loop["engine.generate()", 10].waiting_share > 0
 

@@ -21,7 +21,7 @@ from runtime.datasets.rollouts.ledger import COUNT_NAMES, PromptLedger
 from runtime.datasets.rollouts.ranks import LoopingRanks
 from runtime.datasets.rollouts.stale_weights import StaleWeightsCheck
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch, WindowLimits
-from runtime.datasets.source import SampleSource
+from runtime.datasets.source import SampleSource, SavedPlace
 from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
@@ -205,7 +205,7 @@ class Rollouts:
                 f"this state of rollouts() has format {state.get('format')!r}, but this version "
                 f"reads only format {_STATE_FORMAT}: resume with the version that has saved it"
             )
-        differences = self._source.find_differences(state)
+        differences = self._source.find_obstacles(state)
         if differences:
             raise MisuseError(
                 f"this position in {self._source.name!r} was saved with {', '.join(differences)}. "
@@ -213,7 +213,10 @@ class Rollouts:
             )
         self._cancel_calls()
         counts = {name: state[name] for name in COUNT_NAMES}
-        self._ledger = PromptLedger(state["position"], state["owed"], counts)
+        epoch, position = divmod(state["position"], state["samples"])
+        self._source, place = self._source.resume(state, SavedPlace(epoch, position, state["owed"]))
+        epoch_start = place.epoch * len(self._source)
+        self._ledger = PromptLedger(epoch_start + place.position, place.owed, counts)
         self._has_ended = False
 
     def _get_next_batch(self) -> list[Any]:

@@ -12,6 +12,7 @@ import pytest
 
 from runtime import MisuseError, RemoteError, RoleGroup, ShardedDataset
 from runtime.calls import context
+from runtime.data import blend
 from runtime.datasets.rollouts import collector, loop, ranks, retries, unreachable
 from runtime.errors import NotExposedError, PeerLostError, ValueLostError
 from runtime.wire import codec
@@ -53,6 +54,18 @@ def test_a_resume_trains_each_prompt_once_in_each_epoch(job):
         batches.load_state_dict(state)
         assert list(batches) == expected[done:]
         assert batches.state_dict()["filtered"] == 2
+
+
+@pytest.mark.parametrize(("weights", "rest"), [([1, 1], "cCdD"), ([0, 0, 1], "xy")])
+def test_a_changed_blend_begins_with_the_owed_prompts(job, weights, rest):
+    serve(job, lambda prompt: prompt)
+    datasets = [list("abcd"), list("ABCD"), list("xy")]
+    state = make_rollouts(blend(datasets[:2], [5, 6])).state_dict()
+    changed = blend(datasets[: len(weights)], weights, allow_changes=True)
+    batches = make_rollouts(ShardedDataset(changed).map(str))
+    batches.load_state_dict(state | {"position": 4, "owed": [0, 1]})
+    batches.load_state_dict(batches.state_dict())
+    assert "".join(prompt for batch in batches for prompt in batch) == f"Aa{rest}"
 
 
 def test_by_default_no_call_begins_ahead_and_a_load_sets_the_running_loop_back(job):

@@ -27,10 +27,6 @@ _WORKING_IO_BYTES_PER_S = 50_000
 _MAX_FRAMES_OF_AWAITED = 3
 _MAX_OTHER_FRAMES = 3
 _RECENT_OUTPUT_S = 30.0
-_OWN_WARNING_AFTER_S = 10.0
-"""This package prints a warning in a worker when a wait there has lasted so long."""
-_OWN_WARNING_TOLERANCE_S = 1.5
-"""Output that comes this close to the time of such a warning is taken to be the warning."""
 
 
 def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
@@ -49,7 +45,7 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
     if worker.io_bytes_per_s >= _WORKING_IO_BYTES_PER_S and not worker.collectives:
         return "reads or writes"
     if strand.is_communicating or strand.own_waits or worker.collectives:
-        # NCCL and gloo may spin while they wait, and a long wait prints a warning.
+        # NCCL and gloo may spin while they wait.
         return ""
     if stack_clues.has_moved_on(trace_frames(strand)):
         return "its stack changes"
@@ -208,10 +204,7 @@ def _list_details(strand: Strand) -> list[str]:
 def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:
     output_age_s = worker.activity.output_age_s
     # What a worker has printed just before it got stuck is no sign of work.
-    if output_age_s is None or output_age_s >= min(_RECENT_OUTPUT_S, stalled_s / 2):
-        return False
-    warning_ages = [wait.seconds - _OWN_WARNING_AFTER_S for wait in worker.state.waits]
-    return all(abs(age - output_age_s) > _OWN_WARNING_TOLERANCE_S for age in warning_ages)
+    return output_age_s is not None and output_age_s < min(_RECENT_OUTPUT_S, stalled_s / 2)
 
 
 def _has_stood_at_one_line(strand: Strand) -> bool:

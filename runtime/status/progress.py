@@ -152,9 +152,11 @@ class ProgressFile:
 
     def _add_point(self, ring: _Ring, step: int | None, value: float) -> None:
         index = ring.index
-        self._metrics[ring.name] = value
-        if not isfinite(value):
+        # A metric that has been infinite from its start, such as a best loss, has not diverged.
+        # NaN differs even from itself, so it counts at once.
+        if not isfinite(value) and value != self._metrics[ring.name]:
             self._non_finite.setdefault(index, (index, step, value))
+        self._metrics[ring.name] = value
         if ring.has_room:
             number = self._counts[index]
             stored_step = _NO_STEP if step is None else step

@@ -255,14 +255,13 @@ if __name__ == "__main__":
 
 def test_a_gang(write, shell):
     program = """
-    from runtime.base import waits
+    from runtime.datasets.rollouts import ranks
 
     def train():
         retries.PAUSE_S = 0.01
         worker = runtime.current_worker()
         rank = worker.actor_info.rank
         agents = RoleGroup("agent")
-        waits.WARN_AFTER_S = 600  # On a busy machine, a rank may be late.
 
         # An evaluation inside the loop, a `break`, and a rest of fewer prompts than ranks.
         batches = rollouts(range(11), agents, "echo", global_batch_size=3, max_staleness=1)
@@ -278,9 +277,8 @@ def test_a_gang(write, shell):
         # Nobody warns while the first rank waits for a slow episode.
         loop = iter(rollouts(range(2), agents, "slow", global_batch_size=1))
         assert next(loop) == [0]
-        waits.WARN_AFTER_S = 0.5
+        ranks._PING_INTERVAL_S = 0.5
         assert next(loop) == [1]
-        waits.WARN_AFTER_S = 600
 
         # `status` shows a loop that is stuck.
         if rank == 1:
@@ -319,16 +317,14 @@ def test_a_gang(write, shell):
                 agents.options(retry=1, idempotent=True).call("echo", 0).result()
         assert values == list(range(12))
 
-        waits.WARN_AFTER_S = 0.5
         if rank == 0:
             with raises(runtime.PeerLostError, match="exit 0, but trainer-0 waits for it in the"):
                 list(rollouts(range(9), agents, "echo", global_batch_size=3))
     """
     write("program.py", make_program(program) + JOB)
     output = shell("python program.py 3")
-    # Only a call between the ranks may have been slow enough for a warning.
     healthy = output.partition("FAULTS")[0]
-    assert re.findall(r"warning (?!.*the result of runtime\.).*", healthy) == []
+    assert re.findall(r"warning .*", healthy) == []
     assert output.count("NameError: name 'undefined' is not defined (raised in agent-") == 2
     assert re.search(r"(?m)^\[trainer 0\] +return undefined$", output)  # a traceback, line by line
     assert re.findall(r"trainer (\d).*slice of a batch of 2 rollouts is empty", output) == ["2"]
@@ -493,7 +489,7 @@ def test_under_torchrun_the_workers_are_all_ranks_or_some(write, shell):
 
 def test_a_first_rank_that_restarts_alone_fails_the_others(write, launch):
     program = """
-    from runtime.base import waits
+    from runtime.datasets.rollouts import ranks
 
     class DeadlyPrompts(list):
         def __getitem__(self, index):
@@ -501,7 +497,7 @@ def test_a_first_rank_that_restarts_alone_fails_the_others(write, launch):
             os.kill(os.getpid(), 9)
 
     def train():
-        waits.WARN_AFTER_S = 0.5
+        ranks._PING_INTERVAL_S = 0.5
         list(rollouts(DeadlyPrompts(range(4)), RoleGroup("agent"), "echo", global_batch_size=2))
     """
     write("program.py", HEAD + dedent(program))

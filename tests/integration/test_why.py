@@ -46,7 +46,7 @@ worker.stop_event.wait()
 
 DIES_AFTER_NAN = """\
 import os, runtime
-runtime.current_worker().report(3, **{"loss\\x1b[2J": float("inf")})
+runtime.current_worker().report(3, **{"loss\\x1b[2J": float("nan")})
 os._exit(7)
 """
 
@@ -247,13 +247,14 @@ def test_the_last_report_outlives_its_worker_and_is_not_taken_for_a_later_jobs(
 ) -> None:
     job = launch("--job-id", "same", write("t.py", DIES_AFTER_NAN))
     assert job.wait() == 7, job.describe()
-    assert "loss\\x1b[2J became inf at step 3 in default-0" in job.err
+    assert "loss\\x1b[2J became NaN at step 3 in default-0" in job.err
     terminal = Terminal(job)
     [culprit] = terminal.json("why")["culprits"]
     assert (culprit["state"], Path(culprit["file"]).name, culprit["line"]) == ("exited", "t.py", 3)
     monkeypatch.setenv("HOME", str(job.home))
     [curve] = asyncio.run(job_client.fetch_metrics(jobs.read("same"))).curves
-    assert (curve.steps, curve.values) == ([3], [math.inf])
+    assert curve.steps == [3]
+    assert math.isnan(curve.values[0])
 
     again = launch("--job-id", "same", write("good.py", "pass"), env={"HOME": str(job.home)})
     assert again.wait() == 0, again.describe()

@@ -9,7 +9,6 @@ from typing import Any, get_args
 import pytest
 
 from runtime.base.wait_records import QueueLevel, ServedCall, WaitKind
-from runtime.base.waits import WARN_AFTER_S
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import ChildLook, JobLook
 from runtime.diagnosis.screens import format_verdict, format_why
@@ -574,13 +573,6 @@ def test_calls_that_another_thread_serves_are_no_work_of_a_stuck_script() -> Non
         trainers[0].activity = {"idle_s": 0.3, "calls_served": index}
         looks.append(JobLook([trainer.look(index) for trainer in trainers]))
     assert outline(judge(looks, ["trainer"])) == ("hang", {"trainer-0": 88})
-
-
-def test_the_warning_about_a_long_wait_is_no_output_of_the_worker() -> None:
-    trainers = make_waiting_trainers(2, late=0)
-    trainers[0].wait("checkpoint", [], seconds=WARN_AFTER_S + 4, thread=2)
-    trainers[0].activity["output_age_s"] = 4.0
-    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 88})
 
 
 def test_a_host_that_misses_only_the_last_look_is_not_silent() -> None:

@@ -65,13 +65,13 @@ def test_the_first_value_that_is_not_finite_is_kept_with_its_step(spec: WorkerSp
     worker = Worker(spec)
     reader = ProgressReader(spec)
     assert reader.read_news() == ({}, [])
-    worker.report(early=-math.inf)
+    worker.report(early=math.nan, best=math.inf)
     for step in range(1000):
         loss = numpy.float16("nan") if step in (17, 40) else 1.0
         worker.report(step, loss=loss, norm=numpy.array([math.inf if step >= 500 else 2.0]))
     _, found = reader.read_news()
     assert [(metric, step, str(value)) for metric, step, value in found] == [
-        ("early", None, "-inf"),
+        ("early", None, "nan"),
         ("loss", 17, "nan"),
         ("norm", 500, "inf"),
     ]

@@ -227,8 +227,7 @@ def test_all_ranks_get_the_same_batches_and_no_rest_that_is_too_short(
 ):
     late_rank = 1 - early_rank
     early = job[f"trainer-{early_rank}"].start(list, make_for_rank(early_rank))
-    if early_rank == 0:
-        assert find_wait("all ranks to ask for a batch").on == ("trainer-1",)
+    assert find_wait("all ranks to ask for a batch").on == (f"trainer-{late_rank}",)
     late = job[f"trainer-{late_rank}"].start(list, make_for_rank(late_rank))
     assert early.result(WAIT_S) == late.result(WAIT_S) == [[0, 1], [2, 3, 4]]
     assert type(early.result()[0]) is list

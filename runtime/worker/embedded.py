@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 from runtime.base import messages, ranks
 from runtime.base.user_program import alarms
 from runtime.calls import context
+from runtime.calls.identity import get_torch_distributed
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.worker_spec import WorkerSpec
@@ -39,11 +40,6 @@ from runtime.worker.watcher.thread import Watcher, start_watcher
 _DEFAULT_TIMEOUT_S = 300.0
 _DRAIN_TIMEOUT_S = 60.0
 """How long a rank stays for the items of its queues. No agent can tell it when to go."""
-_OUTSIDE_OF_JOB_MESSAGE = (
-    "runtime.init() joins a job that torchrun, srun or mpirun has started, and this process is in "
-    "none: start it with `torchrun --nproc-per-node 2 script.py`, or with "
-    "`python -m runtime.launch script.py`. In a test, write runtime.init(config={})"
-)
 
 
 class _JoinedJob(NamedTuple):
@@ -67,7 +63,7 @@ class _InitState:
         self.joined: _JoinedJob | None = None
         self.has_left = False
         self.job_of_one: ExitStack | None = None
-        """Closing this ends the job that `init(config=...)` has started."""
+        """Closing this ends the job that `init` has started for this process alone."""
 
 
 _init_state = _InitState()
@@ -87,7 +83,8 @@ def init(
 
     All ranks must call it, before or after `init_process_group`. It returns when the agents of all
     hosts are there. A second call returns the same worker, and so does a call in a worker that
-    `runtime.launch` has started.
+    `runtime.launch` has started. Under `python train.py`, the process becomes the only worker of a
+    job of its own, which has no verdicts and no in-memory checkpoints.
 
     It blocks its thread, and the event loop if one runs there. A signal handler that raises, as for
     Ctrl-C, ends the wait. On any thread but the main one it leaves SIGTERM alone.
@@ -119,8 +116,9 @@ def init(
     several hosts use.
 
     Raises `RendezvousError` naming the ranks that did not come, and `ConfigError` if the
-    environment or `runtime.toml` is wrong. Raises `MisuseError` outside of any job, after
-    `shutdown`, if it was called with other settings before, and for a `config` within a job.
+    environment or `runtime.toml` is wrong. Raises `MisuseError` in ranks that another launcher has
+    started, after `shutdown`, if it was called with other settings before, and for a `config`
+    within a job.
     """
     settings = InitSettings(timeout, transport, arena, port_range)
     _check_settings(settings)
@@ -140,6 +138,9 @@ def init(
             return current_worker()
 
         me = _identify_rank()
+        if me is None:
+            _start_job_of_one(None, settings)
+            return current_worker()
         rendezvous = StoreRendezvous(me, timeout)
         set_identity(_form_job(me, settings, rendezvous))
         worker = current_worker()
@@ -168,18 +169,23 @@ def _check_settings(settings: InitSettings) -> None:
         raise MisuseError(f"init(transport={settings.transport!r}): allowed are 'auto' and 'zmq'")
 
 
-def _identify_rank() -> ExternalRank:
-    """Return this process's rank in a torchrun, srun or mpirun job. Raises `MisuseError` outside of
-    one.
-    """
+def _identify_rank() -> ExternalRank | None:
+    """Return this process's rank in a torchrun, srun or mpirun job, or None if it runs alone."""
     parent_worker = os.environ.get("RUNTIME_ACTOR")
     if parent_worker:
         raise MisuseError(
             f"this process was started by the worker {parent_worker} and is none itself"
         )
     me = find_external_rank(os.environ)
-    if me is None:
-        raise MisuseError(_OUTSIDE_OF_JOB_MESSAGE)
+    distributed = get_torch_distributed()
+    world_size = distributed.get_world_size() if distributed else ranks.count_launched_ranks()
+    if me is None and world_size > 1:
+        # In jobs of their own, they would all take themselves for rank 0.
+        raise MisuseError(
+            f"runtime.init() cannot find the other ranks, since none of torchrun, srun and mpirun "
+            f"has started them: use `torchrun --nproc-per-node {world_size} script.py`, or "
+            f"`python -m runtime.launch -n {world_size} script.py`"
+        )
     return me
 
 
@@ -202,7 +208,7 @@ def _start_job_of_one(config: Any, settings: InitSettings) -> None:
 
 
 def end_job_of_one() -> None:
-    """End the job that `init(config=...)` has started, if there is one."""
+    """End the job that `init` has started for this process alone, if there is one."""
     with _init_state.lock:
         job = _init_state.job_of_one
         _init_state.job_of_one = None

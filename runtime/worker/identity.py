@@ -146,9 +146,9 @@ class Worker:
         """Report this worker's `step` and any other numbers. It is cheap enough for every step.
 
         `peer-runtime status` shows the step and up to 64 metrics, and `members()` the step. The
-        dashboard draws their curves. The first step at which one is NaN or infinite is shown on
-        the screen and by `peer-runtime why`. A metric that is a tensor makes the call wait for its
-        GPU. Raises `MisuseError` for a step that is negative, or not a whole number.
+        dashboard draws their curves. The first step at which one becomes NaN or infinite is shown
+        on the screen and by `peer-runtime why`. A metric that is a tensor makes the call wait for
+        its GPU. Raises `MisuseError` for a step that is negative, or not a whole number.
 
         Metrics that a call does not name keep their last values, so training and evaluation can
         report different ones. `peer-runtime why` counts the time until the first reported step as
@@ -216,11 +216,15 @@ _current_worker: Worker | None = None
 
 
 def current_worker() -> Worker:
-    """Return the worker that this process is. Raises `MisuseError` outside of a job."""
+    """Return the worker that this process is.
+
+    Raises `MisuseError` unless our launcher has started the process, or it has called `init`.
+    """
     if _current_worker is None:
         raise MisuseError(
-            "this process is not a worker of a job: start it with "
-            "`python -m runtime.launch script.py`. In a test, call runtime.init(config={})"
+            "this process is not a worker of a job: call runtime.init() first, which works "
+            "under torchrun, under `python -m runtime.launch script.py` and in plain Python. "
+            "In a test, call runtime.init(config={})"
         )
     return _current_worker
 

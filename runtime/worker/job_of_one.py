@@ -1,4 +1,4 @@
-"""Make a lone process a job of one worker, for tests: `runtime.init(config=...)`.
+"""Make a lone process a job of one worker: `runtime.init()` in plain Python, or in a test.
 
 It is an embedded job (`embedded.py`) without a store or an agent's process: the control plane runs
 on a thread. The process outlives the job, so it takes over no signal, and has no watcher.
@@ -23,7 +23,7 @@ from runtime.agent.supervision.starting import make_basic_spec
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.messages import decode
-from runtime.calls import context
+from runtime.calls import context, method
 from runtime.calls.endpoint import Endpoint
 from runtime.control.membership.messages import BeginJob, GetDesiredState
 from runtime.errors import MisuseError
@@ -41,7 +41,12 @@ _ROLE = "default"
 
 
 def start_job_of_one(config: Any, settings: InitSettings) -> ExitStack:
-    """Make this process the only worker of a new job. Closing the result ends that job."""
+    """Make this process the only worker of a new job. Closing the result ends that job.
+
+    A test gives a `config`. Without one the process is a script, which serves its `@rpc` functions.
+    """
+    is_script = config is None
+    config = {} if is_script else config
     if not (isinstance(config, Mapping) or is_dataclass(config) or hasattr(config, "__dict__")):
         raise MisuseError(
             f"init(config={config!r:.60}): must be a dict, a dataclass or an OmegaConf"
@@ -55,7 +60,7 @@ def start_job_of_one(config: Any, settings: InitSettings) -> ExitStack:
         role_rank=0,
         restart_count=0,
     )
-    assignment = EmbeddedJob("test", [me]).build_assignment(0, settings)
+    assignment = EmbeddedJob("local" if is_script else "test", [me]).build_assignment(0, settings)
 
     with ExitStack() as cleanup:
         make_job_dir(assignment.job_dir)
@@ -82,6 +87,10 @@ def start_job_of_one(config: Any, settings: InitSettings) -> ExitStack:
         node_thread = NodeThread(partial(Node.from_spec, spec))
         cleanup.callback(node_thread.stop, leave=False)
         node_thread.start()
+        node_thread.node.control.log_long_waits()
+        if is_script:
+            cleanup.callback(method.set_export_listener, None)
+            method.set_export_listener(node_thread.node.endpoint.export_function)
         node_thread.run(node_thread.node.join())
         return cleanup.pop_all()
 

@@ -143,3 +143,26 @@ def test_a_config_is_refused_if_it_is_a_text_or_there_are_other_ranks(monkeypatc
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(runtime.MisuseError, match="part of a job already: leave out config="):
         runtime.init(config={})
+
+
+SCRIPT = """
+import runtime
+
+worker = runtime.init()
+assert runtime.init() is worker is runtime.current_worker()
+
+@runtime.rpc
+def last_step():
+    return worker.progress.step
+
+with worker.phase("evaluation", timeout=60):
+    worker.report(3, loss=0.5)
+assert not worker.agree_to_stop()
+runtime.barrier("done")
+print(runtime.RoleGroup("default").call("last_step").result(timeout=60))
+"""
+
+
+def test_a_script_that_calls_init_runs_in_plain_python(write, shell):
+    write("train.py", SCRIPT)
+    assert shell("python train.py").strip() == "[3]"

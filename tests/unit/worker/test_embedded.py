@@ -16,9 +16,9 @@ def _outside(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def test_outside_of_any_job_it_says_how_to_start_one() -> None:
-    with pytest.raises(MisuseError, match=r"torchrun --nproc-per-node 2 script\.py"):
-        runtime.init()
+def test_without_init_the_error_names_it() -> None:
+    with pytest.raises(MisuseError, match=r"call runtime\.init\(\) first"):
+        runtime.current_worker()
 
 
 def test_settings_that_mean_nothing_are_named() -> None:
@@ -34,7 +34,9 @@ def test_a_child_of_a_worker_is_no_worker(monkeypatch: pytest.MonkeyPatch) -> No
         runtime.init()
 
 
-def test_shutdown_without_init_is_nothing() -> None:
-    runtime.shutdown()
-    with pytest.raises(MisuseError, match="torchrun"):
-        runtime.init()  # and is no leaving
+def test_ranks_of_an_unknown_launcher_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    runtime.shutdown()  # Without `init`, this does not count as leaving.
+    with pytest.raises(MisuseError, match=r"torchrun --nproc-per-node 2 script\.py"):
+        runtime.init()

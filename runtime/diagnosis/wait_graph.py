@@ -229,7 +229,7 @@ class WaitGraph:
             seconds=collective.seconds,
             detail=f"of {group.description}",
         )
-        frames = collective.frames or strand.frames
+        frames = collective.frames or _find_calling_frames(strand, collective)
         return WaitEdge(_locate(wait, frames), blockers, attendance=attendance)
 
     def _guess_edge(self, strand: Strand) -> WaitEdge:
@@ -267,6 +267,8 @@ class WaitGraph:
             detail = f"({describe_level(queue)})" if queue else ""
         else:
             blockers = self._share_blockers(wait.on)
+            if wait.kind == "checkpoint" and any(name != worker.name for name in wait.on):
+                detail = "(every rank must call save())"
 
         frames = strand.frames
         if not wait.thread and strand.has_tasks_with_different_waits:
@@ -350,6 +352,19 @@ def describe_level(queue: QueueLevel) -> str:
     if queue.capacity is None:
         return f"{queue.size} queued"
     return f"{queue.size} of {queue.capacity}"
+
+
+def _find_calling_frames(strand: Strand, collective: Collective) -> Frames:
+    """Return the frames of the thread that is in a collective whose stack was not recorded."""
+    all_frames = [strand.frames, *(stack.frames for stack in strand.worker.state.stacks)]
+    communicating = [each for each in all_frames if stack_clues.is_in_torch_distributed(each)]
+    # The recorder's name may differ a little from the function's: `_all_gather_base` is
+    # `all_gather_into_tensor`.
+    operation = collective.operation.removesuffix("_base").replace("_", "")
+    for frames in communicating:
+        if stack_clues.find_torch_function(frames).replace("_", "").startswith(operation):
+            return frames
+    return strand.frames
 
 
 def _locate(wait: WorkerWait, frames: Frames) -> WorkerWait:

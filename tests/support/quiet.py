@@ -5,10 +5,8 @@ import re
 # A launched process has the first format, and a program with `logging.basicConfig()` the second.
 WARNING = re.compile(r"(?:warning|error) runtime[\w.]*: .*|(?:WARNING|ERROR):runtime.*")
 CAUSED_BY_THE_MACHINE = re.compile(
-    # On a busy machine, a rank really may be ten seconds late for a barrier or a save.
-    "still waiting after"
     # Eight stand-in GPUs really have too few cores on a small machine.
-    r"|workers share \d+ CPU"
+    r"workers share \d+ CPU"
     # The stand-in GPU comes with the CPU build of torch, which has no NCCL.
     r"|\+cpu has no function that dumps it for nccl"
 )

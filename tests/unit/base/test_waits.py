@@ -1,4 +1,4 @@
-"""Waits can be listed, and long ones warn once, in one wording."""
+"""Waits can be listed, with what they wait for."""
 
 import threading
 from dataclasses import replace
@@ -9,41 +9,10 @@ from runtime.base.wait_records import OpenWait, complete_waits
 from runtime.base.waits import Wait
 
 
-def test_a_short_wait_is_never_described(caplog):
-    with Wait(lambda: 1 / 0) as wait:
-        assert wait.is_open
-    assert not wait.is_open
-    assert caplog.messages == []
-
-
-def test_equal_waits_warn_once_while_they_last(caplog):
-    with Wait() as first, Wait() as second, Wait() as other:
-        first.warn("a", "a, which rank 3 has not sent")
-        first.warn("a")
-        second.warn("a")
-        other.warn("b")
-    with Wait() as later:
-        later.warn("a")
-    assert caplog.messages == [
-        "still waiting after 10 s: a, which rank 3 has not sent",
-        "still waiting after 10 s: b",
-        "still waiting after 10 s: a",
-    ]
-
-
-def test_a_filter_decides_about_the_warning(caplog):
-    def let_only_a_warn(wait, log_warning):
-        if wait.subject == "a":
-            log_warning()
-
-    waits.add_warning_filter(let_only_a_warn)
-    try:
-        with Wait() as first, Wait() as second:
-            first.warn("a")
-            second.warn("b")
-    finally:
-        waits.remove_warning_filter(let_only_a_warn)
-    assert caplog.messages == ["still waiting after 10 s: a"]
+def test_a_wait_is_described_only_on_request_and_while_it_lasts():
+    with Wait(lambda: 1 / 0):
+        pass
+    assert waits.list_open_waits() == []
 
 
 def test_a_wait_in_the_background_shows_only_through_who_waits_for_its_thread():

@@ -112,7 +112,7 @@ async def join_gang(monkeypatch, tmp_path):
     keys = KvStore()
     memories = {}
 
-    async def ask(request, timeout=None, *, quiet=False):
+    async def ask(request, timeout=None):
         if isinstance(request, KvRequest):
             return keys.handle(request, None, now=0)[0].value
 

@@ -85,15 +85,19 @@ async def test_a_cancelled_arrival_is_withdrawn() -> None:
             await two.client.ask(ArriveAtBarrier("x"), timeout=3)
 
 
-async def test_after_ten_seconds_it_says_once_what_it_waits_for(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize(("gets_verdicts", "logged_after"), [(True, []), (False, [10, 100])])
+async def test_only_without_verdicts_is_a_wait_logged_and_not_in_every_round(
+    caplog: pytest.LogCaptureFixture, gets_verdicts: bool, logged_after: list[int]
 ) -> None:
     async with running(actors(("t", 2))) as (_, (one, _two)):
-        with caplog.at_level(logging.WARNING), pytest.raises(Timeout):
-            await one.client.ask(ArriveAtBarrier("x"), timeout=50)
-    said = [r.getMessage() for r in caplog.records if "still waiting" in r.getMessage()]
-    assert len(said) == 1
-    assert "waiting for t-1 (running)" in said[0]
+        if not gets_verdicts:
+            one.client.log_long_waits()
+        for seconds in (50, 50, 50, 300):
+            with caplog.at_level(logging.WARNING), pytest.raises(Timeout):
+                await one.client.ask(ArriveAtBarrier("x"), timeout=seconds)
+    for message, seconds in zip(caplog.messages, logged_after, strict=True):
+        assert message.startswith(f"still waiting after {seconds} s: ")
+        assert "waiting for t-1 (running)" in message
 
 
 async def test_waiting_longer_than_the_heartbeat_timeout_keeps_everybody_alive() -> None:

@@ -26,7 +26,7 @@ async def test_how_long_the_end_waits(tmp_path, progress_until_s, may_extend, ex
     clock = asyncio.get_running_loop().time
     began = clock()
 
-    async def ask(request, timeout=None, *, quiet=False):
+    async def ask(request, timeout=None):
         if isinstance(request, GetHeldProgress):
             return progress_until_s and min(int(clock() - began), progress_until_s)
         return await asyncio.sleep(WRITE_S)

@@ -42,7 +42,7 @@ async def agent(tmp_path_factory, monkeypatch):
     commits = Commits()
     requests = []
 
-    async def ask(request, timeout=None, *, quiet=False):
+    async def ask(request, timeout=None):
         requests.append(request)
         while isinstance(answer := commits.handle(request, CallId("a", 0), 0)[0], Later):  # noqa: ASYNC110
             await asyncio.sleep(0.01)

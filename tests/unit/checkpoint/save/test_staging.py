@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from runtime import CheckpointError, CheckpointManager, MisuseError, Timeout
-from runtime.base import waits
 from runtime.base.concurrency.threads import run_on_thread
 from runtime.checkpoint import commands, output, writer
 from runtime.checkpoint.format import manifests
@@ -141,23 +140,17 @@ def test_the_listing_shows_states_bytes_and_damage(tmp_path, capsys):
     assert json.loads(list_steps(as_json=True))[2]["size"] == 0
 
 
-def test_a_writer_of_an_earlier_process_is_waited_for_but_not_for_ever(monkeypatch):
+def test_a_writer_of_an_earlier_process_is_waited_for_but_not_for_ever(monkeypatch, caplog):
     is_busy = [False, True, True]
-    warnings = []
-
-    def warn(wait, subject):
-        warnings.append(subject)
-
     monkeypatch.setattr(earlier_saves, "_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(earlier_saves, "has_orphaned_writer", lambda path: is_busy.pop())
-    monkeypatch.setattr(waits.Wait, "warn", warn)
     earlier_saves.wait_for_earlier_saves("steps")
-    assert is_busy == warnings == []
+    assert is_busy == caplog.messages == []
 
     is_busy += [True, False, True]
-    monkeypatch.setattr(waits, "WARN_AFTER_S", -1)
+    monkeypatch.setattr(earlier_saves, "_LONG_WAIT_S", -1)
     earlier_saves.wait_for_earlier_saves("steps")
-    assert warnings == ["a save of an earlier process to steps"]
+    assert caplog.messages == ["still waiting for a save of an earlier process to steps"]
     monkeypatch.setattr(earlier_saves, "_WAIT_TIMEOUT_S", -1)
     with pytest.raises(CheckpointError, match="still being written"):
         earlier_saves.wait_for_earlier_saves("steps")

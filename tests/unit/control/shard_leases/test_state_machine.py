@@ -176,7 +176,7 @@ def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path
 
     def register(peer, seed):
         link = ControlLink(RankIdentity(int(peer[2]), 2))
-        link.ask = lambda request, quiet=False: ask_ledger(ledger, request, peer).value
+        link.ask = lambda request: ask_ledger(ledger, request, peer).value
         monkeypatch.setattr(registry, "get_link", lambda _: link)
         monkeypatch.setattr(registry, "_last_digest_by_dataset", memories[peer], raising=False)
         registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)

@@ -151,10 +151,7 @@ def submit(job: JobSpec, name: str | None, blocking: bool, **options: Any) -> in
         return run
     with run:
         code = run.wait()
-    if code and program.discards_result():
-        # Otherwise a scheduler would record success, and start the jobs that depend on this one.
-        program.watch_exit()
-        program.fail_at_exit(f"job {run.job_id} has ended with exit code {code}")
+    program.note_job_result(run.job_id, code)
     return code
 
 

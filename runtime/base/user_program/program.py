@@ -182,15 +182,24 @@ class _ExitState:
     code: int | None = None
     """The exit code that was given to `set_exit_code`."""
     failures: list[str] = field(default_factory=list)
+    ignored_failures: list[str] = field(default_factory=list)
+    """The failures that the program was told of, and has not looked at."""
+    has_chosen_code: bool = False
+    """Whether the user's own code has stated an exit code in the last call to `sys.exit`."""
+    has_recovered: bool = False
+    """Whether a job has succeeded since the last of the `ignored_failures`."""
 
 
 _exit_state = _ExitState()
 # In a forked child the parent's failures are not its own.
 os.register_at_fork(after_in_child=lambda: _exit_state.failures.clear())
+os.register_at_fork(after_in_child=lambda: _exit_state.ignored_failures.clear())
 
 
 def watch_exit() -> None:
     """Enable `find_exit_code` and `fail_at_exit`. Call this before registering exit handlers."""
+    from runtime.base.user_program.user_code import is_user_file  # It imports this module.
+
     if _exit_state.is_watched:
         return
     _exit_state.is_watched = True
@@ -199,11 +208,15 @@ def watch_exit() -> None:
     original_exit = sys.exit
 
     @functools.wraps(original_exit)
-    def record_and_exit(status: Any = None, /) -> NoReturn:
+    def record_and_exit(*arguments: Any) -> NoReturn:
         if threading.current_thread() is threading.main_thread():
+            status = arguments[0] if arguments else 0
+            # click exits with 0 after any command, and a `main()` that returns nothing gives None.
+            is_by_user = is_user_file(sys._getframe(1).f_code.co_filename)
+            _exit_state.has_chosen_code = is_by_user and status is not None
             _exit_state.requested_code = _convert_status_to_exit_code(status)
             _record_outermost_frame()  # In the REPL each statement has its own.
-        original_exit(status)
+        original_exit(*arguments)
 
     sys.exit = record_and_exit
 
@@ -248,11 +261,34 @@ def fail_at_exit(reason: str) -> None:
     _exit_state.failures.append(reason)
 
 
+def note_job_result(job_id: str, code: int) -> None:
+    """Make the program exit with 1 if it ignores the exit code of a failed job.
+
+    Otherwise a scheduler would record success, and start the jobs that depend on this one.
+    """
+    _exit_state.has_recovered = code == 0
+    if code and discards_result():
+        watch_exit()
+        _exit_state.ignored_failures.append(f"job {job_id} has ended with exit code {code}")
+
+
 def get_failure() -> RuntimeFault | None:
-    """Return the reasons that were given to `fail_at_exit` as one error, or None."""
-    if not _exit_state.failures:
-        return None
-    return RuntimeFault("; ".join(_exit_state.failures))
+    """Return as one error why a program that has ended must not exit with 0, or None."""
+    reasons = _exit_state.failures
+    if _exit_state.ignored_failures and not _has_exited_on_purpose():
+        reasons = reasons + _exit_state.ignored_failures
+    return RuntimeFault("; ".join(reasons)) if reasons else None
+
+
+def _has_exited_on_purpose() -> bool:
+    """Return whether the program's own exit code overrules the failures that it has ignored."""
+    frame = _exit_state.outermost_frame
+    if frame is not None and _has_returned(frame):
+        return False
+    # `raise SystemExit(0)` leaves no trace. Nor does `sys.exit(main())`, which has looked up the
+    # function before it was wrapped. Whether they state a code is unknown, so the last job decides.
+    is_untraced = _exit_state.requested_code is None and _exit_state.code is None
+    return _exit_state.has_recovered if is_untraced else _exit_state.has_chosen_code
 
 
 def convert_error_to_exit_code(error: BaseException | None) -> int:
@@ -303,9 +339,9 @@ def _record_outermost_frame() -> None:
 
 
 def _exit_with_failure() -> None:
-    """Make the process exit with 1 if `fail_at_exit` was called, and it would exit with 0."""
+    """Make the process exit with 1 if `get_failure` has a reason, and it would exit with 0."""
     # A worker, which sets the exit code, asks for the failure itself.
-    if not _exit_state.failures or _exit_state.code is not None or find_exit_code():
+    if get_failure() is None or _exit_state.code is not None or find_exit_code():
         return
     import ctypes
 

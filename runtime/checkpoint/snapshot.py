@@ -407,6 +407,12 @@ def _encode_as_text(value: Any, path: Path) -> dict[str, str]:
             f"{format_path(path)} is a DataQueue, whose items no checkpoint holds: leave it out. "
             "To train each prompt once across resumes, save a runtime.data.rollouts instead"
         )
+    torch_data = get_imported("torch.utils.data")
+    if torch_data is not None and isinstance(value, torch_data.DataLoader):
+        raise MisuseError(
+            f"{format_path(path)} is a {kind.__name__}, which does not know its position: "
+            "make it with runtime.data.loader(dataset, ...), and save that"
+        )
     raise MisuseError(
         f"{format_path(path)} is a {kind.__name__}, and checkpoints hold no pickle. "
         "Make it plain data (vars(), dataclasses.asdict(), str()), "

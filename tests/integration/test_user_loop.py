@@ -247,7 +247,8 @@ def test_a_script_that_blocks_its_async_handlers_is_told_where(run):
         how="python -m runtime.launch",
     )
     assert "wait_for_warning() has waited for 0.1 s to begin" in output
-    assert "return warned.wait(60)" in output
+    assert " in wait_for_warning: return warned.wait(60)\n" in output
+    assert "threading.py" not in output
 
 
 def test_a_request_to_stop_that_hits_a_handler_ends_the_async_run_beside_it(run):

@@ -38,6 +38,7 @@ from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.concurrency.threads import ElasticThreadPool
 from runtime.base.private_names import PYTHON, Feature
 from runtime.base.thread_frames import get_current_frames
+from runtime.base.user_program.user_code import is_user_file
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.loops import asyncio_patches
 from runtime.calls.loops.mailbox import Mailbox
@@ -221,12 +222,15 @@ class UserLoop(_BaseEventLoop):
 
         return asyncio.run_coroutine_threadsafe(cancel(), self)
 
-    def format_stack(self) -> str:
-        """Return the innermost frames of the thread that runs the loop, as a traceback's text."""
+    def describe_current_line(self) -> str:
+        """Return the innermost line of the user's code in the thread that runs the loop."""
         frame = get_current_frames().get(self._running_thread_id or 0)
         if frame is None:
-            return ""
-        return "".join(traceback.format_stack(frame, limit=6))
+            return "an unknown line"
+        stack = traceback.extract_stack(frame)
+        user_frames = [each for each in stack if is_user_file(each.filename)]
+        place = (user_frames or stack)[-1]
+        return f"{place.filename}:{place.lineno} in {place.name}: {place.line}"
 
     def _is_adopted_thread(self) -> bool:
         return asyncio_patches.this_thread.loop is self

@@ -378,10 +378,10 @@ class HandlerExecutor:
         self._has_warned_of_blocked_loop = True
         logger.warning(
             "%s() has waited for %g s to begin, since other async code of this process does not "
-            "await. Move what blocks into asyncio.to_thread() or a plain method. It is in:\n%s",
+            "await. Move what blocks into asyncio.to_thread() or a plain method. It is at %s",
             self.name_handler(call),
             _BLOCKED_LOOP_WARNING_S,
-            self._user_loop.format_stack().rstrip(),
+            self._user_loop.describe_current_line(),
         )
 
     def _release_concurrency_slot(self, call: IncomingCall, limit: ConcurrencyLimit) -> None:

@@ -259,6 +259,10 @@ class JobBuilder:
         restart = {key: value for key, value in given.items() if value is not None}
         return self._set_role_options(restart=restart)
 
+    def driver(self) -> Self:
+        """Keep the job running for this role, even if it is a class that only answers calls."""
+        return self._set_role_options(driver=True)
+
     def not_driver(self) -> Self:
         """Let the job end without this role, which is stopped when all drivers have returned."""
         return self._set_role_options(driver=False)

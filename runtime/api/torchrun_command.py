@@ -27,6 +27,7 @@ _JOB_OPTION_PREFIXES = (
     "entry",
     "env",
     "expects_local_rank",
+    "has_dropped_separator",
     "ignored_flags",
     "init_process_group",
     "job_id",

@@ -60,6 +60,15 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     _warn_of_unread_default_config(options, options.entry, facts)
 
 
+def warn_of_dropped_separator(options: LaunchOptions) -> None:
+    """Say after a script's failure that it has not got the `--` of the command line."""
+    if options.has_dropped_separator:
+        log.warning(
+            "the `--` after the script's name was dropped, as torchrun does. "
+            "If the script needs it, write it twice: `-- --`"
+        )
+
+
 def _warn_of_shell_that_keeps_signals(parent_pid: int) -> None:
     """Warn if a scheduler's signals end at the shell that has started this process."""
     try:

@@ -105,8 +105,9 @@ def load_job(options: LaunchOptions, facts: Facts) -> JobSpec:
         job = read_job_with_overrides(job_text, options.job_file, options.overrides)
     if not options.driven and not any(role.driver for role in job.roles.values()):
         raise ConfigError(
-            f"{options.job_file}: none of its roles is a driver, so the job would end at once; "
-            "give one driver = true, or drive it from a program with runtime.start(job)"
+            f"{options.job_file or job.name}: none of its roles is a driver, "
+            "so the job would end at once; "
+            "give one driver = true (.driver()), or drive it from a program with runtime.start(job)"
         )
     return job
 

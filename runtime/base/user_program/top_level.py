@@ -1,4 +1,4 @@
-"""Deal with a script's log level and seed in workers that get its code by value.
+"""Deal with a script's log level, seed and dtype in workers that get its code by value.
 
 Such a worker does not run the script's top level. The log level is carried over. The seed is not,
 since all workers would then sample the same, so a worker that draws without one says so.
@@ -8,6 +8,7 @@ A user's pickle of a `JobSpec` may name `apply_and_return`, so that cannot move.
 from __future__ import annotations
 
 import logging
+import re
 from typing import Any, TypeVar
 
 from runtime.base import ranks
@@ -19,6 +20,8 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 _is_script_seeded = False
+inherited_settings: dict[str, Any] = {}
+"""The settings of torch that this worker has taken over from the script."""
 
 
 def find_screen_log_level() -> int:
@@ -60,6 +63,17 @@ def warn_of_unseeded_draws() -> None:
             "this worker has drawn unseeded random numbers, since the launching script's seed "
             "does not reach it: seed torch, numpy and random in its constructor or function. "
             "Add the rank to the seed if the workers must sample differently",
+        )
+
+
+@advisory
+def explain_inherited_dtype(error: BaseException) -> None:
+    """Add to an error of torch about dtypes that the default is the script's, if that is so."""
+    dtype = inherited_settings.get("set_default_dtype")
+    if dtype and type(error) is RuntimeError and re.search(r"\bd?type\b", str(error)):
+        error.add_note(
+            f"This worker began with the launching script's default dtype, {dtype}. To undo that, "
+            "call torch.set_default_dtype(torch.float32) first in its function or constructor."
         )
 
 

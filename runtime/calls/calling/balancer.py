@@ -29,7 +29,7 @@ from runtime.calls.calling.affinity import Affinity, AffinityTable
 from runtime.calls.calling.caller import Caller
 from runtime.calls.calling.routes import MemberState, Route, SpawnFunction
 from runtime.calls.discovery.directory import PeerAddress
-from runtime.calls.handlers.readiness import PROBE_METHOD
+from runtime.calls.handlers.readiness import LOST_WEIGHTS, PROBE_METHOD
 from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.errors import Closed, RuntimeFault
 from runtime.wire import codec
@@ -139,15 +139,19 @@ class CallBalancer:
 
     async def _wait_until_ready(self, route: Route, address: PeerAddress) -> None:
         has_warned = False
+        wait_s = 0.0
         while route.address is address and route.state is MemberState.UNREADY:
             try:
-                reason, route.concurrency = await self._ask(address, _WARN_AFTER_S, None)
+                reason, route.concurrency = await self._ask(address, wait_s, None)
             except RuntimeFault:
                 await asyncio.sleep(_GRACE_S)
                 continue
+            # A member that is starting gets time. Lost weights stay lost until the program acts.
+            is_lasting = wait_s > 0 or LOST_WEIGHTS in reason
+            wait_s = _WARN_AFTER_S
             if not reason:
                 self._mark_ready(route, address)
-            elif route.is_watched and address.incarnation and not has_warned:
+            elif is_lasting and route.is_watched and address.incarnation and not has_warned:
                 has_warned = True
                 logger.warning("%s is passed over for other workers, since %s", route.name, reason)
 

@@ -13,6 +13,11 @@ from runtime.calls.handlers.method_table import MethodTable
 from runtime.calls.method import RESERVED_PREFIX
 
 PROBE_METHOD = RESERVED_PREFIX + "readiness"
+LOST_WEIGHTS = (
+    "its restart has lost the weights that were broadcast to it. Broadcast again, or if the "
+    "program restores them in another way, write broadcast(..., warn_after_restart=False)"
+)
+"""The one reason that does not pass by itself."""
 
 
 class Readiness:

@@ -19,6 +19,7 @@ from itertools import islice
 from typing import Any
 
 from runtime.base import thread_errors, waits
+from runtime.base.user_program import top_level
 from runtime.base.wait_records import ServedCall
 from runtime.calls.calling.caller import Caller
 from runtime.calls.discovery.directory import CAUSE_UNKNOWN
@@ -237,6 +238,7 @@ class Callee:
     def _reply_with_error(self, call: IncomingCall, error: BaseException) -> None:
         """Send the error of a handler to its caller. The error of a cast is logged instead."""
         self.calls_failed += 1
+        top_level.explain_inherited_dtype(error)
         is_refusal = isinstance(error, CallRefused)
         fault = error
         if isinstance(error, CallRefused):

@@ -124,7 +124,8 @@ def _finish_or_keep_serving(job: JobState, serving: list[Role], drivers: list[Ro
         # Such a class may have work in the background, so it is not stopped without a word.
         job.notify_user(
             f"the job ends without waiting for {names}, which only answers calls; "
-            "driver = false (.not_driver()) confirms that, and driver = true keeps it running"
+            "driver = false (.not_driver()) confirms that, "
+            "and driver = true (.driver()) keeps it running"
         )
         stop_job(job, "", 0, "finishing")
     elif not job.has_warned_of_serving_driver:

@@ -79,6 +79,7 @@ def apply_rules_of_torchrun(
         hides_options = next_word.startswith("--") or re.fullmatch("-[A-Za-z]+", next_word)
         if program[1:2] == ["--"] and (hides_options or values.get("as_torchrun")):
             del program[1]
+            values["has_dropped_separator"] = program[1:2] != ["--"]
         if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
             values.setdefault("python", env["PYTHON_EXEC"])
 

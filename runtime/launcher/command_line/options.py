@@ -95,6 +95,8 @@ class LaunchOptions(WorkerOptions):
     numa_binding: str | None = None
     expects_local_rank: bool | None = None
     """The program expects `--local_rank`, to judge by the command line."""
+    has_dropped_separator: bool = False
+    """Whether the script gets no `--`, though the line has one before its arguments."""
     ignored_flags: tuple[str, ...] = ()
     """The options of torchrun on the command line that have no effect."""
     log_dir: str | None = None

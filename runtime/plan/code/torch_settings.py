@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any, TypeVar
 
 from runtime.base.imports import get_imported
+from runtime.base.user_program import top_level
 
 T = TypeVar("T")
 
@@ -56,6 +57,7 @@ def apply_and_return(settings: dict[str, Any], code: T) -> T:
     """Apply what `find_changed` has returned. This runs in the worker, when `code` is unpickled."""
     import torch
 
+    top_level.inherited_settings.update(settings)
     for name, value in settings.items():
         if name in _DEFAULT_BY_FLAG:
             owner, _, flag = name.rpartition(".")

@@ -295,7 +295,8 @@ async def test_a_member_that_has_lost_its_broadcast_gets_nothing(pool, has_calle
     for _ in range(2):
         assert set(await count_ranks([group.call_any("work") for _ in range(12)])) == {1, 2, 3}
         await asyncio.sleep(1)
-    assert not caplog.messages
+    [warning] = caplog.messages
+    assert "write broadcast(..., warn_after_restart=False)" in warning
 
     # Another answer of it does not bring the weights back.
     await group[0].call("other_work")

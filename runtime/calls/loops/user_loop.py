@@ -209,6 +209,10 @@ class UserLoop(_BaseEventLoop):
                     self.run_until_complete(self.shutdown_asyncgens())
         self._executor.wait_for_program()
 
+    def wait_for_threads(self, timeout_s: float) -> bool:
+        """Wait for all work of `asyncio.to_thread`, and return whether it has ended in time."""
+        return not wait(self._executor.work.copy(), timeout_s).not_done
+
     def cancel_handler_tasks(self) -> Future[None]:
         """Cancel the tasks that stem from RPC handlers, and return a future of their end."""
 
@@ -482,18 +486,18 @@ class _UserLoopExecutor(DaemonExecutor):
 
     def __init__(self) -> None:
         super().__init__(ElasticThreadPool("asyncio", limit=_EXECUTOR_THREADS).submit)
-        self._program_work: set[Future[Any]] = set()
+        self.work: dict[Future[Any], bool] = {}
+        """The work that has not ended. True marks the program's own, and False a handler's."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future = super().submit(fn, *args, **kwargs)
-        if current_handler.get() is None:
-            self._program_work.add(future)
-            future.add_done_callback(self._program_work.discard)
+        self.work[future] = current_handler.get() is None
+        future.add_done_callback(self.work.pop)
         return future
 
     def wait_for_program(self) -> None:
         """Wait for the work that the program itself has submitted, not that of its RPC handlers."""
-        wait(self._program_work.copy())
+        wait([future for future, is_programs in self.work.copy().items() if is_programs])
 
 
 class _UserLoopSlot:

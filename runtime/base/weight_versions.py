@@ -24,6 +24,8 @@ class PublicationId(NamedTuple):
 
 received: dict[str, PublicationId] = {}
 """What this process's receivers have fetched last."""
+received_in_flight: dict[str, PublicationId] = {}
+"""What they have last fetched while requests of earlier versions could go on."""
 published_versions: dict[str, int] = {}
 """What this process's senders have published last."""
 resumes: dict[str, PublicationId] = {}
@@ -31,5 +33,7 @@ resumes: dict[str, PublicationId] = {}
 
 
 def find_received(version: int) -> PublicationId | None:
-    """Return the publication of this version, if a receiver of this process holds it."""
-    return next((each for each in received.copy().values() if each.version == version), None)
+    """Return the newest publication that a request of this version has used, if it is known."""
+    same = [each for each in received.copy().values() if each.version == version]
+    newer = [each for each in received_in_flight.copy().values() if each.version > version]
+    return next(iter(same + newer), None)

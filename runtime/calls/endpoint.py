@@ -30,6 +30,7 @@ from runtime.calls.discovery.fence import Fence
 from runtime.calls.discovery.locator import PING, Locator
 from runtime.calls.gpu_staging import PayloadStager
 from runtime.calls.handlers.handler_context import current_handler
+from runtime.calls.handlers.incoming import IncomingCall
 from runtime.calls.handlers.method_table import MethodTable
 from runtime.calls.handlers.readiness import Readiness
 from runtime.calls.loopback import Loopback
@@ -401,6 +402,12 @@ class Endpoint(Service):
         for attribute, options in methods.items():
             name = f"{namespace}.{options.name}" if namespace else options.name
             self.export(name, getattr(instance, attribute), options=options)
+
+    def fail_call(self, call: IncomingCall, error: Exception) -> None:
+        """Answer a call with `error`, and cancel its async handler, whose loop must be paused."""
+        self.mailbox.post(self._callee.on_handler_ended, call, None, error)
+        self.mailbox.post(self._callee.abandon, call)  # A stream would stay open.
+        call.task.cancel()
 
     # -- membership updates from the control plane ----------------------------------------------
 

@@ -7,7 +7,9 @@ import threading
 import weakref
 from collections.abc import Iterable
 from functools import partial
-from typing import NoReturn, Self
+from typing import Literal, NoReturn, Self
+
+import torch
 
 from runtime.base.concurrency import futures
 from runtime.base.tensors.geometry import Box
@@ -49,6 +51,16 @@ class WeightReceiver:
     same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
     `share=False` if you offload the model. A process has one receiver for each name.
 
+    `pause_mode` says what becomes of running requests when new weights come. With "wait" they
+    finish first. With "keep" their event loop is paused during the transfer, and they go on with
+    the new weights after their current `await`. If the transfer breaks off, their calls fail with
+    `PeerLostError`. Weights are never written during a forward pass, so "keep" still waits:
+
+    - while a plain `def` handler or `asyncio.to_thread` runs, or the program has its own threads;
+    - in a replica of several ranks, which would be paused at different tokens;
+    - if `load` is not a method of a module, since the engine may then be another process;
+    - if the senders have gone back to a lower version.
+
     If the senders have `adapter_only`, `tensors` is a model of peft with their `LoraConfig` and
     their base model, which may be quantized. Only its active adapter is written. A few values of
     the base model are compared with the trainer's, and another one is refused. `load` gets the
@@ -75,9 +87,12 @@ class WeightReceiver:
         replica: Iterable[int | str] | None = None,
         verify: bool = False,
         share: bool = True,
+        pause_mode: Literal["wait", "keep"] = "wait",
     ) -> None:
         check_weights_name(name)
         _check_destination(tensors, load)
+        if pause_mode not in ("wait", "keep"):
+            raise MisuseError(f'pause_mode={pause_mode!r}: give "wait" or "keep"')
         self.name = name
         self._context = context.get_current()
         options = ReceiverOptions(name, tensors, load, verify, share)
@@ -98,6 +113,9 @@ class WeightReceiver:
             self._replica = check_replica(worker, replica)
 
         has_other_ranks = len(self._replica) > 1
+        is_model_here = load is None or isinstance(getattr(load, "__self__", None), torch.nn.Module)
+        if pause_mode == "keep" and is_model_here and not has_other_ranks:
+            self._state.options = options._replace(updates_in_flight=True)
         self._updates = SharedUpdates(name, takes_turns=has_other_ranks, is_interruptible=True)
         self._is_closed = False
         self._update_lock = threading.Lock()
@@ -144,9 +162,12 @@ class WeightReceiver:
         replica has several ranks. New weights are written only when each `@rpc` handler that has
         called this has returned, or has called it again. The same holds for each of its tasks.
         They do not wait for a plain generator between its items. And until two calls have
-        overlapped, they wait only 5 s for a handler that may be stuck at a lock of your own.
-        A warning says when either happens. A task outside any handler keeps its version until its
-        next `await`, and a thread outside any handler needs a lock of your own.
+        overlapped, they wait only 5 s for a handler that may be stuck at a lock of your own, or
+        that another method has paused by clearing an `asyncio.Event` of their object. A warning
+        says when either happens. A task outside any handler keeps its version until its next
+        `await`, and a thread outside any handler needs a lock of your own.
+
+        With `pause_mode="keep"`, the returned version is the oldest that the request uses.
 
         `timeout` limits the wait for a version, for those handlers and for the other ranks, and
         raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,

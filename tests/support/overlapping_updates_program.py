@@ -2,13 +2,18 @@
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import torch
 
 import runtime
 from runtime.weights.receive import readers
+from runtime.weights.receive.attempt import UpdateAttempt
 from runtime.weights.receive.update import ReplicaUpdate
+from runtime.weights.receive.update_waits import AttemptFailed
 
 WAIT_S = 120
 
@@ -18,7 +23,10 @@ class Engine:
         self.weight = torch.zeros(1000)
         info = runtime.current_worker().actor_info
         self.policy = runtime.WeightReceiver(
-            "policy", {"weight": self.weight}, replica=range(info.world_size)
+            "policy",
+            {"weight": self.weight},
+            replica=range(info.world_size),
+            pause_mode="keep" if info.world_size > 1 else "wait",
         )
         self.lock = asyncio.Lock()
         self.gate = threading.Event()
@@ -37,6 +45,35 @@ class Engine:
         version = await self.policy.update_async()
         await asyncio.to_thread(self.pass_gate)
         return version, self.read()
+
+    @runtime.rpc
+    async def generate_in_own_pool(self):
+        version = await self.policy.update_async()
+        with ThreadPoolExecutor(1) as pool:
+            await asyncio.wrap_future(pool.submit(self.pass_gate))
+        return version, self.read()
+
+    @runtime.rpc
+    async def generate_until(self, last, on_thread=False):
+        """Run forward passes until one has the version `last`, and return what each has seen."""
+        version = await self.policy.update_async()
+        self.seen = set()
+        while (last, last) not in self.seen:
+            with suppress(asyncio.CancelledError):  # A failed update must not depend on it.
+                self.seen.add(
+                    await asyncio.to_thread(self.forward) if on_thread else self.forward()
+                )
+                await asyncio.sleep(0)
+        return version, sorted(vars(self).pop("seen"))
+
+    def forward(self):
+        first_layer = self.weight[0].item()
+        time.sleep(0.01)
+        return first_layer, self.weight[-1].item()
+
+    @runtime.rpc
+    async def wait_for_pass(self, version):
+        await wait_until(lambda: (version, version) in getattr(self, "seen", ()))
 
     @runtime.rpc(concurrency=4)
     def generate_on_thread(self, at_gate=False):
@@ -214,6 +251,86 @@ def check_the_ranks_of_a_replica_update_equally_often(job):
     assert job.gang[1].call("generate").result() == first.result()
 
 
+async def reopen_for_in_flight_updates(engine):
+    readers._PATIENCE_S = WAIT_S
+    engine.policy.close()
+    engine.policy = runtime.WeightReceiver("policy", {"weight": engine.weight}, pause_mode="keep")
+
+
+def check_a_request_gets_new_weights_between_its_forward_passes(job, updating_method, on_thread):
+    first = job.publish()
+    running = job.engine.call("generate_until", first + 5, on_thread)
+    for _ in range(5):
+        job.engine.call("wait_for_pass", job.version).result()
+        new = job.publish()
+        assert job.engine.call(updating_method).result() == (new, [new])
+    assert running.result() == (first, [(each, each) for each in range(first, first + 6)])
+
+
+def check_a_transfer_that_breaks_off_fails_the_paused_requests(job):
+    async def update_at_second_attempt(engine):
+        receive = UpdateAttempt._receive
+
+        def break_off(*_):
+            UpdateAttempt._receive = receive
+            engine.weight[0] = -1
+            raise AttemptFailed("the source has died")
+
+        UpdateAttempt._receive = break_off
+        version = await engine.policy.update_async()
+        await wait_until(lambda: not hasattr(engine, "seen"))
+        return version
+
+    running = job.engine.call("generate_until", job.version + 1)
+    job.engine.call("wait_for_pass", job.version).result()
+    assert job.publish() == job.do(update_at_second_attempt)
+    with pytest.raises(runtime.PeerLostError, match="broke off"):
+        running.result()
+
+
+def check_a_request_never_goes_on_with_a_lower_version(job):
+    told = job.publish()
+    running = job.engine.call("generate_until", told + 1)
+    job.engine.call("wait_for_pass", told).result()
+    job.version = told - 2
+    job.publish()
+    with pytest.raises(runtime.Timeout, match="the requests that use"):
+        job.engine.call("generate", timeout=0.1).result()
+    job.version = told
+    job.publish()
+    job.engine.call("generate").result()
+    assert running.result() == (told, [(told, told), (told + 1, told + 1)])
+
+
+def check_a_queue_drops_an_item_that_went_on_with_an_undone_version(job):
+    async def put_sample(engine):
+        await engine.policy.update_async()
+        await runtime.DataQueue("long samples").put_async("mixed", version=told)
+
+    samples = runtime.DataQueue("long samples", is_master=True)
+    told = job.version
+    job.publish()
+    job.do(put_sample)
+    job.version = told - 1
+    job.publish()
+    samples.put("whole", version=told)
+    assert samples.get(9, min_version=told) == ["whole"]
+
+
+def check_the_ranks_of_a_replica_are_not_paused(job):
+    running = job.gang.call("generate_until", -1)
+    job.gang.call("wait_for_pass", job.version).result()
+    job.publish()
+    for call in [job.gang[rank].call("generate", timeout=0.2) for rank in range(2)]:
+        assert isinstance(call.exception(), runtime.Timeout)
+
+    async def end_request(engine):
+        engine.weight.fill_(-1)
+
+    job.gang.call("do", end_request).result()
+    running.result()
+
+
 def main():
     builder = runtime.JobBuilder().role("engine").run(Engine).not_driver()
     builder = builder.role("gang").run(Engine).total(2).not_driver()
@@ -228,6 +345,17 @@ def main():
         check_a_program_with_a_lock_of_its_own_does_not_deadlock(job)
         check_a_queue_drops_the_items_of_undone_versions(job)
         check_the_ranks_of_a_replica_update_equally_often(job)
+
+        job.do(reopen_for_in_flight_updates)
+        check_a_request_gets_new_weights_between_its_forward_passes(job, "generate", False)
+        check_a_request_gets_new_weights_between_its_forward_passes(job, "generate_on_thread", True)
+        check_new_weights_wait_for_running_requests(job, ["generate_at_gate"])
+        check_new_weights_wait_for_running_requests(job, ["generate_on_thread", True])
+        check_new_weights_wait_for_running_requests(job, ["generate_in_own_pool"])
+        check_a_transfer_that_breaks_off_fails_the_paused_requests(job)
+        check_a_request_never_goes_on_with_a_lower_version(job)
+        check_a_queue_drops_an_item_that_went_on_with_an_undone_version(job)
+        check_the_ranks_of_a_replica_are_not_paused(job)
     print("all checks have passed")
 
 

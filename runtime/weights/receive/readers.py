@@ -8,7 +8,10 @@ import logging
 import time
 import weakref
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
+from types import FrameType
 from typing import Any, NamedTuple
 
 from runtime.base import waits
@@ -16,15 +19,19 @@ from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.wait_records import OpenWait
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
+from runtime.weights.receive.loop_pause import pause_loop
 from runtime.weights.receive.update_waits import UpdateWaiter
 
 logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S = 0.002
+_PAUSE_INTERVAL_S = 0.05
+"""How often an in-flight update pauses the loop, to see whether the threads have become idle."""
 _PATIENCE_S = 5.0
 """How long readers are awaited in a program whose calls of `update` have never overlapped.
 
 Such a program may have a lock of its own, which the updating request holds and a reader waits for.
+Or it may have paused a reader until the update is over.
 """
 _LOCK_METHODS = (asyncio.Lock.acquire, asyncio.Semaphore.acquire, asyncio.Condition.wait)
 _LOCK_CODES = {method.__code__ for method in _LOCK_METHODS}
@@ -53,18 +60,37 @@ class Reader(NamedTuple):
         return task is not None and not task.done()
 
     @property
+    def method_name(self) -> str | None:
+        return None if self.handler is None else self.handler.method.name
+
+    @property
     def may_wait_for_lock(self) -> bool:
         """Return whether this awaits a lock of asyncio, or is a thread, where we cannot tell."""
         assert self.handler is not None
+        is_thread = self.task is None and self.handler.thread != 0
+        return is_thread or any(frame.f_code in _LOCK_CODES for frame in self._walk_awaits())
+
+    def is_stopped_at(self, events: list[asyncio.Event]) -> bool:
+        """Return whether this awaits one of `events` that is cleared."""
+        cleared = [event for event in events if not event.is_set()]
+        return any(
+            frame.f_code is asyncio.Event.wait.__code__ and frame.f_locals.get("self") in cleared
+            for frame in self._walk_awaits()
+        )
+
+    def list_set_events(self) -> list[asyncio.Event]:
+        """Return the events among the attributes of the handler's object that are set."""
+        handler_object = self.handler and getattr(self.handler.method.original, "__self__", None)
+        values = list(getattr(handler_object, "__dict__", {}).values())
+        return [value for value in values if type(value) is asyncio.Event and value.is_set()]
+
+    def _walk_awaits(self) -> Iterator[FrameType]:
+        assert self.handler is not None
         task = self.handler.task if self.task is None else self.task()
-        if task is None:
-            return True
-        awaited = task.get_coro()
-        while inspect.iscoroutine(awaited):
-            if awaited.cr_code in _LOCK_CODES:
-                return True
+        awaited = None if task is None else task.get_coro()
+        while inspect.iscoroutine(awaited) and (frame := awaited.cr_frame):
+            yield frame
             awaited = awaited.cr_await
-        return False
 
     @property
     def is_between_items(self) -> bool:
@@ -99,22 +125,28 @@ class ModelReaders:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._subject = f"the requests that use the weights {name!r}"
-        self._readers: set[Reader] = set()
+        self._readers: dict[Reader, list[asyncio.Event]] = {}
+        """Each has the events that were set at its last call. Clearing one may pause it."""
         self._prune_above = 0
         self._update_calls = Counter[Reader]()
         """How many calls of `update` each reader is in."""
         self._have_calls_overlapped = False
         self._has_lost_patience = False
+        self._has_waited_long = False
         self._has_warned = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the latest call that had one."""
 
     def enter(self, readers: list[Reader]) -> None:
+        self._loop = find_running_loop() or self._loop
         self._have_calls_overlapped |= bool(self._update_calls)
         self._update_calls.update(readers)
-        self._readers.update(readers)
+        self._readers.update({reader: reader.list_set_events() for reader in readers})
         if len(self._readers) > self._prune_above:
             self._readers = {
-                each for each in self._readers if each.is_between_items or each.is_running
+                each: events
+                for each, events in self._readers.items()
+                if each.is_between_items or each.is_running
             }
             self._prune_above = 2 * len(self._readers)
 
@@ -131,7 +163,19 @@ class ModelReaders:
         """
         if self._has_lost_patience and not self._have_calls_overlapped:
             return False
-        return bool(self._list_reading())
+        return not all(map(self._is_paused_by_program, self._list_reading()))
+
+    def _is_paused_by_program(self, reader: Reader) -> bool:
+        """Return whether another method has stopped `reader` in order to update.
+
+        A tool's answer may come by an event too, but that one was not set to begin with.
+        """
+        return (
+            self._has_waited_long
+            and not self._have_calls_overlapped
+            and all(each.method_name != reader.method_name for each in self._update_calls.copy())
+            and reader.is_stopped_at(self._readers.get(reader, []))
+        )
 
     def _list_reading(self) -> list[Reader]:
         return [
@@ -140,17 +184,30 @@ class ModelReaders:
             if reader.is_running and reader not in self._update_calls
         ]
 
-    def warn_of_overtaken_reader(self) -> None:
-        """Warn once if an update is about to write although a reader has not ended."""
+    def list_handlers(self) -> set[IncomingCall]:
+        """Return the handlers that read the model, themselves or in a task."""
+        return {reader.handler for reader in self._list_reading() if reader.handler is not None}
+
+    def pause(self, waiter: UpdateWaiter, thread_patience_s: float) -> AbstractContextManager[bool]:
+        """Try to pause the readers for a `with` block, which is told whether all are paused."""
+        loop = self._loop
+        tasks = [handler.task for handler in self.list_handlers()]
+        are_on_loop = all(task is not None and task.get_loop() is loop for task in tasks)
+        if loop is None or not loop.is_running() or not are_on_loop:
+            return nullcontext(False)
+        return pause_loop(loop, waiter, thread_patience_s if tasks else 0)
+
+    def warn_of_overtaken_reader(self, *, are_paused: bool = False) -> None:
+        """Warn once if an update is about to write although a reader may go on."""
         for reader in self._readers.copy():
             if self._has_warned or reader.handler is None or reader in self._update_calls:
                 continue
             if reader.is_between_items:
                 advice = "A plain generator is not awaited: make it an `async def`"
-            elif reader.is_running:
+            elif reader.is_running and not are_paused:
                 advice = (
-                    f"A request has taken over {_PATIENCE_S:g} s, and none is awaited from now on: "
-                    "let long requests update between their turns"
+                    f"It may be waiting for this update, which gives up after {_PATIENCE_S:g} s: "
+                    'let long requests update between their turns, or write pause_mode="keep"'
                 )
             else:
                 continue
@@ -163,16 +220,22 @@ class ModelReaders:
                 advice,
             )
 
-    def wait(self, waiter: UpdateWaiter) -> None:
-        """Wait until an update may write."""
+    def wait(self, waiter: UpdateWaiter, *, may_pause: bool = False) -> None:
+        """Wait until nobody reads the model, or with `may_pause` until `pause` would succeed."""
+        remedy = "they may compute on a thread" if may_pause else 'see pause_mode="keep"'
+        subject = f"the requests that use the weights {self._name!r} ({remedy})"
         started_at = time.monotonic()
-        with waits.Wait(lambda: [OpenWait("other", self._subject)]):
+        with waits.Wait(lambda: [OpenWait("other", subject)]):
             while self.are_reading():
                 if waiter.seconds_left == 0:
-                    reason = f"timed out after {waiter.waited_s:.1f} s: waiting for {self._subject}"
+                    reason = f"timed out after {waiter.waited_s:.1f} s: waiting for {subject}"
                     raise Timeout(reason, waiter.waited_s)
-                waiter.sleep(_POLL_INTERVAL_S)
+                waiter.sleep(_PAUSE_INTERVAL_S if may_pause else _POLL_INTERVAL_S)
                 waiter.check_give_way()
+                with self.pause(waiter, 0) if may_pause else nullcontext(False) as are_paused:
+                    if are_paused:
+                        return
                 if time.monotonic() - started_at > _PATIENCE_S and not self._has_lost_patience:
+                    self._has_waited_long = True
                     readers = self._list_reading()
                     self._has_lost_patience = any(reader.may_wait_for_lock for reader in readers)

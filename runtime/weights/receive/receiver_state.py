@@ -44,6 +44,8 @@ class ReceiverOptions(NamedTuple):
     verify: bool
     share: bool
     on_behalf_of: str = ""
+    updates_in_flight: bool = False
+    """True if running requests may be paused for an update, and then go on."""
 
 
 class ReceiverIdentity(NamedTuple):

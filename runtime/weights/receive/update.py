@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
+from contextlib import ExitStack
 from random import Random
 
-from runtime.base import waits, weight_versions
+from runtime.base import weight_versions
 from runtime.base.concurrency.aio import Backoff
 from runtime.base.text.phrases import format_count
-from runtime.errors import RuntimeFault, Timeout
+from runtime.errors import PeerLostError, RuntimeFault, Timeout
 from runtime.weights.control.messages import (
     UNKNOWN_ATTEMPT,
     AttemptReport,
@@ -27,10 +28,13 @@ logger = logging.getLogger(__name__)
 
 _FIRST_RETRY_DELAY_S = 0.02
 _MAX_RETRY_DELAY_S = 1.0
+_STALLED_ATTEMPT_S = 10.0
 _HARMLESS_FAILURES = 2
 """How often a publication may fail without a warning: the model may just have been moved."""
 _RETRY_OVERTIME_S = 1.0
 """How long failed attempts are repeated beyond the timeout, so that `timeout=0` survives one."""
+_THREAD_PATIENCE_S = 1.0
+"""How long paused requests are held up for work on threads, which may be one forward pass."""
 
 
 class ReplicaUpdate:
@@ -68,23 +72,54 @@ class ReplicaUpdate:
                 self._state.checks.check_values_are_kept(self._state.options.weights, held.version)
                 return held.version
 
-            if self._readers.are_reading():
+            # A request must not go on with a lower version than it was told.
+            goes_back = held is not None and order.version < held.version
+            may_pause = self._state.options.updates_in_flight and not goes_back
+            started_at = time.monotonic()
+            report = self._attempt_unless_in_use(order, may_pause)
+            if report is None:
                 # Requests may take long, and no source should be held up for them.
                 self._give_up_attempt("waits for its requests")
-                self._readers.wait(self._waiter)
+                self._readers.wait(self._waiter, may_pause=may_pause)
                 continue
 
-            self._readers.warn_of_overtaken_reader()
-            started_at = time.monotonic()
-            report = UpdateAttempt(self._state, order, self._waiter).run()
             if report.outcome == "ok":
                 received = weight_versions.PublicationId(
                     self._name, order.publication, order.version
                 )
                 weight_versions.received[self._name] = received
+                if may_pause:
+                    weight_versions.received_in_flight[self._name] = received
                 return order.version
             self._record_failure(order, report, time.monotonic() - started_at)
             self._waiter.sleep(backoff.next())
+
+    def _attempt_unless_in_use(self, order: UpdateOrder, may_pause: bool) -> AttemptReport | None:
+        """Run an attempt, or return None if a request could use the model meanwhile."""
+        with ExitStack() as stack:
+            try:
+                are_paused = may_pause and stack.enter_context(
+                    self._readers.pause(self._waiter, _THREAD_PATIENCE_S)
+                )
+            except BaseException:
+                self._give_up_attempt("was interrupted")
+                raise
+            if are_paused:
+                stack.callback(self._fail_requests_if_half_written)
+            elif self._readers.are_reading():
+                return None
+            self._readers.warn_of_overtaken_reader(are_paused=are_paused)
+            return UpdateAttempt(self._state, order, self._waiter).run()
+
+    def _fail_requests_if_half_written(self) -> None:
+        """Keep the paused requests from answering with a mix of two versions.
+
+        They cannot stay paused, since the next version may take as long as a trainer's restart.
+        """
+        if self._state.find_whole_version() is None:
+            reason = f"an update of the weights {self._name!r} broke off in this call: repeat it"
+            for handler in self._readers.list_handlers():
+                self._state.context.endpoint.fail_call(handler, PeerLostError(reason))
 
     def _begin(self, held: HeldVersion | None) -> UpdateOrder | None:
         """Wait for the other ranks and the master's order. None means that `held` is to be kept."""
@@ -135,7 +170,7 @@ class ReplicaUpdate:
 
         if not order.is_from_peer_replica:
             self._failures_by_publication[order.publication] += 1
-        has_stalled = seconds >= min(waits.WARN_AFTER_S, self._waiter.stall_timeout_s)
+        has_stalled = seconds >= min(_STALLED_ATTEMPT_S, self._waiter.stall_timeout_s)
         has_failed_often = self._failures_by_publication[order.publication] > _HARMLESS_FAILURES
         if (has_stalled or has_failed_often) and not self._has_warned:
             self._has_warned = True

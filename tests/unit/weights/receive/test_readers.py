@@ -17,8 +17,8 @@ from runtime.weights.receive.readers import ModelReaders, Reader, list_calling_r
 from runtime.weights.receive.update_waits import UpdateWaiter
 
 
-def make_handler(**fields):
-    method = SimpleNamespace(name="generate")
+def make_handler(name="generate", worker=None, **fields):
+    method = SimpleNamespace(name=name, original=SimpleNamespace(__self__=worker))
     return IncomingCall(None, 0, method, 0, None, None, state=RUNNING, **fields)
 
 
@@ -91,6 +91,37 @@ async def test_a_long_async_request_is_overtaken_only_at_a_lock(monkeypatch, has
         assert model.are_reading() != has_own_lock
         request.cancel()
         await asyncio.wait([request])
+
+
+@pytest.mark.parametrize(
+    ("updating_method", "awaited_events", "is_overtaken"),
+    [
+        ("pause_and_update", ["may_run", "may_run"], True),
+        ("pause_and_update", ["may_run", "tool_has_answered"], False),
+        ("generate", ["may_run"], False),
+    ],
+)
+async def test_only_requests_that_another_method_has_paused_are_overtaken(
+    monkeypatch, updating_method, awaited_events, is_overtaken
+):
+    monkeypatch.setattr(readers, "_PATIENCE_S", 0)
+    model = ModelReaders("policy")
+    worker = SimpleNamespace(may_run=asyncio.Event(), tool_has_answered=asyncio.Event())
+    worker.may_run.set()
+    requests = [asyncio.create_task(getattr(worker, name).wait()) for name in awaited_events]
+    for request in requests:
+        update(model, [Reader(make_handler("generate", worker, task=request))])
+    worker.may_run.clear()
+    await asyncio.sleep(0)
+
+    model.enter([Reader(make_handler(updating_method, worker, task=asyncio.current_task()))])
+    with nullcontext() if is_overtaken else pytest.raises(Timeout, match='pause_mode="keep"'):
+        model.wait(UpdateWaiter(None, 60 if is_overtaken else 0.05, math.inf))
+
+    worker.may_run.set()
+    assert model.are_reading()
+    worker.tool_has_answered.set()
+    await asyncio.wait(requests)
 
 
 def test_weights_that_overtake_a_plain_generator_give_a_warning(caplog):

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import is_sharded, is_storage_freed
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.text.phrases import format_count
@@ -41,6 +42,7 @@ class _Checks:
         self._warned_kinds: set[str] = set()
         self._conversions = itertools.count()
 
+    @advisory
     def check_no_merged_adapter(self, weights: Weights | None) -> None:
         """Warn of a model of peft that is merged, since the other side cannot know that."""
         if "peft" not in sys.modules or not isinstance(weights, torch.nn.Module):
@@ -53,6 +55,7 @@ class _Checks:
                 "without peft write WeightSender(..., merge_lora=True)",
             )
 
+    @advisory
     def check_no_overflow(self, tensors: LocalTensors, names: Collection[str]) -> None:
         """Warn if one of the tensors `names`, which were converted to float16, is infinite."""
         if not names or "overflow" in self._warned_kinds:
@@ -84,6 +87,7 @@ class SenderChecks(_Checks):
         self._last_fingerprint: int | None = None
         self._equal_count = 0
 
+    @advisory
     def check_versions_differ(
         self, version: int, copy: LocalTensors, samples: checksums.Samples
     ) -> None:
@@ -120,6 +124,7 @@ class ReceiverChecks(_Checks):
         super().__init__(name)
         self._received_samples: dict[tuple[str, torch.Size], np.ndarray] = {}
 
+    @advisory
     def check_no_forward_runs(self, weights: Weights | None) -> None:
         """Warn if a thread is inside the model's forward, which would mix two versions."""
         if not isinstance(weights, torch.nn.Module):
@@ -137,6 +142,7 @@ class ReceiverChecks(_Checks):
                 "two versions: pause generation until update() has returned",
             )
 
+    @advisory
     def check_unsent_buffers(self, own: LocalTensors, offered: Mapping[str, list[float]]) -> None:
         """Warn if a buffer that no update writes is not as the sender has it."""
         for name in offered.keys() & own.unsent_buffers.keys():
@@ -151,6 +157,7 @@ class ReceiverChecks(_Checks):
                     "something else. After to_empty(), initialize such buffers yourself",
                 )
 
+    @advisory
     def check_float32_is_kept(self, wanted: RankLayout, sent_dtypes: Mapping[str, str]) -> None:
         """Warn if a model of 16 bits keeps a tensor in float32 that arrives with fewer bits."""
         half_dtypes = ("bfloat16", "float16")
@@ -173,10 +180,12 @@ class ReceiverChecks(_Checks):
                 "keeps its old values there: check that it knows these names",
             )
 
+    @advisory
     def remember_values(self, weights: Weights | None) -> None:
         """Sample the model, which has just received a version."""
         self._received_samples = _sample_model(weights)
 
+    @advisory
     def check_values_are_kept(self, weights: Weights | None, version: int) -> None:
         """Warn if the model is clearly not what it was after its last update."""
         if "discarded" in self._warned_kinds:

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import torch
 
+from runtime.base.logs import advisory
 from runtime.base.tensors.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.integrations.vllm.file_names import FileNameConverter
@@ -175,6 +176,7 @@ class RankWeights:
             self._warn_of_missing_tensors(name)
         self._has_loaded_once = True
 
+    @advisory
     def _warn_of_missing_tensors(self, name: str) -> None:
         """Warn of gaps that the loader does not notice, as in a padded layer or a bias."""
         missing = self.converter.list_missing(self._converted_names)

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from runtime.base import waits
+from runtime.base.logs import advisory
 from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
@@ -255,6 +256,7 @@ class VllmWeightReceiver:
             raise RuntimeFault(f"vLLM's ranks have different versions of the weights {self.name!r}")
         return self._version
 
+    @advisory
     def _warn_of_ignored_tensors(self, reports: list[RankReport]) -> None:
         # A rank rightly ignores the layers and experts of other ranks.
         ignored = set.intersection(*(set(report.ignored_names) for report in reports))

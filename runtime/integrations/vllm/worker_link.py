@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from runtime.api.run import attach
+from runtime.base.logs import advisory
 from runtime.calls import context
 from runtime.control.messages import encode_error
 from runtime.errors import MisuseError, RuntimeFault
@@ -207,6 +208,7 @@ class WorkerGuard:
             self._warn_if_unseeded(scheduler_output.scheduled_new_reqs)
         return self._vllm_execute_model(scheduler_output, *args, **kwargs)
 
+    @advisory
     def _warn_if_unseeded(self, new_requests: list[Any]) -> None:
         samplings = [request.sampling_params for request in new_requests if request.sampling_params]
         if any(sampling.temperature > 0 and sampling.seed is None for sampling in samplings):

@@ -18,6 +18,7 @@ from peft.tuners.lora import LoraLayer
 from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils import ModulesToSaveWrapper
 
+from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import find_local_shard, find_storage, is_sharded
 from runtime.base.tensors.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
 from runtime.errors import MisuseError
@@ -191,6 +192,7 @@ class _RoundingLoss:
         """By the dtype that is sent. Each has a row of base values, and one of merged values."""
         self._box_numbers = itertools.count()
 
+    @advisory
     def add_sample(self, base: torch.Tensor, merged: torch.Tensor, sent_dtype: torch.dtype) -> None:
         if sent_dtype.itemsize > 2 or next(self._box_numbers) % _BOXES_PER_SAMPLE:
             return
@@ -199,6 +201,7 @@ class _RoundingLoss:
         rows = [base.flatten()[::step], merged.flatten()[::step]]
         self._samples.setdefault(sent_dtype, []).append(torch.stack(rows).cpu())
 
+    @advisory
     def warn_once(self, model: torch.nn.Module) -> None:
         if model in _warned_models:
             return

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from runtime.base.logs import advisory
 from runtime.base.text.phrases import format_count
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.weights.checksums import SharedBoxes, find_shared_boxes
@@ -131,6 +132,7 @@ class KeptPlans:
                 sent_dtypes[tensor.name] = holding.holders[0].kind.dtype
         return KeptPlan(transfer, encoded_lanes, find_shared_boxes(index, layout), sent_dtypes)
 
+    @advisory
     def _warn_of_dropped_parameters(self, index: OfferIndex, wanted: RankLayout) -> None:
         """Warn once if parts of the receiver's layers stay behind. That may be meant, so go on."""
         dropped = [] if self._has_warned else find_dropped_parameters(index, wanted)

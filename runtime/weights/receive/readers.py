@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 
 from runtime.base import waits
 from runtime.base.concurrency.running_loop import find_running_loop
-from runtime.base.wait_records import OpenWait
+from runtime.base.logs import advisory
+from runtime.base.wait_records import CANNOT_PAUSE, DRAINING, OpenWait
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
 from runtime.weights.receive.loop_pause import pause_loop
@@ -197,6 +198,7 @@ class ModelReaders:
             return nullcontext(False)
         return pause_loop(loop, waiter, thread_patience_s if tasks else 0)
 
+    @advisory
     def warn_of_overtaken_reader(self, *, are_paused: bool = False) -> None:
         """Warn once if an update is about to write although a reader may go on."""
         for reader in self._readers.copy():
@@ -222,8 +224,8 @@ class ModelReaders:
 
     def wait(self, waiter: UpdateWaiter, *, may_pause: bool = False) -> None:
         """Wait until nobody reads the model, or with `may_pause` until `pause` would succeed."""
-        remedy = "they may compute on a thread" if may_pause else 'see pause_mode="keep"'
-        subject = f"the requests that use the weights {self._name!r} ({remedy})"
+        remedy = CANNOT_PAUSE if may_pause else 'see pause_mode="keep"'
+        subject = f"{DRAINING} {self._name!r} ({remedy})"
         started_at = time.monotonic()
         with waits.Wait(lambda: [OpenWait("other", subject)]):
             while self.are_reading():

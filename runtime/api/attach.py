@@ -93,7 +93,13 @@ class AttachedProgram:
                 raise MisuseError(mismatch)
             async with connect_admin(host) as admin:
                 await self._run_node(host, admin)
-            raise Closed(f"job {self._job.job_id} has ended")
+            ended = Closed(f"job {self._job.job_id} has ended")
+            if not self._is_owner:
+                ended.add_note(
+                    "A job ends when its drivers have returned. To keep it running for a class "
+                    "that only answers calls, give that role .driver(), or driver = true."
+                )
+            raise ended
         except Exception as error:
             context.start_on_first_use(None, str(error))
             raise

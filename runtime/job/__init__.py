@@ -353,7 +353,8 @@ class JobSpec:
     ) -> Any:
         """Run the job and return its exit code. The job ends at the latest with this program.
 
-        If the job fails and the program ignores that code, the program exits with 1.
+        If the job fails and the program ignores that code, the program exits with 1, unless it
+        then calls `sys.exit(0)`. Any other `SystemExit` counts if the last job has succeeded.
 
         With `blocking=False`, return its `Run` at once. With `detach`, the job outlives this
         program, and its `Run` is returned when all workers run. `runtime.start` describes `hosts`,

@@ -277,6 +277,33 @@ def test_a_failed_job_whose_exit_code_is_dropped_fails_the_program(run):
     assert said.count("has ended with exit code 3") == 1
 
 
+@pytest.mark.parametrize(
+    ("ending", "code"),
+    [
+        ("submit(3); sys.exit(0)", 0),
+        ("submit(3); sys.exit()", 0),
+        ("submit(3, 0); raise SystemExit(0)", 0),
+        ("sys.exit(submit(3, 0) or 0)", 0),
+        ("submit(3, 0)", 1),
+        ("sys.exit(submit(3))", 1),
+        ("submit(3); exec(compile('sys.exit(0)', '/site-packages/click.py', 'exec'))", 1),
+        ("submit(3)\nwith suppress(SystemExit): sys.exit(0)", 1),
+        ("submit(3); program.fail_at_exit('a call was cut off'); sys.exit(0)", 1),
+    ],
+)
+def test_only_an_exit_on_purpose_wins_over_a_dropped_exit_code(write, shell, ending, code):
+    head = """
+    import sys
+    from contextlib import suppress
+    from runtime.base.user_program import program
+
+    def submit(*codes):
+        for code in codes:
+            program.note_job_result("j1", code)
+    """
+    shell(f"python {write('mine.py', dedent(head) + ending)}", code)
+
+
 def test_descriptors_do_not_pile_up_over_jobs_even_with_the_collector_off(run):
     run("""
     import psutil

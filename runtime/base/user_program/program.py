@@ -198,8 +198,6 @@ os.register_at_fork(after_in_child=lambda: _exit_state.ignored_failures.clear())
 
 def watch_exit() -> None:
     """Enable `find_exit_code` and `fail_at_exit`. Call this before registering exit handlers."""
-    from runtime.base.user_program.user_code import is_user_file  # It imports this module.
-
     if _exit_state.is_watched:
         return
     _exit_state.is_watched = True
@@ -212,8 +210,8 @@ def watch_exit() -> None:
         if threading.current_thread() is threading.main_thread():
             status = arguments[0] if arguments else 0
             # click exits with 0 after any command, and a `main()` that returns nothing gives None.
-            is_by_user = is_user_file(sys._getframe(1).f_code.co_filename)
-            _exit_state.has_chosen_code = is_by_user and status is not None
+            is_by_library = "-packages/" in sys._getframe(1).f_code.co_filename
+            _exit_state.has_chosen_code = status is not None and not is_by_library
             _exit_state.requested_code = _convert_status_to_exit_code(status)
             _record_outermost_frame()  # In the REPL each statement has its own.
         original_exit(*arguments)
@@ -283,12 +281,11 @@ def get_failure() -> RuntimeFault | None:
 def _has_exited_on_purpose() -> bool:
     """Return whether the program's own exit code overrules the failures that it has ignored."""
     frame = _exit_state.outermost_frame
-    if frame is not None and _has_returned(frame):
+    if frame is not None and _can_see_normal_end() and _has_returned(frame):
         return False
     # `raise SystemExit(0)` leaves no trace. Nor does `sys.exit(main())`, which has looked up the
     # function before it was wrapped. Whether they state a code is unknown, so the last job decides.
-    is_untraced = _exit_state.requested_code is None and _exit_state.code is None
-    return _exit_state.has_recovered if is_untraced else _exit_state.has_chosen_code
+    return _exit_state.has_chosen_code or _exit_state.has_recovered
 
 
 def convert_error_to_exit_code(error: BaseException | None) -> int:

@@ -92,6 +92,9 @@ class CallBalancer:
                 if route.address is None:
                     route.state = _READY
                     self._loop.call_later(_GRACE_S, self._end_grace, route)
+                elif route.state is MemberState.UNREADY:
+                    # It is passed over from now on, so ask again in order to say why.
+                    self._spawn_task(self._wait_until_ready(route, route.address), route.name)
             if route.link is None and self._needs_lookup(route):
                 route.next_lookup_at = self._loop.time() + _GRACE_S
                 with suppress(Closed):  # The call itself says that this process is closing.
@@ -138,7 +141,7 @@ class CallBalancer:
             self._move_calls()  # The open link would take them.
 
     async def _wait_until_ready(self, route: Route, address: PeerAddress) -> None:
-        has_warned = False
+        may_warn = route.is_watched and address.incarnation > 0
         wait_s = 0.0
         while route.address is address and route.state is MemberState.UNREADY:
             try:
@@ -151,8 +154,8 @@ class CallBalancer:
             wait_s = _WARN_AFTER_S
             if not reason:
                 self._mark_ready(route, address)
-            elif is_lasting and route.is_watched and address.incarnation and not has_warned:
-                has_warned = True
+            elif is_lasting and may_warn:
+                may_warn = False
                 logger.warning("%s is passed over for other workers, since %s", route.name, reason)
 
     def _mark_ready(self, route: Route, address: PeerAddress) -> None:

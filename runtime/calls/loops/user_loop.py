@@ -38,7 +38,6 @@ from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.concurrency.threads import ElasticThreadPool
 from runtime.base.private_names import PYTHON, Feature
 from runtime.base.thread_frames import get_current_frames
-from runtime.base.user_program.user_code import is_user_file
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.loops import asyncio_patches
 from runtime.calls.loops.mailbox import Mailbox
@@ -226,15 +225,10 @@ class UserLoop(_BaseEventLoop):
 
         return asyncio.run_coroutine_threadsafe(cancel(), self)
 
-    def describe_current_line(self) -> str:
-        """Return the innermost line of the user's code in the thread that runs the loop."""
+    def extract_stack(self) -> list[traceback.FrameSummary]:
+        """Return the frames of the thread that runs the loop, with the innermost last."""
         frame = get_current_frames().get(self._running_thread_id or 0)
-        if frame is None:
-            return "an unknown line"
-        stack = traceback.extract_stack(frame)
-        user_frames = [each for each in stack if is_user_file(each.filename)]
-        place = (user_frames or stack)[-1]
-        return f"{place.filename}:{place.lineno} in {place.name}: {place.line}"
+        return [] if frame is None else traceback.extract_stack(frame)
 
     def _is_adopted_thread(self) -> bool:
         return asyncio_patches.this_thread.loop is self

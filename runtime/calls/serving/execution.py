@@ -33,6 +33,8 @@ from runtime.base import gpu, limits
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.threads import SyncRunner, ThreadRunner
 from runtime.base.logs import advisory
+from runtime.base.user_program.program import PACKAGE_FOLDER
+from runtime.base.user_program.user_code import is_user_file
 from runtime.calls import gpu_staging
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.handlers.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
@@ -375,13 +377,20 @@ class HandlerExecutor:
         assert self._user_loop is not None
         if self._has_warned_of_blocked_loop or self._is_closed:
             return
+        stack = self._user_loop.extract_stack()
+        # An update of weights holds the loop on purpose, so that no request runs meanwhile.
+        is_updating = any(frame.filename.startswith(f"{PACKAGE_FOLDER}weights/") for frame in stack)
+        if is_updating or not stack:
+            return
+        user_frames = [frame for frame in stack if is_user_file(frame.filename)]
+        place = (user_frames or stack)[-1]
         self._has_warned_of_blocked_loop = True
         logger.warning(
             "%s() has waited for %g s to begin, since other async code of this process does not "
             "await. Move what blocks into asyncio.to_thread() or a plain method. It is at %s",
             self.name_handler(call),
             _BLOCKED_LOOP_WARNING_S,
-            self._user_loop.describe_current_line(),
+            f"{place.filename}:{place.lineno} in {place.name}: {place.line}",
         )
 
     def _release_concurrency_slot(self, call: IncomingCall, limit: ConcurrencyLimit) -> None:

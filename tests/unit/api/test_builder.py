@@ -274,3 +274,8 @@ def test_a_command_that_needs_a_shell_is_refused(rest):
     assert JobBuilder.by_run_cmd(f"torchrun train.py '{rest}'").build().roles[
         "default"
     ].entry.args == (rest,)
+
+
+def test_a_role_can_be_made_a_driver_explicitly() -> None:
+    job = JobBuilder().role("index").run("m:Index").driver().role("loader").run("m:load").build()
+    assert [role.is_explicit_driver for role in job.roles.values()] == [True, False]

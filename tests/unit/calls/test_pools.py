@@ -13,6 +13,7 @@ import torch
 
 from runtime.base.user_program import program
 from runtime.calls.calling import affinity
+from runtime.calls.discovery.locator import PING
 from runtime.calls.group import RoleGroup
 from runtime.calls.handlers.readiness import PROBE_METHOD
 from runtime.calls.stub import remote
@@ -292,6 +293,9 @@ async def test_a_member_that_has_lost_its_broadcast_gets_nothing(pool, has_calle
     await pool.kill(0, 1)
     await pool.start(0, has_lost_weights=True)
     await pool.start(1)
+    if has_called_before:
+        await group[0].call(PING)  # It is found unready before the first `call_any`.
+        await asyncio.sleep(1)
     for _ in range(2):
         assert set(await count_ranks([group.call_any("work") for _ in range(12)])) == {1, 2, 3}
         await asyncio.sleep(1)

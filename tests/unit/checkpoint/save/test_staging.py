@@ -148,7 +148,7 @@ def test_a_writer_of_an_earlier_process_is_waited_for_but_not_for_ever(monkeypat
     assert is_busy == caplog.messages == []
 
     is_busy += [True, False, True]
-    monkeypatch.setattr(earlier_saves, "_LONG_WAIT_S", -1)
+    monkeypatch.setattr("runtime.base.waits.LONG_WAIT_S", -1)
     earlier_saves.wait_for_earlier_saves("steps")
     assert caplog.messages == ["still waiting for a save of an earlier process to steps"]
     monkeypatch.setattr(earlier_saves, "_WAIT_TIMEOUT_S", -1)

@@ -1,0 +1,30 @@
+"""A wait is shown at the line that has begun it, with the rule that the others may have broken."""
+
+import pytest
+
+from runtime.diagnosis.wait_graph import list_waits
+from runtime.diagnosis.worker_state import ThreadStack
+from tests.support.simulated_looks import in_library, in_user_code, make_trainers, take_looks
+
+C10D = "torch/distributed/distributed_c10d.py"
+
+
+@pytest.mark.parametrize(
+    ("operation", "function"),
+    [("all_reduce", "all_reduce"), ("_all_gather_base", "all_gather_into_tensor")],
+)
+def test_a_collective_is_placed_in_the_thread_that_is_in_it(operation, function):
+    trainers = make_trainers(2)
+    trainers[0].enter(operation).run("send_weights", 9, in_library(C10D, "broadcast"))
+    frames = in_library(C10D, function) + in_user_code("train_step", 6)
+    trainers[0].other_stacks.append(ThreadStack("training", frames, thread=2))
+    [wait] = list_waits(take_looks(trainers)[-1])
+    assert wait.frame.function == "train_step"
+
+
+@pytest.mark.parametrize("awaited_rank", range(2))
+def test_a_save_that_waits_for_another_rank_says_that_all_must_save(awaited_rank):
+    trainers = make_trainers(2)
+    trainers[0].wait("checkpoint", [f"trainer-{awaited_rank}"])
+    [wait] = list_waits(take_looks(trainers)[-1])
+    assert ("every rank must call save()" in wait.detail) == (awaited_rank == 1)

@@ -46,14 +46,13 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
 
 def _name_repeated_prompts(verdict: Verdict, looks: Sequence[JobLook]) -> Verdict:
     """Blame the prompts instead of the engines, if a loop stands still for their repeats."""
-    waiting = {wait.worker for wait in verdict.waits}
-    sentences = [
-        f"{name} waits for {wait.what}"
-        for name, worker in observe_workers(looks).items()
-        if name in waiting or worker.activity.role in verdict.roles
-        for wait in worker.waits
-        if wait.what.startswith(REPEATS)
-    ]
+    # If the trainer reports no steps, only its engines are seen to stand still.
+    repeats_in_stalled_roles = tuple(f"{REPEATS} {role}." for role in verdict.roles)
+    sentences = []
+    for name, worker in observe_workers(looks).items():
+        prefix = REPEATS if worker.activity.role in verdict.roles else repeats_in_stalled_roles
+        subjects = [wait.what for wait in worker.waits if wait.what.startswith(prefix)]
+        sentences += [f"{name} waits for {subject}" for subject in subjects]
     if sentences and verdict.verdict in ("busy", "stall"):
         return Verdict(
             "busy",

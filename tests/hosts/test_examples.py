@@ -8,6 +8,7 @@ import pytest
 
 from tests.rl.job import SMALL, make_options
 from tests.support.hosts import Hosts
+from tests.support.quiet import drop_times
 
 
 @pytest.mark.timeout(240)
@@ -21,6 +22,6 @@ def test_grpo_runs_over_hosts_as_on_one(hosts: Hosts, tmp_path: Path) -> None:
         "host1", "-m", "runtime.launch", *options, cwd=tmp_path, env=env, timeout=200
     )
     assert "step 5: held-out reward" in done.stdout
-    ours = [line for line in done.stderr.splitlines() if "runtime" in line]
+    ours = [line for line in drop_times(done.stderr).splitlines() if "runtime" in line]
     assert len(ours) == 2, done.stderr  # the launcher's first and last line
     hosts.assert_empty()

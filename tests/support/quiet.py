@@ -15,3 +15,8 @@ CAUSED_BY_THE_MACHINE = re.compile(
 def assert_quiet(output):
     warnings = [text for text in WARNING.findall(output) if not CAUSED_BY_THE_MACHINE.search(text)]
     assert not warnings, output
+
+
+def drop_times(output):
+    """Remove "where the time went", which a job with rollouts prints if it has taken a minute."""
+    return re.sub(r"runtime: where the time went\n(  .*\n)+", "", output)

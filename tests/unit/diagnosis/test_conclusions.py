@@ -74,6 +74,8 @@ def test_a_wait_for_repeats_names_the_prompt_unless_the_engine_is_halted() -> No
     verdict = conclude(take_looks([trainer, engine]), stalls)
     assert (verdict.verdict, verdict.culprits) == ("busy", [])
     assert format_verdict(verdict, "job 7") == f"job 7: trainer-0 waits for {repeats}"
+    on_engines = conclude(take_looks([trainer, engine]), [Stall("engine", 60, 60, "facts")])
+    assert on_engines.summary == verdict.summary
     engine.stop()
     verdict = conclude(take_looks([trainer, engine]), stalls)
     assert (verdict.verdict, verdict.culprits[0].worker) == ("hang", "engine-0")

@@ -26,7 +26,8 @@ def get_current_frames() -> dict[int, FrameType]:
     """Return the innermost frame of each thread."""
     if not _THREAD_STACKS.finds(sys, "_current_frames"):
         return {}
-    return _call_without_collector(sys._current_frames)
+    # A garbage collection inside that call can deadlock (cpython#106883).
+    return call_without_collector(sys._current_frames)
 
 
 def get_handled_errors() -> dict[int, BaseException]:
@@ -34,7 +35,7 @@ def get_handled_errors() -> dict[int, BaseException]:
     if not _THREAD_STACKS.finds(sys, "_current_exceptions"):
         return {}
     errors = {}
-    for thread, handled in _call_without_collector(sys._current_exceptions).items():
+    for thread, handled in call_without_collector(sys._current_exceptions).items():
         # Python 3.11 gives the triple of `sys.exc_info()`.
         error: object = handled[1] if isinstance(handled, tuple) else handled
         if isinstance(error, BaseException):
@@ -42,16 +43,16 @@ def get_handled_errors() -> dict[int, BaseException]:
     return errors
 
 
-def _call_without_collector(read_threads: Callable[[], T]) -> T:
-    if sys.version_info >= (3, 12):
-        return read_threads()
+def call_without_collector(function: Callable[[], T]) -> T:
+    """Call a function that is written in C, with no garbage collection inside of it."""
+    if sys.version_info >= (3, 12):  # These collect only between two instructions.
+        return function()
 
-    # In Python 3.11 a garbage collection inside that call can deadlock (cpython#106883), so the
-    # collector is turned off around it. No other thread may run meanwhile: it could find the
-    # collector off, or turn it off itself. So lazy iterators make all calls from within C.
+    # No other thread may run meanwhile: it could find the collector off, or turn it off itself. So
+    # lazy iterators make all calls from within C.
     steps_by_collector_state = {
-        True: (gc.disable, read_threads, gc.enable),
-        False: (gc.disable, read_threads, gc.disable),
+        True: (gc.disable, function, gc.enable),
+        False: (gc.disable, function, gc.disable),
     }
     collector_state = map(call, [gc.isenabled])
     steps = chain.from_iterable(map(steps_by_collector_state.__getitem__, collector_state))

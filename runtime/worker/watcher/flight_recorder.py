@@ -6,9 +6,10 @@ gives two things, and holds the GIL meanwhile:
 
 - *Counters*: for each group, the last operation that was entered and the last that was completed.
   Reading them takes microseconds, no lock and no call to CUDA. They do not name their groups.
-- *Entries*: the last 2,000 operations. Reading them takes some 30 ms. The old backend for NCCL
-  also asks CUDA about each unfinished one, which blocks if the driver is stuck. So a pulse never
-  reads its entries, and they are not read again while the counters stand still.
+- *Entries*: the last 2,000 operations. Reading them takes some 25 ms, and longer with their stacks,
+  which only a look needs. The old backend for NCCL also asks CUDA about each unfinished one, which
+  blocks if the driver is stuck. So a pulse never reads its entries, and they are not read again
+  while the counters stand still.
 
 A hook in Python would need nothing private, but sees none of DDP's collectives.
 """
@@ -23,12 +24,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
 
 from runtime.base import torch_versions
 from runtime.base.imports import get_imported
 from runtime.base.private_names import Feature
+from runtime.base.thread_frames import call_without_collector
 from runtime.diagnosis.stack_clues import format_calls
 from runtime.diagnosis.worker_state import (
     DEFAULT_GROUP,
@@ -83,14 +86,18 @@ class _RecordedOperation(NamedTuple):
     """The stack that has started it, if it is open or recent, and the stack could be read."""
 
 
+_OperationsByGroup = dict[str, dict[int, list[_RecordedOperation]]]
+
+
 class _Recording(NamedTuple):
     """The entries of one recorder."""
 
-    operations_by_group: dict[str, dict[int, list[_RecordedOperation]]]
+    operations_by_group: _OperationsByGroup
     """The collectives by their group's name and then by its id, with the oldest first.
 
     A group that is made after others were destroyed may get an old name, but always a higher id.
     """
+    has_stacks: bool
 
     def count_open_operations(self) -> int:
         """Count the collectives that are open, in all groups."""
@@ -170,12 +177,12 @@ class FlightRecorder:
 
     def describe_groups(self) -> tuple[tuple[ProcessGroupState, ...], str]:
         """Return where this rank stands in each process group, and what is wrong, if anything."""
-        groups, problem = self._read_groups()
+        groups, problem = self._read_groups(with_stacks=_can_read_stacks())
         return tuple(state for state, _ in groups), problem
 
     def list_arrivals(self) -> list[Arrivals]:
         """Return when this rank has entered each collective that the recorders still hold."""
-        groups, _ = self._read_groups()
+        groups, _ = self._read_groups(with_stacks=False)
         return [
             Arrivals(
                 group=replace(state, numbers_by_call_path={}),
@@ -188,12 +195,14 @@ class FlightRecorder:
             if operations
         ]
 
-    def _read_groups(self) -> tuple[list[tuple[ProcessGroupState, list[_RecordedOperation]]], str]:
+    def _read_groups(
+        self, *, with_stacks: bool
+    ) -> tuple[list[tuple[ProcessGroupState, list[_RecordedOperation]]], str]:
         """Return the state and the collectives of each group's backends, and the problems."""
         try:
             if not _has_process_group():
                 return [], ""
-            recordings, problems = self._read_recordings()
+            recordings, problems = self._read_recordings(with_stacks=with_stacks)
             # The backends are asked last, so that they have counted all that is recorded.
             backends = _list_backends(self._worker_name, self._host_address)
         except _CHANGED_API_ERRORS as error:
@@ -218,13 +227,15 @@ class FlightRecorder:
             problems[name] = f"torch's flight recorder cannot be read for the backend {name}"
         return groups, "; ".join(problems[name] for name in sorted(needed) if name in problems)
 
-    def _read_recordings(self) -> tuple[dict[str, _Recording], dict[str, str]]:
+    def _read_recordings(
+        self, *, with_stacks: bool
+    ) -> tuple[dict[str, _Recording], dict[str, str]]:
         """Return the recording of each recorder that works, and the problem of each other one."""
         recordings = {}
         problems = {}
         for name, recorder in self._recorders.items():
             try:
-                recordings[name] = recorder.read_recording()
+                recordings[name] = recorder.read_recording(with_stacks=with_stacks)
             except _RecorderProblem as problem:
                 problems[name] = str(problem)
             except _CHANGED_API_ERRORS as error:
@@ -310,7 +321,7 @@ class _BackendRecorder:
         is_check_due = not self._asks_cuda and now - self._checked_at >= _ENTRY_CHECK_INTERVAL_S
         if is_check_due and self._have_settled(counters) and not self._get_settled(counters):
             self._checked_at = now
-            self.read_recording()
+            self.read_recording(with_stacks=False)
 
         recording = self._get_settled(counters)
         if recording is not None and not self._asks_cuda:
@@ -325,7 +336,7 @@ class _BackendRecorder:
         """Return the counters of all groups that have ever had an operation."""
         return _parse_counters(self._dump())
 
-    def read_recording(self) -> _Recording:
+    def read_recording(self, *, with_stacks: bool) -> _Recording:
         """Return the entries. Raises `_RecorderProblem` if there is nothing to rely on."""
         summary = self._dump()
         counters = _parse_counters(summary)
@@ -341,11 +352,12 @@ class _BackendRecorder:
             )
 
         recording = self._get_settled(counters)
-        if recording is None:
+        if recording is None or (with_stacks and not recording.has_stacks):
             if self._asks_cuda:
                 self._prepare_event_queries(counters)
-            dump = self._dump(with_entries=True, with_stacks=_can_read_stacks())
-            recording = _parse_entries(dump["entries"], self._backend_name)
+            dump = self._dump(with_entries=True, with_stacks=with_stacks)
+            operations_by_group = _parse_entries(dump["entries"], self._backend_name)
+            recording = _Recording(operations_by_group, has_stacks=with_stacks)
             if self._have_settled(counters):
                 self._settled = (counters, recording)
         return recording
@@ -369,7 +381,8 @@ class _BackendRecorder:
         # The pickle takes a fifth of the time of the JSON that torch offers as well.
         data = dump(includeCollectives=with_entries, includeStackTraces=with_stacks)
         try:
-            return pickle.loads(data)
+            # So many new objects would set off a full collection, which stops the program for long.
+            return call_without_collector(partial(pickle.loads, data))
         except (pickle.UnpicklingError, EOFError) as error:
             raise _RecorderProblem(_report_change(error)) from None
 
@@ -433,8 +446,9 @@ def _can_read_stacks() -> bool:
     return get_imported("torch._inductor") is not None and not has_cpp_frames
 
 
-def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recording:
-    operations_by_group: dict[str, dict[int, list[_RecordedOperation]]] = {}
+def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _OperationsByGroup:
+    """Return the collectives among `entries`, and empty the entries that they come from."""
+    operations_by_group: _OperationsByGroup = {}
     collectives = _select_collectives(entries)
     for index, entry in enumerate(collectives):
         is_recent = len(collectives) - index <= _ENTRIES_WITH_STACKS
@@ -446,7 +460,8 @@ def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recordi
         if operations and operations[-1].number == operation.number:
             operations.pop()
         operations.append(operation)
-    return _Recording(operations_by_group)
+        entry.clear()  # The collector stays idle while as many objects are freed as are made.
+    return operations_by_group
 
 
 def _select_collectives(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:

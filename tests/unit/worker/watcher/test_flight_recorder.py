@@ -233,3 +233,22 @@ def test_a_collective_of_an_unlisted_group_is_not_taken_for_the_default_groups(
     (group,), problem = recorder.describe_groups()
     assert (group.last_entered, group.open_collectives) == (3, ())
     assert "does not list" in problem
+
+
+def test_only_a_look_reads_stacks_also_after_the_entries_were_read_without(recorder, monkeypatch):
+    dump = Dump(3, 3, build_entry(3))
+    read_stacks = []
+
+    def note_and_dump(**options):
+        if options["includeCollectives"]:
+            read_stacks.append(options["includeStackTraces"])
+        return dump(**options)
+
+    pretend_nccl(monkeypatch, note_and_dump)
+    monkeypatch.setattr(flight_recorder, "_can_read_stacks", lambda: True)
+    monkeypatch.setattr(flight_recorder, "_SETTLED_AFTER_S", 0)
+    recorder.count_collectives()
+    for _ in range(2):
+        recorder.list_arrivals()
+        recorder.describe_groups()
+    assert read_stacks == [False, True]

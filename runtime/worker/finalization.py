@@ -24,6 +24,7 @@ from typing import Any
 from runtime.base.concurrency.threads import start_daemon
 from runtime.base.thread_frames import get_current_frames
 from runtime.base.user_program.program import PACKAGE_FOLDER, can_run_exit_steps
+from runtime.worker.watcher.hidden_threads import HiddenThread
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +81,7 @@ def exit_after_timeout(activity: str, timeout: float | None, exit_code: int) -> 
         exit_now(exit_code)
 
     if timeout is not None:
-        start_daemon("runtime-limit", exit_unless_finished)
+        HiddenThread(exit_unless_finished)
     try:
         yield
     finally:

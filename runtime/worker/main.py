@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from runtime.base.logs import advisory
 from runtime.base.user_program import alarms, exit_checks, program, top_level
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
@@ -70,6 +71,7 @@ def _report_role_only_serves_calls(node_thread: NodeThread) -> None:
     node_thread.run(node_thread.node.control.ask(ReportServing()))
 
 
+@advisory
 def _advise_if_rank_is_missing(error: BaseException | None) -> None:
     """Name the likely cause if a collective has failed in a program that handles its stop."""
     if not isinstance(error, RuntimeError):

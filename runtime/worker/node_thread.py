@@ -40,7 +40,8 @@ _START_TIMEOUT_S = 60.0
 _GIL_SWITCH_INTERVAL_S = 0.0005
 _DEFAULT_GC_THRESHOLD = 2000 if sys.version_info >= (3, 13) else 700
 """Python's own threshold, which shows that the user has not chosen one."""
-_RAISED_GC_THRESHOLD = 10_000
+_RAISED_GC_THRESHOLD = 2100
+"""A higher one gains little, and keeps more of the program's dead cycles, with their GPU memory."""
 _NOT_RUNNING_MESSAGE = "the node of this process is not running"
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Literal
 from runtime.base import gpu
 from runtime.base.concurrency.threads import run_with_timeout
 from runtime.base.imports import get_imported
+from runtime.base.logs import advisory
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
@@ -112,6 +113,7 @@ class HandlerGpu:
         gpu.apply_to_thread()
 
 
+@advisory
 def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
     """Warn if this worker's mask names GPUs that its host, which has some, does not have."""
     mask = spec.env.get(MASK_VARIABLE)

@@ -20,14 +20,15 @@ import time
 from _thread import start_new_thread
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from traceback import walk_stack
 from types import FrameType
 from typing import NamedTuple
 
-from runtime.base.concurrency.threads import start_daemon
 from runtime.base.user_program.exit_delay import is_exit_delayed, raise_or_delay
 from runtime.processes import spawn
 from runtime.worker import finalization
+from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
 
 STOPPED_EXIT_CODE = 128 + signal.SIGTERM
 _CTRL_C_EXIT_CODE = 128 + signal.SIGINT
@@ -115,7 +116,7 @@ class StopRequest:
         signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
         # A process that the program forks handles its signals itself.
         os.register_at_fork(after_in_child=self.uninstall)
-        start_daemon("runtime-signals", self._monitor_signals, read_fd)
+        HiddenThread(partial(self._monitor_signals, read_fd))
 
     def uninstall(self) -> None:
         """Let SIGTERM end the process again, unless the program has set a handler of its own."""
@@ -215,6 +216,7 @@ class StopRequest:
     def _monitor_signals(self, read_fd: int) -> None:
         """Act on each signal, even while the main thread is in C code and runs no handler."""
         while True:
+            hide_again()
             try:
                 signal_numbers = os.read(read_fd, 64)
             except OSError:  # The program has closed all descriptors that it did not know.

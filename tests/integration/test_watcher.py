@@ -179,7 +179,7 @@ def test_a_server_shows_its_handlers_and_none_of_the_idle_threads(
     assert "generate()" in job.out.partition("waits for:")[2].splitlines()[0]
     for line in ("MainThread ['run']", "runtime-handlers-0 ['score']", "task ['generate']"):
         assert f"busy: {line}" in job.out
-    assert "runtime-signals" not in job.out
+    assert "_monitor_signals" not in job.out
     assert "'runtime-handlers-0'" not in job.out.partition("idle:")[2]
 
 

@@ -190,7 +190,7 @@ def test_a_plain_script_starts_no_thread_and_loads_no_zmq(write: Write, launch: 
     )
     job = launch("--start-method", "spawn", "train.py")
     assert job.wait() == 0, job.describe()
-    assert _lines(job) == ["0 ['MainThread', 'runtime-signals']"]
+    assert _lines(job) == ["0 ['MainThread']"]
 
 
 def test_a_teardown_that_hangs_does_not_keep_a_failed_worker(write: Write, launch: Launch) -> None:

@@ -30,7 +30,7 @@ _COPY_ATTEMPTS = 10
 
 _WAITING_FILES = ("/threading.py", "/selectors.py", "/queue.py")
 """The files of the standard library in which an idle thread sleeps."""
-_WAITING_FUNCTIONS = ("_run_queued_work", "_monitor_signals", "_sleep_until_event")
+_WAITING_FUNCTIONS = ("_run_queued_work", "_sleep_until_event")
 """The functions of this package in which an idle thread sleeps without a further frame."""
 
 _AWAITABLE_ATTRIBUTES = (("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom"))

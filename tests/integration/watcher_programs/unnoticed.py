@@ -28,14 +28,15 @@ def read_signal_set(task, name):
 def check_thread_is_hidden():
     watchers.fetch_state(spec)
     known_tasks = {os.getpid(), *(thread.native_id for thread in threading.enumerate())}
-    assert [thread.name for thread in threading.enumerate()] == ["MainThread", "runtime-signals"]
-    # The thread that has answered ends by itself.
-    (watcher_task,) = watchers.wait_for(
+    assert [thread.name for thread in threading.enumerate()] == ["MainThread"]
+    # The thread that has answered ends by itself. One stays to watch, and one to wait for signals.
+    hidden_tasks = watchers.wait_for(
         lambda: set(map(int, os.listdir("/proc/self/task"))) - known_tasks,
-        lambda tasks: len(tasks) == 1,
+        lambda tasks: len(tasks) == 2,
     )
     wanted = {signal.SIGTERM, signal.SIGINT, signal.SIGALRM, signal.SIGCHLD, STACK_SIGNAL}
-    assert wanted <= read_signal_set(watcher_task, "SigBlk")
+    for task in hidden_tasks:
+        assert wanted <= read_signal_set(task, "SigBlk")
     assert read_signal_set(os.getpid(), "SigBlk") == set()
 
 

@@ -151,7 +151,7 @@ def test_starting_again_is_nothing_and_shortens_the_switch_interval(peer: NodeTh
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [(PYTHONS_OWN, (10_000, *PYTHONS_OWN[1:])), ((5_000, 7, 7), (5_000, 7, 7))]
+    ("before", "after"), [(PYTHONS_OWN, (2100, *PYTHONS_OWN[1:])), ((5_000, 7, 7), (5_000, 7, 7))]
 )
 def test_the_garbage_collector_looks_less_often_unless_somebody_has_set_it(
     before: tuple[int, int, int], after: tuple[int, int, int]

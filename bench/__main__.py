@@ -21,6 +21,7 @@ PARTS = {
     "restart": "bench.recovery",
     "calls": "bench.calls",
     "rollouts": "bench.rollouts",
+    "busy": "bench.busy",
     "workers": "bench.workers",
     "saves": "bench.saves",
     "weights": "bench.weights",

@@ -21,7 +21,7 @@ LIBRARIES = ("torch", "transformers", "datasets", "torchdata")
 
 @dataclass(frozen=True)
 class Row:
-    """One metric of a comparison. A `unit` that ends in "/s" is a rate, and any other is a cost."""
+    """One metric of a comparison. A `unit` that ends in "/s" or "busy" is a rate, else a cost."""
 
     what: str
     figures: Figures
@@ -48,7 +48,7 @@ class Row:
         theirs = self.figures.median(peer, self.metric)
         if not self.has_ratio or not ours or not theirs:
             return ""
-        speed = round(ours / theirs if self.unit.endswith("/s") else theirs / ours, 2)
+        speed = round(ours / theirs if self.unit.endswith(("/s", "busy")) else theirs / ours, 2)
         return f"**{speed:.2f}, slower**" if speed < 1 else format_number(speed)
 
 

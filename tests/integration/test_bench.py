@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench import calls, common, recovery, rollouts, watching
+from bench import busy, busy_model, busy_work, calls, common, recovery, rollouts, watching
 
 
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
@@ -40,3 +40,10 @@ def test_our_side_of_the_rollouts_gives_its_figures(monkeypatch):
     figures = {**rollouts.measure_loop(64, overtakes=True), **rollouts.measure_affinity(300)}
     assert len(figures) == 3
     assert all(value > 0 for value in figures.values())
+
+
+def test_the_busy_share_is_measured_in_a_job_and_in_the_model():
+    case = busy_work.Case("reasoning", "raise", steps=3)
+    assert 0 < busy.measure_job(case, speedup=200) <= 100
+    on_policy = busy_model.model_busy_share(case._replace(prefetch=0), max_age=8)
+    assert 0 < on_policy < busy_model.model_busy_share(case, max_age=8) <= 100

@@ -1,0 +1,61 @@
+"""Define the roles of the real job of `bench.busy`. Only training and generation are sleeps."""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+from typing import Any
+
+import torch
+
+import runtime
+from bench import busy_work as work
+from bench import timing
+
+
+class Engine:
+    def __init__(self) -> None:
+        config = runtime.current_worker().job_info.user_config
+        case = work.Case(*config["case"])
+        self._engine = work.SleepingEngine(case, config["slots"], config["speedup"])
+        model = torch.nn.Linear(1, 1)
+        self._weights = runtime.WeightReceiver("policy", model, pause_mode=case.pause_mode)
+
+    @runtime.rpc
+    async def play(self, prompt: int) -> tuple[int, int]:
+        version = await self._weights.update_async()
+        await self._engine.play_group(prompt, version)
+        return prompt, version
+
+
+def train(config: dict[str, Any]) -> None:
+    case = work.Case(*config["case"])
+    speedup = config["speedup"]
+    engines = runtime.RoleGroup("engine")
+    engines.wait_ready(300)
+    batches = runtime.data.rollouts(
+        range(10**7),
+        engines.options(timeout=work.TIMEOUT_S / speedup),
+        "play",
+        global_batch_size=work.BATCH_SIZE,
+        max_staleness=case.max_staleness,
+        prefetch=case.prefetch,
+    )
+    weights = runtime.WeightSender("policy", torch.nn.Linear(1, 1))
+    weights.publish(0)
+
+    trained = []
+    step_ends = []
+    for step, batch in enumerate(islice(batches, case.steps)):
+        for prompt, version in batch:
+            assert step - version <= case.max_staleness, f"prompt {prompt} is too old"
+            trained.append(prompt)
+        time.sleep(work.STEP_S / speedup)
+        weights.publish(step + 1)
+        step_ends.append(time.monotonic() * speedup)
+
+    state = batches.state_dict()
+    finished = set(range(state["position"])) - set(state["owed"])
+    healthy = [prompt for prompt in finished if not case.is_bad(prompt)]
+    assert sorted(trained) == sorted(healthy), "a healthy prompt was dropped or trained twice"
+    timing.write_figures({"busy": work.compute_busy_share(step_ends)})

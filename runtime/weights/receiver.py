@@ -13,6 +13,7 @@ import torch
 
 from runtime.base.concurrency import futures
 from runtime.base.tensors.geometry import Box
+from runtime.base.wait_records import CANNOT_PAUSE
 from runtime.calls import context
 from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.control.public import ask_sync
@@ -51,10 +52,10 @@ class WeightReceiver:
     same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
     `share=False` if you offload the model. A process has one receiver for each name.
 
-    `pause_mode` says what becomes of running requests when new weights come. With "wait" they
-    finish first. With "keep" their event loop is paused during the transfer, and they go on with
-    the new weights after their current `await`. If the transfer breaks off, their calls fail with
-    `PeerLostError`. Weights are never written during a forward pass, so "keep" still waits:
+    `pause_mode` says what becomes of running `@rpc` handlers when new weights come. With "wait"
+    they finish first. With "keep" their event loop is paused during the transfer, and they go on
+    with the new weights after their current `await`. If the transfer breaks off, their calls fail
+    with `PeerLostError`. Their forward passes must stay whole, so "keep" still waits:
 
     - while a plain `def` handler or `asyncio.to_thread` runs, or the program has its own threads;
     - in a replica of several ranks, which would be paused at different tokens;
@@ -113,10 +114,15 @@ class WeightReceiver:
             self._replica = check_replica(worker, replica)
 
         has_other_ranks = len(self._replica) > 1
-        is_model_here = load is None or isinstance(getattr(load, "__self__", None), torch.nn.Module)
-        if pause_mode == "keep" and is_model_here and not has_other_ranks:
-            self._state.options = options._replace(updates_in_flight=True)
         self._updates = SharedUpdates(name, takes_turns=has_other_ranks, is_interruptible=True)
+        is_model_here = load is None or isinstance(getattr(load, "__self__", None), torch.nn.Module)
+        can_pause = is_model_here and not has_other_ranks
+        if pause_mode == "keep":
+            self._state.options = options._replace(updates_in_flight=can_pause)
+            self._updates.readers.may_lose_patience = False
+        if pause_mode == "keep" or not can_pause:
+            self._updates.readers.wait_hint = CANNOT_PAUSE
+
         self._is_closed = False
         self._update_lock = threading.Lock()
         self._running_update: UpdateWaiter | None = None
@@ -167,7 +173,8 @@ class WeightReceiver:
         says when either happens. A task outside any handler keeps its version until its next
         `await`, and a thread outside any handler needs a lock of your own.
 
-        With `pause_mode="keep"`, the returned version is the oldest that the request uses.
+        With `pause_mode="keep"`, the returned version is the oldest that the request uses, and a
+        handler at a lock is either paused or awaited.
 
         `timeout` limits the wait for a version, for those handlers and for the other ranks, and
         raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,

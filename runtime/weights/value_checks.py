@@ -201,6 +201,12 @@ class ReceiverChecks(_Checks):
                 )
 
 
+@advisory
+def read_buffers(buffers: Mapping[str, torch.Tensor]) -> dict[str, list[float]]:
+    """Return the values that a sender offers for `check_unsent_buffers`."""
+    return {name: read_buffer(buffer) for name, buffer in buffers.items()}
+
+
 def read_buffer(buffer: torch.Tensor) -> list[float]:
     return buffer.detach().cpu().flatten().tolist()
 

@@ -252,7 +252,7 @@ def check_the_ranks_of_a_replica_update_equally_often(job):
 
 
 async def reopen_for_in_flight_updates(engine):
-    readers._PATIENCE_S = WAIT_S
+    readers._PATIENCE_S = 0
     engine.policy.close()
     engine.policy = runtime.WeightReceiver("policy", {"weight": engine.weight}, pause_mode="keep")
 
@@ -265,6 +265,22 @@ def check_a_request_gets_new_weights_between_its_forward_passes(job, updating_me
         new = job.publish()
         assert job.engine.call(updating_method).result() == (new, [new])
     assert running.result() == (first, [(each, each) for each in range(first, first + 6)])
+
+
+def check_a_long_request_on_a_thread_is_never_overtaken(job):
+    async def update_behind_it(engine):
+        with pytest.raises(runtime.Timeout):
+            await engine.policy.update_async(timeout=0.2)
+        engine.gate.set()
+        await wait_until(lambda: not engine.at_gate)
+        engine.gate.clear()
+
+    old = job.publish()
+    running = job.engine.call("generate_on_thread", True)
+    job.do(lambda engine: wait_until(lambda: engine.at_gate))
+    job.publish()
+    job.do(update_behind_it)
+    assert running.result() == (old, [old])
 
 
 def check_a_transfer_that_breaks_off_fails_the_paused_requests(job):
@@ -347,6 +363,7 @@ def main():
         check_the_ranks_of_a_replica_update_equally_often(job)
 
         job.do(reopen_for_in_flight_updates)
+        check_a_long_request_on_a_thread_is_never_overtaken(job)
         check_a_request_gets_new_weights_between_its_forward_passes(job, "generate", False)
         check_a_request_gets_new_weights_between_its_forward_passes(job, "generate_on_thread", True)
         check_new_weights_wait_for_running_requests(job, ["generate_at_gate"])

@@ -63,7 +63,8 @@ class VllmWeightReceiver:
 
     `pause_mode` says what becomes of the requests that run when an update begins. With "wait" they
     finish first. With "keep" they go on under the new weights, and with "abort" they end early.
-    The engine's first update waits even with "keep".
+    With "keep" they are prefilled again, and `update` returns the oldest version that a request
+    uses. The engine's first update waits even with "keep".
 
     - The trainer needs the class that the config's `architectures` names, which for Qwen3.5 is not
       that of `AutoModelForCausalLM`. Or it publishes tensors under the names of the model's files.

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from runtime.base import waits
 from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.logs import advisory
-from runtime.base.wait_records import CANNOT_PAUSE, DRAINING, OpenWait
+from runtime.base.wait_records import DRAINING, OpenWait
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
 from runtime.weights.receive.loop_pause import pause_loop
@@ -125,6 +125,10 @@ class ModelReaders:
     """
 
     def __init__(self, name: str) -> None:
+        self.wait_hint = 'see pause_mode="keep"'
+        """What the description of a wait adds for the user."""
+        self.may_lose_patience = True
+        """False if a reader that may be stuck at a lock is awaited too, since it may compute."""
         self._name = name
         self._readers: dict[Reader, list[asyncio.Event]] = {}
         """Each has the events that were set at its last call. Clearing one may pause it."""
@@ -162,7 +166,7 @@ class ModelReaders:
 
         A generator between its items is not awaited, since it may need the updating thread.
         """
-        if self._has_lost_patience and not self._have_calls_overlapped:
+        if self.may_lose_patience and self._has_lost_patience and not self._have_calls_overlapped:
             return False
         return not all(map(self._is_paused_by_program, self._list_reading()))
 
@@ -209,7 +213,7 @@ class ModelReaders:
             elif reader.is_running and not are_paused:
                 advice = (
                     f"It may be waiting for this update, which gives up after {_PATIENCE_S:g} s: "
-                    'let long requests update between their turns, or write pause_mode="keep"'
+                    'let long requests update between their turns, or see pause_mode="keep"'
                 )
             else:
                 continue
@@ -224,8 +228,7 @@ class ModelReaders:
 
     def wait(self, waiter: UpdateWaiter, *, may_pause: bool = False) -> None:
         """Wait until nobody reads the model, or with `may_pause` until `pause` would succeed."""
-        remedy = CANNOT_PAUSE if may_pause else 'see pause_mode="keep"'
-        subject = f"{DRAINING} {self._name!r} ({remedy})"
+        subject = f"{DRAINING} {self._name!r} ({self.wait_hint})"
         started_at = time.monotonic()
         with waits.Wait(lambda: [OpenWait("other", subject)]):
             while self.are_reading():

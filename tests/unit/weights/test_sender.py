@@ -1,7 +1,6 @@
 """Publish weights in a job that runs in this process."""
 
 import pickle
-import threading
 from concurrent.futures import wait
 
 import pytest
@@ -237,10 +236,7 @@ def test_a_stalled_pin_is_broken(sender, ask, caplog):
     assert "near-0 has made no progress for 0.01 s" in caplog.text
 
 
-def test_one_of_several_ranks_must_not_repeat_a_version_that_has_failed(job, ask, monkeypatch):
-    warned = threading.Event()
-    monkeypatch.setattr(waits, "WARN_AFTER_S", 0)
-    monkeypatch.setattr(waits.Wait, "warn", lambda *_: warned.set())
+def test_one_of_several_ranks_must_not_repeat_a_version_that_has_failed(job, ask):
     sender = job.open_sender("trainer-0", {"w": torch.ones(3)})
     sender.publish(0)
     sender.publish(0)
@@ -251,6 +247,6 @@ def test_one_of_several_ranks_must_not_repeat_a_version_that_has_failed(job, ask
         sender.publish(30)
 
     publishing = job["trainer-0"].start(sender.publish, 31)
-    assert warned.wait(WAIT_S)
+    wait_until(lambda: any(each.kind == "weights" for each in waits.list_open_waits()))
     job.kill("near-0")
     publishing.result(WAIT_S)

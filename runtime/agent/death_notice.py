@@ -18,7 +18,6 @@ from runtime.errors import RuntimeFault
 from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.transport.zmq_transport import ZmqTransport
 
 METHOD = "control.agent_died"
 """The method of an agent's endpoint that takes an `AgentDeath`."""
@@ -65,6 +64,8 @@ class DeathNoticeSender(NamedTuple):
 
     async def _send_async(self, cause: str) -> None:
         """Open a temporary endpoint, and send the notice to all recipients at once."""
+        from runtime.transport.zmq_transport import ZmqTransport  # A job on one host does without.
+
         keys = Security(*self.security) if self.security else None
         settings = SocketSettings(security=keys, ports=self.port_range, accept_from=(self.host,))
         address = str(Address("tcp", self.host))

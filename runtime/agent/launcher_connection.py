@@ -39,7 +39,7 @@ from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Channel, FrameKind, pack_output
 from runtime.processes.disks import run_on_disk
-from runtime.processes.stdio.streams import OpenRows, StreamId, StreamName
+from runtime.processes.stdio.records import OpenRows, StreamId, StreamName
 from runtime.status.report import describe_restart
 
 logger = logging.getLogger(__name__)

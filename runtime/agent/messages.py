@@ -23,7 +23,7 @@ from runtime.control.membership.events import ActorsRestarting, HostsChanged, Jo
 from runtime.control.membership.events import MessageEvent as MessageEvent
 from runtime.control.state_machine import Event
 from runtime.processes.stdio.ptys import TerminalSize
-from runtime.processes.stdio.streams import OpenRows
+from runtime.processes.stdio.records import OpenRows
 from runtime.status.report import Outcome
 
 

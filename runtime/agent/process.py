@@ -48,7 +48,7 @@ from runtime.control.membership.messages import JobEnd
 from runtime.control.state_machine import Event
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.processes import child, lease, proctable, reaper, spawn, titles, zygote
+from runtime.processes import child, lease, proctable, reaper, spawn, titles
 from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
 from runtime.processes.ports import refuse_taken_port
@@ -58,8 +58,10 @@ from runtime.status import jobs
 from runtime.status.history.event_log import EventLog, JobEvent
 from runtime.status.outcome import build_outcome, store_outcome
 from runtime.status.report import Outcome
-from runtime.transport.host import HostTransport
+from runtime.transport.address import derive_unix_path, parse
+from runtime.transport.base import Transport
 from runtime.transport.settings import plan_listening
+from runtime.transport.unix_only import UnixOnlyTransport
 
 logger = logging.getLogger(__name__)
 
@@ -75,11 +77,11 @@ _LINK_LOSS_REPORT_WAIT_S = 3.0
 """The longest that a launcher needs to tell the master why its link to a host has ended."""
 
 
-def main(timeout_s: int = 0, first_zygote: zygote.StartedZygote | None = None) -> None:
+def main(timeout_s: int = 0, start: reaper.AgentStart | None = None) -> None:
     """Run an agent until its job has ended. The exit code is 0 unless the agent itself fails.
 
-    The agent waits `timeout_s` seconds for its assignment, or forever if that is 0. `first_zygote`
-    was started before this module was imported. An agent that adopts its workers has none.
+    The agent waits `timeout_s` seconds for its assignment, or forever if that is 0. An agent that
+    adopts its workers has no `start`.
     """
     titles.set_name("runtime-agent")
     child.restore_path()
@@ -87,25 +89,25 @@ def main(timeout_s: int = 0, first_zygote: zygote.StartedZygote | None = None) -
         signal.signal(number, signal.SIG_IGN)  # The launcher handles these, and sends a command.
     spawn.become_subreaper()
     gc.freeze()  # The imported modules stay, so the collector need not look at them.
-    asyncio.run(_run_agent(timeout_s, first_zygote))
+    asyncio.run(_run_agent(timeout_s, start))
     # Threads that write log files may hang on a stuck disk, so the exit must not wait for them.
     sys.stdout.flush()
     os._exit(0)
 
 
-async def _run_agent(timeout_s: int, first_zygote: zygote.StartedZygote | None) -> None:
+async def _run_agent(timeout_s: int, start: reaper.AgentStart | None) -> None:
     """Wait for the assignment, carry it out, and send the final report."""
     starter = Starter()
-    cleanup_plan_fd = None
-    if first_zygote is not None:
-        starter.adopt(first_zygote)
-        cleanup_plan_fd = first_zygote.cleanup_plan_fd
     launcher = await LauncherConnection.take_standard_streams()
     configure_logging(LogSpec(), launcher.send_log_line)
     try:
         assignment = await launcher.receive_assignment(timeout_s or None)
         if assignment is None:
             return
+        cleanup_plan_fd = None
+        if start is not None:
+            starter.adopt(start.zygotes, uses_runtime=assignment.uses_runtime)
+            cleanup_plan_fd = start.cleanup_plan_fd
         agent = _Agent(assignment, launcher, starter, cleanup_plan_fd)
         if assignment.embedded:
             final_report = await agent.adopt_ranks()
@@ -513,12 +515,22 @@ def _make_endpoint(assignment: Assignment) -> Endpoint:
     """Make the agent's endpoint. It listens in the job's folder, and where other hosts reach it."""
     # No role can be called "@agent", so this name is never a worker's.
     peer = f"@agent-{assignment.node_rank}.{secrets.token_hex(4)}"
+    return Endpoint(_make_transport(peer, assignment), role="@agent", rank=assignment.node_rank)
+
+
+def _make_transport(peer: str, assignment: Assignment) -> Transport:
+    """Make the agent's transport, which has ZeroMQ only if some process of the job needs that."""
+    ipc_address = f"ipc://{assignment.job_dir}/agent"
+    uses_unix = assignment.options.transport == "auto" and derive_unix_path(parse(ipc_address))
+    if uses_unix and not assignment.address:
+        return UnixOnlyTransport(peer, ipc_address)
+    from runtime.transport.host import HostTransport
+
     address, settings = plan_listening(
-        f"ipc://{assignment.job_dir}/agent",
+        ipc_address,
         assignment.address,
         assignment.security,
         assignment.accept_from,
         assignment.options.port_range,
     )
-    transport = HostTransport(peer, address, settings=settings)
-    return Endpoint(transport, role="@agent", rank=assignment.node_rank)
+    return HostTransport(peer, address, settings=settings)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from runtime.calls import empty_stubs
 from runtime.calls.discovery.directory import Directory
 from runtime.calls.method import set_export_listener
 from runtime.errors import MisuseError
@@ -111,6 +112,11 @@ def get_unclaimed_spec() -> Any:
 def set_identity(spec: Any) -> None:
     """Keep the `WorkerSpec` that says which actor this process is, whether or not its node runs."""
     _process_context.identity = spec
+    empty_stubs.watch_imports(spec is not None and _may_call_other_roles(spec))
+
+
+def _may_call_other_roles(spec: Any) -> bool:
+    return bool(spec.uses_runtime) and any(role != spec.info.role for role in spec.job.roles)
 
 
 def get_identity() -> Any:

@@ -2,7 +2,8 @@
 
 `def generate(prompts): ...` only lends its name to `@rpc(generate)` and `group.call(generate)`. It
 names no role, so calling it can reach nobody. A caller may never import the provider, so such stubs
-are also looked for in each module that is called `remote_call`.
+are also looked for in each module that is called `remote_call`, if the job has several roles and
+uses this package.
 """
 
 from __future__ import annotations

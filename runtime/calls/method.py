@@ -190,7 +190,6 @@ def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -
     None removes the listener.
     """
     _auto_exports.listener = listener
-    empty_stubs.watch_imports(listener is not None)
     if listener is None:
         return
     for function in _auto_exports.functions:

@@ -24,8 +24,8 @@ from runtime.job import JobSpec
 from runtime.launcher import per_node
 from runtime.launcher.command_line.flags import select_console_streams
 from runtime.launcher.command_line.options import LaunchOptions
-from runtime.launcher.connections.dial import build_remote_shell
 from runtime.launcher.connections.link import AgentLink
+from runtime.launcher.connections.remote_shell import build_remote_shell
 from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.exported import VariableKind, select_variables
 from runtime.plan.assignment import Assignment
@@ -34,7 +34,7 @@ from runtime.plan.plan import Facts, Host, Launch, Plan
 from runtime.plan.planning import compute_host_mask
 from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
-from runtime.processes.stdio.output import OutputSettings
+from runtime.processes.stdio.records import OutputSettings
 from runtime.processes.tunables import make_tunables
 from runtime.status.records import JobHost, JobRecord
 
@@ -213,6 +213,7 @@ def _build_common_assignment(
         hello=msgspec.structs.asdict(first_link.hello) if first_link.hello else {},
         slots=plan.begin.nodes[0].slots,
         derived_preloads=plan.derived_preloads,
+        uses_runtime=plan.uses_runtime,
     )
 
 

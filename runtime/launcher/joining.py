@@ -40,8 +40,8 @@ from runtime.launcher.connections.addresses import (
     list_candidates,
     resolve_name,
 )
-from runtime.launcher.connections.dial import build_remote_shell
 from runtime.launcher.connections.link import AgentLink, HostsFailed
+from runtime.launcher.connections.remote_shell import build_remote_shell
 from runtime.launcher.connections.ssh import DialSettings, select_forwarded_env
 from runtime.launcher.exported import VariableKind, select_variables
 from runtime.launcher.host_selection import count_workers_on

@@ -27,7 +27,6 @@ from runtime.launcher.assigning import (
     is_open,
 )
 from runtime.launcher.command_line.options import LaunchOptions
-from runtime.launcher.connections.dial import StartAgent, dial_all
 from runtime.launcher.connections.link import AgentLink, HostsFailed, describe_host_failures
 from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.first_node import FirstNode
@@ -41,6 +40,7 @@ from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import run_in_home, run_on_disk
+from runtime.processes.spawn import StartAgent
 from runtime.processes.stdio.ptys import TerminalSize
 from runtime.status import jobs
 from runtime.status.records import JobRecord
@@ -55,12 +55,14 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
+    gains_workers = options.driven or options.as_ray
     # Actors and worker groups come later, with restarts of their own.
-    if not options.driven and not options.as_ray:
+    if not gains_workers:
         unused.warn_of_hang_action(plan.job, options.on_hang)
     resource_warnings.warn_of_allocation(options, plan, facts)
     foreign_warnings.warn_of_differences(options, facts)
-    return check_plan(plan, facts.cwd)
+    plan = check_plan(plan, facts.cwd)
+    return replace(plan, uses_runtime=plan.uses_runtime or gains_workers)
 
 
 class Launcher:
@@ -226,6 +228,7 @@ class Launcher:
     async def _join_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession | None:
         """Return the session of a joining host, or None if this node must start the job itself."""
         from runtime.launcher import joining
+        from runtime.launcher.connections.dial import dial_all
 
         options = self.options
         facts = self._facts
@@ -309,6 +312,8 @@ class Launcher:
         self, hosts: Sequence[Host], settings: DialSettings, listener: EventListener
     ) -> Plan:
         """Dial the hosts, plan with what they have, and keep only the links that the plan uses."""
+        from runtime.launcher.connections.dial import dial_all  # A job on one host does without.
+
         unreachable: list[HostFailure] = []
         if self.options.sync is not None:
             hosts = await _sync_files(hosts, self.options.sync, settings, unreachable)

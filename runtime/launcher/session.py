@@ -69,7 +69,7 @@ from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Frame, FrameKind, unpack_output
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
-from runtime.processes.stdio.streams import OpenRows, StreamId
+from runtime.processes.stdio.records import OpenRows, StreamId
 from runtime.status import jobs, report
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome

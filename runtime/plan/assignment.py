@@ -13,7 +13,7 @@ from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSetup
 from runtime.plan.worker_spec import WorkerOptions
-from runtime.processes.stdio.output import OutputSettings
+from runtime.processes.stdio.records import OutputSettings
 
 
 class EmbeddedRanks(NamedTuple):
@@ -106,6 +106,8 @@ class Assignment:
     """Whether no record of the job is written, on any host."""
     derived_preloads: frozenset[str] = frozenset()
     """Those of the `Plan`."""
+    uses_runtime: bool = True
+    """That of the `Plan`."""
     is_synced: bool = False
     """Whether `--sync` has copied files to other hosts of the job."""
 

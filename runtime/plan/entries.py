@@ -19,7 +19,8 @@ from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.job.entry_text import PYTHON_FILE_SUFFIXES
 from runtime.job.validation import raise_problems
 from runtime.plan.plan import Plan
-from runtime.plan.preloads import EntrySources, choose_preload
+from runtime.plan.preloads import choose_preload, may_use_runtime
+from runtime.plan.program_scan import EntrySources, scan_program
 from runtime.plan.sources import find_module_files, read_source
 
 _ADVICE_BY_TYPO = {
@@ -35,7 +36,7 @@ _ADVICE_BY_TYPO = {
 
 def check_plan(plan: Plan, cwd: str) -> Plan:
     """Return the plan with what `check_entries` has found out about its roles."""
-    job = check_entries(plan.job, cwd)
+    job, uses_runtime = _inspect_entries(plan.job, cwd)
     programs = {name for name, role in job.roles.items() if role.entry.form == "program"}
     launches = []
     for launch in plan.launches:
@@ -47,7 +48,14 @@ def check_plan(plan: Plan, cwd: str) -> Plan:
     roles = [structs.replace(role, is_program=role.name in programs) for role in plan.begin.roles]
     setup = structs.replace(plan.begin, roles=roles)
     derived = frozenset(name for name, role in plan.job.roles.items() if role.preload is None)
-    return replace(plan, job=job, launches=tuple(launches), begin=setup, derived_preloads=derived)
+    return replace(
+        plan,
+        job=job,
+        launches=tuple(launches),
+        begin=setup,
+        derived_preloads=derived,
+        uses_runtime=uses_runtime,
+    )
 
 
 def check_entries(job: JobSpec, cwd: str) -> JobSpec:
@@ -56,6 +64,13 @@ def check_entries(job: JobSpec, cwd: str) -> JobSpec:
 
     Raise one `ConfigError` that names every entry that is not found.
     """
+    checked_job, _ = _inspect_entries(job, cwd)
+    return checked_job
+
+
+def _inspect_entries(job: JobSpec, cwd: str) -> tuple[JobSpec, bool]:
+    """Return the result of `check_entries`, and whether the job may use this package."""
+    uses_runtime = False
     problems = []
     roles = dict(job.roles)
     for name, given_role in job.roles.items():
@@ -66,11 +81,13 @@ def check_entries(job: JobSpec, cwd: str) -> JobSpec:
         except LookupError as error:
             problems.append(f"role {name}: {error}")
             continue
+        scan = None if sources is None else scan_program(sources)
+        uses_runtime |= may_use_runtime(role, scan)
         if role.preload is None:
-            role = replace(role, preload=choose_preload(role, sources))
+            role = replace(role, preload=choose_preload(role, scan))
         roles[name] = role
     raise_problems(problems)
-    return replace(job, roles=roles)
+    return replace(job, roles=roles), uses_runtime
 
 
 def _recognize_program(role: RoleSpec, folder: str) -> Entry:

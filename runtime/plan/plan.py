@@ -61,6 +61,10 @@ class Plan:
     """The description with which the control plane places the job, now and when hosts change."""
     derived_preloads: frozenset[str] = frozenset()
     """The roles whose `preload` was derived from their source, and not given by the user."""
+    uses_runtime: bool = True
+    """False if no role's source shows a use of this package. A worker that uses it all the same
+    imports it by itself.
+    """
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,8 @@ from runtime.base.user_program.user_code import is_user_file
 from runtime.errors import MisuseError
 from runtime.job import RoleSpec
 from runtime.plan.assignment import Assignment
-from runtime.plan.preloads import EntrySources, is_preload_still_safe
+from runtime.plan.preloads import is_preload_still_safe
+from runtime.plan.program_scan import EntrySources
 from runtime.plan.sources import find_module_files, find_relative_module_files
 
 _BINARY_SUFFIXES = (".pyc", ".pyz", ".so", ".zip")

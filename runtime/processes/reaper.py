@@ -32,6 +32,14 @@ class CleanupPlan(NamedTuple):
     """A function to call with the cause, once no process of the job is left on this host."""
 
 
+class AgentStart(NamedTuple):
+    """What an agent has from `fork_agent`."""
+
+    zygotes: zygote.FirstZygotes
+    cleanup_plan_fd: int
+    """The file for `store_cleanup_plan`."""
+
+
 def store_cleanup_plan(fd: int, plan: CleanupPlan) -> None:
     """Store what the reaper must do if the agent dies, in place of the previous plan. `fd` is a
     file in memory, since a plan holds keys.
@@ -39,11 +47,8 @@ def store_cleanup_plan(fd: int, plan: CleanupPlan) -> None:
     os.pwrite(fd, pickle.dumps(plan), 0)
 
 
-def fork_agent() -> zygote.StartedZygote:
-    """Fork. The parent becomes the reaper and never returns; the child returns as the agent.
-
-    Return the agent's first zygote, together with the descriptor for `store_cleanup_plan`.
-    """
+def fork_agent() -> AgentStart:
+    """Fork. The parent becomes the reaper and never returns; the child returns as the agent."""
     titles.set_name("runtime-reaper")
     spawn.fill_standard_streams()
     limits.raise_open_file_limit()  # The agent, its zygotes and its workers inherit it.
@@ -63,12 +68,9 @@ def fork_agent() -> zygote.StartedZygote:
         finally:
             os._exit(exit_code)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    if has_other_threads or "LD_PRELOAD" in os.environ:
-        # A fork would lose the threads and descriptors of a `sitecustomize` or such a library.
-        first_zygote = zygote.start(zygote.guess_worker_env())
-    else:
-        first_zygote = zygote.start_first(plan_fd)
-    return first_zygote._replace(cleanup_plan_fd=plan_fd)
+    # A fork would lose the threads and descriptors of a `sitecustomize` or a preloaded library.
+    may_fork = not has_other_threads and "LD_PRELOAD" not in os.environ
+    return AgentStart(zygote.start_first(plan_fd, may_fork=may_fork), plan_fd)
 
 
 def _wait_for_agent_exit(agent_pid: int) -> spawn.ExitStatus:

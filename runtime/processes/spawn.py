@@ -15,7 +15,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -238,6 +238,10 @@ class LocalAgent(NamedTuple):
         os.waitpid(self.pid, 0)
         os.close(self.read_fd)
         os.close(self.write_fd)
+
+
+StartAgent = Callable[[], LocalAgent]
+"""A function that starts the agent of this machine, or returns one that was started in advance."""
 
 
 def start_agent(

@@ -152,6 +152,8 @@ class _ZygoteClient:
         """
         env = _find_common_env(specs)
         individual_variables = IDENTITY_ENV.union(*(spec.env for spec in specs)) - env.keys()
+        node_modules = [name for name in specs[0].preload if name in zygote.NODE_MODULES]
+        request = zygote.PreloadRequest(node_modules)
 
         # Each module gets a request of its own, which shows the one that is to blame.
         steps: list[tuple[str, ...]] = [(name,) for name in modules]
@@ -159,7 +161,7 @@ class _ZygoteClient:
             fallback = tuple(self._modules) if step else None
             spec = specs[0]._replace(env=apply_changes(env, self._changed_variables), preload=step)
             try:
-                answer = await self._ask_to_import(spec, timeout)
+                answer = await self._ask_to_import(request, spec, timeout)
             except _ZygoteLost as error:
                 return _PreloadFailure(error.reason, fallback)
 
@@ -178,11 +180,13 @@ class _ZygoteClient:
             self._changed_variables.update(answer.changed_variables)
         return None
 
-    async def _ask_to_import(self, spec: child.ChildSpec, timeout: float) -> zygote.PreloadAnswer:
+    async def _ask_to_import(
+        self, request: zygote.PreloadRequest, spec: child.ChildSpec, timeout: float
+    ) -> zygote.PreloadAnswer:
         spec_fd = child.pack_spec(spec)
         try:
             return await self._ask_zygote(
-                zygote.PreloadRequest(), [spec_fd], zygote.PreloadAnswer, timeout, "importing"
+                request, [spec_fd], zygote.PreloadAnswer, timeout, "importing"
             )
         finally:
             os.close(spec_fd)
@@ -286,11 +290,17 @@ class Starter:
         self._locks: dict[_ZygoteKey, asyncio.Lock] = {}
         self._failures: dict[_ZygoteKey, _PreloadFailure] = {}
 
-    def adopt(self, started: zygote.StartedZygote) -> None:
-        """Take over the zygote that `zygote.start_first` has started early, to use it for the first
-        role whose environment it fits.
+    def adopt(self, zygotes: zygote.FirstZygotes, *, uses_runtime: bool) -> None:
+        """Keep the first zygote that suits the job, for the first role whose environment it fits.
+        End the other.
         """
-        self._first_zygote = _ZygoteClient(started, zygote.guess_worker_env())
+        suitable = zygotes.with_node if uses_runtime else zygotes.plain
+        for started in set(zygotes):
+            client = _ZygoteClient(started, zygote.guess_worker_env())
+            if started == suitable:
+                self._first_zygote = client
+            else:
+                client.close()
 
     @property
     def zygote_pids(self) -> list[int]:
@@ -451,8 +461,9 @@ def _select_env_vars(
 
 
 def _list_role_preloads(spec: child.ChildSpec) -> tuple[str, ...]:
-    """Return a worker's preloads, without those that every zygote imports by itself."""
-    return tuple(name for name in dict.fromkeys(spec.preload) if name not in zygote.WORKER_MODULES)
+    """Return a worker's preloads, without those that all workers of its job have."""
+    common = (*zygote.WORKER_MODULES, *zygote.NODE_MODULES)
+    return tuple(name for name in dict.fromkeys(spec.preload) if name not in common)
 
 
 def _find_common_env(specs: Sequence[child.ChildSpec]) -> dict[str, str]:

@@ -19,8 +19,9 @@ this module, so its messages are pickled named tuples, which need no library.
 
 The first zygote is a fork of the agent. Imports are nearly all that a launch costs, so the agent
 imports what both need, and forks before it has a loop or knows the job. For that it is started with
-the variables that a worker's interpreter reads at its start (`tunables.py`). Later zygotes are new
-interpreters. Each first imports what every worker needs, and then the job's modules.
+the variables that a worker's interpreter reads at its start (`tunables.py`). It forks once before
+it imports what calls need and once after, and keeps the zygote that fits the job. Later zygotes are
+new interpreters.
 """
 
 from __future__ import annotations
@@ -47,26 +48,18 @@ from runtime.processes.tunables import make_zygote_variables
 WORKER_MODULES = (
     "runtime.plan.worker_spec",
     "runtime.worker.main",
-    "runtime.worker.node",
     "runtime.worker.watcher.answers",
-    "runtime.transport.zmq_transport",
 )
 """The modules that every worker imports.
 
 They read no environment variable of a role, so a zygote can import them before it knows its role.
 """
 
-_MODULES_SHARED_WITH_AGENT = (
-    "runtime.calls.endpoint",
-    "runtime.config",
-    "runtime.control.client",
-    "runtime.diagnosis.worker_state",
-    "runtime.plan.worker_spec",
-    "runtime.processes.jobdir",
-    "runtime.processes.stdio.ptys",
-    "runtime.transport.host",
-)
-"""The modules that both the agent and its workers import. This list affects only the speed."""
+NODE_MODULES = ("runtime.worker.node", "runtime.transport.host")
+"""More such modules, for the workers of a job that uses this package."""
+
+_NODE_MODULES_OF_AGENT = ("runtime.calls.endpoint", "runtime.control.client")
+"""What the agent needs of those. This list affects only the speed."""
 
 _ARROW_ALLOCATOR_VARIABLE = "JE_ARROW_MALLOC_CONF"
 
@@ -81,6 +74,9 @@ WORKERS_PER_REQUEST = 63
 
 class PreloadRequest(NamedTuple):
     """Import the modules of the attached `ChildSpec`, under its environment."""
+
+    node_modules: list[str]
+    """Those of `NODE_MODULES` to import first."""
 
 
 class PreloadAnswer(NamedTuple):
@@ -124,8 +120,14 @@ class StartedZygote(NamedTuple):
 
     pid: int
     control_fd: int
-    cleanup_plan_fd: int | None = None
-    """The file through which the agent instructs its reaper. Only `reaper.fork_agent` sets it."""
+
+
+class FirstZygotes(NamedTuple):
+    """The zygotes that an agent starts before it knows its job. They may be one and the same."""
+
+    plain: StartedZygote
+    """The one for a job that does not use this package."""
+    with_node: StartedZygote
 
 
 def start(env: Mapping[str, str]) -> StartedZygote:
@@ -148,17 +150,25 @@ def start(env: Mapping[str, str]) -> StartedZygote:
     return StartedZygote(pid, agent_end.detach())
 
 
-def start_first(agents_own_fd: int) -> StartedZygote:
-    """Start a zygote before the agent's own imports, on the chance that it will fit the job.
+def start_first(agents_own_fd: int, *, may_fork: bool) -> FirstZygotes:
+    """Start zygotes before the agent's own imports, on the chance that one will fit the job.
 
-    It is a fork of the agent, so what both need is imported only once. The agent has no loop yet,
-    and knows nothing of the job. The zygote closes `agents_own_fd`.
+    They are forks of the agent if possible, and close `agents_own_fd`.
     """
     env = guess_worker_env()
-    if env != dict(os.environ):  # Some variables take effect only when a process is executed.
-        return start(env)
+    # Some variables take effect only when a process is executed.
+    if not may_fork or env != dict(os.environ):
+        started = start(env)
+        return FirstZygotes(plain=started, with_node=started)
 
-    for name in _MODULES_SHARED_WITH_AGENT:
+    plain = _import_and_fork(WORKER_MODULES, [agents_own_fd])
+    with_node = _import_and_fork(_NODE_MODULES_OF_AGENT, [agents_own_fd, plain.control_fd])
+    return FirstZygotes(plain, with_node)
+
+
+def _import_and_fork(modules: Sequence[str], agents_own_fds: Sequence[int]) -> StartedZygote:
+    """Import `modules` in the agent, and fork a zygote that has them."""
+    for name in modules:
         importlib.import_module(name)
     # The collector does not touch frozen objects, so both processes go on sharing their pages.
     gc.freeze()
@@ -167,7 +177,8 @@ def start_first(agents_own_fd: int) -> StartedZygote:
     pid = os.fork()
     if pid == 0:
         agent_end.close()
-        os.close(agents_own_fd)
+        for fd in agents_own_fds:
+            os.close(fd)
         _detach_from_agent()
         main(zygote_end.detach(), agent_pid)
         os._exit(0)
@@ -232,7 +243,9 @@ class _ZygoteServer:
             if not data:
                 return None
             match pickle.loads(data):
-                case PreloadRequest():
+                case PreloadRequest(node_modules):
+                    for name in node_modules:
+                        child.try_to_import(name)
                     self._preload_modules(child.read_spec(fds[0]))
                 case EditsRequest():
                     self._send_answer(EditsAnswer(self._has_edited_preloads()))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from runtime.base.text.phrases import format_count
 from runtime.processes.stdio.ptys import TerminalSize
-from runtime.processes.stdio.streams import OpenRows, StreamId
+from runtime.processes.stdio.records import OpenRows, StreamId
 
 _SAVE_CURSOR = b"\x1b7"
 _RESTORE_CURSOR = b"\x1b8"

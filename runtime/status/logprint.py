@@ -20,8 +20,8 @@ from runtime.processes.stdio.lines import (
     OpenRowSampler,
 )
 from runtime.processes.stdio.ptys import TerminalSize
+from runtime.processes.stdio.records import OpenRows, StreamId, StreamName
 from runtime.processes.stdio.screen import TICK_INTERVAL_S, Screen
-from runtime.processes.stdio.streams import OpenRows, StreamId, StreamName
 from runtime.status.bar_area import BarArea
 from runtime.status.logfiles import LogPiece
 

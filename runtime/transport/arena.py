@@ -90,14 +90,15 @@ class ArenaTable:
         """Return the `ArenaSpec` for the worker whose entry in the usage table is `slot`."""
         return ArenaSpec(self._path, slot, self._size)
 
-    def claim_slot(self) -> ArenaSpec | None:
-        """Give a new worker an entry in the usage table, and return its `ArenaSpec`.
+    def claim_slot(self) -> tuple[str, int, int] | None:
+        """Give a new worker an entry in the usage table, and return the fields of its `ArenaSpec`.
 
         Return None if all entries are taken.
         """
         if not self._free_slots:
             return None
-        return self.make_spec(self._free_slots.pop())
+        # A pickled `ArenaSpec` would make every worker import this module, and so asyncio.
+        return self._path, self._free_slots.pop(), self._size
 
     def release_slot(self, slot: int) -> None:
         """Clear the slot of a dead worker, so that a new one can have it."""

@@ -6,7 +6,6 @@ which `main.py` calls in this order.
 
 from __future__ import annotations
 
-import difflib
 import importlib
 import inspect
 import os
@@ -86,6 +85,8 @@ def _import_module(name: str, target: str) -> types.ModuleType:
 
 def _describe_missing_attribute(target: str, owner: Any, name: str) -> str:
     """Say that `owner` has no attribute `name`, and suggest callables with similar names."""
+    import difflib  # Only this message needs it.
+
     owner_text = f"module {owner.__name__!r}" if inspect.ismodule(owner) else repr(owner)
     message = f"entry {target!r}: {owner_text} has no {name!r}"
 

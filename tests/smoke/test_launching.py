@@ -54,6 +54,24 @@ def test_a_plain_launch_loads_only_the_core(write, launch):
     assert imports.count("runtime.calls.endpoint") == 1, "the zygote inherits this from the agent"
 
 
+def test_a_job_that_does_not_use_the_package_gets_little_of_it(write, launch):
+    write("remote_call.py", "def on_request():\n    pass\n")
+    write(
+        "train.py",
+        """
+        import sys
+        import remote_call
+
+        remote_call.on_request()
+        assert sum(name.startswith("runtime") for name in sys.modules) <= 120
+        assert "asyncio" not in sys.modules
+        """,
+    )
+    job = launch("--nproc-per-node", "2", "train.py", env={"PYTHONVERBOSE": "1"})
+    assert job.wait(120) == 0, job.describe()
+    assert "import 'zmq'" not in job.err
+
+
 def test_a_crash_ends_the_job_and_is_named(write, launch):
     write(
         "train.py",

@@ -175,7 +175,7 @@ class WorkerFactory:
                 env=_add_python_folder_to_path(env, role),
                 workdir=role.workdir or assignment.workdir,
                 error_file=error_file,
-                preload=(*zygote.WORKER_MODULES, *(role.preload or ())),
+                preload=_list_preloads(assignment, role),
                 init_process_group=role.sets_up_process_group,
                 node_check=role.checks_node,
                 arena=self.arena.claim_slot() if self.arena else None,
@@ -244,7 +244,7 @@ class WorkerFactory:
                 env=make_worker_env(envs[worker_name], assignment.env, start),
                 workdir=role.workdir or assignment.workdir,
                 agent_pid=os.getpid(),
-                preload=role.preload,
+                preload=_list_preloads(assignment, role),
             )
             with suppress(OSError):  # A real start tries again, and reports the error.
                 await self._starter.prepare([spec])
@@ -297,6 +297,7 @@ def make_basic_spec(
         workdir="",
         error_file="",
         options=assignment.options,
+        uses_runtime=assignment.uses_runtime,
         host_address=assignment.address,
         security=assignment.security,
         accept_from=assignment.accept_from,
@@ -373,6 +374,11 @@ def _add_python_folder_to_path(env: dict[str, str], role: RoleSpec) -> dict[str,
     elif folder not in path:
         path.append(folder)  # `--no-python python …` must go on meaning the one on the PATH.
     return env | {"PATH": os.pathsep.join(path)}
+
+
+def _list_preloads(assignment: Assignment, role: RoleSpec) -> tuple[str, ...]:
+    node_modules = zygote.NODE_MODULES if assignment.uses_runtime else ()
+    return (*zygote.WORKER_MODULES, *node_modules, *(role.preload or ()))
 
 
 def _make_child_spec(spec: WorkerSpec) -> child.ChildSpec:

@@ -18,7 +18,7 @@ from runtime.control.failures import HOST_LOST
 from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, RuntimeFault, join_names
 from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
-from runtime.launcher.connections.dial import derive_remote_shell
+from runtime.launcher.connections.remote_shell import derive_remote_shell
 from runtime.processes.disks import run_on_disk
 from runtime.status import jobs
 from runtime.status.logfiles import LogQuery

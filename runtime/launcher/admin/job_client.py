@@ -37,7 +37,7 @@ from runtime.launcher.admin.host_search import (
     run_on_admin_host,
     store_learned_hosts,
 )
-from runtime.launcher.connections.dial import build_remote_shell, derive_remote_shell
+from runtime.launcher.connections.remote_shell import build_remote_shell, derive_remote_shell
 from runtime.launcher.connections.ssh import DialSettings
 from runtime.plan.plan import Host
 from runtime.processes.disks import run_in_home, run_on_disk

@@ -11,23 +11,23 @@ import os
 import random
 import secrets
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from runtime.agent import handshake
 from runtime.agent.messages import GreetCommand, Hello
 from runtime.base import limits
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.errors import WireError
-from runtime.launcher import slurm
 from runtime.launcher.connections import ssh
 from runtime.launcher.connections.link import AgentLink, HostsFailed
+from runtime.launcher.connections.remote_shell import build_remote_argv
 from runtime.launcher.connections.ssh import DialSettings
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind
+from runtime.processes.spawn import StartAgent
 from runtime.processes.tunables import make_zygote_variables
-from runtime.status.records import JobHost, RemoteShell
 
 HOSTS_AT_ONCE = 32
 """The largest number of hosts that are dialled at the same time."""
@@ -42,11 +42,6 @@ _SSH_TIMEOUT_SHARE = 0.9
 """ssh gets this share of our timeout. So it gives up first, and we can report its own error."""
 _EXPECTED_ADDRESSES_PER_HOST = 2
 """ssh spends its whole ConnectTimeout on each address of a name. Our timeout covers this many."""
-_ADMIN_CONNECT_TIMEOUT_S = 4.0
-"""The ConnectTimeout for later commands, such as `status`."""
-
-StartAgent = Callable[[], spawn.LocalAgent]
-"""A function that starts the agent of this machine, or returns one that was started in advance."""
 
 
 async def dial_all(
@@ -89,42 +84,6 @@ async def survey_hosts(
     finally:
         await dialer.close_links()
     return dialer.collect_host_descriptions(), dialer.list_failures()
-
-
-def build_remote_argv(
-    host: Host, settings: DialSettings, command: str, connect_s: float
-) -> list[str]:
-    """Return the ssh or srun command that runs the shell command `command` on `host`."""
-    if settings.carrier == "srun":
-        return slurm.build_srun_argv(host, command, settings.srun_gpu_options.get(host.name))
-    return ssh.build_ssh_argv(host, settings, command, connect_s)
-
-
-def build_remote_shell(host: Host, settings: DialSettings) -> RemoteShell:
-    """Return the ssh or srun command with which `status`, `logs` and `stop` later reach `host`.
-
-    It works from any folder and machine.
-    """
-    *argv, _ = build_remote_argv(host, settings, "", _ADMIN_CONNECT_TIMEOUT_S)
-    if settings.carrier == "srun":
-        # Later commands may run outside the allocation, so they must name it.
-        slurm_id = os.environ.get("SLURM_JOB_ID", "")
-        argv.insert(argv.index("srun") + 1, f"--jobid={slurm_id}")
-    # ssh's options may contain paths that are relative to the launch's working directory.
-    in_workdir = ("sh", "-c", 'cd "$0"; exec "$@"', settings.workdir)
-    return RemoteShell(host.python or settings.python, (*in_workdir, *argv))
-
-
-def derive_remote_shell(known_host: JobHost, machine: str) -> RemoteShell | None:
-    """Return an ssh command for `machine` that reuses the ssh options of `known_host`.
-
-    Return None if `known_host` is not reached through ssh.
-    """
-    shell = known_host.way
-    # An ssh command ends with "--" and the host's name. An srun command does not.
-    if shell is None or shell.words[-2] != "--":
-        return None
-    return shell._replace(words=(*shell.words[:-1], machine))
 
 
 def compute_longest_dial_s(host_count: int, timeout_s: float) -> float:

@@ -24,8 +24,8 @@ import aiofiles.os
 
 from runtime.errors import ConfigError
 from runtime.launcher.connections import ssh
-from runtime.launcher.connections.dial import build_remote_argv
 from runtime.launcher.connections.link import HostsFailed
+from runtime.launcher.connections.remote_shell import build_remote_argv
 from runtime.launcher.connections.ssh import DialSettings, ShellExit
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host

@@ -20,7 +20,7 @@ from typing import Literal
 
 from runtime.base.concurrency import aio
 from runtime.processes.stdio.ptys import can_redraw, measure_terminal
-from runtime.processes.stdio.streams import OpenRows
+from runtime.processes.stdio.records import OpenRows
 from runtime.status.bar_area import BarArea
 
 _MAX_BACKLOG_BYTES = 4 * 1024 * 1024

@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import datetime
 from string import Template
 from typing import NamedTuple
@@ -25,39 +25,13 @@ from runtime.base.text.columns import count_columns, sanitize
 from runtime.processes.stdio.logfile import BufferedLogFile
 from runtime.processes.stdio.probe_lines import ProbeLineFilter
 from runtime.processes.stdio.ptys import TerminalSize, open_pty
-from runtime.processes.stdio.streams import ConsoleSink, StreamCopier, StreamId, StreamName
+from runtime.processes.stdio.records import OutputSettings, StreamId, StreamName
+from runtime.processes.stdio.streams import ConsoleSink, StreamCopier
 
 logger = logging.getLogger(__name__)
 
 _MIN_PTY_COLUMNS = 20
 _ANSI_COLOURS = (36, 33, 35, 32, 34, 31)
-_OTHER_RANKS_KEY = -1
-
-
-@dataclass(frozen=True)
-class OutputSettings:
-    """Where the output of workers goes, and how its lines look on the console."""
-
-    log_dir: str | None = None
-    """The job's own log folder, or None for no files."""
-    console: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """The streams to show, by local rank. The key -1 stands for other ranks. Empty shows all."""
-    prefix: str | None = None
-    """The template of `--log-prefix`."""
-    timestamp: bool = False
-    colour: bool = False
-    several_hosts: bool = False
-    terminal_streams: frozenset[str] = frozenset()
-    """The streams that the launcher writes to a terminal."""
-    terminal_size: TerminalSize = field(default_factory=TerminalSize)
-    """The size of that terminal."""
-
-    def shows(self, local_rank: int, stream: StreamName) -> bool:
-        """Return whether a worker's stream appears on the console."""
-        if not self.console:
-            return True
-        default_streams = self.console.get(_OTHER_RANKS_KEY, ())
-        return stream in self.console.get(local_rank, default_streams)
 
 
 class OutputSource(NamedTuple):

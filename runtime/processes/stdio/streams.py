@@ -11,41 +11,20 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from typing import Literal, NamedTuple, Protocol
+from typing import Protocol
 
 from runtime.processes.stdio.lines import BAR_SAMPLE_MARK, LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.stdio.logfile import BufferedLogFile
 from runtime.processes.stdio.probe_lines import ProbeLineFilter
 from runtime.processes.stdio.ptys import PROMPT_ANSWERED, TerminalSize, resize_pty
+from runtime.processes.stdio.records import OpenRows, StreamId
 from runtime.processes.stdio.screen import TICK_INTERVAL_S, Screen, remove_escape_sequences
-
-StreamName = Literal["stdout", "stderr"]
 
 _READ_CHUNK_BYTES = 256 * 1024
 _MAX_READS_PER_CHUNK = 64
 _FILE_UPDATE_INTERVAL_S = 1.0
 """How often the open rows are written to the log folder, where `logs -f` finds them."""
 _NESTED_BAR_WAIT_S = 0.03
-
-
-class StreamId(NamedTuple):
-    """The identity of one stream of one worker process. A terminal sorts bars by it."""
-
-    role: str
-    rank: int
-    attempt: int
-    name: StreamName
-
-
-class OpenRows(NamedTuple):
-    """What a terminal shows of one stream below all finished lines. Each row has its prefix."""
-
-    stream: StreamId
-    rows: list[bytes]
-    is_prompt: bool = False
-    """The only row is plain text, at whose end the cursor belongs."""
-    was_answered: bool = False
-    """There are no rows, and the last prompt must not be erased: the user has typed behind it."""
 
 
 class ConsoleSink(Protocol):

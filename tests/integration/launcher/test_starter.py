@@ -239,7 +239,7 @@ async def test_a_zygote_that_was_started_before_is_used_if_it_fits(
     started = zygote.start({**zygote.guess_worker_env(), "PYTHONPATH": ROOT})
     os.environ["PYTHONPATH"], before = ROOT, os.environ.get("PYTHONPATH")
     try:
-        starter.adopt(started)
+        starter.adopt(zygote.FirstZygotes(started, started), uses_runtime=False)
     finally:
         if before is None:
             del os.environ["PYTHONPATH"]

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from runtime.calls import method
+from runtime.calls import empty_stubs, method
 from runtime.errors import MisuseError
 
 STUBS = '''
@@ -28,7 +28,7 @@ def import_stubs(tmp_path, monkeypatch):
         return importlib.import_module(name)
 
     yield import_stubs
-    method.set_export_listener(None)
+    empty_stubs.watch_imports(False)
     for name in ("remote_call", "offers"):
         sys.modules.pop(name, None)
 
@@ -37,11 +37,11 @@ def import_stubs(tmp_path, monkeypatch):
 async def test_a_caller_that_has_only_imported_remote_call_is_refused(
     import_stubs, job_comes_first
 ):
-    method.set_export_listener(id if job_comes_first else None)
+    empty_stubs.watch_imports(job_comes_first)
     stubs = import_stubs("remote_call")
     generate = stubs.generate
     if not job_comes_first:
-        method.set_export_listener(id)
+        empty_stubs.watch_imports(True)
     with pytest.raises(MisuseError, match=r"remote_call\.generate is a stub .*@runtime\.remote"):
         generate(["a"])
     with pytest.raises(MisuseError, match=r"call\(wake_up, "):

@@ -11,7 +11,7 @@ from runtime.errors import ConfigError
 from runtime.job import Entry
 from runtime.launcher import slurm
 from runtime.launcher.command_line.options import LaunchOptions
-from runtime.launcher.connections.dial import build_remote_argv
+from runtime.launcher.connections.remote_shell import build_remote_argv
 from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.prepare import build_dial_settings
 from runtime.plan.plan import Facts, Host

@@ -130,6 +130,81 @@ def test_only_torch_is_preloaded_if_the_program_prepares_the_other_imports(
     assert choose_preload(tmp_path / "job") == ("torch",)
 
 
+def choose_preload_after(line, folder, monkeypatch):
+    sets = "os.environ['TORCH_LOGS'] = 'all'"
+    files = {
+        "job/t.py": f"import os, sys\n{line}\nimport torch",
+        "job/settings.py": sets,
+        "job/torch_names.py": "",
+        "job/helpers.py": "import library\ndef f():\n    library.compute()",
+        "job/tools/hidden.py": sets,
+        "site-packages/library.py": "",
+        "site-packages/setting_library.py": sets,
+    }
+    write_files(folder, files)
+    monkeypatch.syspath_prepend(folder / "site-packages")
+    return choose_preload(folder / "job")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "os.environ[\n    'A'\n] = '1'",
+        "os.environ[  # why [\n    'A'\n] = '1'",
+        "os.environ['A'] \\\n    = '1'",
+        "os.environ['A']: str = '1'",
+        "os.environ['A'], b = '1', 2",
+        "os.environ.__setitem__('A', '1')",
+        "os.environ.update(A='1')",
+        "os.environ |= {'A': '1'}",
+        "os.environb[b'A'] = b'1'",
+        "(os.environ\n    .setdefault('A', '1'))",
+        "getattr(os, 'environ')['A'] = '1'",
+        "env = os.environ\nenv['A'] = '1'",
+        "from os import environ as env",
+        "configure(os.environ)",
+        "mock.patch.dict(os.environ, A='1').start()",
+        "if True: import settings",
+        "exec(open('settings.py').read())",
+        "importlib.import_module('settings')",
+        "sys.path.append('tools')\nimport hidden",
+        "import setting_library",
+        "import unsloth",
+        "import library\nroot = library.setup_root()",
+        "from library import setup as go\nif True:\n    go()",
+        "import torch_names, settings",
+        '"""Use it so:\nimport torch\n"""\nimport settings',
+        'quotes = \'"""\'\nimport settings\nquotes = \'"""\'',
+    ],
+)
+def test_nothing_is_preloaded_after_code_that_may_set_a_variable(tmp_path, monkeypatch, line):
+    assert choose_preload_after(line, tmp_path, monkeypatch) == ()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "rank = int(os.environ['RANK'])",
+        "print(os.environ['RANK'], flush=True)",
+        "if 'A' in os.environ and os.environ.get('B') == os.environ['C']: pass",
+        "run(env={**os.environ}), run(env=os.environ), dict(os.environ), os.environ | more",
+        "from os import environ",
+        "os.environ[\n    'NCCL_DEBUG'\n] = 'INFO'",
+        '"""Set os.environ first."""',
+        "import library, helpers",
+        "sys.path.append('..')\nimport library",
+        "import logging\nlogging.basicConfig()",
+    ],
+)
+def test_torch_is_preloaded_after_harmless_code(tmp_path, monkeypatch, line):
+    assert choose_preload_after(line, tmp_path, monkeypatch) == ("torch",)
+
+
+def test_nothing_is_preloaded_if_a_library_may_load_a_dotenv_before_torch(tmp_path, monkeypatch):
+    (tmp_path / ".env").write_text("TORCH_LOGS=all")
+    assert choose_preload_after("import library", tmp_path, monkeypatch) == ()
+
+
 def test_only_torch_is_preloaded_for_a_program_that_is_too_large_to_read(tmp_path):
     modules = {f"m{number}.py": "" for number in range(300)}
     imports = "".join(f"\nimport {name.removesuffix('.py')}" for name in modules)
@@ -199,7 +274,7 @@ def test_modules_on_a_roles_own_python_path_are_read(tmp_path):
 )
 def test_a_dotenv_that_a_library_may_load_comes_before_the_slow_imports(tmp_path, dotenv, preload):
     (tmp_path / "src").mkdir()
-    (tmp_path / "src" / "t.py").write_text("import rootutils\nfrom torch import optim")
+    (tmp_path / "src" / "t.py").write_text("from torch import optim\nimport rootutils")
     (tmp_path / ".env").write_text(dotenv)
     job = parse_job_table({"roles": {"r": {"entry": "src/t.py"}}}, [])
     assert check_entries(job, str(tmp_path)).roles["r"].preload == preload

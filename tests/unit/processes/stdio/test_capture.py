@@ -4,7 +4,8 @@ import gc
 import os
 import weakref
 
-from runtime.processes.stdio.output import Outputs, OutputSettings, OutputSource
+from runtime.processes.stdio.output import Outputs, OutputSource
+from runtime.processes.stdio.records import OutputSettings
 
 
 async def test_an_ended_capture_is_freed_without_the_garbage_collector():

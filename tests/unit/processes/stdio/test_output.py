@@ -11,7 +11,7 @@ from runtime.errors import ConfigError
 from runtime.launcher.command_line.flags import StreamSelection, select_console_streams
 from runtime.processes.disks import make_log_folder
 from runtime.processes.stdio.lines import LineFormatter, OpenRowSampler, OutputTail
-from runtime.processes.stdio.output import OutputSettings
+from runtime.processes.stdio.records import OutputSettings
 from runtime.processes.stdio.screen import Screen
 
 

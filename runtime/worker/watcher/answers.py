@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from runtime.base import held_values, waits
 from runtime.base.imports import get_imported
+from runtime.base.wait_records import DRAINING, OpenWait
 from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
 from runtime.status.pulse import IDLE, SAVE, WORK, PulseCounters, TimeUse, shorten_description
 from runtime.worker.watcher.flight_recorder import FlightRecorder
@@ -85,7 +86,8 @@ class AnswerBuilder:
             calls = waits.list_served_calls()
             if not calls:
                 return IDLE
-            wait = waits.find_wait_of_all_handlers(sum(call.has_begun for call in calls))
+            running_count = sum(call.has_begun for call in calls)
+            wait = _find_draining_update() or waits.find_wait_of_all_handlers(running_count)
         else:
             wait = waits.find_wait_of_program()
         if wait is None:
@@ -93,6 +95,13 @@ class AnswerBuilder:
         if wait.kind == "checkpoint":
             return SAVE
         return "wait", shorten_description(re.sub(_NUMBER_PATTERN, "N", wait.what))
+
+
+def _find_draining_update() -> OpenWait | None:
+    """Return an update's wait for running requests. It keeps all new ones out of the engine."""
+    if get_imported("runtime.weights.receive.readers") is None:
+        return None
+    return next((wait for wait in waits.list_open_waits() if wait.what.startswith(DRAINING)), None)
 
 
 def _has_started_cuda() -> bool:

@@ -210,11 +210,13 @@ class RoleSpec:
 
     - Nothing is preloaded if the program sets a variable in `os.environ` before it imports torch.
       Harmless variables, such as `TOKENIZERS_PARALLELISM` and `NCCL_*`, do not count.
+    - Nor is anything preloaded if code that the launcher cannot follow comes before torch: `exec`,
+      an import by a computed name or path, or a call of an installed library.
     - Only torch is preloaded if the program sets a variable later, changes `sys.path`, or patches
       torch or transformers, as unsloth does.
     - Only torch is preloaded, too, if a file `.env` in or above the script's folder has a variable
       of torch, CUDA, Triton or Hugging Face, since a library may load that file. `HF_TOKEN` does
-      not count.
+      not count. If a library is imported before torch, nothing is preloaded then.
     - At most torch is preloaded for a class or function that the launching script or notebook
       defines, and nothing for a role that has its own `python`.
     - A module is left out, with a warning, if its import starts CUDA, leaves a thread or reads a

@@ -6,8 +6,11 @@ All durations are those of the job that is imitated. The real job divides them b
 from __future__ import annotations
 
 import asyncio
+import heapq
 import statistics
+from collections.abc import Iterator
 from functools import cache
+from itertools import count
 from random import Random
 from typing import NamedTuple
 
@@ -18,6 +21,7 @@ STEP_S = 120
 UPDATE_S = 3
 TIMEOUT_S = 1800
 BAD_SHARE = 0.01
+_TICK_S = 2
 
 
 class Case(NamedTuple):
@@ -73,37 +77,71 @@ def compute_busy_share(step_ends: list[float]) -> float:
     return 100 * (len(measured) - 1) * STEP_S / (measured[-1] - measured[0])
 
 
+class _Episode(NamedTuple):
+    next_turn_at: float
+    number: int
+    turns: Iterator[Turn]
+    ended: asyncio.Future[None]
+
+
 class SleepingEngine:
-    """An engine with a fixed number of slots. A request takes as long however many are in use."""
+    """An engine with a fixed number of slots. A request takes as long however many are in use.
+
+    A sleep for each turn would keep a core busy. So the engine wakes in ticks, and computes when
+    the turns since the last tick have begun and will end.
+    """
 
     def __init__(self, case: Case, slots: int, speedup: float = 1) -> None:
         self._case = case
-        self._slots = asyncio.Semaphore(slots)
         self._speedup = speedup
         self._version = 0
-        self._updates = 0
+        self._paused_s = 0.0
+        self._clock = 0.0
+        self._numbers = count()
+        self._ticker: asyncio.Task[None] | None = None
+        # Both lists are heaps.
+        self._slots_free_at = [0.0] * slots
+        self._episodes: list[_Episode] = []
 
     async def play_group(self, prompt: int, version: int) -> None:
         """Play a prompt's episodes. A bad prompt fails only after them, so it wastes their work."""
+        self._ticker = self._ticker or asyncio.create_task(self._tick())
+        self._advance()
         if version > self._version:
             self._version = version
-            self._updates += 1
+            self._paused_s += UPDATE_S
         group = draw_group(self._case.workload, self._case.seed, prompt)
-        await asyncio.gather(*map(self._play, group))
+        await asyncio.gather(*map(self._begin_episode, group))
         if self._case.is_bad(prompt):
             if self._case.trouble == "hang":
-                await self._sleep(2 * TIMEOUT_S)
+                await asyncio.sleep(2 * TIMEOUT_S / self._speedup)
             raise ValueError("this prompt always fails")
 
-    async def _play(self, episode: list[Turn]) -> None:
-        for turn in episode:
-            async with self._slots:
-                updates_before = self._updates
-                await self._sleep(turn.generation_s)
-                # Each update in the meantime has stopped the engine.
-                await self._sleep((self._updates - updates_before) * UPDATE_S)
-            await self._sleep(turn.tool_s)
+    def _begin_episode(self, turns: list[Turn]) -> asyncio.Future[None]:
+        episode = _Episode(self._clock, next(self._numbers), iter(turns), asyncio.Future())
+        heapq.heappush(self._episodes, episode)
+        return episode.ended
 
-    async def _sleep(self, seconds: float) -> None:
-        if seconds:
-            await asyncio.sleep(seconds / self._speedup)
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(_TICK_S / self._speedup)
+            self._advance()
+
+    def _advance(self) -> None:
+        """Set the clock, which stands still during an update, and play the turns that are due."""
+        now = asyncio.get_running_loop().time() * self._speedup
+        self._clock = max(self._clock, now - self._paused_s)
+        while self._episodes and self._episodes[0].next_turn_at <= self._clock:
+            episode = heapq.heappop(self._episodes)
+            if not episode.ended.cancelled():
+                self._play_turn(episode)
+
+    def _play_turn(self, episode: _Episode) -> None:
+        turn = next(episode.turns, None)
+        if turn is None:
+            episode.ended.set_result(None)
+            return
+        begins_at = max(episode.next_turn_at, self._slots_free_at[0])
+        ends_at = begins_at + turn.generation_s
+        heapq.heapreplace(self._slots_free_at, ends_at)
+        heapq.heappush(self._episodes, episode._replace(next_turn_at=ends_at + turn.tool_s))

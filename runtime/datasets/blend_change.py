@@ -42,7 +42,7 @@ class BlendChange(NamedTuple):
         number, served_since = order.locate(distance)
         return number, self.served[number] + served_since
 
-    def count(self, order: BlendOrder, position: int) -> list[int]:
+    def count_served(self, order: BlendOrder, position: int) -> list[int]:
         """Count how many samples each source has given before a position."""
         served_since = order.count(position - self.origin)
         return [before + since for before, since in zip(self.served, served_since, strict=True)]
@@ -88,14 +88,14 @@ def begin_change(
 
     epoch_start = place.epoch * saved["samples"]
     origin = epoch_start + place.position
-    served_before_epoch = last_change.count(order, epoch_start)
+    served_before_epoch = last_change.count_served(order, epoch_start)
     if place.epoch == last_change.epoch:
         served_before_epoch = last_change.served_before_epoch
     owed = [last_change.locate(order, position) for position in place.owed]
     return BlendChange(
         epoch=place.epoch,
         origin=origin,
-        served=renumber(last_change.count(order, origin)),
+        served=renumber(last_change.count_served(order, origin)),
         served_before_epoch=renumber(served_before_epoch),
         owed=[[saved_numbers.index(number), sample] for number, sample in owed],
     )

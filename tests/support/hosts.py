@@ -245,8 +245,10 @@ def make_testbed(
     for program, package in _PACKAGES.items():
         need(shutil.which(program), package)
     shared = [ROOT, scratch, *mounts]
-    if sys.prefix.startswith(("/tmp/", "/var/tmp/")):
-        shared.append(Path(sys.prefix))
+    # A virtual environment links to the Python from which it was made.
+    for prefix in sorted({sys.prefix, sys.base_prefix}):
+        if prefix.startswith(("/tmp/", "/var/tmp/")):
+            shared.append(Path(prefix))
     rack = Rack(f"testbed-{os.getpid()}-{count}", count, shared)
     try:
         rack.build()

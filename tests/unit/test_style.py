@@ -123,6 +123,7 @@ def test_no_function_of_the_package_is_nested_too_deep() -> None:
 
 WIDE = {
     "manager.__init__",
+    "receiver.__init__",
     "registry.register",
     "loop.rollouts",
     "dataset.__init__",

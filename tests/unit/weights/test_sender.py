@@ -247,6 +247,6 @@ def test_one_of_several_ranks_must_not_repeat_a_version_that_has_failed(job, ask
         sender.publish(30)
 
     publishing = job["trainer-0"].start(sender.publish, 31)
-    wait_until(lambda: any(each.kind == "weights" for each in waits.list_open_waits()))
+    find_wait("the receivers of the last version")
     job.kill("near-0")
     publishing.result(WAIT_S)

@@ -24,7 +24,9 @@ class Loader:
         self.values = {}
 
     def load(self, batch):
-        self.values |= {name: tensor[0].item() for name, tensor in batch if name != "unused"}
+        self.values |= {
+            name: tensor.flatten()[0].item() for name, tensor in batch if name != "unused"
+        }
 
     def finish(self):
         if self.rank == 1 and "poison" in self.values:
@@ -156,12 +158,14 @@ class AsyncLlm:
         self.llm.label = label
 
 
-def serve_http(llm):
+def serve_http(llm, port=0):
     """Serve the routes of `vllm serve` for the ranks of `llm` on a thread, and return the URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             answers = {
+                "/health": {},
+                "/weight_info": {"weight_version": llm.label},
                 "/is_paused": {"is_paused": False},
                 "/get_world_size": {"world_size": len(llm.processes)},
             }
@@ -188,6 +192,6 @@ def serve_http(llm):
         def log_message(self, *_):
             pass
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     return f"http://127.0.0.1:{server.server_port}"

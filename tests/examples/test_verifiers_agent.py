@@ -1,0 +1,49 @@
+"""The agent example's job file, trainers and rollout workers, against the imitation of vLLM."""
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.gpus import standin_env
+from tests.support.job import ROOT
+from tests.support.quiet import assert_quiet
+
+EXAMPLE = ROOT / "examples" / "verifiers_agent"
+PROGRAMS = Path(__file__).with_name("verifiers_agent_programs")
+WAIT_S = 240
+OVERRIDES = [
+    "config.tasks=32",
+    "config.tasks_per_step=4",
+    "config.group_size=2",
+    "config.prefetch=1",
+    "config.learning_rate=0.01",
+    # With two servers, timing would decide whether the long episode's server gets another task.
+    "roles.vllm.total=1",
+    "roles.rollout.total=1",
+    'roles.trainer.preload=["tests.support.without_torchao", "transformers.modeling_utils"]',
+]
+
+
+@pytest.mark.timeout(600)
+def test_the_trainers_learn_while_an_episode_outlasts_updates(launch, shell, tmp_path):
+    ignored = shutil.ignore_patterns("out", "model")
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=ignored)
+    shutil.copy(PROGRAMS / "environment.py", tmp_path)
+    shell(f"python {PROGRAMS.parent}/smollm_grpo_programs/make_model.py model", timeout=WAIT_S)
+    env = standin_env(3)
+    env["PYTHONPATH"] += os.pathsep + str(ROOT)
+    env["PATH"] = f"{PROGRAMS}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+    job = launch("--job", "job.toml", *(f"--set={each}" for each in OVERRIDES), env=env)
+    assert job.wait(WAIT_S) == 0, job.describe()
+    assert_quiet(job.err)
+    ages = [int(age) for age in re.findall(r"reward 0.50, age (\d+)", job.out)]
+    assert len(ages) == 8
+    assert max(ages) >= 2
+    # Rank 0 has the rewarded samples, so its gap is their negative log-probability.
+    gaps = [float(gap) for gap in re.findall(r"log-prob gap (\S+)", job.out)]
+    assert gaps[-1] < gaps[0] - 1

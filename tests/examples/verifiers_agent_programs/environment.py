@@ -1,0 +1,34 @@
+"""Take the place of verifiers. Every other episode samples the token 5, and is rewarded."""
+
+import asyncio
+import itertools
+
+import aiohttp
+
+
+class Environment:
+    def __init__(self, server_url, config):
+        self.server_url = server_url
+        self.rewards = itertools.cycle([1, 0])
+
+    async def start(self):
+        self.session = aiohttp.ClientSession(self.server_url)
+
+    async def stop(self):
+        await self.session.close()
+
+    async def play(self, task_index):
+        reward = next(self.rewards)
+        # The first task ends only if its server gets new weights while it runs.
+        while task_index == 0 and await self.fetch_version() < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        sequence = {
+            "tokens": [1, 2, 5 if reward else 6, 3],
+            "is_sampled": [False, False, True, False],
+            "log_probs": [0.0] * 4,
+        }
+        return {"reward": reward, "sequences": [sequence]}
+
+    async def fetch_version(self):
+        async with self.session.get("/weight_info") as response:
+            return int((await response.json(content_type=None))["weight_version"])

@@ -16,7 +16,8 @@ class Engine:
     def __init__(self) -> None:
         self.model = Policy().requires_grad_(False).to(choose_helper_device())
         print_device(self.model)
-        self.weights = runtime.WeightReceiver("policy", self.model)
+        # In-flight updates: new weights do not wait for running requests, however long those are.
+        self.weights = runtime.WeightReceiver("policy", self.model, pause_mode="keep")
 
     @runtime.rpc
     async def generate(self, tokens: list[int], seed: str) -> Turn:

@@ -6,6 +6,7 @@ import signal
 
 from tests.rl import audit
 from tests.rl.job import SMALL, make_audited_options, make_options
+from tests.support.quiet import drop_times
 from tests.weights.faults import Journals
 
 
@@ -15,7 +16,7 @@ def test_the_reward_rises_and_the_job_has_nothing_to_warn_of(launch):
     rewards = dict(re.findall(r"step (\d+): held-out reward (.*)", job.out))
     assert float(rewards["0"]) < 0.2
     assert float(rewards["40"]) > 0.4
-    assert len(job.err.splitlines()) == 2, job.err  # the launcher's first and last line
+    assert len(drop_times(job.err).splitlines()) == 2, job.err  # the first and the last line
 
 
 def test_an_on_policy_run_with_kills_ends_with_the_same_bits(launch, tmp_path):

@@ -1,7 +1,7 @@
 """Inject random faults into the RL example, and audit its training: `python -m tests.rl SEED`.
 
-It needs root. The exit code is 1 if the job does not go on, if a prompt was not trained once in
-each epoch, or if a result was too old or came from weights that a resume had undone.
+It needs root. The exit code is 1 if the job does not go on, if a healthy prompt was not trained
+once in each epoch, or if a result was too old or came from weights that a resume had undone.
 """
 
 import argparse
@@ -36,6 +36,7 @@ def main():
 
     records, kept = run.list_steps()
     print(f"{len(kept)} steps, and {len(records) - len(kept)} more that were undone")
+    print(f"{len(run.list_skipped())} prompts were skipped")
     print(*mistakes, f"{len(mistakes)} wrong", sep="\n")
     if mistakes:
         return 1

@@ -6,6 +6,8 @@ A record has the `step`, the checksums of the weights `before` and `after` it, t
 
 from collections import defaultdict
 
+from tests.rl.job import BAD_PROMPTS
+
 
 def list_kept_steps(records):
     """Return the records that no resume has undone."""
@@ -15,9 +17,12 @@ def list_kept_steps(records):
     return kept
 
 
-def list_mistakes(records, config):
-    """Describe all that is wrong with a finished run. `config` is that of the job file."""
-    wrong_prompts = list_wrong_prompts(list_kept_steps(records), config)
+def list_mistakes(records, config, skipped=()):
+    """Describe all that is wrong with a finished run. `config` is that of the job file.
+
+    `skipped` has the prompt of each warning of a skip, even if a resume has undone that.
+    """
+    wrong_prompts = list_wrong_prompts(list_kept_steps(records), config, skipped)
     return list_wrong_steps(records, config["max_staleness"]) + wrong_prompts
 
 
@@ -43,7 +48,7 @@ def list_wrong_steps(records, max_staleness):
     return mistakes
 
 
-def list_wrong_prompts(kept_steps, config):
+def list_wrong_prompts(kept_steps, config, skipped):
     trained = [prompt for record in kept_steps for prompt in record["prompts_by_rank"][0]]
     places = defaultdict(list)
     for place, prompt in enumerate(trained):
@@ -51,13 +56,17 @@ def list_wrong_prompts(kept_steps, config):
 
     count = config["prompts"]
     mistakes = [f"prompt {prompt} is held out" for prompt in places if prompt not in range(count)]
-    # Prompts overtake each other, also across the end of an epoch, but only by so many places.
-    slack = (config["max_staleness"] + 1) * config["prompts_per_step"]
+    healthy_skipped = sorted(set(skipped) - set(BAD_PROMPTS.values()))
+    mistakes += [f"prompt {prompt} is healthy, but was skipped" for prompt in healthy_skipped]
+    # Prompts overtake each other, also across the end of an epoch. One that is repeated may come
+    # any time later, but none comes earlier than by so many places.
+    slack = (config["max_staleness"] + 1) * config["prompts_per_step"] + len(skipped)
     for prompt in range(count):
-        if len(places[prompt]) != config["epochs"]:
+        missing = config["epochs"] - len(places[prompt])
+        if not 0 <= missing <= skipped.count(prompt):
             mistakes.append(f"prompt {prompt} was trained {len(places[prompt])} times")
             continue
         for epoch, place in enumerate(places[prompt]):
-            if not epoch * count - slack <= place < (epoch + 1) * count + slack:
+            if place < epoch * count - slack:
                 mistakes.append(f"prompt {prompt} was not trained in epoch {epoch}")
     return mistakes

@@ -7,7 +7,7 @@ import time
 from typing import NamedTuple
 
 from tests.rl import audit
-from tests.rl.job import SMALL, make_audited_options
+from tests.rl.job import BAD_PROMPTS, SMALL, make_audited_options, name_bad_prompt_file
 from tests.support.gpus import standin_env
 from tests.support.job import ROOT
 from tests.weights.faults import Journals
@@ -30,7 +30,7 @@ _ENDLESS_EPOCHS = 100_000
 
 
 class Fault(NamedTuple):
-    """What is done to whom: a role's worker, a "host", the "master" or the "launcher"."""
+    """What is done to whom: a role, a "prompt", a "host", the "master" or the "launcher"."""
 
     kind: str
     target: str
@@ -59,6 +59,7 @@ def draw_faults(count, seed):
         kills = [Fault("kill", role) for role in ROLES + chance.choices(ROLES, k=2)]
         freezes = [Fault("freeze", role) for role in chance.sample(ROLES, 3)]
         of_launch = [*kills, *freezes, Fault("kill", "host"), Fault("kill", "master")]
+        of_launch += [Fault(kind, "prompt") for kind in BAD_PROMPTS]
         chance.shuffle(of_launch)
         faults += [*of_launch, Fault(chance.choice(["stop", "kill"]), "launcher")]
     return faults[:count]
@@ -80,6 +81,7 @@ class StruckRun:
         self._launcher = None
         self._trainers = 2
         self._lost_hosts = []
+        self._bad_since = {}
 
     def __enter__(self):
         self._launch(_ENDLESS_EPOCHS)
@@ -98,6 +100,8 @@ class StruckRun:
             self._end_launch(fault.kind)
             self._launch(_ENDLESS_EPOCHS)
             victim = f"resumes on {self._trainers}"
+        elif fault.target == "prompt":
+            victim = self._spoil_prompt(BAD_PROMPTS[fault.kind])
         elif fault.target in ROLES:
             victim = self._strike_worker(fault)
         else:
@@ -110,17 +114,21 @@ class StruckRun:
         """Stop the job, let a last launch complete its epoch, and return the audit's findings."""
         self._end_launch("stop")
         steps_begun = len(self.list_steps()[1]) + _CONFIG["max_staleness"] + 1
-        epochs = steps_begun * _CONFIG["prompts_per_step"] // _CONFIG["prompts"] + 1
+        prompts_begun = steps_begun * _CONFIG["prompts_per_step"] + len(self.list_skipped())
+        epochs = prompts_begun // _CONFIG["prompts"] + 1
         self._launch(epochs)
         assert self._launcher.wait(_PATIENCE_S) == 0, self.read_screen()[-4000:]
         records, _ = self.list_steps()
-        return audit.list_mistakes(records, _CONFIG | {"epochs": epochs})
+        return audit.list_mistakes(records, _CONFIG | {"epochs": epochs}, self.list_skipped())
 
     def list_steps(self):
         """Return the records of all steps, and of those that no resume has undone."""
         self._journals.refresh()
         records = self._journals.select("step")
         return records, audit.list_kept_steps(records)
+
+    def list_skipped(self, since=0.0):
+        return [skip["prompt"] for skip in self._journals.select("skip", since=since)]
 
     def read_screen(self):
         return self._screen_file.read_text()
@@ -149,6 +157,25 @@ class StruckRun:
                 self._hosts.boot(host)
         self._lost_hosts.clear()
         self._trainers = self._chance.choice([n for n in (1, 2, 3) if n != self._trainers])
+
+    def _spoil_prompt(self, prompt):
+        """Make a prompt fail until it has been skipped. So the next faults strike its repeats."""
+        began = time.monotonic()
+        self._bad_since[prompt] = began
+        (self._folder / name_bad_prompt_file(prompt)).touch()
+
+        def has_failed():
+            failures = self._journals.select("bad prompt", since=began)
+            return prompt not in self._bad_since or prompt in [one["prompt"] for one in failures]
+
+        self._wait_until(has_failed)
+        return f"number {prompt}"
+
+    def _heal_skipped_prompts(self):
+        for prompt, since in list(self._bad_since.items()):
+            if prompt in self.list_skipped(since):
+                (self._folder / name_bad_prompt_file(prompt)).unlink()
+                del self._bad_since[prompt]
 
     def _strike_worker(self, fault):
         count = self._trainers if fault.target == "trainer" else 2
@@ -205,3 +232,4 @@ class StruckRun:
                 raise AssertionError(f"the job does not go on:\n{self.read_screen()[-4000:]}")
             time.sleep(0.1)
             self._journals.refresh()
+            self._heal_skipped_prompts()

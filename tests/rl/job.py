@@ -12,12 +12,19 @@ SMALL = {
     "write_every": 7,
 }
 
+BAD_PROMPTS = {"raise": 7, "hang": 11}
+"""The only prompts that are ever made to fail, by the way in which they do."""
+
 _ENTRIES = {
     "trainer": "tests.rl.models:Trainer",
     "engine": "tests.rl.models:Engine",
     "agent": "tests.rl.services:Agent",
     "tool": "tests.rl.services:Tool",
 }
+
+
+def name_bad_prompt_file(prompt):
+    return f"bad-prompt-{prompt}"
 
 
 def make_options(config, trainers=2):

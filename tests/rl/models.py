@@ -1,6 +1,8 @@
 """The example's trainer and engine, which record what `audit.py` needs, and do nothing else."""
 
+import logging
 import os
+import re
 import zlib
 
 import torch
@@ -15,6 +17,15 @@ from tests.rl.services import AuditedTurn
 def compute_checksum(tensors):
     flat = torch.cat([tensor.detach().flatten() for tensor in tensors])
     return zlib.crc32(flat.cpu().numpy().tobytes())
+
+
+class SkipRecorder(logging.Handler):
+    """Records the warnings of skipped prompts, which a killed launcher would not show."""
+
+    def emit(self, warning):
+        skipped = re.match(r"the prompt (\d+) .* is skipped", warning.getMessage())
+        if skipped:
+            record("skip", prompt=int(skipped[1]))
 
 
 class Engine(engine.Engine):
@@ -32,6 +43,7 @@ class Engine(engine.Engine):
 class Trainer(trainer.Trainer):
     def setup(self):
         super().setup()
+        logging.getLogger("runtime.datasets.rollouts").addHandler(SkipRecorder())
         record("start", pid=os.getpid())
 
     def train(self, step, groups):

@@ -54,3 +54,11 @@ def test_a_right_run_passes_also_with_overtaking():
 def test_a_planted_error_is_found(changes, mistake):
     [found] = list_mistakes(make_run(changes), CONFIG)
     assert mistake in found
+
+
+def test_only_a_bad_prompt_may_be_skipped_and_only_with_a_warning():
+    assert not list_mistakes(make_run({4: with_prompts(6)}), CONFIG, skipped=[7])
+    never_trained = make_run({4: with_prompts(6), 10: with_prompts(6)})
+    assert list_mistakes(never_trained, CONFIG, skipped=[7]) == ["prompt 7 was trained 0 times"]
+    [found] = list_mistakes(make_run({4: with_prompts(7)}), CONFIG, skipped=[6])
+    assert found == "prompt 6 is healthy, but was skipped"

@@ -3,6 +3,7 @@
 from tests.rl.faults import Fault, StruckRun
 
 FAULTS = [
+    Fault("raise", "prompt"),
     Fault("kill", "engine"),
     Fault("kill", "trainer"),
     Fault("kill", "tool"),
@@ -17,5 +18,6 @@ def test_each_prompt_is_trained_once_in_each_epoch_with_the_right_weights(tmp_pa
         for fault in FAULTS:
             run.inject(fault)
         assert not run.finish()
+    assert run.list_skipped()
     assert "the model is on cuda" in run.read_screen()
     assert "the model is on cpu" not in run.read_screen()

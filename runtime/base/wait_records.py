@@ -22,7 +22,7 @@ QUEUE_WAITS = ("queue get", "queue put")
 
 DRAINING = "the requests that use the weights"
 """How the `what` begins when an update of weights waits for running requests."""
-CANNOT_PAUSE = "they may compute on a thread"
+CANNOT_PAUSE = "they cannot be paused"
 """What it adds if the update has to wait in spite of `pause_mode="keep"`."""
 REPEATS = "repeats of"
 """How the `what` begins when a loop over `rollouts` waits for prompts that keep failing."""

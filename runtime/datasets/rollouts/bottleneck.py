@@ -54,6 +54,8 @@ class BottleneckMeter:
 
     def record_call(self, prompt: Prompt, is_kept: bool) -> None:
         """Note the end of a call, and whether it has given a result for a batch."""
+        if prompt.called_in_batch == 0:
+            return  # It may have waited for minutes while the engines started.
         seconds = prompt.answered_at - prompt.called_at
         self._calls.append(_EndedCall(seconds, prompt.calls_ahead, is_kept))
 
@@ -78,7 +80,7 @@ class BottleneckMeter:
 
     def find_bottleneck(self, failed_prompts: str) -> LoopBottleneck | None:
         """Return what limits the loop, or None if it is too early to tell."""
-        if self._step_count < _MIN_STEPS or not self._training_s:
+        if self._step_count < _MIN_STEPS or not self._training_s or not self._calls:
             return None
         waiting_s = sum(self._waiting_s.values())
         total_s = self._training_s + waiting_s

@@ -13,11 +13,11 @@ from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
 STEP_S = 10
 
 
-def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=()):
+def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=(), startup_s=0):
     """Return the bottleneck after 60 steps, with engines that serve `slots` calls at a time."""
     window = PromptWindow(WindowLimits(10**6, 16, max_staleness, prefetch), PromptLedger())
     meter = BottleneckMeter(window)
-    slots_free_at = [0] * slots
+    slots_free_at = [startup_s] * slots
     calls = []
     now = 0
     steps = 0
@@ -68,6 +68,10 @@ def test_full_engines_are_not_given_more_prompts(settings):
     bottleneck = run_loop(lambda rng: rng.uniform(4, 6), *settings, slots=4)
     assert bottleneck.cause == "engines"
     assert bottleneck.advice.endswith("Use 2.0 times as many engines")
+
+
+def test_the_start_of_the_engines_does_not_change_the_advice():
+    assert run_loop(lambda rng: 50, startup_s=600) == run_loop(lambda rng: 50)
 
 
 def test_bad_prompts_that_fill_the_window_are_named():

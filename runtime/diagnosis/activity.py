@@ -182,6 +182,9 @@ class ActivityTracker:
         if has_new_step:
             self._record_step(sample)
         has_worked = has_new_step or _count_own_work(pulse) != _count_own_work(old_pulse)
+        if pulse.phase and not old_pulse.phase:
+            # A loop that evaluates after each step would otherwise never show its pace.
+            self._record_gap(sample.at, has_only_served=not has_worked and self._step is None)
         if has_worked or pulse.calls_served != old_pulse.calls_served:
             if not touches_phase:
                 self._record_gap(sample.at, has_only_served=not has_worked)

@@ -148,3 +148,11 @@ def test_samples_in_quick_succession_do_not_distort_the_cpu_use() -> None:
     assert sampler.add(cpu_s=10.5).cpu_percent == 50
     sampler.now += 0.001
     assert sampler.add(cpu_s=10.51).cpu_percent == 50
+
+
+@pytest.mark.parametrize("step_in_phase", [1, 2])
+def test_a_long_step_that_leads_into_a_phase_is_a_gap(step_in_phase: int) -> None:
+    sampler = Sampler()
+    sampler.run(200, step=1)
+    sampler.run(500, step_in_phase, phase="evaluation", phase_since=sampler.now)
+    assert sampler.run(1, step=2).longest_gap_s == 200

@@ -61,12 +61,18 @@ class Trainer:
 class Engine:
     def prepare(self):
         self.model = make_model(99).to("cuda", torch.bfloat16)
-        self.receiver = runtime.WeightReceiver("policy", self.model, verify=True)
+        self.receiver = runtime.WeightReceiver("policy", self.model, verify=True, pause_mode="keep")
 
     def fetch(self, version):
         assert self.receiver.update(min_version=version) == version
         expected = make_model(version).to("cuda", torch.bfloat16).state_dict()
         torch.testing.assert_close(self.model.state_dict(), expected, rtol=0, atol=0)
+
+    async def fetch_behind_a_queued_read(self, version):
+        with torch.cuda.stream(torch.cuda.Stream()):
+            old_weight = self.model[0].weight.clone()
+        assert await self.receiver.update_async() == version
+        assert old_weight.equal(make_model(version - 1).to("cuda", torch.bfloat16)[0].weight)
 
     def fetch_as_in_a_container(self, version):
         with mock.patch("runtime.weights.receive.connections.map_copy", return_value=None):
@@ -91,6 +97,8 @@ with VirtualCluster([1]) as small, WorkerGroup(small, Engine) as engine:
             each(engine, "prepare")
             for version in (1, 2):
                 each(trainers, "publish", version)
+                if version == 2:
+                    each(engine, "fetch_behind_a_queued_read", version)
                 each(engine, "fetch", version)
                 each(trainers, "assert_nothing_went_to_the_gpu")
 

@@ -259,6 +259,23 @@ def test_a_cancelled_update_ends_only_after_its_last_write(job, sender):
     asyncio.run(cancel_in_load())
 
 
+def test_a_loader_that_needs_the_event_loop_is_not_paused(job, sender):
+    async def update_through_loop():
+        loop = asyncio.get_running_loop()
+
+        def load(batch):
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0, batch), loop).result(WAIT_S)
+
+        return await job.open_receiver("trainer-0", load=load, pause_mode="keep").update_async()
+
+    assert asyncio.run(update_through_loop()) == 1
+
+
+def test_an_unknown_pause_mode_is_refused(job):
+    with pytest.raises(MisuseError, match='give "wait" or "keep"'):
+        Engine(job, "near-0", pause_mode="abort")
+
+
 def test_a_call_is_not_held_up_by_one_that_waits_for_a_later_version(job, sender):
     engine = Engine(job, "near-0")
     patient = engine.worker.start(engine.update, min_version=2)

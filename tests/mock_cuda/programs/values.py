@@ -74,7 +74,7 @@ def fetch_from_peer_replica(receiver, version):
         sender.publish(version)
     runtime.barrier("published")
     if common.ME.rank == 1:
-        common.assert_version(weights, receiver.update(min_version=version))
+        common.assert_version(weights, asyncio.run(receiver.update_async(min_version=version)))
     runtime.barrier("fetched")
     if common.ME.rank == 0:
         sender.release()
@@ -104,7 +104,9 @@ receiver = None
 if common.ME.rank == 0:
     sender = runtime.WeightSender("policy", weights, ranks=[0])
 else:
-    receiver = runtime.WeightReceiver("policy", weights, replica=[common.ME.rank])
+    receiver = runtime.WeightReceiver(
+        "policy", weights, replica=[common.ME.rank], pause_mode="keep"
+    )
 reserved = []
 for version in range(6):
     fetch_from_peer_replica(receiver, version)

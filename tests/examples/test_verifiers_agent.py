@@ -1,12 +1,15 @@
 """The agent example's job file, trainers and rollout workers, against the imitation of vLLM."""
 
+import json
 import os
 import re
 import shutil
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from tests.support.gpus import standin_env
 from tests.support.job import ROOT
@@ -15,6 +18,7 @@ from tests.support.quiet import assert_quiet
 EXAMPLE = ROOT / "examples" / "verifiers_agent"
 PROGRAMS = Path(__file__).with_name("verifiers_agent_programs")
 WAIT_S = 240
+PRELOAD = '["tests.support.without_torchao", "transformers.models.llama.modeling_llama"]'
 OVERRIDES = [
     "config.tasks=32",
     "config.tasks_per_step=4",
@@ -24,16 +28,33 @@ OVERRIDES = [
     # With two servers, timing would decide whether the long episode's server gets another task.
     "roles.vllm.total=1",
     "roles.rollout.total=1",
-    'roles.trainer.preload=["tests.support.without_torchao", "transformers.modeling_utils"]',
+    f"roles.trainer.preload={PRELOAD}",
 ]
 
 
+def write_model(folder, width=16):
+    """Write a random Llama of one layer, without the slow import of transformers."""
+    config = {"model_type": "llama", "num_hidden_layers": 1, "num_attention_heads": 2}
+    config |= dict.fromkeys(["vocab_size", "hidden_size", "intermediate_size"], width)
+    layer = "model.layers.0"
+    norms = ["model.norm", f"{layer}.input_layernorm", f"{layer}.post_attention_layernorm"]
+    matrices = ["model.embed_tokens", "lm_head"]
+    matrices += [f"{layer}.self_attn.{name}_proj" for name in "qkvo"]
+    matrices += [f"{layer}.mlp.{name}_proj" for name in ("gate", "up", "down")]
+    rng = np.random.default_rng(0)
+    weights = {f"{name}.weight": rng.normal(0, 0.1, (width, width)) for name in matrices}
+    weights |= {f"{name}.weight": np.ones(width) for name in norms}
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(config))
+    save_file(weights, folder / "model.safetensors")
+
+
 @pytest.mark.timeout(600)
-def test_the_trainers_learn_while_an_episode_outlasts_updates(launch, shell, tmp_path):
+def test_the_trainers_learn_while_an_episode_outlasts_updates(launch, tmp_path):
     ignored = shutil.ignore_patterns("out", "model")
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=ignored)
     shutil.copy(PROGRAMS / "environment.py", tmp_path)
-    shell(f"python {PROGRAMS.parent}/smollm_grpo_programs/make_model.py model", timeout=WAIT_S)
+    write_model(tmp_path / "model")
     env = standin_env(3)
     env["PYTHONPATH"] += os.pathsep + str(ROOT)
     env["PATH"] = f"{PROGRAMS}:{Path(sys.executable).parent}:{os.environ['PATH']}"

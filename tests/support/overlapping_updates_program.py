@@ -43,15 +43,13 @@ class Engine:
     @runtime.rpc
     async def generate_at_gate(self):
         version = await self.policy.update_async()
-        await asyncio.to_thread(self.pass_gate)
-        return version, self.read()
+        return version, await asyncio.to_thread(self.pass_gate)
 
     @runtime.rpc
     async def generate_in_own_pool(self):
         version = await self.policy.update_async()
         with ThreadPoolExecutor(1) as pool:
-            await asyncio.wrap_future(pool.submit(self.pass_gate))
-        return version, self.read()
+            return version, await asyncio.wrap_future(pool.submit(self.pass_gate))
 
     @runtime.rpc
     async def generate_until(self, last, on_thread=False):
@@ -86,6 +84,7 @@ class Engine:
         self.at_gate += 1
         assert self.gate.wait(WAIT_S)
         self.at_gate -= 1
+        return self.read()
 
     @runtime.rpc
     async def do(self, function):

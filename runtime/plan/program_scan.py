@@ -24,7 +24,10 @@ TORCH_IMPORTING_PACKAGE_PATTERN = (
 _TRANSFORMERS_IMPORTING_PACKAGES = frozenset(("transformers", "trl", "peft"))
 _PATCHING_PACKAGE_PATTERN = r"(unsloth\w*|comet_ml|gevent|eventlet)\b"
 """These packages set variables or patch modules, and count on doing so before the slow imports."""
-
+_LAZY_IMPORT_PATTERN = r"(transformers|trl)($|\.(utils|logging|HfArgumentParser)\b)"
+"""These imports do not load torch yet, since their packages load each name at its first use."""
+_HARMLESS_PACKAGES = sys.stdlib_module_names | {"matplotlib", "numpy", "pandas", "tqdm", "yaml"}
+"""Calling these does not set a variable for torch."""
 
 _UNREAD_VARIABLE_PATTERN = (
     r"TOKENIZERS_PARALLELISM|MASTER_(ADDR|PORT)|CUBLAS_WORKSPACE_CONFIG|PYTHONHASHSEED"
@@ -55,12 +58,12 @@ _IMPORT_PATTERN = (
 _SETS_VARIABLE_PATTERN = r"""(?x:
     (?: del\ \S*environ\[
       # An item is assigned to, perhaps as one of several targets.
-      | environ\[ (?= (?:[^\[\]]|\[[^\]]*\])* \] (?:\ *\+?=|[,:][^=()\n]*\ =) [^=] )
+      | environ\[ (?= (?:[^\[\]]|\[[^\]]*\])* \] (?:\ *\+?=|[,:][^=()\n]*[\ \]]=) [^=] )
       | (?:environ\.(?:setdefault|pop)|putenv|setenv) \(
     )
     (?: \s* ["'] (?P<variable>\w+) ["'] \s* [\]),] )?
     # Any other mention counts too, except for the usual ways to read.
-    | \b (?<!in\ os\.) (?<!\*\*os\.) (?<![^.]dict\(os\.) (?<![(\ ]env=os\.) environb?\b
+    | \b (?<!in\ ) (?<!in\ os\.) (?<!\*\*os\.) (?<![^.]dict\(os\.) (?<![(\ ]env=os\.) environb?\b
       (?! (?<=environ)\[ | \.(?:get|copy|items|keys|values)\( | \ \|\  )
     | load_dotenv\(
 )"""
@@ -148,30 +151,47 @@ class ProgramScan:
                 self._note_variable("")
                 return
             self._seen_files.add(file)
-            text = _read_code(file)
-            self.texts.append(text)
-            if re.search(_PREPARES_IMPORTS_PATTERN, text):
-                self.may_prepare_imports = True
+            self._read_file(file, is_certain=is_certain)
 
-            for statement in re.finditer(_STATEMENT_PATTERN, text):
-                if statement["names"] is not None:
-                    self._read_import(statement, file, is_certain=is_certain)
-                elif statement["unseen_code"]:
-                    self._note_unseen_code()
-                else:
-                    self._note_variable(statement["variable"] or "")
+    def _read_file(self, file: str, *, is_certain: bool) -> None:
+        text = _read_code(file)
+        self.texts.append(text)
+        if re.search(_PREPARES_IMPORTS_PATTERN, text):
+            self.may_prepare_imports = True
 
-    def _read_import(self, statement: re.Match[str], file: str, *, is_certain: bool) -> None:
-        """Scan what an import statement of `file` runs."""
+        imported_names = []
+        torch_position = 0 if self._has_surely_imported_torch else len(text)
+        for statement in re.finditer(_STATEMENT_PATTERN, text):
+            if statement["unseen_code"]:
+                self._note_unseen_code()
+            elif statement["names"] is None:
+                self._note_variable(statement["variable"] or "")
+            elif self._read_import(statement, file, is_certain=is_certain):
+                # After `import *`, any name may be the library's.
+                imported_names += re.findall(r"\w+", statement["names"]) or [r"\w+"]
+            if self._has_surely_imported_torch:
+                torch_position = min(torch_position, statement.start())
+
+        early_code = text[:torch_position]
+        if not self.imports_torch:
+            # This is a module of helpers. Its functions count where they are called.
+            early_code = re.sub(r"(?m)^[ \t].*", "", early_code)
+        call_pattern = rf"\b({'|'.join(imported_names)})(\.\w+)*\("
+        if imported_names and re.search(call_pattern, early_code):
+            self.may_set_variable_before_torch = True
+
+    def _read_import(self, statement: re.Match[str], file: str, *, is_certain: bool) -> bool:
+        """Scan what an import statement of `file` runs. Return whether calling what it imports may
+        run an unknown library before torch is imported.
+        """
         if re.search(r"\b(environb?|putenv|load_dotenv) as ", statement["names"]):
             self._note_variable("")  # Its uses cannot be found under the other name.
         is_certain = is_certain and not statement["lead"]
-        for name in _list_imported_names(statement):
-            is_library = self._follow_import(name, file, is_certain=is_certain)
-            if is_library and not self._has_surely_imported_torch:
-                self.imports_library_before_torch = True
-                if _is_called_before_torch(statement):
-                    self._note_unseen_code()
+        lead_to_library = [
+            self._follow_import(name, file, is_certain=is_certain)
+            for name in _list_imported_names(statement)
+        ]
+        return any(lead_to_library) and not self._has_surely_imported_torch
 
     def _note_unseen_code(self) -> None:
         self.may_set_variable_before_torch |= not self._has_surely_imported_torch
@@ -186,11 +206,11 @@ class ProgramScan:
 
     def _follow_import(self, name: str, importer: str, *, is_certain: bool) -> bool:
         """Scan what an import of `name` in the file `importer` runs. Return whether that is a
-        library of which the scan knows little.
+        library of which the scan knows little, or a module of the project that may call one.
         """
         if name.startswith("."):
             self.read_files(find_relative_module_files(name, importer), is_certain=is_certain)
-            return False
+            return self.imports_library_before_torch
 
         package, _, _ = name.partition(".")
         if package == "runtime":
@@ -203,15 +223,18 @@ class ProgramScan:
         own_files = find_module_files(name, self._project_folders, installed=False)
         if any(own_files):  # A folder of data has no file, and hides no module.
             self.read_files(own_files, is_certain=is_certain)
-            return False
-        if package in sys.stdlib_module_names:
+            return self.imports_library_before_torch
+        if package in _HARMLESS_PACKAGES:
             return False
 
         brings_torch = re.match(TORCH_IMPORTING_PACKAGE_PATTERN, package)
         if brings_torch:
             self.imports_torch = True
             self.imports_transformers |= package in _TRANSFORMERS_IMPORTING_PACKAGES
-            self._has_surely_imported_torch |= is_certain
+            is_lazy = re.match(_LAZY_IMPORT_PATTERN, name)
+            self._has_surely_imported_torch |= is_certain and not is_lazy
+        elif not self._has_surely_imported_torch:
+            self.imports_library_before_torch = True
         if package not in ("torch", "transformers") and name not in self._seen_modules:
             self._seen_modules.add(name)
             files = find_module_files(name, sys.path)
@@ -254,19 +277,6 @@ def _read_code(file: str) -> str:
     """
     code = re.sub(_STRING_OR_COMMENT_PATTERN, r"\g<short_string>", read_source(file))
     return code.replace("\\\n", " ")
-
-
-def _is_called_before_torch(statement: re.Match[str]) -> bool:
-    """Return whether a file calls what an import statement gives it, before it imports torch."""
-    names = "|".join(re.findall(r"\w+", statement["names"]))
-    rest = statement.string[statement.end() :]
-    torch_import = re.search(rf"\b(import|from) {TORCH_IMPORTING_PACKAGE_PATTERN}", rest)
-    if torch_import:
-        earlier_code = rest[: torch_import.start()]
-    else:
-        # This is a module of helpers, whose functions usually run much later.
-        earlier_code = re.sub(r"(?m)^[ \t].*", "", rest)
-    return re.search(rf"\b({names})(\.\w+)*\(", earlier_code) is not None
 
 
 def _list_imported_names(statement: re.Match[str]) -> list[str]:

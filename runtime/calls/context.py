@@ -66,6 +66,9 @@ def install(context: Context | None) -> None:
         set_export_listener(None)
     else:
         set_export_listener(context.endpoint.export_function)
+        spec = _process_context.identity
+        if _has_other_roles(spec) and not spec.uses_runtime:
+            empty_stubs.watch_imports(True)  # The scan of the source has missed this use.
 
 
 def get_installed() -> Context | None:
@@ -112,11 +115,11 @@ def get_unclaimed_spec() -> Any:
 def set_identity(spec: Any) -> None:
     """Keep the `WorkerSpec` that says which actor this process is, whether or not its node runs."""
     _process_context.identity = spec
-    empty_stubs.watch_imports(spec is not None and _may_call_other_roles(spec))
+    empty_stubs.watch_imports(_has_other_roles(spec) and spec.uses_runtime)
 
 
-def _may_call_other_roles(spec: Any) -> bool:
-    return bool(spec.uses_runtime) and any(role != spec.info.role for role in spec.job.roles)
+def _has_other_roles(spec: Any) -> bool:
+    return spec is not None and any(role != spec.info.role for role in spec.job.roles)
 
 
 def get_identity() -> Any:

@@ -3,10 +3,11 @@
 import importlib
 import inspect
 import sys
+from unittest.mock import Mock
 
 import pytest
 
-from runtime.calls import empty_stubs, method
+from runtime.calls import context, empty_stubs, method
 from runtime.errors import MisuseError
 
 STUBS = '''
@@ -49,6 +50,18 @@ async def test_a_caller_that_has_only_imported_remote_call_is_refused(
     assert stubs.count(["a"]) == 1
     assert str(inspect.signature(generate)) == "(prompts, size=1) -> list"
     assert method.get_rpc_name(generate) == "generate"
+
+
+def test_stubs_are_guarded_from_a_first_use_that_the_scan_has_missed(import_stubs, monkeypatch):
+    monkeypatch.setattr(context, "_process_context", context._ProcessContext())
+    monkeypatch.setattr(method._auto_exports, "listener", None)
+    context.set_identity(Mock(uses_runtime=False, job=Mock(roles=["a", "b"]), info=Mock(role="a")))
+    stubs = import_stubs("remote_call")
+    assert stubs.generate(["a"]) is None
+
+    context.install(Mock())
+    with pytest.raises(MisuseError, match="is a stub"):
+        stubs.generate(["a"])
 
 
 def test_a_provider_guards_its_stub_in_any_module(import_stubs):

@@ -286,6 +286,8 @@ def test_a_failed_job_whose_exit_code_is_dropped_fails_the_program(run):
         ("sys.exit(submit(3, 0) or 0)", 0),
         ("submit(3, 0)", 1),
         ("sys.exit(submit(3))", 1),
+        ("sys.exit(submit(3, 0))", 1),
+        ("def main(): submit(3, 0); return 0\nsys.exit(main())", 0),
         ("submit(3); exec(compile('sys.exit(0)', '/site-packages/click.py', 'exec'))", 1),
         ("submit(3)\nwith suppress(SystemExit): sys.exit(0)", 1),
         ("submit(3); program.fail_at_exit('a call was cut off'); sys.exit(0)", 1),

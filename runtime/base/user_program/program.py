@@ -20,6 +20,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import PurePath
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn, cast
@@ -187,7 +188,9 @@ class _ExitState:
     has_chosen_code: bool = False
     """Whether the user's own code has stated an exit code in the last call to `sys.exit`."""
     has_recovered: bool = False
-    """Whether a job has succeeded since the last of the `ignored_failures`."""
+    """Whether a job has succeeded since the last of the `ignored_failures`, in a program that may
+    state an exit code.
+    """
 
 
 _exit_state = _ExitState()
@@ -264,10 +267,23 @@ def note_job_result(job_id: str, code: int) -> None:
 
     Otherwise a scheduler would record success, and start the jobs that depend on this one.
     """
-    _exit_state.has_recovered = code == 0
+    _exit_state.has_recovered = code == 0 and not _passes_on_empty_result()
     if code and discards_result():
         watch_exit()
         _exit_state.ignored_failures.append(f"job {job_id} has ended with exit code {code}")
+
+
+def _passes_on_empty_result() -> bool:
+    """Return whether the script is in a line like `sys.exit(main())`, whose `main` gives None."""
+    *_, main, script = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    results = [
+        instruction if instruction.opname == "RETURN_CONST" else previous
+        for previous, instruction in pairwise(dis.get_instructions(main.f_code))
+        if instruction.opname.startswith("RETURN")
+    ]
+    use = _find_next_instruction(script)
+    is_argument = use is not None and use.opname.endswith("CALL")
+    return is_argument and {result.argrepr for result in results} == {"None"}
 
 
 def get_failure() -> RuntimeFault | None:

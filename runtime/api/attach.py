@@ -39,6 +39,8 @@ from runtime.worker.node import Node
 from runtime.worker.node_thread import NodeThread
 
 _JOB_REACH_TIMEOUT_S = 5.0
+_LONG_WAIT_S = 600.0
+"""When a wait is logged. No verdict covers this program, but it may rightly wait for minutes."""
 _ACCEPT_CALLS_DELAY_S = 1.0
 """The delay before a program accepts calls, so that it can export methods first.
 
@@ -137,6 +139,7 @@ class AttachedProgram:
         node_thread = NodeThread(partial(Node.from_spec, spec))
         stack.callback(node_thread.stop, leave=False)
         node_thread.start()
+        node_thread.node.control.log_long_waits(_LONG_WAIT_S)
         node_thread.call_soon(node_thread.node.join_later, _ACCEPT_CALLS_DELAY_S)
         return node_thread
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from runtime.base.messages import AnswerT, Payload, decode, encode
+from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import (
     CallId,
     Changed,
@@ -52,6 +53,10 @@ class LookUpName(_DirectoryRequest[NameRecord], tag="lookup"):
     read_only = True
 
     name: str
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the name's owner."""
+        return OpenWait("other", f"an owner of {self.name!r}", on)
 
 
 class ListNames(_DirectoryRequest[list[str]], tag="names"):

@@ -13,6 +13,7 @@ from runtime.base.messages import decode
 from runtime.calls.endpoint import Endpoint
 from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.client import ControlClient
+from runtime.control.directory import LookUpName
 from runtime.control.events import ProcessLost
 from runtime.control.kv import GetKey, PutAnswer, PutKey, WatchKey
 from runtime.control.messages import Failed, decode_error
@@ -98,6 +99,16 @@ async def test_only_without_verdicts_is_a_wait_logged_and_not_in_every_round(
     for message, seconds in zip(caplog.messages, logged_after, strict=True):
         assert message.startswith(f"still waiting after {seconds} s: ")
         assert "waiting for t-1 (running)" in message
+
+
+async def test_without_verdicts_a_queue_that_nobody_owns_is_named(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with running(actors(("t", 1))) as (_, (one,)):
+        one.client.log_long_waits(after_s=20)
+        with pytest.raises(Timeout):
+            await one.client.ask(LookUpName("queue:typo"), timeout=30)
+    assert "after 20 s: waiting for somebody to own the name 'queue:typo'" in caplog.text
 
 
 async def test_waiting_longer_than_the_heartbeat_timeout_keeps_everybody_alive() -> None:

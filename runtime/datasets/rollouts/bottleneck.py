@@ -97,7 +97,7 @@ class BottleneckMeter:
         awaited = self._find_longest_wait(total_s)
         may_overtake = limits.prefetch < limits.max_staleness
         if awaited == "repeats" and may_overtake:
-            return "repeats", f"Fix what fails, or return None for it: see {failed_prompts}"
+            return "repeats", f"Fix the workers or the prompts that fail: see {failed_prompts}"
 
         factor = total_s / self._training_s
         add_engines = f"Use {factor:.1f} times as many engines"

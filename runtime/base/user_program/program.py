@@ -186,11 +186,7 @@ class _ExitState:
     ignored_failures: list[str] = field(default_factory=list)
     """The failures that the program was told of, and has not looked at."""
     has_chosen_code: bool = False
-    """Whether the user's own code has stated an exit code in the last call to `sys.exit`."""
-    has_recovered: bool = False
-    """Whether a job has succeeded since the last of the `ignored_failures`, in a program that may
-    state an exit code.
-    """
+    """Whether an exit by `SystemExit` counts as the user's own choice of a code."""
 
 
 _exit_state = _ExitState()
@@ -267,7 +263,10 @@ def note_job_result(job_id: str, code: int) -> None:
 
     Otherwise a scheduler would record success, and start the jobs that depend on this one.
     """
-    _exit_state.has_recovered = code == 0 and not _passes_on_empty_result()
+    # `raise SystemExit(0)` leaves no trace. Nor does `sys.exit(main())`, which has looked up the
+    # function before it was wrapped. So unless `sys.exit` is seen later, the last job decides.
+    has_recovered = code == 0 and bool(_exit_state.ignored_failures)
+    _exit_state.has_chosen_code = has_recovered and not _passes_on_empty_result()
     if code and discards_result():
         watch_exit()
         _exit_state.ignored_failures.append(f"job {job_id} has ended with exit code {code}")
@@ -275,7 +274,11 @@ def note_job_result(job_id: str, code: int) -> None:
 
 def _passes_on_empty_result() -> bool:
     """Return whether the script is in a line like `sys.exit(main())`, whose `main` gives None."""
-    *_, main, script = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    *_, main, script = (
+        frame
+        for frame, _ in traceback.walk_stack(sys._getframe())
+        if not frame.f_globals.get("__name__", "").startswith(("runpy", "asyncio."))
+    )
     results = [
         instruction if instruction.opname == "RETURN_CONST" else previous
         for previous, instruction in pairwise(dis.get_instructions(main.f_code))
@@ -299,9 +302,7 @@ def _has_exited_on_purpose() -> bool:
     frame = _exit_state.outermost_frame
     if frame is not None and _can_see_normal_end() and _has_returned(frame):
         return False
-    # `raise SystemExit(0)` leaves no trace. Nor does `sys.exit(main())`, which has looked up the
-    # function before it was wrapped. Whether they state a code is unknown, so the last job decides.
-    return _exit_state.has_chosen_code or _exit_state.has_recovered
+    return _exit_state.has_chosen_code
 
 
 def convert_error_to_exit_code(error: BaseException | None) -> int:

@@ -21,7 +21,9 @@ READY_BY_TCP = "tcp"
 _REFERENCE_PATTERN = r"\$(RUNTIME_\w+)|\$\{(RUNTIME_\w+)\}"
 """This matches `$NAME` and `${NAME}`. Any other dollar sign belongs to the program."""
 _SERVER_VARIABLE_PATTERN = r"RUNTIME_(?:IP|PORT|URLS?_\w+)"
-_SHELL_WITH_SCRIPT_PATTERN = r"(?:^|[ /])(?:ba|da|k|z)?sh (?:.* )?-[a-z]*c[a-z]* "
+_SHELL_WITH_SCRIPT_PATTERN = (
+    r"(?:^|[ /])(?:ba|da|k|z)?sh (?:[-+][a-zA-Z]*[oO] \w+ |[-+]\S+ )*-[a-z]*c[a-z]* "
+)
 """This matches command lines such as `sh -c SCRIPT` and `env bash -e -lc SCRIPT`."""
 
 

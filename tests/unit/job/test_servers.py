@@ -41,10 +41,10 @@ def test_only_our_variables_are_replaced():
 
 
 def test_all_runtime_variables_of_the_worker_are_replaced():
-    entry = "serve.sh -c $RUNTIME_GLOBAL_RANK ${RUNTIME_ACTOR}.log $RUNTIME_OUT"
+    entry = "bash serve.sh -c $RUNTIME_GLOBAL_RANK ${RUNTIME_ACTOR}.log $RUNTIME_OUT"
     job = job_from_toml(f'[roles.a]\nentry = "{entry}"\nenv.RUNTIME_OUT = "out/$RUNTIME_ACTOR"')
     role = expand_variables(job.roles["a"], {"RUNTIME_GLOBAL_RANK": "3", "RUNTIME_ACTOR": "a-1"})
-    assert role.entry.args == ("-c", "3", "a-1.log", "out/a-1")
+    assert role.entry.args == ("serve.sh", "-c", "3", "a-1.log", "out/a-1")
 
 
 @pytest.mark.parametrize("shell", ["sh -c", "/bin/bash -o pipefail -ec", "env A=1 bash -c"])

@@ -76,7 +76,8 @@ def choose_preload(role: RoleSpec, scan: ProgramScan | None) -> tuple[str, ...]:
         # Pickled code shows only the names that it uses, and not what its modules do.
         code = role.entry.code or b""
         names_torch = re.search(TORCH_IMPORTING_PACKAGE_PATTERN.encode(), code)
-        may_preload_torch = (names_torch or runtime_needs_torch) and b"environ" not in code
+        may_set_variable = re.search(rb"environ|putenv|load_dotenv", code)
+        may_preload_torch = (names_torch or runtime_needs_torch) and not may_set_variable
         return ("torch",) if may_preload_torch else ()
 
     if scan.may_set_variable_before_torch or not (scan.imports_torch or runtime_needs_torch):

@@ -74,6 +74,8 @@ _UNSEEN_CODE_PATTERN = (
 _STATEMENT_PATTERN = (
     f"(?m){_IMPORT_PATTERN}|{_SETS_VARIABLE_PATTERN}|(?P<unseen_code>{_UNSEEN_CODE_PATTERN})"
 )
+_DEFINITION_PATTERN = r"(?m)^(?:async def|def|class|if __name__) .*(?:\n(?:[ \t)].*)?$)*"
+"""This matches a block whose code does not run when its module is imported."""
 _DOTENV_VARIABLE_PATTERN = r"(?m)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*="
 _STRING_OR_COMMENT_PATTERN = (
     r'"""[\s\S]*?"""|'
@@ -175,7 +177,7 @@ class ProgramScan:
         early_code = text[:torch_position]
         if not self.imports_torch:
             # This is a module of helpers. Its functions count where they are called.
-            early_code = re.sub(r"(?m)^[ \t].*", "", early_code)
+            early_code = re.sub(_DEFINITION_PATTERN, "", early_code)
         call_pattern = rf"\b({'|'.join(imported_names)})(\.\w+)*\("
         if imported_names and re.search(call_pattern, early_code):
             self.may_set_variable_before_torch = True

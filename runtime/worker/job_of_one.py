@@ -23,7 +23,7 @@ from runtime.agent.supervision.starting import make_basic_spec
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.messages import decode
-from runtime.calls import context, method
+from runtime.calls import context
 from runtime.calls.endpoint import Endpoint
 from runtime.control.membership.messages import BeginJob, GetDesiredState
 from runtime.errors import MisuseError
@@ -43,7 +43,7 @@ _ROLE = "default"
 def start_job_of_one(config: Any, settings: InitSettings) -> ExitStack:
     """Make this process the only worker of a new job. Closing the result ends that job.
 
-    A test gives a `config`. Without one the process is a script, which serves its `@rpc` functions.
+    A test gives a `config`. Without one the process is a script.
     """
     is_script = config is None
     config = {} if is_script else config
@@ -88,9 +88,6 @@ def start_job_of_one(config: Any, settings: InitSettings) -> ExitStack:
         cleanup.callback(node_thread.stop, leave=False)
         node_thread.start()
         node_thread.node.control.log_long_waits()
-        if is_script:
-            cleanup.callback(method.set_export_listener, None)
-            method.set_export_listener(node_thread.node.endpoint.export_function)
         node_thread.run(node_thread.node.join())
         return cleanup.pop_all()
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pytest
 import torch
+import zmq
 
 import runtime
 from runtime.weights.receive import readers
@@ -251,6 +252,8 @@ def check_the_ranks_of_a_replica_update_equally_often(job):
 
 
 async def reopen_for_in_flight_updates(engine):
+    # This starts a thread of pyzmq, as a large answer to another host does.
+    zmq.Frame(bytes(2**20), track=True, copy=False)
     readers._PATIENCE_S = 0
     engine.policy.close()
     engine.policy = runtime.WeightReceiver("policy", {"weight": engine.weight}, pause_mode="keep")

@@ -23,8 +23,11 @@ from runtime.base.thread_frames import get_current_frames
 from runtime.calls.loops.user_loop import UserLoop
 from runtime.weights.receive.update_waits import UpdateWaiter
 
-_BYSTANDER_MODULES = ("runtime.", "tqdm._monitor", "asyncio.unix_events")
-"""Their threads never use a model. asyncio has one for each subprocess."""
+_BYSTANDER_MODULES = ("runtime.", "tqdm._monitor", "asyncio.unix_events", "zmq.")
+"""Their threads never use a model.
+
+asyncio has one for each subprocess, and pyzmq starts one with the first large message that we send.
+"""
 
 
 @contextmanager

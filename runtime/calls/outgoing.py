@@ -56,6 +56,8 @@ class CallOptions(NamedTuple):
     """True if the balancer has chosen the callee, and may choose another until the call is sent."""
     first_id: int = 0
     """For a further attempt of a balanced call, the id of its first one. Otherwise 0."""
+    avoids_trials: bool = False
+    """True if a balanced call leaves it to others to try a member that has kept failing."""
 
     def shorten_timeout(self, elapsed_s: float) -> CallOptions:
         """Return the options for a further try, when `elapsed_s` of the timeout have passed."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from runtime.calls import submit
 from runtime.calls.calling.affinity import Affinity
-from runtime.calls.calling.routes import Route
+from runtime.calls.calling.routes import MemberState, Route
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.group_calls.gather import is_callee_lost
@@ -54,6 +54,8 @@ class BalancedCall:
         """Call the member that the balancer chooses."""
         balancer = self._endpoint.balancer
         routes = balancer.watch(self.members)
+        if self._prepared_call.options.avoids_trials and self.affinity is None:
+            routes = list(filter(self._is_healthy, routes)) or routes
         self.send_to(balancer.choose(routes, self.method, self.affinity))
 
     def send_to(self, route: Route) -> None:
@@ -80,6 +82,10 @@ class BalancedCall:
         for call in self._calls:  # There is none if it could not be made.
             self.attempt = call
             self._endpoint.balancer.record_attempt(self)
+
+    def _is_healthy(self, route: Route) -> bool:
+        needs_trial = self._endpoint.caller.failing_members.needs_trial(route.name, self.method)
+        return route.state is MemberState.READY and not needs_trial
 
     def _on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         """Settle the future, or try again if the member was lost."""

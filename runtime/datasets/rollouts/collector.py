@@ -76,6 +76,8 @@ class RolloutCollector:
         # send window, a batch that is complete would wait for them.
         self._workers = copy.copy(workers)
         self._workers._options = workers._options._replace(blocks=False)
+        self._healthy_workers = copy.copy(workers)
+        self._healthy_workers._options = self._workers._options._replace(avoids_trials=True)
 
         self._calls = OrderedDict[Prompt, Future[Any]]()
         """The calls in flight, oldest first."""
@@ -145,7 +147,10 @@ class RolloutCollector:
         values = self._read([prompt.position for prompt in prompts])
         for prompt, value in zip(prompts, values, strict=True):
             prompt.calls_ahead = len(self._calls)
-            future = self._workers.call_any(self._method, value)
+            # First tries may go to any worker, so that those which have recovered get work again.
+            is_second_try = prompt.failures % 2 == 1
+            workers = self._healthy_workers if is_second_try else self._workers
+            future = workers.call_any(self._method, value)
             self._calls[prompt] = future
             future.add_done_callback(partial(_announce_answer, self._answered, prompt))
 

@@ -3,7 +3,7 @@
 Few errors tell whether the prompt or the workers are at fault: an engine that is down can
 raise anything, and a prompt can kill its worker. So a prompt is compared with other prompts.
 
-- Tries come in pairs. The second follows at once, while `call_any` avoids a broken worker.
+- Tries come in pairs. The second follows at once, and avoids the workers that keep failing.
 - After a pair the prompt is *quarantined* until the workers have shown that they work. In an outage
   they do not, so nothing is held against any prompt. Its next pair is a *retest*.
 - They show it by the result of a call that began after the failure. There may be none, as at the

@@ -90,7 +90,8 @@ class PromptWindow:
         self._live_count += len(new_prompts)
         self._open_count += len(new_prompts)
 
-        prompts = self.retries.take_due(now) + new_prompts
+        # Repeats go last: after a step, a balancer tries its broken members with the first calls.
+        prompts = new_prompts + self.retries.take_due(now)
         for prompt in prompts:
             prompt.called_at = now
             prompt.called_in_batch = self._batch_number

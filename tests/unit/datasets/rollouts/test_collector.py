@@ -12,6 +12,7 @@ import pytest
 
 from runtime import MisuseError, RemoteError, RoleGroup, ShardedDataset
 from runtime.calls import context
+from runtime.calls.calling import failing
 from runtime.data import blend
 from runtime.datasets.rollouts import collector, loop, ranks, retries, unreachable
 from runtime.errors import NotExposedError, PeerLostError, ValueLostError
@@ -108,6 +109,28 @@ def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):
     assert metrics.pop("repeated") > 0
     assert {name: value for name, value in metrics.items() if value} == {"skipped": 1}
     assert collector._skipped_by_method == {}
+
+
+def test_a_second_try_avoids_the_workers_that_keep_failing(monkeypatch):
+    # Each pause is over by the next call, as it is after a training step of minutes.
+    monkeypatch.setattr(failing, "_FIRST_PAUSE_S", 1e-9)
+    monkeypatch.setattr(failing, "_MAX_PAUSE_S", 1e-9)
+    failures = Counter()
+
+    async def fail(prompt):
+        failures[prompt] += 1
+        raise ValueError("the server is dead")
+
+    with ThreadedJob(driver=1, engine=3) as job:
+        serve(job, lambda prompt: prompt)
+        job["engine-1"].export("generate", fail)
+        job["engine-2"].export("generate", fail)
+        RoleGroup("engine")[0].call("generate", 0).result(WAIT_S)
+        for rank in [1, 2] * 3:
+            assert RoleGroup("engine")[rank : rank + 1].call_any("generate", 0).exception(WAIT_S)
+        failures.clear()
+        assert list(make_rollouts(global_batch_size=1)) == [[0], [1], [2], [3], [4]]
+    assert set(failures.values()) == {1}
 
 
 def test_a_loop_that_waits_for_repeats_names_the_prompt(job, monkeypatch):

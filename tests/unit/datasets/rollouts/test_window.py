@@ -233,6 +233,16 @@ def test_a_broken_worker_that_gets_every_other_call_skips_nothing():
     assert flatten(world.play(WindowLimits(9, 1, 0, 0))) == list(range(9))
 
 
+def test_a_broken_engine_that_gets_the_first_call_after_each_step_skips_nothing():
+    trials = []
+    world = World(lambda position, now: trials.pop() if trials else (30, True))
+    world.start(WindowLimits(200, 4, max_staleness=16, prefetch=4), PromptLedger())
+    while world.next_batch():
+        world.now += 120
+        trials[:] = [(0.001, FAILURE)]
+    assert world.skipped == []
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_a_prompt_that_kills_the_only_worker_takes_no_other_with_it(seed):
     rng = random.Random(seed)

@@ -183,7 +183,8 @@ class RolloutCollector:
             if is_final and not isinstance(error, RemoteError):
                 raise error
             self._last_error = error
-            self._last_failed.append(prompt)
+            if not is_canary and prompt not in self._last_failed:
+                self._last_failed.append(prompt)
             # Thousands of calls may fail at once, so the master is asked only where it matters.
             if may_strike and is_unreachable(error):
                 self._window.record_failure(prompt, time.monotonic(), is_unreachable=True)
@@ -223,6 +224,7 @@ class RolloutCollector:
 
     # -- what the user learns ---------------------------------------------------------------------
 
+    @advisory
     def _warn_of_failure(self, prompt: Prompt, error: BaseException) -> None:
         if prompt.outcome == "skipped":
             log.warning(
@@ -318,7 +320,9 @@ class RolloutCollector:
 
     @advisory
     def _report_bottleneck(self) -> None:
-        bottleneck = self._meter.find_bottleneck(self._name_positions(self._last_failed))
+        unrecovered = [each for each in self._last_failed if each.outcome in ("open", "skipped")]
+        failed_prompts = self._name_positions(unrecovered or self._last_failed)
+        bottleneck = self._meter.find_bottleneck(failed_prompts)
         if bottleneck is not None:
             pulse.bottlenecks_by_loop[self._name, len(self._source)] = bottleneck
 

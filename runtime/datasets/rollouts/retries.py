@@ -55,7 +55,7 @@ class Prompt:
     error_type: str | None = None
     """The type of its last error, or None if that was the loss of a process or a connection."""
     is_suspect: bool = False
-    """True once it has lacked only its last strike."""
+    """True once one more strike would have skipped it."""
 
 
 class Retries:

@@ -112,7 +112,11 @@ class PromptWindow:
         self._make_ready(prompt)
 
     def record_failure(
-        self, prompt: Prompt, now: float, is_unreachable: bool = False, error_type: str | None = ""
+        self,
+        prompt: Prompt,
+        now: float,
+        is_unreachable: bool = False,
+        error_type: str | None = None,
     ) -> None:
         """Note that a call has failed. The prompt's outcome tells whether that skips it.
 

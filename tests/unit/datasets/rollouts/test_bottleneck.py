@@ -26,7 +26,7 @@ def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=(), star
             calls.remove(prompt)
             meter.record_call(prompt, is_kept=prompt.position not in bad)
             if prompt.position in bad:
-                window.record_failure(prompt, now)
+                window.record_failure(prompt, now, error_type="ValueError")
             else:
                 window.record_result(prompt, True, now)
         for prompt in window.take_calls(now):

@@ -75,7 +75,7 @@ class World:
 
     def _settle(self, prompt, value, version):
         if value in (FAILURE, UNREACHABLE):
-            self.window.record_failure(prompt, self.now, is_unreachable=value is UNREACHABLE)
+            self.window.record_failure(prompt, self.now, value is UNREACHABLE, "ValueError")
             if prompt.outcome == "skipped":
                 self.skipped.append(prompt.position)
         else:

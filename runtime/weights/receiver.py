@@ -168,7 +168,7 @@ class WeightReceiver:
         replica has several ranks. New weights are written only when each `@rpc` handler that has
         called this has returned, or has called it again. The same holds for each of its tasks.
         They do not wait for a plain generator between its items. And until two calls have
-        overlapped, they wait only 5 s for a handler that may be stuck at a lock of your own, or
+        overlapped, they wait up to 5 s for a handler that may be stuck at a lock of your own, or
         that another method has paused by clearing an `asyncio.Event` of their object. A warning
         says when either happens. A task outside any handler keeps its version until its next
         `await`, and a thread outside any handler needs a lock of your own.

@@ -182,7 +182,7 @@ def check_new_weights_wait_for_running_requests(job, call):
     assert job.engine.call("generate").result() == (old, [old])
     new = job.publish()
     later = job.engine.call("generate")
-    with pytest.raises(runtime.Timeout, match="the requests that use the weights 'policy'"):
+    with pytest.raises(runtime.Timeout, match=r"the requests that use the weights .*'policy'"):
         job.do(time_out_behind_it)
     job.do(open_gate)
     assert (running.result(), later.result()) == ((old, [old]), (new, [new]))

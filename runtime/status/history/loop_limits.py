@@ -53,8 +53,7 @@ def _consider_draining(bottleneck: LoopBottleneck, roles: Sequence[RoleTime]) ->
         if draining_s <= min(NOTABLE_SHARE, bottleneck.waiting_share) * total_s:
             continue
         remedy = 'Give its weight receiver pause_mode="keep"'
-        # A stored wait is cut short if the weights have a long name.
-        if any(CANNOT_PAUSE[:8] in what for what in drains):
+        if any(CANNOT_PAUSE in what for what in drains):
             remedy = "Its requests cannot be paused, so let them update between their turns"
         advice = f"{role.role} drains for {100 * draining_s / total_s:.0f} % of its time. {remedy}"
         return replace(bottleneck, cause="draining", advice=advice)

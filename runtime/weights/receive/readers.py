@@ -72,7 +72,9 @@ class Reader(NamedTuple):
         return is_thread or any(frame.f_code in _LOCK_CODES for frame in self._walk_awaits())
 
     def is_stopped_at(self, events: list[asyncio.Event]) -> bool:
-        """Return whether this awaits one of `events` that is cleared."""
+        """Return whether this awaits one of `events` that other code has cleared."""
+        if any("clear" in frame.f_code.co_names for frame in self._walk_awaits()):
+            return False  # It may have cleared the event itself, to await a tool's next answer.
         cleared = [event for event in events if not event.is_set()]
         return any(
             frame.f_code is asyncio.Event.wait.__code__ and frame.f_locals.get("self") in cleared
@@ -138,6 +140,7 @@ class ModelReaders:
         self._have_calls_overlapped = False
         self._has_lost_patience = False
         self._has_waited_long = False
+        """It stays True, so that a program which pauses its requests waits only once."""
         self._has_warned = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the latest call that had one."""
@@ -212,7 +215,7 @@ class ModelReaders:
                 advice = "A plain generator is not awaited: make it an `async def`"
             elif reader.is_running and not are_paused:
                 advice = (
-                    f"It may be waiting for this update, which gives up after {_PATIENCE_S:g} s: "
+                    f"It may be waiting for this update, which gives up within {_PATIENCE_S:g} s: "
                     'let long requests update between their turns, or see pause_mode="keep"'
                 )
             else:
@@ -228,7 +231,8 @@ class ModelReaders:
 
     def wait(self, waiter: UpdateWaiter, *, may_pause: bool = False) -> None:
         """Wait until nobody reads the model, or with `may_pause` until `pause` would succeed."""
-        subject = f"{DRAINING} {self._name!r} ({self.wait_hint})"
+        # The name comes last, since a stored wait is cut short.
+        subject = f"{DRAINING} ({self.wait_hint}): {self._name!r}"
         started_at = time.monotonic()
         with waits.Wait(lambda: [OpenWait("other", subject)]):
             while self.are_reading():
@@ -237,10 +241,13 @@ class ModelReaders:
                     raise Timeout(reason, waiter.waited_s)
                 waiter.sleep(_PAUSE_INTERVAL_S if may_pause else _POLL_INTERVAL_S)
                 waiter.check_give_way()
-                with self.pause(waiter, 0) if may_pause else nullcontext(False) as are_paused:
-                    if are_paused:
-                        return
+                if may_pause and self._can_pause(waiter):
+                    return
                 if time.monotonic() - started_at > _PATIENCE_S and not self._has_lost_patience:
                     self._has_waited_long = True
                     readers = self._list_reading()
                     self._has_lost_patience = any(reader.may_wait_for_lock for reader in readers)
+
+    def _can_pause(self, waiter: UpdateWaiter) -> bool:
+        with self.pause(waiter, 0) as are_paused:
+            return are_paused

@@ -124,6 +124,26 @@ async def test_only_requests_that_another_method_has_paused_are_overtaken(
     await asyncio.wait(requests)
 
 
+async def test_a_request_that_reuses_an_event_for_its_tool_is_awaited(monkeypatch):
+    async def ask_tool():
+        worker.answered.clear()
+        await worker.answered.wait()
+
+    monkeypatch.setattr(readers, "_PATIENCE_S", 0)
+    model = ModelReaders("policy")
+    worker = SimpleNamespace(answered=asyncio.Event())
+    worker.answered.set()
+    request = asyncio.create_task(ask_tool())
+    update(model, [Reader(make_handler("generate", worker, task=request))])
+    await asyncio.sleep(0)
+
+    model.enter([Reader(make_handler("evaluate", worker, task=asyncio.current_task()))])
+    with pytest.raises(Timeout):
+        model.wait(UpdateWaiter(None, 0.05, math.inf))
+    worker.answered.set()
+    await request
+
+
 def test_weights_that_overtake_a_plain_generator_give_a_warning(caplog):
     model = ModelReaders("policy")
     for is_finished in (True, False):

@@ -255,15 +255,16 @@ def test_a_later_format_and_a_damaged_file_are_refused():
 
 
 @pytest.mark.parametrize(
-    ("draining_s", "waiting_share", "cause", "remedy"),
+    ("draining_s", "waiting_share", "cause", "remedy", "is_shown"),
     [
-        (1, 0.5, "oldest", "Use more"),
-        (1, 0.15, "oldest", "Use more"),
-        (9, 0.5, "draining", '"keep"'),
+        (1, 0.5, "oldest", "Use more", True),
+        (1, 0.15, "oldest", "Use more", False),
+        (9, 0.5, "draining", '"keep"', True),
+        (9, 0.15, "draining", '"keep"', True),
     ],
 )
 def test_a_bottleneck_is_stored_and_shown_from_a_fifth_of_the_time_on(
-    draining_s, waiting_share, cause, remedy
+    draining_s, waiting_share, cause, remedy, is_shown
 ):
     tracker = TimeTracker()
     trainer = FakeProcess(tracker, make_spec())
@@ -276,4 +277,4 @@ def test_a_bottleneck_is_stored_and_shown_from_a_fifth_of_the_time_on(
     times = read(tracker)
     assert build_time_document(times)["bottlenecks"]["trainer"]["cause"] == cause
     assert format_times(times, min_lost_share=0)[-1].endswith(remedy)
-    assert ("bottleneck" in "".join(format_times(times))) == (waiting_share >= 0.2)
+    assert ("bottleneck" in "".join(format_times(times))) == is_shown

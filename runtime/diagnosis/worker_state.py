@@ -32,7 +32,7 @@ class LoopBottleneck:
     waiting_share: float
     """The share of that time in which the trainer has waited for a batch."""
     lost_share: float
-    """The same or, if the trainer is the cause, the share in which no call was in flight."""
+    """The same, or the workers' share: without a call if the trainer is the cause, or draining."""
     advice: str
 
 

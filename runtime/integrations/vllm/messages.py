@@ -24,6 +24,7 @@ class UpdateRank(Message, tag="update"):
     """The names that the engine's ranks have in the job."""
     min_version: int | None
     timeout: float | None
+    sharded: bool = False
 
 
 class InvalidateRank(Message, tag="invalidate"):

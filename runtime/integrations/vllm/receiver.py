@@ -66,6 +66,10 @@ class VllmWeightReceiver:
     With "keep" they are prefilled again, and `update` returns the oldest version that a request
     uses. The engine's first update waits even with "keep".
 
+    With `sharded`, each rank fetches only its slices, straight into its parameters. The first
+    update is whole, and so is the first after the published names, shapes or dtypes have changed.
+    This needs vLLM 0.36 and its direct reloading. Otherwise it warns, and all updates are whole.
+
     - The trainer needs the class that the config's `architectures` names, which for Qwen3.5 is not
       that of `AutoModelForCausalLM`. Or it publishes tensors under the names of the model's files.
     - If transformers cannot build the model, a missing bias or buffer is not noticed.
@@ -89,7 +93,9 @@ class VllmWeightReceiver:
       specified" when a worker with `external_launcher` exits.
     """
 
-    def __init__(self, name: str, engine: Any, *, pause_mode: PauseMode = "wait") -> None:
+    def __init__(
+        self, name: str, engine: Any, *, pause_mode: PauseMode = "wait", sharded: bool = False
+    ) -> None:
         check_weights_name(name)
         _check_engine(engine)
         if pause_mode not in get_args(PauseMode):
@@ -98,6 +104,7 @@ class VllmWeightReceiver:
         self.name = name
         self._engine = engine
         self._pause_mode = pause_mode
+        self._sharded = bool(sharded)
         self._version: int | None = None
         # With `external_launcher`, an `LLM` is one of several ranks that update together.
         may_have_ranks = not isinstance(engine, str) and not _is_async_llm(engine)
@@ -159,7 +166,8 @@ class VllmWeightReceiver:
         _raise_first_error(ranks)
         waiter.extend_timeout(time.monotonic() - asked_at)
         first = ranks[0]
-        request = UpdateRank(self.name, tuple(rank.worker for rank in ranks), min_version, None)
+        replica = tuple(rank.worker for rank in ranks)
+        request = UpdateRank(self.name, replica, min_version, timeout=None, sharded=self._sharded)
 
         if first.has_receiver_per_rank:
             # Only the update itself can tell all ranks alike whether something is new. Such an

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from runtime.api.temporary_roles import kill_workers as kill_workers
     from runtime.api.temporary_roles import list_roles as list_roles
     from runtime.api.temporary_roles import release_needs as release_needs
+    from runtime.base.tensors.tensor_shards import TensorShard as TensorShard
     from runtime.calls.actor import RoleActor as RoleActor
     from runtime.calls.batch import Whole as Whole
     from runtime.calls.future import Future as Future
@@ -153,7 +154,6 @@ if TYPE_CHECKING:
     from runtime.weights.receiver import WeightReceiver as WeightReceiver
     from runtime.weights.sender import DeliveryReport as DeliveryReport
     from runtime.weights.sender import WeightSender as WeightSender
-    from runtime.weights.shards import TensorShard as TensorShard
     from runtime.weights.tensor_group import TensorGroup as TensorGroup
     from runtime.worker.embedded import init as init
     from runtime.worker.embedded import shutdown as shutdown

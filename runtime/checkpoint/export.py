@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from runtime.base.tensors.local_shards import TENSOR_SHARD_MESH
 from runtime.base.tensors.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
 from runtime.checkpoint import safetensors_files
 from runtime.checkpoint.catalog import Catalog
@@ -145,7 +146,8 @@ class Export:
         """
         differing = [copies for copies in self._tensors_by_path.values() if len(copies) > 1]
         for first, *others in differing:
-            if first.mesh is not None and all(other.mesh == first.mesh for other in others):
+            is_dtensor = first.mesh not in (None, TENSOR_SHARD_MESH)
+            if is_dtensor and all(other.mesh == first.mesh for other in others):
                 continue  # These are replicas of one DTensor that have drifted apart.
             second = others[0]
             if first.is_sharded or (refuse_weights and len(first.shape) > 1):

@@ -14,7 +14,7 @@ import os
 import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import Mapping, Sequence
-from math import isfinite
+from math import isfinite, prod
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
@@ -28,15 +28,15 @@ from runtime.base.tensors.local_shards import (
     LocalShard,
     ShardFinder,
     identify_memory,
-    is_storage_freed,
     is_tensor,
     is_torch_instance,
 )
 from runtime.base.tensors.tensor_names import name_dtype
+from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.format.blobs import compute_stored_size
 from runtime.checkpoint.format.index import INDEX, LOCATED, Path, format_path
-from runtime.checkpoint.tensors import list_parts
+from runtime.checkpoint.tensors import list_parts, locate_shards, name_shards, refuse_freed_memory
 from runtime.errors import MisuseError
 
 LARGE_BYTES = 64 << 10
@@ -181,6 +181,10 @@ class Snapshot:
             return value
         if is_tensor(value) or isinstance(value, LocalShard):
             return self._encode_tensor(value, path)
+        if list_tensor_shards(value):
+            shards = locate_shards(value, path)
+            self._tensors += name_shards(shards, path)
+            return self._encode_leaf("tensor", name_dtype(shards[0].local.dtype), shards, path)
         if isinstance(value, bytes | bytearray):
             if len(value) < LARGE_BYTES:
                 return {"base64": base64.b64encode(value).decode()}
@@ -266,14 +270,8 @@ class Snapshot:
                 return node | {"subclass": type(value).__name__, "context": context}
             warns = not self._is_in_optimizer
             shard = self._shard_finder.find(value, format_path(path), "save", warns=warns)
-            # Copying from memory that is gone would crash the process.
-            if shard.local.numel() and is_storage_freed(shard.local):
-                raise MisuseError(
-                    f"{format_path(path)} has no memory: it is offloaded, or a gathered copy that "
-                    "FSDP2 has freed. Load it back, or collect the parameters before the first "
-                    "forward pass"
-                )
-        return self._encode_leaf("tensor", name_dtype(shard.local.dtype), shard, path)
+            refuse_freed_memory(shard, path)
+        return self._encode_leaf("tensor", name_dtype(shard.local.dtype), [shard], path)
 
     def _encode_key(self, key: Any, path: Path) -> Any:
         """Encode the key of a dict or the item of a set, which must need no blob."""
@@ -296,16 +294,20 @@ class Snapshot:
                 "save tolist(), or its fields"
             )
         value = np.asarray(value)
-        return self._encode_leaf(kind, value.dtype.str, LocalShard.whole(value), path)
+        return self._encode_leaf(kind, value.dtype.str, [LocalShard.whole(value)], path)
 
-    def _encode_leaf(self, kind: str, dtype: str, shard: LocalShard, path: Path) -> dict[str, Any]:
-        """Reserve blob space for each part of a shard, and return an index node listing them."""
-        is_whole = list(shard.local.shape) == shard.shape
-        if not is_whole and self.first_partial_tensor is None and 0 not in shard.shape:
+    def _encode_leaf(
+        self, kind: str, dtype: str, shards: list[LocalShard], path: Path
+    ) -> dict[str, Any]:
+        """Reserve blob space for this rank's boxes of one tensor, and return their index node."""
+        shard = shards[0]  # All have the same whole shape and the same mesh.
+        views = [pair for each in shards for pair in each.list_views()]
+        is_whole = sum(box.size for box, _ in views) == prod(shard.shape)
+        if not is_whole and self.first_partial_tensor is None:
             self.first_partial_tensor = path
 
         chunks = []
-        for box, view in shard.list_views():
+        for box, view in views:
             # Tied weights have the same key, so they are stored once.
             memory: tuple[Any, ...] = (id(view),)
             if kind == "tensor":

@@ -8,15 +8,45 @@ from runtime.base.tensors.local_shards import (
     LocalShard,
     find_local_shard,
     is_sharded,
+    is_storage_freed,
     is_wrapper,
     unwrap_subclasses,
 )
+from runtime.base.tensors.tensor_shards import locate_tensor_shards
 from runtime.checkpoint.format.index import Path, format_path
+from runtime.errors import MisuseError
 
 
 def shard_of(tensor: Any, path: Path, *, warns: bool = True) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes."""
     return find_local_shard(tensor, format_path(path), "save", warns=warns)
+
+
+def locate_shards(value: Any, path: Path) -> list[LocalShard]:
+    """Return the checked shards of a `TensorShard` or of a list of them. Raises `MisuseError`."""
+    shards = locate_tensor_shards(value, format_path(path), lambda local: shard_of(local, path))
+    for shard in shards:
+        refuse_freed_memory(shard, path)
+    # Replicas are recognized by equal lists of boxes.
+    return sorted(shards, key=lambda shard: shard.offset)
+
+
+def name_shards(shards: list[LocalShard], path: Path) -> list[tuple[Path, Any]]:
+    """Return each shard's tensor with a path by which an optimizer can refer to it.
+
+    The last key includes the offset, since one shard's moments are wrong for another.
+    """
+    return [((*path[:-1], (*path[-1:], *shard.offset)), shard.local) for shard in shards]
+
+
+def refuse_freed_memory(shard: LocalShard, path: Path) -> None:
+    """Raise `MisuseError` for memory that is gone, since a copy would crash the process."""
+    if shard.local.numel() and is_storage_freed(shard.local):
+        raise MisuseError(
+            f"{format_path(path)} has no memory: it is offloaded, or a gathered copy that "
+            "FSDP2 has freed. Load it back, or collect the parameters before the first "
+            "forward pass"
+        )
 
 
 def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 
-from runtime.base.pickles import pickle_by_public_name
-from runtime.base.tensors.geometry import Box, find_flaws
+from runtime.base.tensors.geometry import Box
 from runtime.base.tensors.local_shards import (
     LocalShard,
     find_local_shard,
-    is_sharded,
     is_storage_freed,
     is_wrapper,
 )
 from runtime.base.tensors.tensor_names import get_dtype, name_dtype
+from runtime.base.tensors.tensor_shards import TensorShard as TensorShard  # Pickles name it here.
+from runtime.base.tensors.tensor_shards import locate_tensor_shards
 from runtime.errors import MisuseError
 from runtime.weights.messages import AdapterDescription
 from runtime.weights.modules import NamedWeights, list_weights
@@ -33,22 +31,6 @@ from runtime.weights.planning.layouts import (
 )
 from runtime.weights.stacks import TensorStacks
 from runtime.weights.weak_view import WeakView
-
-
-@pickle_by_public_name
-@dataclass(frozen=True, eq=False)
-class TensorShard:
-    """A part of a tensor that you have sharded yourself.
-
-    `local` has the elements that begin at `offset` in a whole tensor of the size `shape`. It may
-    be a view, such as the rows of a fused weight that belong to one name. For several parts of
-    one tensor, give its name a list of shards.
-    """
-
-    local: torch.Tensor
-    offset: Sequence[int]
-    shape: Sequence[int]
-
 
 Weights = torch.nn.Module | Mapping[str, torch.Tensor | TensorShard | Sequence[TensorShard]]
 """What users pass as the tensors of a sender or a receiver."""
@@ -181,66 +163,14 @@ def _locate_value(name: str, value: object, writable: bool) -> _LocatedValue:
         shard = _find_shard(name, value, writable)
         return tuple(shard.shape), shard.local.dtype, shard.list_views()
 
-    shards: Any = value if isinstance(value, list | tuple) else [value]
-    if not shards or not all(isinstance(shard, TensorShard) for shard in shards):
+    shards = locate_tensor_shards(value, repr(name), partial(_find_shard, name, writable=writable))
+    if not shards:
         raise MisuseError(
             f"{name!r} is a {type(value).__name__}: each of the weights must be a tensor, "
             "a TensorShard, or a list of one or more TensorShards"
         )
-    return _locate_shards(name, shards, writable)
-
-
-def _locate_shards(name: str, shards: Sequence[TensorShard], writable: bool) -> _LocatedValue:
-    """Find the boxes of the shards that a user has described for one name."""
-    kinds = set()
-    placed = []
-    for shard in shards:
-        shape, box, local = _check_shard(name, shard, writable)
-        kinds.add((shape, local.dtype))
-        if box.size:
-            placed.append((box, local))
-    if len(kinds) > 1:
-        raise MisuseError(f"the TensorShards of {name!r} must have the same shape= and dtype")
-    shape, dtype = kinds.pop()
-
-    if len(placed) > 1:
-        for flaw in find_flaws(Box.whole(shape), [box for box, _ in placed]):
-            if flaw.times > 1:
-                raise MisuseError(
-                    f"several TensorShards of {name!r} have its element {list(flaw.element)}: "
-                    "check their offsets"
-                )
-    return shape, dtype, placed
-
-
-def _check_shard(
-    name: str, shard: TensorShard, writable: bool
-) -> tuple[tuple[int, ...], Box, torch.Tensor]:
-    """Return the whole shape, the box and the memory of a shard, or raise `MisuseError`."""
-    given: Any = shard.local
-    if not isinstance(given, torch.Tensor) or is_sharded(given):
-        raise MisuseError(
-            f"the TensorShard of {name!r} holds a {type(given).__name__}: it needs a plain "
-            "tensor. A DTensor needs no TensorShard"
-        )
-    local = _find_shard(name, given, writable).local
-    try:
-        offset = tuple(map(operator.index, shard.offset))
-        shape = tuple(map(operator.index, shard.shape))
-    except TypeError:
-        raise MisuseError(
-            f"the TensorShard of {name!r} has offset={shard.offset!r} and shape={shard.shape!r}: "
-            "each must have one integer for each dimension, such as (0, 512)"
-        ) from None
-
-    box = Box(offset, tuple(local.shape))
-    has_all_dimensions = len(offset) == len(shape) == local.ndim
-    if not has_all_dimensions or (box.size and not Box.whole(shape).contains(box)):
-        raise MisuseError(
-            f"the TensorShard of {name!r} does not fit: {list(local.shape)} elements at the offset "
-            f"{list(offset)} do not lie in {list(shape)}. Its shape= is that of the whole tensor"
-        )
-    return shape, box, local
+    placed = [pair for shard in shards for pair in shard.list_views()]
+    return tuple(shards[0].shape), shards[0].local.dtype, placed
 
 
 def _find_shard(name: str, tensor: torch.Tensor, writable: bool) -> LocalShard:

@@ -66,7 +66,8 @@ class TensorCopy(NamedTuple):
             return f"the shards of {subject} overlap at element {list(flaw.element)}"
         return (
             f"{subject} was sharded over ranks that did not save it: no shard has element "
-            f"{list(flaw.element)}. Every rank of a DTensor's mesh must save it, under the same key"
+            f"{list(flaw.element)}. Every rank of a DTensor's mesh must save it, under the same "
+            "key. For a TensorShard, also check its offset and shape"
         )
 
     def select_chunks(self, boxes: Sequence[Box]) -> tuple[ChunkReference, ...]:

@@ -103,6 +103,10 @@ class SavedStep:
         """Return the parsed summary."""
         return Summary(self.summary_text)
 
+    @cached_property
+    def _groups_by_path(self) -> dict[Path, Groups]:
+        return self.summary.map_all_paths()
+
     def find_fault(self) -> str | None:
         """Describe a tensor whose chunks do not cover it exactly once, or return None."""
         return self.summary.find_fault()
@@ -135,13 +139,12 @@ class SavedStep:
 
         Equal replicas count once. Raises `CheckpointError` for a tensor that is not covered.
         """
-        groups_by_path = self.summary.map_all_paths()
         copies_by_groups: dict[Groups, list[TensorCopy]] = {}
         by_path = {}
         for path in self._list_paths_in_saved_order():
             if path[: len(prefix)] != prefix:
                 continue
-            groups = groups_by_path[path]
+            groups = self._groups_by_path[path]
             if groups not in copies_by_groups:
                 copies_by_groups[groups] = _drop_replicas(self.list_copies(path, groups))
             by_path[path] = self._list_different_tensors(path, copies_by_groups[groups])
@@ -149,9 +152,8 @@ class SavedStep:
 
     def find_ranks_with(self, paths: set[Path]) -> list[int]:
         """Return the ranks that have saved tensors at all of `paths`."""
-        groups_by_path = self.summary.map_all_paths()
         ranks = set(range(len(self.ranks)))
-        for groups in {groups_by_path.get(path, ()) for path in paths}:
+        for groups in {self._groups_by_path.get(path, ()) for path in paths}:
             ranks &= self.summary.list_ranks(groups)
         return sorted(ranks)
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from runtime.base import private_names
 from runtime.base.tensors.local_shards import is_tensor, is_torch_instance, is_wrapper
+from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.checkpoint.format.index import SCALARS, Path, is_flat_list
 from runtime.checkpoint.snapshot import find_stateful, make_empty_module_state, strip_compile_prefix
 from runtime.errors import join_names
@@ -164,10 +165,10 @@ def _restore_nested_integer_keys(state: Any, own: Any) -> Any:
 def _select_entries_restored_in_place(value: Any) -> Any:
     """Return the parts of a state that are restored in place, or None if there are none.
 
-    These are stateful objects, DTensors and other tensor subclasses. All else may differ from what
-    was saved, like the size of a replay buffer.
+    These are stateful objects, `TensorShard`s, DTensors and other tensor subclasses. All else may
+    differ from what was saved, like the size of a replay buffer.
     """
-    if find_stateful(value) is not None or is_wrapper(value):
+    if find_stateful(value) is not None or is_wrapper(value) or list_tensor_shards(value):
         return value
     if isinstance(value, Mapping):
         entries = {key: _select_entries_restored_in_place(item) for key, item in value.items()}

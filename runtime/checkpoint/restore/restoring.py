@@ -22,6 +22,7 @@ from runtime.base.tensors.local_shards import (
     is_tensor,
     is_torch_instance,
 )
+from runtime.base.tensors.tensor_shards import TensorShard, list_tensor_shards
 from runtime.checkpoint import quantized_state, stale_copies
 from runtime.checkpoint.format import positions
 from runtime.checkpoint.format.index import (
@@ -46,7 +47,7 @@ from runtime.checkpoint.restore.objects import ObjectPlan, Template
 from runtime.checkpoint.restore.optimizers import ParameterTarget, SavedOptimizer
 from runtime.checkpoint.restore.sources import ChunkChooser
 from runtime.checkpoint.snapshot import find_stateful, name_tensor
-from runtime.checkpoint.tensors import list_parts
+from runtime.checkpoint.tensors import list_parts, locate_shards, name_shards
 from runtime.errors import CheckpointError, join_names
 from runtime.storage.store import Store
 
@@ -81,6 +82,7 @@ class StateRestorer:
         is_selection = isinstance(target, Mapping) and target and find_stateful(target) is None
         with self._convert_misfit_errors():
             if kind in DICTS and is_selection:
+                saved |= self._select_nodes_for_shards(saved, target, ())
                 _refuse_missing_keys([key for key in target if key not in saved], saved, ())
                 selected = {key: saved[key] for key in target}
                 finish = self._plan_dict(self.tree, selected, target, (), LiveValue(target))
@@ -151,6 +153,8 @@ class StateRestorer:
             return partial(_replace_items, target, node)
 
         kind, content = open_node(node)
+        if list_tensor_shards(target):
+            return self._plan_tensor_shards(kind, content, target, path)
         if kind == "tensor":
             if is_tensor(target):
                 _refuse_tensor_subclass_target(target, path)
@@ -169,7 +173,8 @@ class StateRestorer:
 
         _refuse_kind_mismatch(kind, content, target, path)
         if kind in DICTS:
-            return self._plan_dict(node, content, target, path, live)
+            saved = self._select_nodes_for_shards(content, target, path)
+            return self._plan_dict(node, saved, target, path, live)
         if kind == "deque":
             items = self._plan_list("list", content, (), path, live)
             into = target if isinstance(target, deque) else deque(maxlen=node["maxlen"])
@@ -178,6 +183,42 @@ class StateRestorer:
             own = target if isinstance(target, list | tuple) else ()
             return self._plan_list(kind, content, own, path, live)
         return partial(decode_inline_value, node)
+
+    def _plan_tensor_shards(self, kind: str, leaf: Leaf, target: Any, path: Path) -> Finish:
+        """Plan to fill a `TensorShard`, or a list of them."""
+        shards = locate_shards(target, path)
+        if kind != "tensor" or leaf["shape"] != shards[0].shape:
+            shape = f" of shape {leaf['shape']}" if kind == "tensor" else ""
+            raise MisfitError(
+                f"{format_path(path)} was saved as {_describe_node_kind(kind, leaf)}{shape}, "
+                f"but is a TensorShard with shape={shards[0].shape} here"
+            )
+        self._target_tensors += name_shards(shards, path)
+        for shard in shards:
+            self._tensor_filler.device_memory.claim(shard.local, leaf)
+            self._tensor_filler.fill_in_place(shard, leaf, path)
+        return lambda: target
+
+    def _select_nodes_for_shards(
+        self, saved: dict[Any, Any], target: Any, path: Path
+    ) -> dict[Any, Any]:
+        """Return the nodes for a dict with `TensorShard`s, and `saved` for any other target.
+
+        Such a dict has names of the whole model. So it gets just these, whichever ranks saved them.
+        """
+        if not _holds_tensor_shards(target):
+            return saved
+        # An object may create entries while it loads, so it gets all that it has saved.
+        is_object = isinstance(target, Template)
+        nodes = {key: node for key, node in saved.items() if is_object or key in target}
+        for key in [key for key in target if key not in saved]:
+            if _holds_tensor_shards(target[key]):
+                nodes[key] = {"dict": []}  # Its entries are looked up in their turn.
+            elif ranks := self._step.find_ranks_with({(*path, key)}):
+                leaf = self._step.read_leaves(ranks[0])[*path, key]
+                # With no chunks in its own index, a rank looks for those of the others.
+                nodes[key] = {"tensor": {**leaf, "chunks": []}}
+        return nodes
 
     def _plan_dict(
         self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue
@@ -386,7 +427,18 @@ def _holds_weights(value: Any) -> bool:
         return any(map(_holds_weights, value.values()))
     if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):
         return not SCALARS.issuperset(map(type, value)) and any(map(_holds_weights, value))
-    return is_tensor(value) or isinstance(value, np.ndarray) or find_stateful(value) is not None
+    return (
+        is_tensor(value)
+        or isinstance(value, np.ndarray | TensorShard)
+        or find_stateful(value) is not None
+    )
+
+
+def _holds_tensor_shards(value: Any) -> bool:
+    """Return whether a value is a dict with `TensorShard`s, at any depth of dicts."""
+    return isinstance(value, Mapping) and any(
+        list_tensor_shards(item) or _holds_tensor_shards(item) for item in value.values()
+    )
 
 
 def _replace_items(into: list[Any], items: list[Any]) -> list[Any]:

@@ -18,7 +18,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from runtime.base.tensors.geometry import Box, find_flaws
-from runtime.base.tensors.local_shards import LocalShard
+from runtime.base.tensors.local_shards import TENSOR_SHARD_MESH, LocalShard
 from runtime.checkpoint.format.coverage import ChunkReference, TensorCopy
 from runtime.checkpoint.format.index import INDEX, LOCATED, Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.format.saved import SavedStep, TensorChunk
@@ -112,6 +112,11 @@ class ChunkChooser:
         """The leaves of all that this rank restores."""
         self._unsharded_blobs = defaultdict[str, list[Path]](list)
         """The names of the blobs from which plain tensors are read, each with their paths."""
+        self._entries_with_shards: set[Path] = set()
+        """The top-level entries with `TensorShard`s, whose names may differ between the ranks.
+
+        The empty path stands for the tensors that lie directly in the state.
+        """
         self._candidates: dict[tuple[Any, ...], _Candidates] = {}
         self._warnings: dict[str, str] = {}
         """The first warning of each kind."""
@@ -130,6 +135,8 @@ class ChunkChooser:
         the program shows nothing in its place, and so just asks for what `own` has saved.
         """
         self._restored[path] = leaf
+        if shard.mesh == TENSOR_SHARD_MESH:
+            self._entries_with_shards.add(path[:-1][:1])
         boxes = [box for box, _ in shard.list_views()]
         if not boxes:
             return []
@@ -230,9 +237,10 @@ class ChunkChooser:
             f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as "
             f"{format_path(path)}"
         )
-        if chosen.mesh is not None and chosen.mesh == other.mesh:
+        # Nothing tells whether `TensorShard`s of one name are replicas, or which belong together.
+        if chosen.mesh not in (None, TENSOR_SHARD_MESH) and chosen.mesh == other.mesh:
             difference += ", though they are replicas"
-        elif not is_likely_own:
+        elif not is_likely_own or chosen.mesh == TENSOR_SHARD_MESH:
             raise MisfitError(
                 f"{difference}, as pipeline stages or groups of experts do, and it is not known "
                 "which belong on this rank. Restore it on the ranks and the mesh that saved it. "
@@ -263,6 +271,7 @@ class ChunkChooser:
             return
         last_rank_paths = self._step.list_paths(-1)
         extra_paths = last_rank_paths - self._step.list_paths(self._index_rank)
+        extra_paths = {path for path in extra_paths if not self._is_beside_shards(path)}
         if extra_paths and self._layer_paths <= last_rank_paths:
             self._warnings["entries"] = (
                 f"only rank {self._index_rank}'s entries are read; "
@@ -278,13 +287,18 @@ class ChunkChooser:
         for name, paths in self._unsharded_blobs.items():
             if len({ids.get(name) for ids in saved_by}) == 1:
                 continue
-            if name.endswith("large") or any(map(self._is_differing_matrix, paths)):
+            is_suspect = name.endswith("large") and not all(map(self._is_beside_shards, paths))
+            if is_suspect or any(map(self._is_differing_matrix, paths)):
                 self._warnings[name] = (
                     f"plain tensors in {format_path(paths[0][:1])} "
                     f"differ between the {len(saved_by)} ranks "
                     f"that saved them. These are rank {self._index_rank}'s: "
-                    "only DTensors are put together"
+                    "to have shards put together, describe each as "
+                    "runtime.TensorShard(local, offset, shape)"
                 )
+
+    def _is_beside_shards(self, path: Path) -> bool:
+        return path[:-1][:1] in self._entries_with_shards
 
     def _is_differing_matrix(self, path: Path) -> bool:
         """Return whether the first or the last rank has saved another matrix than this one.

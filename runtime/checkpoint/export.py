@@ -146,8 +146,9 @@ class Export:
         """
         differing = [copies for copies in self._tensors_by_path.values() if len(copies) > 1]
         for first, *others in differing:
-            is_dtensor = first.mesh not in (None, TENSOR_SHARD_MESH)
-            if is_dtensor and all(other.mesh == first.mesh for other in others):
+            if first.mesh not in (None, TENSOR_SHARD_MESH) and all(
+                other.mesh == first.mesh for other in others
+            ):
                 continue  # These are replicas of one DTensor that have drifted apart.
             second = others[0]
             if first.is_sharded or (refuse_weights and len(first.shape) > 1):

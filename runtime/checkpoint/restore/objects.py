@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from runtime.base import private_names
 from runtime.base.tensors.local_shards import is_tensor, is_torch_instance, is_wrapper
 from runtime.base.tensors.tensor_shards import list_tensor_shards
-from runtime.checkpoint.format.index import SCALARS, Path, is_flat_list
+from runtime.checkpoint.format.index import SCALARS, MisfitError, Path, format_path, is_flat_list
 from runtime.checkpoint.snapshot import find_stateful, make_empty_module_state, strip_compile_prefix
 from runtime.errors import join_names
 
@@ -25,6 +25,27 @@ class Template(dict[Any, Any]):
 
     The dict itself is rebuilt with the keys that were saved.
     """
+
+
+class FixedLayout(dict[str, Any]):
+    """Plain data in an object's `state_dict()` that a restore must find unchanged.
+
+    It is compared before anything is filled, which `load_state_dict` would be too late for. That
+    method then gets None in its place.
+    """
+
+    def __init__(self, facts: Mapping[str, Any], advice: str) -> None:
+        super().__init__(facts)
+        self._advice = advice
+
+    def refuse_other(self, saved: Mapping[str, Any], path: Path) -> None:
+        """Raise `MisfitError` for the first fact that was saved with another value."""
+        for name, own in self.items():
+            if saved.get(name) != own:
+                raise MisfitError(
+                    f"{format_path(path[:-1])} was saved with {name}={saved.get(name)}, "
+                    f"but has {own} here: {self._advice}"
+                )
 
 
 class ObjectPlan(NamedTuple):
@@ -166,9 +187,15 @@ def _select_entries_restored_in_place(value: Any) -> Any:
     """Return the parts of a state that are restored in place, or None if there are none.
 
     These are stateful objects, `TensorShard`s, DTensors and other tensor subclasses. All else may
-    differ from what was saved, like the size of a replay buffer.
+    differ from what was saved, like the size of a replay buffer. A `FixedLayout` is kept to be
+    compared.
     """
-    if find_stateful(value) is not None or is_wrapper(value) or list_tensor_shards(value):
+    if (
+        find_stateful(value) is not None
+        or is_wrapper(value)
+        or list_tensor_shards(value)
+        or isinstance(value, FixedLayout)
+    ):
         return value
     if isinstance(value, Mapping):
         entries = {key: _select_entries_restored_in_place(item) for key, item in value.items()}

@@ -146,6 +146,9 @@ class StateRestorer:
                 return lambda: value
             except NeedsBlobError:
                 pass
+        if isinstance(target, objects.FixedLayout):
+            target.refuse_other(decode_inline_value(node), path)
+            return lambda: None
         owner = find_stateful(target)
         if owner is not None:
             return self._plan_object(node, owner, target, path)
@@ -208,9 +211,12 @@ class StateRestorer:
         """
         if not _holds_tensor_shards(target):
             return saved
-        # An object may create entries while it loads, so it gets all that it has saved.
-        is_object = isinstance(target, Template)
-        nodes = {key: node for key, node in saved.items() if is_object or key in target}
+        # The object behind a template may create entries while it loads, so it gets all of its own.
+        nodes = {
+            key: node
+            for key, node in saved.items()
+            if key in target or isinstance(target, Template)
+        }
         for key in [key for key in target if key not in saved]:
             if _holds_tensor_shards(target[key]):
                 nodes[key] = {"dict": []}  # Its entries are looked up in their turn.

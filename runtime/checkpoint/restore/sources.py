@@ -270,8 +270,11 @@ class ChunkChooser:
         if self._step.ranks[-1][INDEX] == self._step.ranks[self._index_rank][INDEX]:
             return
         last_rank_paths = self._step.list_paths(-1)
-        extra_paths = last_rank_paths - self._step.list_paths(self._index_rank)
-        extra_paths = {path for path in extra_paths if not self._is_beside_shards(path)}
+        extra_paths = {
+            path
+            for path in last_rank_paths - self._step.list_paths(self._index_rank)
+            if not self._is_beside_shards(path)
+        }
         if extra_paths and self._layer_paths <= last_rank_paths:
             self._warnings["entries"] = (
                 f"only rank {self._index_rank}'s entries are read; "
@@ -287,6 +290,7 @@ class ChunkChooser:
         for name, paths in self._unsharded_blobs.items():
             if len({ids.get(name) for ids in saved_by}) == 1:
                 continue
+            # Beside `TensorShard`s, blobs differ already because pipeline stages have other names.
             is_suspect = name.endswith("large") and not all(map(self._is_beside_shards, paths))
             if is_suspect or any(map(self._is_differing_matrix, paths)):
                 self._warnings[name] = (

@@ -29,7 +29,9 @@ class RandomState:
         """Set this rank's generators to what `state_dict` has returned."""
         import torch
 
-        restore_generators(state, ["cuda"] if torch.cuda.is_available() else [])
+        # Unlike `is_available`, this leaves CUDA to forked children. torch sets the GPU's
+        # generator once CUDA starts.
+        restore_generators(state, ["cuda"] if torch.cuda.device_count() > 0 else [])
 
 
 def read_generators(devices: Sequence[Any]) -> dict[str, Any]:

@@ -77,7 +77,7 @@ def ensure_connected() -> None:
         return
     # A group of another size has other members, or is an engine's own.
     has_all_workers = dist.get_world_size() == len(_group_setup.workers)
-    if has_all_workers and _uses_nccl() and "nccl" in dist.get_backend_config():
+    if has_all_workers and "nccl" in dist.get_backend_config() and _uses_nccl():
         process_group.connect(_describe_own_rank())
 
 

@@ -73,7 +73,9 @@ def find_device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
         return job.device_type
     torch = get_imported("torch")
     if torch is not None:
-        has_gpus = bool(torch.cuda.is_available())
+        # This asks NVML. `is_available` would initialize CUDA's driver, after which no forked
+        # child can use a GPU, and vLLM forks its engine.
+        has_gpus = torch.cuda.device_count() > 0
     else:
         # This question is not worth an import of torch.
         from runtime.plan.hostinfo import count_gpus
@@ -98,8 +100,9 @@ class HandlerGpu:
     def __init__(self, spec: WorkerSpec) -> None:
         self._spec = spec
         role = spec.job.roles[spec.info.role]
-        # The workers of other roles see their own GPU as device 0, where each thread begins.
-        self._must_choose_gpu = role.kind == "elastic" or role.rank_based_gpu_selection
+        shares_mask = role.kind == "elastic" or role.rank_based_gpu_selection
+        # Choosing starts CUDA. Other workers see their GPU as device 0, where each thread begins.
+        self._must_choose_gpu = shares_mask and spec.info.local_rank > 0
         self._main_thread_id = threading.main_thread().ident
 
     def enter(self) -> None:

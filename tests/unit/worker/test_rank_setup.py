@@ -39,6 +39,7 @@ def test_a_torch_that_another_thread_is_importing_is_not_used(tmp_path, monkeypa
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(hostinfo, "count_gpus", lambda: 0)
     spec = checked_rank(tmp_path)
+    spec = replace(spec, info=replace(spec.info, local_rank=1))  # Rank 0 need not choose a GPU.
 
     with ThreadPoolExecutor(2) as threads:
         importing = threads.submit(importlib.import_module, "torch")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from functools import cache
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -29,8 +30,6 @@ _ADAPTER_CHILDREN = frozenset(
 )
 """What peft puts into a layer beside its `base_layer`. These are most of a model's modules."""
 _LAYER_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
-
-_sample_files_once = cache(sample_files)
 
 
 class _AdaptedModel(NamedTuple):
@@ -98,8 +97,33 @@ def _sample_base(model: Any, weights: dict[str, torch.Tensor]) -> dict[str, Weig
         return samples
     # Only these show a merged adapter. Experts are left out, since files hold them in other shapes.
     names = frozenset(name for name in weights if name.endswith(".weight"))
-    revision = getattr(unwrapped.config, "_commit_hash", None)
-    return _sample_files_once(unwrapped.name_or_path, names, revision) | samples
+    commit = getattr(unwrapped.config, "_commit_hash", None)
+    return _sample_loaded_files(unwrapped.name_or_path, names, commit) | samples
+
+
+@cache
+def _sample_loaded_files(
+    model: str, names: frozenset[str], commit: str | None
+) -> dict[str, WeightSample]:
+    """Sample the files from which a model was loaded.
+
+    Newer versions of transformers do not record the commit, and it need not be that of `main`.
+    So return the samples on which all revisions in the hub's cache agree.
+    """
+    from huggingface_hub.constants import HF_HUB_CACHE
+
+    if commit is not None or Path(model).is_dir():
+        return sample_files(model, names, commit)
+    repository = Path(HF_HUB_CACHE, f"models/{model}".replace("/", "--"))
+    revisions = [
+        sample_files(str(folder), names, None) for folder in repository.glob("snapshots/*")
+    ]
+    agreed = {}
+    for name in names:
+        candidates = [samples[name] for samples in revisions if name in samples]
+        if candidates and all(sample == candidates[0] for sample in candidates):
+            agreed[name] = candidates[0]
+    return agreed
 
 
 def _split_model(model: torch.nn.Module) -> _AdaptedModel:

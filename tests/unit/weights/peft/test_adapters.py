@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch import nn
 
 import runtime.weights.peft
@@ -176,3 +177,27 @@ def test_an_adapter_that_cannot_travel_alone_is_refused(adapters):
     ]:
         with pytest.raises(MisuseError, match=words):
             adapters.locate_adapter(PeftModel(q=layer))
+
+
+@pytest.mark.parametrize(
+    ("value_by_commit", "expected"),
+    [({"pinned": 3.0}, [[3, 3]]), ({"a": 3.0, "b": 3.0}, [[3, 3]]), ({"a": 3.0, "b": 4.0}, [])],
+)
+def test_a_quantized_base_is_sampled_where_its_cached_revisions_agree(
+    tmp_path, monkeypatch, value_by_commit, expected
+):
+    hub = SimpleNamespace(HF_HUB_CACHE=tmp_path, snapshot_download=None)
+    monkeypatch.setitem(sys.modules, "huggingface_hub", hub)
+    monkeypatch.setitem(sys.modules, "huggingface_hub.constants", hub)
+    snapshots = tmp_path / "models--owner--model" / "snapshots"
+    (snapshots / "without-weights").mkdir(parents=True)
+    for commit, value in value_by_commit.items():
+        (snapshots / commit).mkdir()
+        save_file({"q.weight": torch.full((2, 2), value)}, snapshots / commit / "model.safetensors")
+
+    layer = LoraLayer()
+    layer.base_layer.weight.data = torch.zeros(2, 1, dtype=torch.uint8)
+    model = PeftModel(q=layer)
+    vars(model).update(is_quantized=True, name_or_path="owner/model", config=SimpleNamespace())
+    samples = load_module("adapters").locate_adapter(model).adapter.base_samples
+    assert [sample.values for sample in samples.values()] == expected

@@ -1,4 +1,4 @@
-"""Generation with vLLM, for `engine = "vllm"`. It needs vLLM 0.32, which is no dependency."""
+"""Generation with vLLM, for `engine = "vllm"`. It needs `pip install vllm`."""
 
 import asyncio
 import uuid
@@ -15,17 +15,23 @@ MAX_MODEL_LENGTH = 512
 """The most tokens of a prompt and its completion together."""
 MAX_LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 """Values that vLLM accepts as `max_lora_rank`."""
+GPU_MEMORY_UTILIZATION = 0.8
+"""What vLLM takes of this worker's share of a GPU. The rest is room for updates of the weights."""
 
 
 class VllmEngine:
     """Generates with vLLM, which batches the calls. `TransformersEngine` has the same methods."""
 
     def __init__(self, config: SimpleNamespace, weights: str) -> None:
-        is_on_cpu = runtime.current_worker().job_info.accelerator_type == "CPU"
+        worker = runtime.current_worker()
+        is_on_cpu = worker.job_info.accelerator_type == "CPU"
+        # A share such as `accelerator = 0.5` places the worker, but does not limit its memory.
+        gpu_share = min(worker.actor_info.spec.resource.accelerator or 1, 1)
         arguments = AsyncEngineArgs(
             model=config.model,
             dtype="float32" if is_on_cpu else "bfloat16",
             max_model_len=MAX_MODEL_LENGTH,
+            gpu_memory_utilization=GPU_MEMORY_UTILIZATION * gpu_share,
             enforce_eager=is_on_cpu,  # Compiling for the CPU would take longer than it saves.
             generation_config="vllm",  # The model's own defaults would change the distribution.
             logprobs_mode="processed_logprobs",  # These include the temperature.

@@ -2,7 +2,8 @@
 
     python -m tests.gpu.report [--output FILE] [--tiny]
 
-A step that fails or hangs does not end the others. The exit code is 1 if any has failed.
+A step that fails or hangs does not end the others. The exit code is 1 if any has failed. At the end
+it prints a short form of the report, to paste into a bug report.
 """
 
 import argparse
@@ -21,6 +22,9 @@ from tests.support.gpus import ROOT, use_real_gpus
 
 # After Ctrl-C, pytest and the launcher end their processes and print what they know.
 INTERRUPT_GRACE_S = 60
+# With these, the short form stays below the 65,536 characters that GitHub allows in an issue.
+PASTED_LINES = 50
+PASTED_COLUMNS = 200
 
 
 class ReportStep(NamedTuple):
@@ -43,8 +47,9 @@ def list_steps(tiny: bool) -> list[ReportStep]:
 
 
 def write_report(steps: list[ReportStep], path: Path) -> bool:
-    """Run all steps, and return whether all have passed."""
+    """Run all steps, print the short form, and return whether all have passed."""
     outcomes = {}
+    excerpts = []
     # The steps write to the file themselves, so it keeps their output if this program is killed.
     with path.open("w", buffering=1) as report:
         report.write("# peer-runtime on real GPUs\n")
@@ -53,16 +58,26 @@ def write_report(steps: list[ReportStep], path: Path) -> bool:
             print(f"{step.title}: {command}", flush=True)
             report.write(f"\n## {step.title}\n\n```console\n$ {command}\n")
             began = time.monotonic()
+            output_start = report.tell()
             outcome = run_step(step, report)
             outcomes[step.title] = outcome
             ending = f"{step.title}: {outcome} after {time.monotonic() - began:.0f} s"
             print(ending, flush=True)
+            excerpts.append(f"{ending}\n\n```text\n{read_last_lines(path, output_start)}\n```")
             report.write(f"```\n\n{ending}\n")
 
         report.write("\n## Summary\n\n")
         for title, outcome in outcomes.items():
             report.write(f"- {title}: {outcome}\n")
+    print("\nPaste the following into a bug report. It contains host names and paths.\n")
+    print("# peer-runtime on real GPUs", *excerpts, sep="\n\n", end="\n\n")
     return all(outcome == "passed" for outcome in outcomes.values())
+
+
+def read_last_lines(path: Path, start: int) -> str:
+    """Return the end of a step's output, which has its results or its failures."""
+    lines = path.read_bytes()[start:].decode(errors="replace").splitlines()
+    return "\n".join(line[:PASTED_COLUMNS] for line in lines[-PASTED_LINES:])
 
 
 def run_step(step: ReportStep, report: TextIO) -> str:
@@ -104,7 +119,7 @@ def main() -> int:
     options.output.parent.mkdir(parents=True, exist_ok=True)
     print(f"The report grows in {options.output}", flush=True)
     has_passed = write_report(list_steps(options.tiny), options.output)
-    print(f"The report is complete: {options.output}")
+    print(f"The whole report is in {options.output}")
     return 0 if has_passed else 1
 
 

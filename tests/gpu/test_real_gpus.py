@@ -52,3 +52,16 @@ def test_the_report_goes_on_after_a_failure_and_a_hang(tmp_path):
         "- Hangs: FAILED at its time limit",
         "- Passes: passed",
     ]
+
+
+def test_the_printed_report_has_the_end_of_each_steps_output(tmp_path, capsys):
+    steps = [
+        ReportStep("Long", ["-c", "print(('x' * 1000 + '\\n') * 1000); exit('the cause')"], 1),
+        ReportStep("Short", ["-c", "print('fine')"], 1),
+    ]
+    write_report(steps, tmp_path / "report.md")
+    pasted = capsys.readouterr().out.partition("# peer-runtime on real GPUs")[2]
+    assert "Long: FAILED with exit code 1" in pasted
+    assert "\nthe cause\n```" in pasted
+    assert "```text\nfine\n```" in pasted
+    assert len(pasted) < 11_000

@@ -1,5 +1,6 @@
 """Print the versions and the GPUs with which a report of `report.py` was made."""
 
+import importlib.metadata
 import os
 import platform
 import shutil
@@ -9,6 +10,7 @@ import torch
 
 from runtime.base.version import VERSION
 
+LIBRARIES = ("transformers", "peft", "trl", "vllm")
 OTHER_PROGRAMS = (
     ["git", "describe", "--always", "--dirty"],
     ["nvidia-smi", "--query-gpu=index,name,driver_version,compute_mode", "--format=csv"],
@@ -20,6 +22,9 @@ def main():
     print("peer-runtime", VERSION)
     print("Python", platform.python_version(), "on", platform.platform())
     print("torch", torch.__version__)
+    for name in LIBRARIES:
+        for installed in importlib.metadata.distributions(name=name):
+            print(name, installed.version)
     print("CUDA", torch.version.cuda)
     print("NCCL", ".".join(map(str, torch.cuda.nccl.version())))
     print("CUDA_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", "is not set"))

@@ -11,7 +11,7 @@ from typing import Protocol
 import torch
 
 from runtime.base import gpu, torch_versions
-from runtime.errors import MisuseError
+from runtime.errors import MisuseError, RuntimeFault
 from runtime.weights.planning.plan import LoadBatch
 from runtime.weights.receive.loader_use import NamedTensors, find_ignored_tensors
 from runtime.weights.shards import LocalTensors, allocate_tensors
@@ -128,11 +128,23 @@ class LoaderDestination:
             # The next batch gets this memory, which a stream of `load` may still be reading. This
             # also waits for a round that is under way, at most until its side group is aborted.
             self.wait_for_gpus()
-        _check_load_has_run(result)
+        check_load_has_run(result)
 
 
-def _check_load_has_run(result: object) -> None:
-    """Refuse a `load` that has only returned its work, since the model would keep old weights."""
+def check_load_has_run(result: object) -> None:
+    """Raise if a loader has returned a failure or undone work, and so has left old weights."""
+    match result:
+        case (
+            False
+            | (False, str(), *_)  # SGLang's engine
+            | [(False, str()), *_]  # the same, called for each tensor
+            | {"success": False}  # its server
+            | object(success=False)  # its scheduler
+            | object(ok=False)  # a response of `requests`
+            | object(is_error=True)  # a response of `httpx`
+            | Exception()
+        ):
+            raise RuntimeFault(f"the weights were not loaded: the engine has answered {result!r}")
     if inspect.iscoroutine(result):
         result.close()  # Else Python also warns that it was never awaited.
         raise MisuseError(

@@ -49,7 +49,7 @@ _NETWORK_PATHS = (
 _TRANSFER_FUNCTIONS = ("send", "recv", "send_object_list", "recv_object_list")
 _PLUMBING = "torch|runtime|multiprocess|requests|urllib3|httpx|httpcore|aiohttp"
 """The libraries that only carry messages. Their functions do not tell what a program is doing."""
-_FRAMEWORK_FILE_PATTERN = rf"/(site|dist)-packages/(?!({_PLUMBING})/)"
+FRAMEWORK_FILE_PATTERN = rf"/(site|dist)-packages/(?!({_PLUMBING})/)"
 _DECORATOR_PATTERN = r"^<|wrap|decorat|^inner$"
 """Matches the names of functions that say nothing, such as "wrapper" and "<lambda>"."""
 _TIMED_REST_PATTERN = r"sleep\(|\.wait\([^)]"
@@ -81,7 +81,7 @@ def list_framework_frames(frames: Frames) -> list[StackFrame]:
     telling_frames = [
         frame
         for frame in library_frames
-        if re.search(_FRAMEWORK_FILE_PATTERN, frame.file)
+        if re.search(FRAMEWORK_FILE_PATTERN, frame.file)
         and not re.search(_DECORATOR_PATTERN, frame.function)
     ]
     runs = groupby(telling_frames, lambda frame: frame.file)
@@ -148,8 +148,13 @@ def is_in_torch_distributed(frames: Frames) -> bool:
 
 
 def reads_like_wait(frames: Frames) -> bool:
-    """Return whether the innermost line has the text of a blocking `wait()`."""
-    return bool(frames) and ".wait()" in frames[0].code and "await " not in frames[0].code
+    """Return whether the innermost line is a blocking `wait()`, or a wait for the GPU.
+
+    With NCCL, a transfer's `wait()` returns at once, and Megatron then synchronizes.
+    """
+    return _is_in_function(frames[:1], "/torch/cuda/__init__.py", "synchronize") or (
+        bool(frames) and ".wait(" in frames[0].code and "await " not in frames[0].code
+    )
 
 
 def find_transfer(frames: Frames) -> str:

@@ -79,7 +79,7 @@ class StackFrame:
     line: int
     function: str
     code: str = ""
-    """The text of the line, if it is known. Only frames of the user's code have it."""
+    """The text of the line, if it is known. Of a framework's frames only the innermost has it."""
     is_user: bool = False
     """Whether this is the user's own code, and not a library's, Python's or this package's."""
 

@@ -170,8 +170,8 @@ class _WorkerLifecycle:
         self._is_entry_loaded = True
 
         node_thread.start(spec.start_timeout_s)
-        if is_class and not objects.has_stage(target, "run") and self._is_driver:
-            # This driver never returns by itself, so the job must not wait for it.
+        if is_class and not objects.has_stage(target, "run"):
+            # Such a worker may rest between calls and never returns, so the job does not await it.
             _report_role_only_serves_calls(node_thread)
             self._stop_request.waits_for_agent = True
         for function in method.list_rpc_functions(module):

@@ -1,4 +1,4 @@
-"""Read the text of lines in the user's files, although their disk may be what hangs."""
+"""Read the text of lines in source files, although their disk may be what hangs."""
 
 from __future__ import annotations
 

@@ -5,10 +5,12 @@ Threads of this package that only wait for work are left out, and so are its own
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from itertools import starmap
 from types import FrameType
 from typing import Any
 
@@ -62,7 +64,7 @@ class StackReader:
         }
         tasks = _list_tasks()
         tasks_by_locations = self._group_equal_tasks([task for task in tasks if not task.done()])
-        self._load_user_files([*locations_by_thread.values(), *tasks_by_locations])
+        self._load_source_files([*locations_by_thread.values(), *tasks_by_locations])
 
         threads = threading.enumerate()
         names = {thread.ident: thread.name for thread in threads}
@@ -151,19 +153,28 @@ class StackReader:
             stacks.append(stack)
         return stacks
 
-    def _load_user_files(self, stacks: Sequence[Sequence[Location]]) -> None:
-        files = {file for locations in stacks for file, _, _ in locations}
-        self._source_lines.load([file for file in files if self._is_user_file(file)])
+    def _load_source_files(self, stacks: Sequence[Sequence[Location]]) -> None:
+        files = {
+            file
+            for locations in stacks
+            for depth, (file, _, _) in enumerate(locations)
+            if self._needs_code(file, depth)
+        }
+        self._source_lines.load(files)
+
+    def _needs_code(self, file: str, depth: int) -> bool:
+        """Return whether a frame gets its text. Only that shows a framework's `request.wait()`."""
+        return self._is_user_file(file) or (
+            depth == 0 and bool(re.search(stack_clues.FRAMEWORK_FILE_PATTERN, file))
+        )
 
     def _describe_frames(self, locations: Sequence[Location]) -> tuple[StackFrame, ...]:
-        return tuple(self._describe_frame(location) for location in trim_stack(locations))
+        return tuple(starmap(self._describe_frame, enumerate(trim_stack(locations))))
 
-    def _describe_frame(self, location: Location) -> StackFrame:
+    def _describe_frame(self, depth: int, location: Location) -> StackFrame:
         file, line, function = location
-        if not self._is_user_file(file):
-            return StackFrame(file, line, function)
-        code = self._source_lines.get_line(file, line)
-        return StackFrame(file, line, function, code, is_user=True)
+        code = self._source_lines.get_line(file, line) if self._needs_code(file, depth) else ""
+        return StackFrame(file, line, function, code, is_user=self._is_user_file(file))
 
 
 def _list_tasks() -> list[Any]:

@@ -659,10 +659,17 @@ def test_a_line_that_only_reads_like_a_transfer_proves_no_deadlock() -> None:
     assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 35})
 
 
-def test_a_rank_that_waits_for_a_handle_is_not_guessed_to_be_the_cause() -> None:
+@pytest.mark.parametrize(
+    "frame",
+    [
+        StackFrame("/data/train.py", 35, "main", "dist.irecv(batch, 1).wait()", is_user=True),
+        StackFrame("/lib/site-packages/stages.py", 7, "exchange", "request.wait(timeout)"),
+        StackFrame("/lib/site-packages/torch/cuda/__init__.py", 9, "synchronize"),
+    ],
+)
+def test_a_rank_that_waits_for_a_handle_is_not_guessed_to_be_the_cause(frame: StackFrame) -> None:
     trainers = make_trainers(2)
-    code = "dist.irecv(batch, 1).wait()"
-    trainers[0].frames = (StackFrame("/data/train.py", 35, "main", code, is_user=True),)
+    trainers[0].run("main", 35, (frame,))
     trainers[1].run("load_batch", 88)
     assert outline(judge_trainers(trainers)) == ("hang", {"trainer-1": 88})
 

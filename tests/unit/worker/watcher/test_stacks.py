@@ -4,6 +4,7 @@ import asyncio
 import gc
 import linecache
 import os
+import runpy
 import sys
 import threading
 import traceback
@@ -54,6 +55,23 @@ def test_a_sleeping_loop_of_the_package_counts_as_idle() -> None:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+def test_only_the_innermost_frame_of_a_framework_has_its_text(tmp_path: Path) -> None:
+    library = tmp_path / "site-packages" / "stages.py"
+    library.parent.mkdir()
+    library.write_text("def exchange(lock):\n lock.acquire()\ndef step(lock):\n exchange(lock)\n")
+    lock = threading.Lock()
+    thread = threading.Thread(target=runpy.run_path(str(library))["step"], args=[lock])
+
+    def read_codes() -> list[str]:
+        [stack] = [each for each in read_stacks(thread.ident or 0) if each.name == thread.name]
+        return [frame.code for frame in stack.frames if not frame.is_user]
+
+    with lock:
+        thread.start()
+        wait_for(read_codes, lambda codes: codes[:2] == ["lock.acquire()", ""])
+    thread.join()
 
 
 def test_a_thread_of_the_package_is_shown_only_while_it_works() -> None:

@@ -1,9 +1,9 @@
 """Give published tensors the names and shapes that they have in the model's files.
 
-vLLM's loaders are written for those. In memory, transformers fuses the experts of a layer and
-renames many modules, and only its `save_pretrained` undoes that.
+The loaders of vLLM and SGLang are written for those. In memory, transformers fuses the experts of a
+layer and renames many modules, and only its `save_pretrained` undoes that.
 
-So transformers does the conversion, on a model without values in vLLM's worker. The sender could do
+So transformers does the conversion, on a model without values in the receiver. The sender could do
 it more easily, but its other receivers need the names that are in memory.
 """
 
@@ -34,17 +34,17 @@ class FileNameConverter:
     def __init__(self, hf_config: Any) -> None:
         self._model = _build_meta_model(hf_config)
         in_memory = {} if self._model is None else self._model.state_dict(keep_vars=True)
-        self._in_files = _revert_conversion(self._model, in_memory)
+        self.in_files = _revert_conversion(self._model, in_memory)
         """The tensors of the model's files, without their values."""
         self._in_memory = in_memory
         self._shapes_to_convert = {
             name: tensor.shape
             for name, tensor in in_memory.items()
-            if self._in_files.get(name) is not tensor
+            if self.in_files.get(name) is not tensor
         }
         self._names_by_block = defaultdict[str, set[str]](set)
         for name in self._shapes_to_convert:
-            self._names_by_block[_find_block(name)].add(name)
+            self._names_by_block[find_block(name)].add(name)
         self._held_by_block: dict[str, dict[str, torch.Tensor]] = {}
 
     def reset(self) -> None:
@@ -58,7 +58,7 @@ class FileNameConverter:
             if self._shapes_to_convert.get(name) != tensor.shape:
                 ready.append((name, tensor))
                 continue
-            block = _find_block(name)
+            block = find_block(name)
             held = self._held_by_block.setdefault(block, {})
             held[name] = tensor
             if held.keys() == self._names_by_block[block]:
@@ -78,21 +78,22 @@ class FileNameConverter:
         tensor = self._in_memory.get(name)
         if tensor is None:
             return name
-        return next((key for key, value in self._in_files.items() if value is tensor), None)
+        return next((key for key, value in self.in_files.items() if value is tensor), None)
 
     def list_missing(self, converted_names: set[str]) -> list[str]:
         """Return the tensors of the files that are not among these."""
         # One name is enough for a tied tensor.
-        known_names = converted_names & self._in_files.keys()
-        present_ids = {id(self._in_files[name]) for name in known_names}
-        return [name for name, tensor in self._in_files.items() if id(tensor) not in present_ids]
+        known_names = converted_names & self.in_files.keys()
+        present_ids = {id(self.in_files[name]) for name in known_names}
+        return [name for name, tensor in self.in_files.items() if id(tensor) not in present_ids]
 
     def list_unknown(self, converted_names: set[str]) -> list[str]:
         """Return those of these names that the files do not have, as far as transformers knows."""
-        return sorted(converted_names - self._in_files.keys())
+        return sorted(converted_names - self.in_files.keys())
 
 
-def _find_block(name: str) -> str:
+def find_block(name: str) -> str:
+    """Return the prefix of a tensor's layer, or its whole name if it is in none."""
     prefix = _BLOCK_PREFIX.match(name)
     return name if prefix is None else prefix.group()
 
@@ -114,7 +115,7 @@ def _build_meta_model(hf_config: Any) -> Any:
         model._weight_conversions = _list_usual_conversions(model)
     except Exception as error:  # noqa: BLE001 - vLLM may well know the published names
         logger.warning(
-            "transformers cannot build the model %s by itself (%r). So vLLM gets the published "
+            "transformers cannot build the model %s by itself (%r). So the engine gets the "
             "tensors under their own names, and a missing bias or buffer cannot be noticed: "
             "publish the whole module, and compare the log-probabilities of both sides",
             hf_config.architectures,

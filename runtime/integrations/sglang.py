@@ -1,0 +1,272 @@
+"""Define `SglangWeightReceiver`, which brings an SGLang engine to the trainer's newest weights.
+
+SGLang skips the names that it does not know, and would generate from half an update. So a version
+is fetched and checked as a whole, before the engine gets any of it.
+
+An `Engine` cannot pause, and its methods block. So this calls its `tokenizer_manager`, as the
+routes of SGLang's own server do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from asyncio import run_coroutine_threadsafe
+from collections import defaultdict
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Literal
+
+import torch
+
+from runtime.base.concurrency.futures import is_main_thread
+from runtime.base.concurrency.running_loop import find_running_loop
+from runtime.errors import MisuseError, join_names
+from runtime.integrations.vllm.file_names import FileNameConverter, find_block
+from runtime.weights.receive.destinations import check_load_has_run
+from runtime.weights.receive.loader_use import NamedTensors
+from runtime.weights.receive.readers import ModelReaders
+from runtime.weights.receive.update_waits import UpdateWaiter
+from runtime.weights.receiver import WeightReceiver
+from runtime.worker.identity import current_worker
+
+_REQUIRED_OPTIONS = {
+    # These add processes, which an update may not reach.
+    "dp_size": 1,
+    "pp_size": 1,
+    "nnodes": 1,
+    "tokenizer_worker_num": 1,
+    "disaggregation_mode": "null",
+    # These convert, move or discard weights.
+    "quantization": None,
+    "speculative_algorithm": None,
+    "enable_lora": None,
+    "enable_eplb": False,
+    "enable_memory_saver": False,
+    # These keep what old weights have computed outside of the radix cache.
+    "enable_hierarchical_cache": False,
+    "enable_lmcache": False,
+    "enable_unified_cache_external_linker": False,
+}
+
+
+class SglangWeightReceiver(WeightReceiver):
+    """Gives an `sglang.Engine` the weights that `WeightSender(name, ...)` publishes.
+
+    It has the methods of `WeightReceiver`. Use `update` with `generate`, or `update_async` with
+    `async_generate`, since an engine stays on the event loop of its first call. Only an engine that
+    lacks the newest version is paused, and loses its radix cache.
+
+    A version is fetched into this worker's host memory, which needs room for it, and is then loaded
+    layer by layer through `/dev/shm`. An update that raises leaves the old weights whole. If SGLang
+    fails while it loads, or one of its processes dies, the worker is restarted.
+
+    `pause_mode` says what becomes of running requests. With "wait" they finish first. With "keep"
+    they are prefilled again and go on, and `update` returns the oldest version that a request uses.
+
+    - The senders publish all tensors of the class that the config's `architectures` names, as
+      transformers has them in memory or in its files. For LoRA, they need `merge_lora=True`.
+    - Refused are a server's URL, a model that transformers cannot build, several nodes or tokenizer
+      workers, data and pipeline parallelism, disaggregation, quantization, speculative decoding,
+      `enable_lora`, `enable_eplb`, `enable_memory_saver`, and hierarchical or external caches.
+    - An engine that you have paused stays so. In mode "in_place", its requests fail the update.
+    """
+
+    def __init__(
+        self, name: str, engine: Any, *, pause_mode: Literal["wait", "keep"] = "wait"
+    ) -> None:
+        _check_engine(engine)
+        self._engine = engine
+        self._manager = engine.tokenizer_manager
+        self._converter = FileNameConverter(self._manager.model_config.hf_config)
+        if not self._converter.in_files:
+            raise MisuseError("SGLang can be updated only with a model that transformers can build")
+        self._tensors: dict[str, torch.Tensor] = {}
+        """What the running update has fetched."""
+        self._pausing: Future[bool] | None = None
+        """The running update's call of `_pause`."""
+
+        super().__init__(
+            name,
+            load=self._keep_batch,
+            replica=[current_worker().actor_info.name],
+            pause_mode=pause_mode,
+        )
+        self._state.options = self._state.options._replace(updates_in_flight=pause_mode == "keep")
+        self._updates.readers = _EngineReaders(name)
+        _exit_at_sigquit()
+
+    def update(self, min_version: int | None = None, timeout: float | None = None) -> int:
+        """Load the newest version if the engine lacks it, and return the version that it has."""
+        if find_running_loop() is not None:
+            raise MisuseError("update() would block this event loop: use `await update_async()`")
+        self._engine.loop.run_until_complete(self._attach_to_loop())
+        return super().update(min_version, timeout)
+
+    async def update_async(
+        self, min_version: int | None = None, timeout: float | None = None
+    ) -> int:
+        """Do what `update` does on another thread. Calls may overlap, and may be cancelled."""
+        await self._attach_to_loop()
+        return await super().update_async(min_version, timeout)
+
+    async def _attach_to_loop(self) -> None:
+        """Have the engine read its answers on this loop, and leave the signals to the worker."""
+        loop = asyncio.get_running_loop()
+        self._manager.auto_create_handle_loop()
+        if self._manager.event_loop is not loop:
+            raise MisuseError(
+                "SGLang answers only on the event loop of its first call: use either generate() "
+                "and update(), or async_generate() and update_async(), also for a warm-up"
+            )
+        # SGLang has given the signals to a loop that stands still between two requests. An idle
+        # worker would neither stop, nor hear the SIGQUIT by which SGLang reports a dead process.
+        if is_main_thread() and loop.remove_signal_handler(signal.SIGTERM):
+            current_worker()._stop_request.install()
+            _exit_at_sigquit()
+
+    def _run_update(self, min_version: int | None, waiter: UpdateWaiter) -> int:
+        from sglang.srt.managers.io_struct import ContinueGenerationReqInput
+
+        held_before = self._state.held
+        try:
+            version = super()._run_update(min_version, waiter)
+            if self._pausing is not None:
+                self._wait_for(self._pausing)
+                self._load(self._group_by_layer(self._take_tensors()), version)
+            return version
+        except BaseException:
+            self._state.held = held_before
+            raise
+        finally:
+            self._tensors.clear()
+            pausing, self._pausing = self._pausing, None
+            if pausing is not None and self._wait_for(pausing):
+                self._ask(self._manager.continue_generation(ContinueGenerationReqInput()))
+
+    def _keep_batch(self, batch: NamedTensors) -> None:
+        """Keep fetched tensors. If a sender fails, the next attempt replaces them."""
+        self._tensors |= {name: tensor.cpu() for name, tensor in batch}
+        # `publish(wait=...)` returns with the transfer, and no later request may get old weights.
+        if self._pausing is None:
+            self._pausing = run_coroutine_threadsafe(self._pause(), self._manager.event_loop)
+
+    def _take_tensors(self) -> dict[str, torch.Tensor]:
+        """Return what was fetched under the names of the model's files, or refuse it for a gap."""
+        tensors: dict[str, torch.Tensor] = {}
+        while self._tensors:  # A conversion may copy, so each original is freed at once.
+            tensors.update(self._converter.convert([self._tensors.popitem()]))
+        tensors.update(self._converter.flush())
+
+        unknown = self._converter.list_unknown(set(tensors))
+        if missing := self._converter.list_missing(set(tensors)):
+            raise MisuseError(
+                f"the weights {self.name!r} lack these tensors of SGLang's model: "
+                f"{join_names(missing, limit=5)}. Names that it does not know: "
+                f"{join_names(unknown, limit=5)}. Publish the whole model that the engine was "
+                "started with, and a model of peft with merge_lora=True"
+            )
+        self._state.checks.check_loader_used_all(unknown)
+        return {name: tensors[name] for name in self._converter.in_files if name in tensors}
+
+    def _group_by_layer(self, tensors: dict[str, torch.Tensor]) -> list[NamedTensors]:
+        """Return the tensors for each call of SGLang, or refuse them if they do not fit its model.
+
+        Some of its models fuse two tensors only if they come in one call, and else drop both.
+        """
+        in_files = self._converter.in_files
+        values_by_parameter: dict[torch.Tensor, torch.Tensor] = {}
+        for name, tensor in tensors.items():
+            if tensor.shape != in_files[name].shape:
+                raise MisuseError(
+                    f"the weights {self.name!r} have {name} in the shape {list(tensor.shape)}, and "
+                    f"SGLang has {list(in_files[name].shape)}: start it with the trainer's config"
+                )
+            tied = values_by_parameter.setdefault(in_files[name], tensor)
+            if tied is not tensor and not torch.equal(tied, tensor):
+                raise MisuseError(
+                    f"SGLang ties {name} to another tensor, from which it differs in the weights "
+                    f"{self.name!r}: give both sides the same tie_word_embeddings"
+                )
+
+        # A tied tensor goes under all its names, since the models differ in which one they skip.
+        layers = defaultdict[str, NamedTensors](list)
+        for name, parameter in in_files.items():
+            layers[find_block(name)].append((name, values_by_parameter[parameter]))
+        return list(layers.values())
+
+    async def _pause(self) -> bool:
+        """Stop generation, and let new requests wait. Return False if the user has done so."""
+        from sglang.srt.managers.io_struct import PauseGenerationReqInput
+
+        if self._manager.is_pause:
+            return False
+        # Each request holds this lock as a reader, also one that has not called `update`.
+        draining = self._manager.model_update_lock.writer_lock
+        async with nullcontext() if self._state.options.updates_in_flight else draining:
+            # Only "retract" frees the KV cache of the running requests.
+            await self._manager.pause_generation(PauseGenerationReqInput(mode="retract"))
+        return True
+
+    def _load(self, layers: list[NamedTensors], version: int) -> None:
+        """Write a version into the paused engine."""
+        from sglang.srt.managers import io_struct
+
+        self._ask(self._manager.flush_cache())
+        self._ask(self._manager.begin_weight_update(io_struct.BeginWeightUpdateReqInput()))
+        try:
+            while layers:  # Each layer leaves shared memory before the next one enters it.
+                payloads = self._engine.serialize_tensors_per_rank(layers.pop(0), None)
+                request = io_struct.UpdateWeightsFromTensorReqInput(
+                    serialized_named_tensors=payloads,
+                    flush_cache=False,
+                    weight_version=str(version),
+                )
+                self._ask(self._manager.update_weights_from_tensor(request))
+            self._ask(self._manager.end_weight_update(io_struct.EndWeightUpdateReqInput()))
+        except BaseException as error:  # noqa: BLE001 - whatever it is, the weights are mixed
+            current_worker().exit_as_broken(f"SGLang has loaded only a part of a version: {error}")
+
+    def _ask(self, request: Coroutine[Any, Any, Any]) -> None:
+        """Run a request on the engine's loop, and raise the failure that SGLang only returns."""
+        answer = run_coroutine_threadsafe(request, self._manager.event_loop)
+        check_load_has_run(self._wait_for(answer))
+
+    def _wait_for(self, future: Future[Any]) -> Any:
+        """Return the result of work on the engine's loop, which `update` has to run itself."""
+        loop = self._manager.event_loop
+        if not loop.is_running():
+            loop.run_until_complete(asyncio.wrap_future(future, loop=loop))
+        return future.result()
+
+
+class _EngineReaders(ModelReaders):
+    """Leaves it to the engine to pause the handlers' requests for an in-flight update."""
+
+    def pause(self, waiter: UpdateWaiter, thread_patience_s: float) -> AbstractContextManager[bool]:
+        return nullcontext(True)
+
+    def list_handlers(self) -> set[Any]:
+        """Return no handlers, since a transfer that breaks off harms none."""
+        return set()
+
+
+def _exit_at_sigquit() -> None:
+    """Replace SGLang's own handler, which would kill the worker and leave the cause unnamed."""
+    if is_main_thread():
+        signal.signal(
+            signal.SIGQUIT,
+            lambda *_: current_worker().exit_as_broken("a process of SGLang has died"),
+        )
+
+
+def _check_engine(engine: Any) -> None:
+    manager: Any = getattr(engine, "tokenizer_manager", None)
+    if not hasattr(manager, "begin_weight_update"):
+        raise MisuseError(f"{engine!r:.80} cannot be updated: give an Engine of SGLang 1.0")
+    for option, required in _REQUIRED_OPTIONS.items():
+        # The model's config also knows of a quantization that its files have brought.
+        value = getattr(manager.model_config, option, getattr(engine.server_args, option, None))
+        if value and value != required:
+            raise MisuseError(f"SGLang cannot be updated with {option}={value!r}: start it without")

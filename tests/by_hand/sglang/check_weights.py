@@ -1,0 +1,63 @@
+"""Check weight sync into real SGLang. `tox -e sglang` runs this, and the trainers assert."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3MoeConfig
+
+pytestmark = pytest.mark.timeout(1800)
+
+SIZES = {
+    "vocab_size": 128,
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 16,
+    "max_position_embeddings": 512,
+}
+JOB = """
+[roles.trainer]
+entry = "trainer:{trainer}"
+restart = {{ max = {restarts} }}
+
+[roles.rollout]
+entry = "rollout:{rollout}"
+driver = false
+restart = {{ max = {restarts} }}
+"""
+
+
+def run_job(folder, config, **fields):
+    """Run `JOB` with a model of this config, and return its exit code and its output."""
+    shutil.copytree(Path(__file__).with_name("programs"), folder, dirs_exist_ok=True)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder / "model")
+    (folder / "job.toml").write_text(JOB.format(**fields))
+    launch = [sys.executable, "-m", "runtime.launch", "--job", "job.toml", "--log-dir", "logs"]
+    with open(folder / "output.txt", "w") as file:
+        exit_code = subprocess.call(launch, cwd=folder, stdout=file, stderr=file)
+    output = (folder / "output.txt").read_text()
+    print(output)
+    return exit_code, output
+
+
+def test_ten_versions_with_a_kill_of_each_side(tmp_path):
+    config = LlamaConfig(**SIZES, tie_word_embeddings=True)
+    exit_code, output = run_job(
+        tmp_path, config, trainer="KillingTrainer", rollout="BlockingRollout", restarts=1
+    )
+    assert exit_code == 0
+    assert "a process of SGLang has died" in output
+    assert "the rollout has stopped in order" in output
+
+
+def test_overlapping_requests_on_two_ranks_with_experts(tmp_path):
+    config = Qwen3MoeConfig(**SIZES, moe_intermediate_size=64, num_experts=4, num_experts_per_tok=2)
+    _, output = run_job(
+        tmp_path, config, trainer="OverlappingTrainer", rollout="AsyncRollout", restarts=0
+    )
+    assert "a process of SGLang has died" in output.partition("all answers were right")[2]

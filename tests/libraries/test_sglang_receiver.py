@@ -1,0 +1,230 @@
+"""Check `SglangWeightReceiver` against an imitation. `tox -e sglang` runs the real engine."""
+
+import asyncio
+import signal
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
+
+from runtime import MisuseError, RuntimeFault, Timeout
+from runtime.integrations.sglang import SglangWeightReceiver
+from runtime.weights.planning import plan
+from runtime.weights.receive.destinations import LoaderDestination
+from runtime.weights.receive.update_waits import AttemptFailed
+from tests.unit.weights.conftest import job as job
+
+CONFIG = Qwen3MoeConfig(
+    architectures=["Qwen3MoeForCausalLM"],
+    vocab_size=16,
+    hidden_size=8,
+    moe_intermediate_size=4,
+    num_experts=2,
+    num_hidden_layers=2,
+    num_attention_heads=2,
+    num_key_value_heads=2,
+    tie_word_embeddings=True,
+)
+# The embeddings, two layers, the last norm and the head are one call each.
+WHOLE_UPDATE = ["retract", "flush", "begin", *["load"] * 5, "end", "continue"]
+
+
+class ImitatedEngine:
+    """An `Engine` that is its own `tokenizer_manager`, and records what it is asked."""
+
+    def __init__(self):
+        self.tokenizer_manager = self
+        self.server_args = SimpleNamespace(dp_size=1)
+        self.model_config = SimpleNamespace(hf_config=CONFIG, quantization=None)
+        self.model_update_lock = SimpleNamespace(writer_lock=asyncio.Lock())
+        self.loop = asyncio.new_event_loop()
+        self.event_loop = None
+        self.is_pause = False
+        self.steps = []
+        self.failing_step = None
+        self.weights = {}
+
+    def take_step(self, step):
+        self.steps.append(step)
+        return step != self.failing_step, f"the answer to {step}"
+
+    def auto_create_handle_loop(self):
+        self.event_loop = self.event_loop or asyncio.get_running_loop()
+
+    def serialize_tensors_per_rank(self, tensors, load_format):
+        return [tensors]
+
+    async def pause_generation(self, request):
+        self.take_step(request.mode)
+        self.is_pause = True
+
+    async def continue_generation(self, request):
+        self.take_step("continue")
+        self.is_pause = False
+
+    async def flush_cache(self):
+        return SimpleNamespace(success=self.take_step("flush")[0])
+
+    async def begin_weight_update(self, request):
+        return self.take_step("begin")
+
+    async def update_weights_from_tensor(self, request):
+        self.weights.update(request.serialized_named_tensors[0])
+        return self.take_step("load")
+
+    async def end_weight_update(self, request):
+        return self.take_step("end")
+
+
+@pytest.fixture
+def engine(monkeypatch):
+    requests = ["PauseGeneration", "ContinueGeneration", "UpdateWeightsFromTensor"]
+    requests += ["BeginWeightUpdate", "EndWeightUpdate"]
+    io_struct = SimpleNamespace(**{f"{name}ReqInput": SimpleNamespace for name in requests})
+    monkeypatch.setitem(sys.modules, "sglang.srt.managers", SimpleNamespace(io_struct=io_struct))
+    monkeypatch.setitem(sys.modules, "sglang.srt.managers.io_struct", io_struct)
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # Its thread would outlive the test.
+    monkeypatch.setattr(plan, "BATCH_BYTES", 200)
+    handler = signal.getsignal(signal.SIGQUIT)
+    engine = ImitatedEngine()
+    yield engine
+    engine.loop.close()
+    signal.signal(signal.SIGQUIT, handler)
+
+
+@pytest.fixture
+def publish(job):
+    """Provide a function that publishes a new model, with changed tensors, and returns it."""
+    tensors = {}
+    sender = job.open_sender("near-0", tensors, ranks=[0])
+
+    def publish(version, changes=None):
+        model = Qwen3MoeForCausalLM(CONFIG)
+        changed = model.state_dict() | (changes or {})
+        tensors.clear()
+        tensors.update({name: each for name, each in changed.items() if each is not None})
+        job["near-0"].run(sender.publish, version)
+        return model
+
+    return publish
+
+
+@pytest.fixture
+def receiver(job, engine, publish, request):
+    pause_mode = getattr(request, "param", "wait")
+    with SglangWeightReceiver("policy", engine, pause_mode=pause_mode) as receiver:
+        yield receiver
+
+
+@pytest.mark.parametrize("changes", [{}, {"model.embed_tokens.weight": None}])
+def test_the_engine_gets_the_tensors_of_the_files_once(
+    engine, receiver, publish, changes, tmp_path, caplog
+):
+    publish(3, changes).save_pretrained(tmp_path)
+    assert [receiver.update(), receiver.update(), receiver.version] == [3, 3, 3]
+    with pytest.raises(Timeout):
+        receiver.update(min_version=4, timeout=0)
+    assert engine.steps == WHOLE_UPDATE
+    in_files = load_file(tmp_path / "model.safetensors")
+    in_files["lm_head.weight"] = in_files["model.embed_tokens.weight"]
+    torch.testing.assert_close(engine.weights, in_files, rtol=0, atol=0)
+    assert caplog.text == ""
+
+
+@pytest.mark.parametrize(
+    ("changes", "failing_step", "message"),
+    [
+        ({"model.layers.1.mlp.experts.down_proj": None}, None, "lack .*experts.0.down_proj"),
+        ({"model.norm.weight": torch.ones(9)}, None, r"model.norm.weight in the shape \[9\]"),
+        ({"lm_head.weight": torch.ones(16, 8)}, None, "tie_word_embeddings"),
+        ({}, "flush", "success=False"),
+        ({}, "begin", "the answer to begin"),
+    ],
+)
+def test_a_refused_version_leaves_the_old_one(
+    engine, receiver, publish, changes, failing_step, message
+):
+    publish(1)
+    receiver.update()
+    engine.weights.clear()
+    engine.failing_step = failing_step
+    publish(2, changes)
+    for _ in range(2):
+        with pytest.raises(RuntimeFault, match=message):
+            receiver.update()
+        assert (receiver.version, engine.weights, engine.is_pause) == (1, {}, False)
+
+    engine.failing_step = None
+    publish(3)
+    assert receiver.update() == 3
+
+
+def test_a_transfer_that_breaks_off_writes_nothing(engine, receiver, publish, monkeypatch):
+    load_batch = LoaderDestination._load_batch
+
+    def load_and_break_off(destination, batch):
+        load_batch(destination, batch)
+        raise AttemptFailed("the sender has died")
+
+    publish(1)
+    with monkeypatch.context() as patches:
+        patches.setattr(LoaderDestination, "_load_batch", load_and_break_off)
+        with pytest.raises(Timeout):
+            receiver.update(timeout=0)
+    assert (engine.weights, engine.is_pause) == ({}, False)
+    assert receiver.update() == 1
+
+
+def test_an_unknown_tensor_is_named_and_left_out(engine, receiver, publish, caplog):
+    publish(1, {"value_head.weight": torch.ones(8)})
+    assert receiver.update() == 1
+    assert "value_head.weight" in caplog.text
+    assert "value_head.weight" not in engine.weights
+
+
+@pytest.mark.parametrize("step", ["load", "end"])
+def test_a_half_loaded_engine_ends_its_worker(job, engine, receiver, publish, step):
+    job["trainer-0"].exit_as_broken = lambda reason: sys.exit(f"{engine.is_pause=}: {reason}")
+    engine.failing_step = step
+    publish(1)
+    with pytest.raises(SystemExit, match=f"is_pause=True.*the answer to {step}"):
+        receiver.update()
+
+
+def test_an_engine_that_the_user_has_paused_stays_so(engine, receiver, publish):
+    engine.is_pause = True
+    publish(1)
+    receiver.update()
+    assert engine.steps == WHOLE_UPDATE[1:-1]
+
+
+@pytest.mark.parametrize(
+    ("receiver", "waits"), [("wait", True), ("keep", False)], indirect=["receiver"]
+)
+def test_overlapping_calls_share_an_update_while_a_request_runs(engine, receiver, publish, waits):
+    async def update_during_request():
+        async with engine.model_update_lock.writer_lock:
+            updates = asyncio.gather(*(receiver.update_async() for _ in range(8)))
+            await asyncio.wait([updates], timeout=0.3 if waits else None)
+            assert engine.steps == ([] if waits else WHOLE_UPDATE)
+        return await updates
+
+    publish(1)
+    assert asyncio.run(update_during_request()) == [1] * 8
+    assert engine.steps == WHOLE_UPDATE
+    with pytest.raises(MisuseError, match="event loop of its first call"):
+        receiver.update()
+
+
+def test_other_kinds_of_engine_are_refused(engine):
+    with pytest.raises(MisuseError, match="give an Engine"):
+        SglangWeightReceiver("policy", "http://localhost:30000")
+    engine.model_config.quantization = "fp8"
+    with pytest.raises(MisuseError, match="quantization='fp8'"):
+        SglangWeightReceiver("policy", engine)
+    engine.server_args.dp_size = 2
+    with pytest.raises(MisuseError, match="dp_size=2"):
+        SglangWeightReceiver("policy", engine)

@@ -32,8 +32,14 @@ class Generator:
             from vllm_engine import VllmEngine
 
             self.engine = VllmEngine(self.config, WEIGHTS)
+        elif self.config.engine == "sglang":
+            from sglang_engine import SglangEngine
+
+            self.engine = SglangEngine(self.config, WEIGHTS)
         else:
-            raise ValueError(f'engine is {self.config.engine!r}: write "transformers" or "vllm"')
+            raise ValueError(
+                f'engine is {self.config.engine!r}: write "transformers", "vllm" or "sglang"'
+            )
 
     @runtime.rpc
     async def sample_group(self, problem: Problem) -> list[Sample]:

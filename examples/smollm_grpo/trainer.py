@@ -71,7 +71,14 @@ class Trainer:
         trained = {name: weight for name, weight in parameters if weight.requires_grad}
         self.optimizer = torch.optim.AdamW(trained.values(), weight_decay=0.0)
         has_lora = config.lora > 0
-        self.sender = runtime.WeightSender(WEIGHTS, self.model, dtype=dtype, adapter_only=has_lora)
+        merges_lora = has_lora and config.engine == "sglang"  # It takes only whole models.
+        self.sender = runtime.WeightSender(
+            WEIGHTS,
+            self.model,
+            dtype=dtype,
+            adapter_only=has_lora and not merges_lora,
+            merge_lora=merges_lora,
+        )
         self.checkpoints = runtime.CheckpointManager(Path(config.out, "checkpoints"), keep_last_n=2)
         self.state = {
             "model": trained if has_lora else self.model,  # Frozen weights need no saving.

@@ -1,0 +1,57 @@
+"""Generation with SGLang, for `engine = "sglang"`. It needs SGLang 1.0, which is no dependency."""
+
+import asyncio
+from types import SimpleNamespace
+
+import sglang
+
+import runtime
+from grpo import Completion
+from runtime.integrations.sglang import SglangWeightReceiver
+
+GPU_OPTIONS = {"dtype": "bfloat16"}
+CPU_OPTIONS = {
+    "device": "cpu",
+    "dtype": "float32",
+    "attention_backend": "torch_native",
+    "sampling_backend": "pytorch",
+    "grammar_backend": "none",
+    "disable_overlap_schedule": True,
+    "max_total_tokens": 8192,  # The KV cache would otherwise take most of the host's memory.
+    "sleep_on_idle": True,  # The trainers need the cores.
+}
+
+
+class SglangEngine:
+    """Generates with SGLang, which batches the calls. `TransformersEngine` has the same methods."""
+
+    def __init__(self, config: SimpleNamespace, weights: str) -> None:
+        is_on_cpu = runtime.current_worker().job_info.accelerator_type == "CPU"
+        options = CPU_OPTIONS if is_on_cpu else GPU_OPTIONS
+        self.engine = sglang.Engine(model_path=config.model, **options)
+        self.max_new_tokens = config.max_new_tokens
+        self.receiver = SglangWeightReceiver(weights, self.engine)
+
+    async def generate(
+        self, prompts: list[list[int]], temperature: float, seed: int
+    ) -> list[Completion]:
+        """Return a completion for each prompt. A temperature of 0 is greedy."""
+        # Equal prompts with one seed would get equal completions, so each has a seed of its own.
+        requests = [
+            self.complete(prompt, temperature, seed + index) for index, prompt in enumerate(prompts)
+        ]
+        return await asyncio.gather(*requests)
+
+    async def complete(self, prompt: list[int], temperature: float, seed: int) -> Completion:
+        sampling = {
+            "temperature": temperature,
+            "max_new_tokens": self.max_new_tokens,
+            "sampling_seed": seed,
+        }
+        output = await self.engine.async_generate(
+            input_ids=prompt, sampling_params=sampling, return_logprob=True
+        )
+        details = output["meta_info"]
+        # These include the temperature.
+        log_probs, tokens, _ = zip(*details["output_token_logprobs"], strict=True)
+        return Completion(list(tokens), list(log_probs), details["finish_reason"]["type"] == "stop")

@@ -19,6 +19,7 @@ from runtime.base.imports import get_imported
 
 RECORDED_BACKENDS = ("gloo", "nccl", "nccl2")
 """The backends that may have a flight recorder, by the names that they give themselves."""
+NCCL_ERROR_VARIABLE = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
 
 def get_version() -> tuple[int, ...]:
@@ -44,6 +45,16 @@ def takes_gpu_from_local_rank() -> bool:
     if version == (2, 15):
         return os.environ.get("TORCH_DIST_USE_NCCL2") != "0"
     return version > (2, 15)
+
+
+def prevent_unseen_aborts() -> None:
+    """Have torch before 2.7 end the process after a failed collective, without an abort first.
+
+    There a save cannot ask for the failure (`checkpoint/save/failed_collectives.py`). Call this
+    before the first process group is made.
+    """
+    if (2, 5) <= get_version() < (2, 7) and os.environ.get(NCCL_ERROR_VARIABLE) == "1":
+        os.environ[NCCL_ERROR_VARIABLE] = "3"
 
 
 def construct_nccl_group(store: Any, rank: int, size: int, options: Any, device: Any) -> Any:

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from runtime.base import torch_versions
 from runtime.base.logs import advisory
 from runtime.base.user_program import alarms, exit_checks, program, top_level
 from runtime.calls import context, method
@@ -107,6 +108,7 @@ class _WorkerLifecycle:
         error: BaseException | None = None
         try:
             self._install_hooks()
+            torch_versions.prevent_unseen_aborts()
             # It is never stopped: a program can also hang in its exit handlers.
             start_watcher(self._spec, self._worker._phases)
             keep_variables_here(os.environ)  # The watcher has set some.

@@ -83,3 +83,14 @@ def test_the_steps_of_the_check_pass_and_a_slow_rank_is_found(write, launch, env
 def test_tied_workers_form_their_group_on_their_own_gpus(shell, env):
     variables = shlex.join(f"{name}={value}" for name, value in env.items())
     assert "passed" in shell(f"env {variables} python {PROGRAMS / 'tied_workers.py'}")
+
+
+def test_the_step_of_an_aborted_collective_is_neither_held_nor_written(launch, env):
+    # Mode 2 aborts as mode 1 does, but lets the ranks live. So no race decides the test.
+    env |= {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
+    job = launch("-n", "2", PROGRAMS / "aborted.py", env=env)
+    assert job.wait(300) == 0, job.describe()
+    assert job.out.count("passed") == 2
+    checkpoints = CheckpointManager(job.cwd / "steps")
+    assert checkpoints.list_checkpoints_sync() == [2]
+    assert checkpoints.restore()["total"].tolist() == [4.0] * 4

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from runtime.base import syscalls
+from runtime.checkpoint.save.failed_collectives import refuse_after_failed_collective
 from runtime.transport.staging import MemoryPin, reserve
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class StagingMemory:
             self._has_pages = True
         new_file = None if self._has_pages else self.fd
         snapshot.copy_into(self.view, new_file, pinned=self._pin.is_held)
+        refuse_after_failed_collective()
         if mark:
             self._mark_size = len(mark)
             os.pwrite(self.fd, mark.encode(), len(self.view) - len(mark))

@@ -43,8 +43,9 @@ from runtime.checkpoint.identity import (
 from runtime.checkpoint.restore.draws import describe_draws
 from runtime.checkpoint.restore.settings import read_built_settings, read_settings_in_effect
 from runtime.checkpoint.role_folders import warn_of_folders_of_ranks
-from runtime.checkpoint.save import background_saves, lone_shards
+from runtime.checkpoint.save import background_saves, lone_shards, unsaved_weights
 from runtime.checkpoint.save.earlier_saves import wait_for_earlier_saves
+from runtime.checkpoint.save.failed_collectives import refuse_after_failed_collective
 from runtime.checkpoint.save.staging import (
     SaveHandle,
     SaveOptions,
@@ -186,6 +187,7 @@ class CheckpointManager:
         self._executor = SerialExecutor(f"checkpoints in {self._path}")
         self._statistics = CheckpointStatistics()
         self._has_checked_lone_shards = False
+        self._has_checked_weights = False
         self._failures_in_a_row = 0
 
     def __repr__(self) -> str:
@@ -247,6 +249,11 @@ class CheckpointManager:
         if step > 0 and isinstance(state, Mapping):
             stale_copies.warn_of_early_optimizer_dicts(state)
         is_alone = alone or saver.world == 1
+        if not self._has_checked_weights:
+            unsaved_weights.refuse_placeholders(snapshot)
+            if is_alone or saver.rank == 0:
+                unsaved_weights.warn_of_unsaved_weights(snapshot)
+            self._has_checked_weights = True
         partial_tensor = snapshot.first_partial_tensor
         if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:
             self._wait_for_state_saves()
@@ -541,6 +548,7 @@ class CheckpointManager:
 
     def _prepare_write(self, data: Bytes, step: int) -> tuple[int, _WriteFunction]:
         """Copy `data` if it is mutable. Return its size, and the function that saves it."""
+        refuse_after_failed_collective()
         frozen = data if isinstance(data, bytes) else bytes(data)
         return len(frozen), partial(self._write_bytes, step, memoryview(frozen))
 

@@ -36,7 +36,13 @@ from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.format.blobs import compute_stored_size
 from runtime.checkpoint.format.index import INDEX, LOCATED, Path, format_path
-from runtime.checkpoint.tensors import list_parts, locate_shards, name_shards, refuse_freed_memory
+from runtime.checkpoint.tensors import (
+    is_plain_tensor,
+    list_parts,
+    locate_shards,
+    name_shards,
+    refuse_freed_memory,
+)
 from runtime.errors import MisuseError
 
 LARGE_BYTES = 64 << 10
@@ -104,8 +110,10 @@ class Snapshot:
         """The place of each copy, by a key that is equal for views of the same memory."""
         self._replication_numbers: dict[tuple[Any, ...], int] = {}
         """A number for each way in which the state's DTensors are replicated."""
-        self._tensors: list[tuple[Path, Any]] = []
+        self.tensors: list[tuple[Path, Any]] = []
         """The tensors outside of optimizers, among which these find their parameters."""
+        self.objects: list[tuple[Path, Any]] = []
+        """The objects whose `state_dict()` is saved."""
         self._optimizers: list[tuple[Any, dict[str, Any]]] = []
         """Each optimizer with its node."""
         self._is_in_optimizer = False
@@ -120,7 +128,7 @@ class Snapshot:
             raise MisuseError("the state contains itself, or is nested too deeply") from None
         self._record_optimizer_parameter_names()
         if not prefix:
-            index = json.dumps(self.tree, separators=(",", ":")).encode()
+            index = json.dumps(self.tree, separators=(",", ":"), check_circular=False).encode()
             self._assign_blob_offset(INDEX, np.frombuffer(index, np.uint8))
 
         # Now that their sizes are known, lay the blobs out one after the other.
@@ -133,7 +141,7 @@ class Snapshot:
             self.blobs[name] = (self.size, stored_size)
             self.size = _round_up_to_alignment(self.size + stored_size)
 
-        devices = dict.fromkeys(tensor.device for tensor in self._list_source_tensors())
+        devices = dict.fromkeys(tensor.device for tensor in self.list_source_tensors())
         self.gpus = [device for device in devices if device.type == "cuda"]
         """The CUDA devices that hold a part of the state."""
 
@@ -145,7 +153,7 @@ class Snapshot:
         `new_file` is what `memory` maps, if that has no pages yet: writing to the file spares
         their faults and their zeroing. `pinned` says that CUDA has registered `memory`.
         """
-        gpu.wait_for_offloading(self._list_source_tensors())
+        gpu.wait_for_offloading(self.list_source_tensors())
         try:
             for blob, offset, source in self._planned_copies:
                 blob_start, _ = self.blobs[blob]
@@ -166,7 +174,8 @@ class Snapshot:
                 for device in self.gpus:
                     sys.modules["torch"].cuda.current_stream(device).synchronize()
 
-    def _list_source_tensors(self) -> list[Any]:
+    def list_source_tensors(self) -> list[Any]:
+        """Return all tensors that `copy_into` reads."""
         return [copy.source for copy in self._planned_copies if is_tensor(copy.source)]
 
     def _encode_value(self, value: Any, path: Path) -> Any:
@@ -179,11 +188,13 @@ class Snapshot:
             return value
         if isinstance(value, float) and isfinite(value):
             return value
+        if is_plain_tensor(value):
+            return self._encode_plain_tensor(value, path)
         if is_tensor(value) or isinstance(value, LocalShard):
             return self._encode_tensor(value, path)
         if list_tensor_shards(value):
             shards = locate_shards(value, path)
-            self._tensors += name_shards(shards, path)
+            self.tensors += name_shards(shards, path)
             return self._encode_leaf("tensor", name_dtype(shards[0].local.dtype), shards, path)
         if isinstance(value, bytes | bytearray):
             if len(value) < LARGE_BYTES:
@@ -214,6 +225,7 @@ class Snapshot:
     def _encode_object(self, owner: Any, path: Path) -> Any:
         """Encode the `state_dict()` of a module, an optimizer or another object."""
         state = owner.state_dict()
+        self.objects.append((path, owner))
         if is_torch_instance(owner, "Module"):
             entries = OrderedDict(
                 (strip_compile_prefix(name), item) for name, item in state.items()
@@ -222,11 +234,11 @@ class Snapshot:
         if not (is_torch_instance(owner, "Optimizer") and isinstance(state, Mapping)):
             return self._encode_value(state, path)
 
-        known_count = len(self._tensors)
+        known_count = len(self.tensors)
         self._is_in_optimizer = True
         node = self._encode_value(quantized_state.take_apart(state, owner), path)
         self._is_in_optimizer = False
-        for inner_path, tensor in self._tensors[known_count:]:
+        for inner_path, tensor in self.tensors[known_count:]:
             if list_parts(tensor) is not None:
                 raise MisuseError(
                     f"{format_path(inner_path)} is a {type(tensor).__name__}, "
@@ -234,7 +246,7 @@ class Snapshot:
                     "a parameter's state with settings of plain data: save its dequantized form"
                 )
         # An optimizer's own tensors are not among those in which parameters are looked up.
-        del self._tensors[known_count:]
+        del self.tensors[known_count:]
         self._optimizers.append((owner, node))
         return node
 
@@ -243,7 +255,7 @@ class Snapshot:
         if not self._optimizers:
             return
         paths: dict[Any, Path] = {}
-        for path, tensor in self._tensors:
+        for path, tensor in self.tensors:
             paths.setdefault(identify_memory(tensor), path)
         paths.pop(None, None)
 
@@ -257,12 +269,20 @@ class Snapshot:
             if any(map(any, names)):
                 node["parameters"] = names
 
+    def _encode_plain_tensor(self, tensor: Any, path: Path) -> dict[str, Any]:
+        """Do what `_encode_tensor` would, but faster. A state has thousands of these."""
+        self.tensors.append((path, tensor))
+        place = self._place_once(tensor.detach(), _classify_by_size(tensor), path)
+        shape = list(tensor.shape)
+        chunk = {**place, "offset": [0] * len(shape), "shape": shape}
+        return {"tensor": {"dtype": name_dtype(tensor.dtype), "shape": shape, "chunks": [chunk]}}
+
     def _encode_tensor(self, value: Any, path: Path) -> dict[str, Any]:
         """Encode a tensor, a DTensor, a tensor subclass, or a shard that torch has cut."""
         if isinstance(value, LocalShard):
             shard = value
         else:
-            self._tensors.append((path, value))
+            self.tensors.append((path, value))
             subclass_parts = list_parts(value)
             if subclass_parts is not None:
                 inner_tensors, context = subclass_parts
@@ -308,15 +328,7 @@ class Snapshot:
 
         chunks = []
         for box, view in views:
-            # Tied weights have the same key, so they are stored once.
-            memory: tuple[Any, ...] = (id(view),)
-            if kind == "tensor":
-                layout = (view.shape, view.stride(), view.is_conj(), view.is_neg())
-                memory = (view.device, view.data_ptr(), dtype, *layout)
-            if memory not in self._places_by_memory:
-                blob = self._choose_blob(shard, is_whole, path)
-                self._places_by_memory[memory] = self._assign_blob_offset(blob, view)
-            place = self._places_by_memory[memory]
+            place = self._place_once(view, self._classify(shard, is_whole), path)
             chunks.append({**place, "offset": list(box.offset), "shape": list(box.shape)})
 
         leaf: dict[str, Any] = {"dtype": dtype, "shape": shard.shape, "chunks": chunks}
@@ -326,21 +338,27 @@ class Snapshot:
             leaf[LOCATED] = True
         return {kind: leaf}
 
-    def _choose_blob(self, shard: LocalShard, is_whole: bool, path: Path) -> str:
-        """Return the name of the blob for a tensor.
-
-        Tensors that tend to be equal on the same ranks share a blob.
-        """
+    def _classify(self, shard: LocalShard, is_whole: bool) -> str:
+        """Return a tensor's category. Those of one category tend to be equal on the same ranks."""
         if shard.mesh is None and is_whole:
-            category = "large" if shard.local.nbytes >= LARGE_BYTES else "small"
-        else:
-            replication = (shard.mesh, *(dim is None for dim in shard.split))
-            number = self._replication_numbers.setdefault(
-                replication, len(self._replication_numbers)
-            )
-            category = f"shards {number}"
-        group = ascii(path[0]) if self._groups_by_key else ""
-        return f"{self._blob_name_prefix}{group} {category}".strip()
+            return _classify_by_size(shard.local)
+        replication = (shard.mesh, *(dim is None for dim in shard.split))
+        number = self._replication_numbers.setdefault(replication, len(self._replication_numbers))
+        return f"shards {number}"
+
+    def _place_once(self, view: Any, category: str, path: Path) -> dict[str, Any]:
+        """Return the place of a tensor or an array in its blob. Tied weights share one."""
+        memory: tuple[Any, ...] = (id(view),)
+        if not isinstance(view, np.ndarray):
+            layout = (view.shape, view.stride(), view.is_conj(), view.is_neg())
+            memory = (view.device, view.data_ptr(), view.dtype, *layout)
+        place = self._places_by_memory.get(memory)
+        if place is None:
+            group = ascii(path[0]) if self._groups_by_key else ""
+            blob = f"{self._blob_name_prefix}{group} {category}".strip()
+            place = self._assign_blob_offset(blob, view)
+            self._places_by_memory[memory] = place
+        return place
 
     def _assign_blob_offset(self, blob: str, source: Any) -> dict[str, Any]:
         """Append a tensor or an array to a blob, and return its place as the index records it."""
@@ -348,6 +366,10 @@ class Snapshot:
         self._blob_sizes[blob] = offset + source.nbytes
         self._planned_copies.append(_Copy(blob, offset, source))
         return {"blob": blob, "at": offset}
+
+
+def _classify_by_size(whole: Any) -> str:
+    return "large" if whole.nbytes >= LARGE_BYTES else "small"
 
 
 def _write_tensor(tensor: Any, file: int, start: int) -> None:

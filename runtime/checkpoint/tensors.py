@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from runtime.base.imports import get_imported
 from runtime.base.tensors.local_shards import (
     LocalShard,
     find_local_shard,
@@ -15,6 +16,16 @@ from runtime.base.tensors.local_shards import (
 from runtime.base.tensors.tensor_shards import locate_tensor_shards
 from runtime.checkpoint.format.index import Path, format_path
 from runtime.errors import MisuseError
+
+
+def is_plain_tensor(value: Any) -> bool:
+    """Return whether this is a dense tensor of torch's own class, with values in memory."""
+    torch = get_imported("torch")
+    if torch is None or type(value) not in (torch.Tensor, torch.nn.Parameter):
+        return False
+    if value.layout != torch.strided or value.is_nested or value.is_quantized or value.is_meta:
+        return False
+    return value.numel() > 0 and not is_storage_freed(value)
 
 
 def shard_of(tensor: Any, path: Path, *, warns: bool = True) -> LocalShard:

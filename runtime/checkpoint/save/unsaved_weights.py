@@ -1,0 +1,85 @@
+"""Notice at a first save that the weights which are being trained are not in the state."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import TYPE_CHECKING, Any
+
+from runtime.base.logs import advisory, warn_once
+from runtime.base.tensors.local_shards import find_storage, is_tensor, is_torch_instance
+from runtime.checkpoint.format.index import Path, format_path
+from runtime.errors import MisuseError
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.snapshot import Snapshot
+
+log = logging.getLogger(__name__)
+
+_DEEPSPEED_ENTRY = "runtime.integrations.deepspeed.DeepSpeedState(engine)"
+
+
+def refuse_placeholders(snapshot: Snapshot) -> None:
+    """Raise `MisuseError` for a parameter that ZeRO-3 has emptied."""
+    empty = {path: tensor for path, tensor in snapshot.tensors if tensor.shape == (0,)}
+    parameters = _find_parameters(snapshot) if empty else {}
+    for path, tensor in empty.items():
+        is_marked = hasattr(parameters.get(path, tensor), "ds_shape")
+        # The entries of a `state_dict()` have lost that mark.
+        is_weight = format_path(path).endswith("weight']")
+        if is_marked or (is_weight and "deepspeed" in sys.modules):
+            raise MisuseError(
+                f"{format_path(path)} is only a placeholder, since ZeRO-3 has partitioned it: "
+                f"save {_DEEPSPEED_ENTRY} in place of the model and the optimizer"
+            )
+
+
+@advisory
+def warn_of_unsaved_weights(snapshot: Snapshot) -> None:
+    """Warn of the first optimizer that trains a tensor which a restore would not bring back."""
+    for path, owner in snapshot.objects:
+        # An engine is a module whose `state_dict()` leaves out its optimizer.
+        optimizer = vars(owner).get("optimizer") if is_torch_instance(owner, "Module") else owner
+        if hasattr(optimizer, "param_groups") and _trains_unsaved_tensor(optimizer, path, snapshot):
+            warn_once(
+                log,
+                f"the optimizer in {format_path(path)} trains tensors that are not in the state, "
+                "such as master weights, so a resume would lose their training: add them. With "
+                f"DeepSpeed, save {_DEEPSPEED_ENTRY}, and with Megatron, "
+                "runtime.integrations.megatron.MegatronOptimizerState(optimizer)",
+            )
+            return
+
+
+def _trains_unsaved_tensor(optimizer: Any, own_path: Path, snapshot: Snapshot) -> bool:
+    """Return whether the state has neither the memory of a trained tensor nor a likely copy."""
+    parameters = _find_parameters(snapshot)
+    saved = [*parameters.values(), *snapshot.list_source_tensors()]
+    # None stands for a tensor subclass whose memory cannot be told.
+    saved_storages = {None, *map(find_storage, saved)}
+    possible_copies = {
+        (tensor.shape, tensor.dtype)
+        for path, tensor in snapshot.tensors
+        if path not in parameters and path[: len(own_path)] != own_path
+    }
+
+    trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+    # Between steps, ZeRO-3 has its tensors only as the keys of the moments.
+    for tensor in filter(is_tensor, trained or optimizer.state):
+        # Users leave out frozen parameters on purpose, and may save an optimizer without its model.
+        if is_torch_instance(tensor, "Parameter") and not (tensor.requires_grad and parameters):
+            continue
+        is_saved = find_storage(tensor) in saved_storages or not tensor.numel()
+        if not is_saved and (tensor.shape, tensor.dtype) not in possible_copies:
+            return True
+    return False
+
+
+def _find_parameters(snapshot: Snapshot) -> dict[Path, Any]:
+    """Return the parameters of the state's modules by their paths."""
+    return {
+        (*path, name): parameter
+        for path, owner in snapshot.objects
+        if is_torch_instance(owner, "Module")
+        for name, parameter in owner.named_parameters(remove_duplicate=False)
+    }

@@ -1,14 +1,16 @@
-"""Measure the rows about checkpoints, with the programs of `checkpoint.py`."""
+"""Measure the rows about checkpoints, with the programs of `checkpoint.py` and `zero_job.py`."""
 
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from functools import partial
 
 from bench import checkpoint, common, timing
 from bench.common import Figures, Side
 from bench.results import Row
+from tests.support.large_trainers import install_large_trainers
 
 TENSORS = 128
 DCP = "DCP"
@@ -37,6 +39,17 @@ def compare_in_one_job(mib: int, turns: int) -> Figures:
     return Figures("later saves", {"runtime": seconds["ours"], DCP: seconds["torch"]})
 
 
+def compare_with_deepspeed(mib: int, turns: int) -> Figures:
+    """Return the seconds for which two ranks of ZeRO wait for each side's save."""
+    argv = [sys.executable, "-m", "runtime.launch", "-n", "2", "--log-dir", "logs"]
+    argv += ["-m", "bench.zero_job", str(mib), str(turns)]
+    import_path = os.pathsep.join(map(str, [common.ROOT, install_large_trainers()]))
+    env = common.make_environment() | {"PYTHONPATH": import_path, "DS_ACCELERATOR": "cpu"}
+    with common.make_workdir() as cwd, common.start_process_tree(argv, cwd=cwd, env=env) as job:
+        common.wait_for_exit(job, cwd, _JOB_LIMIT_S)
+        return Figures("saves of ZeRO", common.read_figures(cwd))
+
+
 def measure_rows(turns: int = 5) -> list[Row]:
     mib = timing.scale_count(512)
     sides = [
@@ -47,4 +60,7 @@ def measure_rows(turns: int = 5) -> list[Row]:
     later = compare_in_one_job(mib, turns)
     rows = [Row(FIRST_WAIT, first, FIRST_WAIT, "s", [DCP])]
     rows += [Row(title, later, name, "s", [DCP]) for name, title in IN_ONE_JOB.items()]
+    zero = compare_with_deepspeed(mib, turns)
+    for name in ("ZeRO-2", "ZeRO-3"):
+        rows.append(Row(f"an in-memory checkpoint of {name}", zero, name, "s", ["DeepSpeed"]))
     return rows

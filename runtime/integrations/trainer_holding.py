@@ -11,10 +11,13 @@ its `trainer_state.json`, and all else is restored in `on_train_begin`.
 from __future__ import annotations
 
 import dataclasses
+import gc
 import json
 import logging
 import os
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +34,7 @@ from runtime.checkpoint.manager import CheckpointManager
 from runtime.checkpoint.random_state import read_generators, restore_generators
 from runtime.control.commits.events import TRAINER_HELD_FOLDER
 from runtime.errors import CheckpointError, MisuseError, join_names
+from runtime.integrations import deepspeed
 from runtime.integrations.trainer_order import EpochGenerators
 from runtime.integrations.trainer_resume import (
     count_steps_per_generation,
@@ -49,6 +53,8 @@ log = logging.getLogger(__name__)
 
 _NOTES_FORMAT = 1
 """The number of the layout of a held step."""
+
+_HOLDS_PER_FROZEN_CHECK = 32
 
 _RESUMING_METHODS = (
     "_inner_training_loop",
@@ -74,6 +80,8 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         self._fingerprints: dict[str, int] = {}
         """Those of the parameters that have been frozen ever since the training's first step."""
         self._has_warned_of_change = False
+        self._hold_count = 0
+        self._engine_state: deepspeed.DeepSpeedState | None = None
         self._resume_folder: tempfile.TemporaryDirectory[str] | None = None
         self._notes: dict[str, Any] = {}
         """The plain data of the step to resume from, until its generators are restored."""
@@ -107,20 +115,15 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
         self._resume_folder = tempfile.TemporaryDirectory(prefix=f"held-step-{step}-")
         folder = Path(self._resume_folder.name)
         (folder / TRAINER_STATE_NAME).write_bytes(self._notes["trainer_state"])
-
-        # Trainer passes over the other files that a folder lacks, but insists on the weights.
-        def load_unless_held(checkpoint: str, *args: Any, **kwargs: Any) -> None:
-            if Path(checkpoint) != folder:
-                load_weights(checkpoint, *args, **kwargs)
-
-        load_weights = self._trainer._load_from_checkpoint
-        self._trainer._load_from_checkpoint = load_unless_held
+        _skip_loading(self._trainer, folder)
         return str(folder)
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
         self._interval = None
+        self._hold_count = 0
+        self._engine_state = None
         self._last_step = state.global_step
         self.has_restored = False
         if self._resume_folder is not None:
@@ -171,7 +174,8 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
     def _count_shards(self, tensors: dict[str, Any]) -> int:
         """Return the number of ranks that divide the model between them."""
         world_size: int = self._trainer.args.world_size
-        return world_size if any(map(is_sharded, tensors.values())) else 1
+        is_divided = any(is_sharded(each) or hasattr(each, "ds_id") for each in tensors.values())
+        return world_size if is_divided else 1
 
     # Holding
 
@@ -217,7 +221,8 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             restore_generators(self._notes["generators"], _list_accelerators(self._trainer.args))
             self._notes = {}
         if self._interval and step % self._interval == 0 and step > self._last_step:
-            self._hold(event, step)
+            with _pause_garbage_collection():
+                self._hold(event, step)
             self._last_step = step
 
     def _hold(self, event: str, step: int) -> None:
@@ -229,7 +234,11 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             for name, fingerprint in self._fingerprints.items()
             if name in tensors and not tensors[name].requires_grad
         }
-        self._warn_if_frozen_have_changed(tensors)
+        self._hold_count += 1
+        # This waits for the GPU once for each tensor, so it runs at holds 1, 2, 4 and so on, and
+        # later at a fixed interval.
+        if self._hold_count.bit_count() == 1 or self._hold_count % _HOLDS_PER_FROZEN_CHECK == 0:
+            self._warn_if_frozen_have_changed(tensors)
 
         objects = self._collect_objects(tensors)
         objects["notes"] = {
@@ -240,7 +249,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
             "trainer_state": _encode_trainer_state(trainer),
             "data": describe_data(trainer),
             "shard_count": self._count_shards(tensors),
-            "held": list(objects["model"]),
+            "held": [name for name in tensors if name not in self._fingerprints],
             "frozen": self._fingerprints,
         }
         self._checkpoints.save(objects, step, durable=False)
@@ -270,6 +279,12 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
     def _collect_objects(self, tensors: dict[str, Any]) -> dict[str, Any]:
         """Return the part of a step that is restored in place."""
         trainer = self._trainer
+        if trainer.is_deepspeed_enabled:
+            self._engine_state = self._engine_state or deepspeed.DeepSpeedState(
+                trainer.deepspeed, exclude_frozen_parameters=True
+            )
+            return {"engine": self._engine_state, "schedule": trainer.lr_scheduler}
+
         optimizer = trainer.optimizer
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
@@ -313,10 +328,47 @@ def open_held_folder(output_dir: str | os.PathLike[str]) -> FolderStore:
     return FolderStore(os.path.abspath(os.path.join(output_dir, TRAINER_HELD_FOLDER)))
 
 
+@contextmanager
+def _pause_garbage_collection() -> Iterator[None]:
+    """Keep the many short-lived objects of a save from causing full collections."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def _skip_loading(trainer: Any, folder: Path) -> None:
+    """Keep this one Trainer from looking in `folder` for the files on which it insists."""
+
+    def load_unless_held(checkpoint: str, *args: Any, **kwargs: Any) -> None:
+        if Path(checkpoint) != folder:
+            load_weights(checkpoint, *args, **kwargs)
+
+    def prepare_as_new_if_held(max_steps: int, loader: Any, checkpoint: str | None) -> Any:
+        is_held = checkpoint is not None and Path(checkpoint) == folder
+        return prepare(max_steps, loader, None if is_held else checkpoint)
+
+    if trainer.is_deepspeed_enabled:
+        # This method makes the engine, and has DeepSpeed load the checkpoint.
+        prepare = trainer._prepare_for_training
+        trainer._prepare_for_training = prepare_as_new_if_held
+    else:
+        load_weights = trainer._load_from_checkpoint
+        trainer._load_from_checkpoint = load_unless_held
+
+
 def _refuse_what_cannot_be_held(trainer: Any) -> None:
     """Raise unless a held step has all that this Trainer needs in order to go on."""
     private_names.require("hold_steps", "transformers", Trainer, *_RESUMING_METHODS)
     obstacle = _name_obstacle(trainer)
+    if trainer.is_deepspeed_enabled:
+        if not hasattr(Trainer, "_prepare_for_training"):
+            obstacle = "DeepSpeed and this version of transformers"
+        elif trainer.is_in_train:  # Only now is there an engine.
+            obstacle = obstacle or deepspeed.name_obstacle(trainer.deepspeed)
     if obstacle is not None:
         raise MisuseError(
             f"an in-memory checkpoint cannot resume a training with {obstacle}: leave out "
@@ -327,12 +379,10 @@ def _refuse_what_cannot_be_held(trainer: Any) -> None:
 def _name_obstacle(trainer: Any) -> str | None:
     args = trainer.args
     kind = trainer.accelerator.distributed_type.value
-    if trainer.is_deepspeed_enabled:
-        return "DeepSpeed"
     if kind == "FSDP":
         if getattr(trainer.accelerator.state.fsdp_plugin, "fsdp_version", 1) == 1:
             return "version 1 of FSDP"
-    elif kind != "NO" and not kind.startswith("MULTI_"):
+    elif kind not in ("NO", "DEEPSPEED") and not kind.startswith("MULTI_"):
         return str(kind)
 
     if trainer.state.is_hyper_param_search:

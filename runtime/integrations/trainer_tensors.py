@@ -14,21 +14,32 @@ from runtime.base.tensors import fsdp_groups
 from runtime.base.tensors.local_shards import is_sharded, unwrap_subclasses
 from runtime.checkpoint.snapshot import strip_compile_prefix
 from runtime.checkpoint.tensors import list_parts
+from runtime.integrations.deepspeed import get_partition
 
 _SAMPLED_VALUES = 64
 
 
 def list_tensors(model: Any) -> dict[str, Any]:
     """Return the parameters, and the buffers that Trainer would save, by their names."""
-    # After an evaluation, FSDP2 shows gathered copies in place of its shards.
-    for module in model.modules():
+    parameters: dict[Any, str] = {}
+    buffers: dict[Any, str] = {}
+    # Each walk through a model takes milliseconds, and so would `named_parameters()` of each part.
+    for path, module in model.named_modules():
+        # After an evaluation, FSDP2 shows gathered copies in place of its shards.
         if fsdp_groups.list_groups(module):
             module.reshard()
+        prefix = f"{path}." if path else ""
+        for name, parameter in module._parameters.items():
+            parameters.setdefault(parameter, prefix + name)
+        for name, buffer in module._buffers.items():
+            if name not in module._non_persistent_buffers_set:
+                buffers.setdefault(buffer, prefix + name)
 
-    saved_ids = {id(entry) for entry in model.state_dict(keep_vars=True).values()}
-    buffers = {name: buffer for name, buffer in model.named_buffers() if id(buffer) in saved_ids}
-    tensors = dict(model.named_parameters()) | buffers
-    return {_strip_wrapper_names(name): tensor for name, tensor in tensors.items()}
+    if buffers:  # A hook may keep some of them out of the state dict.
+        saved_ids = {id(entry) for entry in model.state_dict(keep_vars=True).values()}
+        buffers = {buffer: name for buffer, name in buffers.items() if id(buffer) in saved_ids}
+    names = parameters | buffers
+    return {_strip_wrapper_names(name): each for each, name in names.items() if each is not None}
 
 
 def take_fingerprints(tensors: Mapping[str, Any]) -> dict[str, int]:
@@ -42,7 +53,7 @@ def find_changed(tensors: Mapping[str, Any], fingerprints: Mapping[str, int]) ->
 
 
 def _take_fingerprint(tensor: Any) -> int:
-    local = tensor.detach()
+    local = get_partition(tensor).detach()
     if is_sharded(local):
         local = local.to_local()
     if local.is_meta:  # It is offloaded, and has no values here.

@@ -160,7 +160,8 @@ ON_GPUS = {
 
 def describe_result(trainer):
     """Return what must be equal after a disturbed and an undisturbed training."""
-    tensors = trainer.model.state_dict().values()
+    tensors = trainer.model.state_dict(keep_vars=True).values()
+    tensors = [getattr(each, "ds_tensor", each) for each in tensors]
     shards = [each.to_local() if hasattr(each, "to_local") else each for each in tensors]
     evaluations = [line for line in trainer.state.log_history if "eval_loss" in line]
     scaler = trainer.accelerator.scaler
@@ -258,11 +259,6 @@ def check_refusals():
         train(make_grpo_trainer("new", num_iterations=2), hold_steps=3)
     with expect_refusal("auto_find_batch_size=True"):
         train(make_trainer("new", auto_find_batch_size=True))
-
-    trainer = make_trainer("sft")
-    trainer.is_deepspeed_enabled = True
-    with expect_refusal("a training with DeepSpeed: leave out hold_steps"):
-        find_last_checkpoint(trainer)
 
     runtime.CheckpointManager("newer/_held").save({"notes": {"format": 2}}, 1).committed.result()
     with pytest.raises(runtime.CheckpointError, match="has format 2: upgrade peer-runtime"):

@@ -1,0 +1,194 @@
+"""Put a DeepSpeed engine into the state of a checkpoint.
+
+ZeRO trains flat master weights, of which each rank has one partition, and writes them over the
+model after each step. So the master weights are saved, and a restore derives the model's from them.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from runtime.errors import CheckpointError, MisuseError
+
+__all__ = ["DeepSpeedState"]
+
+_FORMAT = 1
+"""The number of the layout of `DeepSpeedState.state_dict()`."""
+
+_PARAMETER_GROUPS = {
+    "DeepSpeedZeroOptimizer": "round_robin_bit16_groups",
+    "DeepSpeedZeroOptimizer_Stage3": "fp16_groups",
+    "BF16_Optimizer": "bf16_groups",
+}
+"""By ZeRO's optimizers, the attribute that has the parameters in the master weights' order."""
+
+_COUNTERS = ("global_steps", "global_samples", "skipped_steps")
+
+
+class DeepSpeedState:
+    """An entry of a state that resumes an engine with ZeRO 1, 2 or 3.
+
+        state = {"engine": DeepSpeedState(engine), "random": runtime.RandomState()}
+
+    It has the weights, the buffers, the optimizer, the engine's scheduler, the loss scale and the
+    counts of steps. All ranks save it after an optimizer step, and all restore it together. The
+    number of ranks, the stage and the trained parameters must stay the same.
+
+    `exclude_frozen_parameters=True` leaves out what the script builds again at each start, such as
+    the base model of LoRA.
+
+    The weights are saved as ZeRO's partitions, which `export` cannot put together. Write the final
+    model with `engine.save_16bit_model()`.
+    """
+
+    def __init__(self, engine: Any, *, exclude_frozen_parameters: bool = False) -> None:
+        if not hasattr(engine, "zero_optimization_stage"):
+            raise MisuseError(
+                f"DeepSpeedState got a {type(engine).__name__}: pass the engine, which is the "
+                "first value that deepspeed.initialize() returns"
+            )
+        obstacle = name_obstacle(engine)
+        if obstacle is not None:
+            raise MisuseError(
+                f"DeepSpeedState cannot resume a training with {obstacle}: "
+                "use engine.save_checkpoint()"
+            )
+        self._engine = engine
+        groups = getattr(engine.optimizer, _PARAMETER_GROUPS[type(engine.optimizer).__name__])
+        trained = {parameter for group in groups for parameter in group}
+        self._frozen = {
+            name: parameter
+            for name, parameter in engine.module.named_parameters()
+            if parameter not in trained and not exclude_frozen_parameters
+        }
+        self._layout = {
+            "format": _FORMAT,
+            "number of ranks": dist.get_world_size(),
+            "rank": dist.get_rank(),
+            "stage of ZeRO": int(engine.zero_optimization_stage()),
+            "optimizer": type(engine.optimizer).__name__,
+            "setting of fp16": engine.fp16_enabled(),
+            "list of trained parameters": [self._describe(group) for group in groups],
+            "list of frozen parameters": self._describe(self._frozen.values()),
+            "list of buffers": list(self._collect_buffers()),
+            "list of schedulers": list(self._collect_schedulers()),
+        }
+        """What a saved state must have in common with this one, by the words of the refusal."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's part of the engine's state, without copying a tensor."""
+        engine = self._engine
+        accumulation = engine.gradient_accumulation_steps()
+        pending_batches = engine.micro_steps - engine.global_steps * accumulation
+        if 0 < pending_batches < accumulation:
+            raise MisuseError(
+                f"the engine has accumulated {pending_batches} of {accumulation} batches, whose "
+                "gradients no checkpoint holds: save only when engine.global_steps has changed"
+            )
+        optimizer = engine.optimizer.state_dict()
+        # These objects serve only DeepSpeed's converters.
+        optimizer.pop("param_slice_mappings", None)
+        if "loss_scaler" in optimizer:
+            optimizer["loss_scaler"] = vars(optimizer["loss_scaler"])
+        schedulers = self._collect_schedulers()
+        return {
+            "layout": self._layout,
+            "optimizer": optimizer,
+            "untrained": self._collect_untrained(),
+            "schedulers": {name: each.state_dict() for name, each in schedulers.items()},
+            "counters": {name: getattr(engine, name) for name in _COUNTERS},
+        }
+
+    @torch.no_grad()
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load this rank's part, and gather the model's weights. All ranks call this together."""
+        self._refuse_other_layout(state.get("layout", {}))
+        engine = self._engine
+        for name, tensor in self._collect_untrained().items():
+            tensor.copy_(state["untrained"][name])
+        self._load_optimizer(state["optimizer"])
+        for name, scheduler in self._collect_schedulers().items():
+            scheduler.load_state_dict(state["schedulers"][name])
+        for name in _COUNTERS:
+            setattr(engine, name, state["counters"][name])
+        engine.micro_steps = engine.global_steps * engine.gradient_accumulation_steps()
+
+    def _load_optimizer(self, saved: dict[str, Any]) -> None:
+        optimizer = self._engine.optimizer
+        if "loss_scaler" in saved:
+            vars(optimizer.loss_scaler).update(saved["loss_scaler"])
+            saved = saved | {"loss_scaler": optimizer.loss_scaler}
+        # DeepSpeed takes the states of all ranks, and reads only this rank's.
+        states = [saved] * dist.get_world_size(optimizer.dp_process_group)
+        optimizer.load_state_dict(states, load_from_fp32_weights=True)
+
+        if self._engine.zero_optimization_partition_weights():
+            # The first drops all gathered parameters, and the second gathers the small ones anew.
+            optimizer.checkpoint_event_prologue()
+            optimizer.checkpoint_event_epilogue()
+        else:
+            optimizer.update_lp_params()
+
+    def _refuse_other_layout(self, saved: dict[str, Any]) -> None:
+        for subject, own in self._layout.items():
+            if saved.get(subject) != own:
+                values = "" if isinstance(own, list) else f" ({saved.get(subject)}, and now {own})"
+                raise CheckpointError(
+                    f"the DeepSpeed engine was saved with another {subject}{values}. Resume as it "
+                    "was saved. To change that, write engine.save_checkpoint() there, and convert "
+                    "it with DeepSpeed's ds_to_universal.py"
+                )
+
+    def _describe(self, parameters: Any) -> list[str]:
+        """Return the name and the whole shape of each parameter."""
+        names = self._engine.param_names
+        return [
+            f"{names[each]} {list(getattr(each, 'ds_shape', each.shape))}" for each in parameters
+        ]
+
+    def _collect_untrained(self) -> dict[str, Any]:
+        """Return the tensors that have no master weights."""
+        frozen = {name: get_partition(parameter) for name, parameter in self._frozen.items()}
+        return frozen | self._collect_buffers()
+
+    def _collect_buffers(self) -> dict[str, Any]:
+        entries = self._engine.module.state_dict(keep_vars=True)
+        return {
+            name: entry
+            for name, entry in entries.items()
+            if not isinstance(entry, torch.nn.Parameter)
+        }
+
+    def _collect_schedulers(self) -> dict[str, Any]:
+        """Return the objects that adjust the learning rate, and the loss scale of autocast."""
+        schedulers = {
+            "learning_rate": self._engine.lr_scheduler,
+            "loss_scale": getattr(self._engine.optimizer, "torch_autocast_gradscaler", None),
+        }
+        return {name: each for name, each in schedulers.items() if each is not None}
+
+
+def get_partition(parameter: Any) -> Any:
+    """Return this rank's partition of a parameter of ZeRO-3, and any other tensor as it is."""
+    return getattr(parameter, "ds_tensor", parameter)
+
+
+def name_obstacle(engine: Any) -> str | None:
+    """Name a feature of the engine that keeps state where `DeepSpeedState` does not reach it."""
+    optimizer = type(engine.optimizer).__name__
+    offloads = [engine.zero_offload_optimizer(), engine.zero_offload_param()]
+    obstacles = {
+        "DeepSpeed without ZeRO": not engine.zero_optimization(),
+        f"DeepSpeed's {optimizer}": optimizer not in _PARAMETER_GROUPS,
+        "offloading to NVMe": any(each and each.device == "nvme" for each in offloads),
+        "elastic_checkpoint": engine.zero_elastic_checkpoint(),
+        "zero_quantized_nontrainable_weights": engine.zero_quantized_nontrainable_weights(),
+        "data_efficiency": engine.data_efficiency_enabled(),
+        "a module that has get_extra_state()": any(
+            name.endswith("_extra_state") for name in engine.module.state_dict()
+        ),
+    }
+    return next((name for name, is_present in obstacles.items() if is_present), None)

@@ -1,0 +1,16 @@
+"""DeepSpeed on stand-in GPUs, in a job that restarts. The checks are in `zero_holds.py`."""
+
+import shlex
+
+import pytest
+
+from tests.libraries.test_trainer_holds import RESTARTING_LAUNCHER
+from tests.libraries.test_trainers import LAUNCH_TIMEOUT_S, run
+from tests.support.gpus import export_standin
+from tests.support.large_trainers import install_large_trainers
+
+
+@pytest.mark.timeout(LAUNCH_TIMEOUT_S + 400)
+def test_zero_goes_on_from_held_steps_bit_for_bit_in_a_loop_and_in_trl(shell):
+    add_deepspeed = f"PYTHONPATH+=:{shlex.quote(str(install_large_trainers()))}\n"
+    run(shell, export_standin(2) + add_deepspeed + RESTARTING_LAUNCHER, "zero_holds.check_on_gpus")

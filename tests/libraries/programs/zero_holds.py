@@ -17,6 +17,7 @@ from accelerate.state import AcceleratorState
 from datasets import Dataset
 from trainer_holds import RESTARTS, Failure, Training
 from trl import SFTConfig, SFTTrainer
+from trl.kernels import chunked_logprob
 from with_transformers import ROWS, SETTINGS, make_lora_config
 
 import runtime
@@ -25,6 +26,8 @@ from runtime.integrations.deepspeed import DeepSpeedState
 # The stand-in GPU has no NVTX, and the operator for shared memory would have to be compiled.
 torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = lambda *_: 0
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+# torch has a product with a wider result only for real GPUs.
+chunked_logprob._addmm_fp32 = lambda total, left, right: total.addmm_(left.float(), right.float())
 
 SEED = os.environ.get("RUNTIME_TEST_SEED", "0")
 STEPS = SETTINGS["max_steps"]
@@ -161,8 +164,7 @@ def make_sft_trainer(stage, has_adapter, folder):
         "bf16": {"enabled": "auto"},
         "zero_optimization": configure_zero(stage),
     }
-    # The stand-in lacks a kernel of TRL's chunked loss.
-    settings = SETTINGS | {"bf16": True, "loss_type": "nll", "gradient_checkpointing": False}
+    settings = SETTINGS | {"bf16": True, "gradient_checkpointing": False}
     return SFTTrainer(
         tiny.make_model(),
         SFTConfig(folder, deepspeed=config, **settings),

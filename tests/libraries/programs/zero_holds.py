@@ -27,7 +27,7 @@ from runtime.integrations.deepspeed import DeepSpeedState
 torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = lambda *_: 0
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 # torch has a product with a wider result only for real GPUs.
-chunked_logprob._addmm_fp32 = lambda total, left, right: total.addmm_(left.float(), right.float())
+chunked_logprob._MM_OUT_DTYPE = False
 
 SEED = os.environ.get("RUNTIME_TEST_SEED", "0")
 STEPS = SETTINGS["max_steps"]

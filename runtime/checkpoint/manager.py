@@ -205,8 +205,8 @@ class CheckpointManager:
         alone: bool = False,
         durable: bool = True,
     ) -> SaveHandle:
-        """Save nested dicts and lists of tensors, DTensors, arrays, plain data, and objects that
-        have `state_dict()`.
+        """Save nested dicts and lists of tensors, DTensors, `TensorShard`s, arrays, plain data, and
+        objects that have `state_dict()`.
 
         Every rank of the role calls this, unless one saves `alone`. It waits for the save before,
         copies the state, and returns, while another process writes the copy. A failure there is
@@ -242,6 +242,10 @@ class CheckpointManager:
         if not durable and not saver.can_hold and saver.rank == 0:
             warn_once(log, _CANNOT_HOLD_WARNING)
         if not durable and (not saver.can_hold or self._stager.has_stopped_holding):
+            if saver.can_hold:
+                Snapshot(
+                    state
+                )  # Other ranks may still hold, and a `state_dict()` may be collective.
             self._stager.note_step(step)
             return make_held_handle(step)
 

@@ -180,7 +180,12 @@ class Snapshot:
 
     def _encode_value(self, value: Any, path: Path) -> Any:
         """Return the node of the index for a value, and assign places to the tensors in it."""
-        # numpy's scalars come first, since some are subclasses of Python's numbers.
+        # The most frequent kinds come first.
+        if type(value) in (int, str):
+            return value
+        if is_plain_tensor(value):
+            return self._encode_plain_tensor(value, path)
+        # Some of numpy's scalars are subclasses of Python's numbers.
         if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
             kind = "array" if isinstance(value, np.ndarray) else "scalar"
             return self._encode_array(value, path, kind)
@@ -188,8 +193,6 @@ class Snapshot:
             return value
         if isinstance(value, float) and isfinite(value):
             return value
-        if is_plain_tensor(value):
-            return self._encode_plain_tensor(value, path)
         if is_tensor(value) or isinstance(value, LocalShard):
             return self._encode_tensor(value, path)
         if list_tensor_shards(value):
@@ -386,7 +389,7 @@ def _copy_tensor(tensor: Any, memory: memoryview, pinned: bool) -> None:
 
     torch makes a strided tensor contiguous on its GPU first, and the next one reuses that memory.
     """
-    place = sys.modules["torch"].frombuffer(memory, dtype=tensor.dtype).view(tensor.shape)
+    place = sys.modules["torch"].frombuffer(memory, dtype=tensor.dtype).view_as(tensor)
     # torch applies a lazy conjugation or negation on the host, without waiting for the copy.
     is_lazy = tensor.is_conj() or tensor.is_neg()
     place.copy_(tensor, non_blocking=pinned and tensor.is_cuda and not is_lazy)

@@ -6,12 +6,14 @@ model after each step. So the master weights are saved, and a restore derives th
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from runtime.errors import CheckpointError, MisuseError
+from runtime.checkpoint.restore.objects import FixedLayout
+from runtime.errors import MisuseError
 
 __all__ = ["DeepSpeedState"]
 
@@ -64,19 +66,7 @@ class DeepSpeedState:
             for name, parameter in engine.module.named_parameters()
             if parameter not in trained and not exclude_frozen_parameters
         }
-        self._layout = {
-            "format": _FORMAT,
-            "number of ranks": dist.get_world_size(),
-            "rank": dist.get_rank(),
-            "stage of ZeRO": int(engine.zero_optimization_stage()),
-            "optimizer": type(engine.optimizer).__name__,
-            "setting of fp16": engine.fp16_enabled(),
-            "list of trained parameters": [self._describe(group) for group in groups],
-            "list of frozen parameters": self._describe(self._frozen.values()),
-            "list of buffers": list(self._collect_buffers()),
-            "list of schedulers": list(self._collect_schedulers()),
-        }
-        """What a saved state must have in common with this one, by the words of the refusal."""
+        self._layout = self._describe_layout(groups)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's part of the engine's state, without copying a tensor."""
@@ -105,7 +95,8 @@ class DeepSpeedState:
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load this rank's part, and gather the model's weights. All ranks call this together."""
-        self._refuse_other_layout(state.get("layout", {}))
+        if state["layout"] is not None:  # Otherwise `restore` has compared it.
+            self._layout.refuse_other(state["layout"], ())
         engine = self._engine
         for name, tensor in self._collect_untrained().items():
             tensor.copy_(state["untrained"][name])
@@ -132,22 +123,29 @@ class DeepSpeedState:
         else:
             optimizer.update_lp_params()
 
-    def _refuse_other_layout(self, saved: dict[str, Any]) -> None:
-        for subject, own in self._layout.items():
-            if saved.get(subject) != own:
-                values = "" if isinstance(own, list) else f" ({saved.get(subject)}, and now {own})"
-                raise CheckpointError(
-                    f"the DeepSpeed engine was saved with another {subject}{values}. Resume as it "
-                    "was saved. To change that, write engine.save_checkpoint() there, and convert "
-                    "it with DeepSpeed's ds_to_universal.py"
-                )
-
-    def _describe(self, parameters: Any) -> list[str]:
-        """Return the name and the whole shape of each parameter."""
-        names = self._engine.param_names
-        return [
-            f"{names[each]} {list(getattr(each, 'ds_shape', each.shape))}" for each in parameters
-        ]
+    def _describe_layout(self, groups: list[list[Any]]) -> FixedLayout:
+        """Return what decides the meaning of this rank's flat tensors."""
+        engine = self._engine
+        facts = {
+            "format": _FORMAT,
+            "world_size": dist.get_world_size(),
+            "rank": dist.get_rank(),
+            "stage": int(engine.zero_optimization_stage()),
+            "optimizer": type(engine.optimizer).__name__,
+            "fp16": engine.fp16_enabled(),
+            "schedulers": list(self._collect_schedulers()),
+            "group_sizes": [len(group) for group in groups],
+            "frozen_parameters": len(self._frozen),
+            "buffers": len(self._collect_buffers()),
+        }
+        for number, parameter in enumerate(itertools.chain(*groups, self._frozen.values())):
+            shape = list(getattr(parameter, "ds_shape", parameter.shape))
+            facts[f"parameter_{number}"] = f"{engine.param_names[parameter]} {shape}"
+        return FixedLayout(
+            facts,
+            advice="resume as it was saved. For other ranks or another stage, then call "
+            "engine.save_checkpoint(), and convert that with DeepSpeed's ds_to_universal.py",
+        )
 
     def _collect_untrained(self) -> dict[str, Any]:
         """Return the tensors that have no master weights."""

@@ -116,7 +116,7 @@ def is_sharded(value: Any) -> bool:
 
 def is_wrapper(value: Any) -> bool:
     """Return whether this is a tensor subclass that keeps its values in other tensors."""
-    return hasattr(type(value), "__tensor_flatten__") and is_tensor(value) and not value.is_nested
+    return is_tensor(value) and hasattr(value, "__tensor_flatten__") and not value.is_nested
 
 
 def _require_readable_layout(tensor: Any) -> None:

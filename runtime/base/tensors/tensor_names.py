@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from importlib import import_module
 from typing import Any
 
@@ -12,6 +13,7 @@ PEFT_PREFIX = "base_model.model."
 """What a model of peft puts in front of the names of its base model."""
 
 
+@functools.cache
 def name_dtype(dtype: Any) -> str:
     """Return the name of a dtype of torch or numpy, such as "bfloat16"."""
     return str(dtype).removeprefix("torch.")

@@ -122,15 +122,18 @@ def check_refusals():
     def restore(engine):
         runtime.CheckpointManager("loop-3").restore({"engine": DeepSpeedState(engine)})
 
-    with pytest.raises(runtime.CheckpointError, match="another list of trained parameters"):
+    with pytest.raises(runtime.CheckpointError, match=r"parameter_0=1\.weight"):
         restore(make_engine(3, BF16, order=reversed))
     engine = make_engine(2, BF16)
-    with pytest.raises(runtime.CheckpointError, match=r"another stage of ZeRO \(3, and now 2\)"):
+    with pytest.raises(runtime.CheckpointError, match="stage=3, but has 2 here"):
         restore(engine)
     entry = DeepSpeedState(engine)
-    of_four_ranks = {"layout": entry.state_dict()["layout"] | {"number of ranks": 4}}
-    with pytest.raises(runtime.CheckpointError, match="another number of ranks"):
-        entry.load_state_dict(of_four_ranks)
+    saved = entry.state_dict()
+    saved["layout"] = saved["layout"] | {"world_size": 4}
+    checkpoints = runtime.CheckpointManager("four-ranks")
+    checkpoints.save({"engine": saved}, 0).committed.result()
+    with pytest.raises(runtime.CheckpointError, match="world_size=4, but has 2 here"):
+        checkpoints.restore({"engine": entry})
 
     bare = {"model": engine}
     apart = {"model": engine.module, "adam": engine.basic_optimizer}

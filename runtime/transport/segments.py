@@ -91,10 +91,10 @@ class SharedSegment:
         failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, _MADV_COLLAPSE)
         return not failed or ctypes.get_errno() == errno.EAGAIN  # EAGAIN is about this page alone.
 
-    def forbid_writes(self) -> None:
-        """Make the mapping read-only. A write to it then ends the process with SIGSEGV."""
+    def protect(self, access: int) -> None:
+        """Allow only `access`, such as `mmap.PROT_READ`. Any other ends the process by SIGSEGV."""
         syscalls.call_libc(
-            "mprotect", ctypes.c_size_t(self.address), ctypes.c_size_t(self.size), mmap.PROT_READ
+            "mprotect", ctypes.c_size_t(self.address), ctypes.c_size_t(self.size), access
         )
 
     def hide_from_children(self) -> None:

@@ -88,6 +88,13 @@ class RenewPin(Request[bool], tag="renew"):
     attempt: int
 
 
+class CallBeforeFreeing(Request[None], tag="call before freeing"):
+    """Has a sender call `method` of the receiver, whose mapping would keep the copy's memory."""
+
+    address: str
+    method: str
+
+
 class GetSamples(Request[list[list[bytes]]], tag="samples"):
     """Asks for a few values of each box, which show whether two senders agree.
 

@@ -1,7 +1,7 @@
 """Keep the memory through which buckets travel, and copy a source's pieces into it.
 
-A copy between a GPU and the host is complete on return. A copy within a GPU is only queued, on the
-current stream.
+A copy from a GPU to the host is complete on return. A copy to a GPU may only be queued, on the
+current stream, and its source must not change until that has been awaited.
 """
 
 from __future__ import annotations
@@ -68,19 +68,23 @@ class BucketBuffers:
         if buffer is None or len(buffer) < needed_bytes:
             # With powers of two, a buffer grows only a few times.
             size_bytes = 1 << (needed_bytes - 1).bit_length()
-            buffer = self._allocate(size_bytes, is_for_gpu=tensors.device.type == "cuda")
+            buffer = _allocate_buffer(
+                size_bytes, self._device, is_for_gpu=tensors.device.type == "cuda"
+            )
             self._buffers[slot] = buffer
         return buffer[:needed_bytes]
 
-    def _allocate(self, size_bytes: int, *, is_for_gpu: bool) -> torch.Tensor:
-        # The buffer outlives this call, and a later one may be outside of inference mode.
-        with torch.inference_mode(False):
-            if is_for_gpu and self._device.type == "cpu":
-                try:
-                    return torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
-                except RuntimeError:
-                    pass  # No more memory can be pinned. Pageable memory is only slower.
-            return torch.empty(size_bytes, dtype=torch.uint8, device=self._device)
+
+def _allocate_buffer(size_bytes: int, device: torch.device, *, is_for_gpu: bool) -> torch.Tensor:
+    """Allocate flat bytes. Host memory that a GPU is going to use is pinned, if it can be."""
+    # The buffer outlives this call, and a later one may be outside of inference mode.
+    with torch.inference_mode(False):
+        if is_for_gpu and device.type == "cpu":
+            try:
+                return torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+            except RuntimeError:
+                pass  # No more memory can be pinned. Pageable memory is only slower.
+        return torch.empty(size_bytes, dtype=torch.uint8, device=device)
 
 
 def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -129,8 +133,14 @@ def copy_values(target: torch.Tensor, source: torch.Tensor) -> None:
         return
     # Between devices, torch first makes a contiguous copy in the right dtype of all that it copies.
     for part in Box.whole(target.shape).cut(_COPY_STEP_ELEMENTS):
-        index = part.slices()
-        target[index].copy_(source[index])
+        values = source[part.slices()]
+        if target.is_cuda and values.is_cpu and not values.is_contiguous():
+            # torch would gather these values, such as a rank's columns, in unpinned memory.
+            pinned = _allocate_buffer(values.nbytes, values.device, is_for_gpu=True)
+            values = pinned.view(values.dtype).view(values.shape).copy_(values)
+            # The previous part has travelled meanwhile. This keeps such buffers from piling up.
+            torch.cuda.current_stream(target.device).synchronize()
+        target[part.slices()].copy_(values, non_blocking=target.is_cuda)
 
 
 def view_bytes(contiguous: torch.Tensor) -> torch.Tensor:

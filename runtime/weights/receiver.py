@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Literal, NoReturn, Self
 
@@ -20,6 +20,7 @@ from runtime.control.public import ask_sync
 from runtime.errors import Closed, MisuseError
 from runtime.weights.control.messages import CloseReceiver, GetNewestVersion
 from runtime.weights.messages import AdapterDescription
+from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.receive.destinations import WeightLoader
 from runtime.weights.receive.receiver_state import ReceiverOptions, ReceiverState
 from runtime.weights.receive.replica import check_replica, choose_default_replica
@@ -128,6 +129,9 @@ class WeightReceiver:
         self._running_update: UpdateWaiter | None = None
         self._updating_thread: int | None = None
         self._claim_name()
+        self._context.endpoint.export(
+            self._state.unmap_method, self._state.unmap_callers_copy, raw=True
+        )
 
         # The runtime keeps its callbacks for good, and they must not keep the model alive.
         state_reference = weakref.ref(self._state)
@@ -265,13 +269,25 @@ class DelegateReceiver(WeightReceiver):
     """The receiver of a child process that holds a worker's model, and has attached to the job.
 
     `publish(wait=...)` counts its updates for the worker `on_behalf_of`, if that names one.
+
+    Each attempt first gives `choose_slices` the published tensors. If that returns views of the
+    model, they are written instead of calling `load`. The attempt may still fail without a write,
+    so the model must stay usable until `before_slices` is called.
     """
 
     def __init__(
-        self, name: str, load: WeightLoader, replica: Iterable[str], on_behalf_of: str
+        self,
+        name: str,
+        load: WeightLoader,
+        replica: Iterable[str],
+        on_behalf_of: str,
+        choose_slices: Callable[[RankLayout], LocalTensors | None] | None = None,
+        before_slices: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(name, load=load, replica=replica)
-        self._state.options = self._state.options._replace(on_behalf_of=on_behalf_of)
+        self._state.options = self._state.options._replace(
+            on_behalf_of=on_behalf_of, choose_slices=choose_slices, before_slices=before_slices
+        )
         self._state.watches_loader = False  # The worker is told of ignored tensors, and warns.
 
     @property

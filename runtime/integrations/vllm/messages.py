@@ -56,4 +56,5 @@ class RankReport(Payload):
     """What the last `RecordPause` has said."""
     ignored_names: tuple[str, ...] = ()
     """The published tensors that the rank has not read. They are reported only once."""
+    why_not_sharded: str = ""
     error: EncodedError | None = None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -12,9 +14,12 @@ from runtime.base.logs import advisory
 from runtime.base.tensors.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.integrations.vllm.file_names import FileNameConverter
+from runtime.integrations.vllm.slices import RankSlices
 from runtime.weights.messages import AdapterDescription
+from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.receive.loader_use import NamedTensors, find_ignored_tensors
 from runtime.weights.receiver import DelegateReceiver
+from runtime.weights.shards import LocalTensors
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +38,14 @@ class ModelLoader(Protocol):
     def finish(self) -> None:
         """Make the model ready for use. Raise `MisuseError` if a parameter has not been loaded."""
 
+    def plan_slices(
+        self, published: RankLayout, convert: Callable[[NamedTensors], NamedTensors]
+    ) -> RankSlices:
+        """Find this rank's slices between `begin` and a whole load, or raise the reason."""
+
+    def finish_slices(self, slices: RankSlices) -> None:
+        """Do what `finish` does, after the slices have been written."""
+
 
 @dataclass
 class UpdateArguments:
@@ -43,6 +56,7 @@ class UpdateArguments:
     on_behalf_of: str
     min_version: int | None
     timeout: float | None
+    sharded: bool = False
 
 
 class RankWeights:
@@ -55,19 +69,25 @@ class RankWeights:
         self.adapter: AdapterDescription | None = None
         self.adapter_tensors: dict[str, torch.Tensor] = {}
         """The adapter that the last update has fetched, if any, for whoever gives it to vLLM."""
+        self.why_not_sharded = ""
+        """Why vLLM has failed to plan this rank's slices, if it ever has."""
         self.converter = FileNameConverter(hf_config)
         self._loader = loader
         self._why_unusable: str | None = None
         """Why the weights must not be used, or None while they are whole."""
         self._receiver: DelegateReceiver | None = None
-        self._receiver_key: tuple[str, tuple[str, ...]] | None = None
-        self._loaded_names: set[str] = set()
-        """The tensors that the running attempt has loaded."""
+        self._receiver_key: tuple[str, tuple[str, ...], bool] | None = None
+        self._published: RankLayout = []
+        """The tensors that the senders had at the last attempt."""
+        self._slices: RankSlices | None = None
+        self._has_begun_attempt = False
+        self._has_written = False
+        """Whether any attempt of the running update has begun to load."""
         self._converted_names: set[str] = set()
-        """The names under which the loader has got them."""
+        """The names under which the loader has got the tensors of the running attempt."""
         self._ignored_names: list[str] = []
         self._has_loaded_once = False
-        """Only the first load looks for ignored tensors, since that slows it down."""
+        """The first load of the published tensors is whole, and makes the slow checks."""
 
     @property
     def is_whole(self) -> bool:
@@ -99,7 +119,7 @@ class RankWeights:
         receiver = self._get_or_create_receiver(arguments)
         try:
             version = receiver.update(arguments.min_version, arguments.timeout)
-            if self._loaded_names:
+            if self._has_written:
                 if self.adapter is None:
                     self._finish_loading(arguments.name)
                 self._why_unusable = None
@@ -107,12 +127,12 @@ class RankWeights:
                 raise MisuseError(f"the weights {arguments.name!r} have no tensors")
             self.version = version
         except BaseException as error:
-            if self._loaded_names:
+            if self._has_written:
                 self._ignored_names = []
                 self.invalidate(f"an update has failed half-way ({error})")
             raise
         finally:
-            self._loaded_names = set()
+            self._has_written = False
 
     def invalidate(self, reason: str) -> None:
         """Forbid the use of the weights, and have the next update fetch them in any case."""
@@ -127,54 +147,85 @@ class RankWeights:
             self._receiver = None
 
     def _get_or_create_receiver(self, arguments: UpdateArguments) -> DelegateReceiver:
-        key = (arguments.name, tuple(arguments.replica))
+        key = (arguments.name, tuple(arguments.replica), arguments.sharded)
         if key != self._receiver_key:
             self.close()
             self._receiver_key = key
-            self._has_loaded_once = False
+            self._published = []
         if self._receiver is None:
             self._receiver = DelegateReceiver(
-                arguments.name, self._load_batch, arguments.replica, arguments.on_behalf_of
+                arguments.name,
+                partial(self._load_batch, sharded=arguments.sharded),
+                arguments.replica,
+                arguments.on_behalf_of,
+                self._choose_slices,
+                self._begin_attempt,
             )
         return self._receiver
 
-    def _load_batch(self, batch: NamedTensors) -> None:
-        """Pass a batch from the receiver on to the loader, which an attempt's first one resets."""
-        names = {name for name, _ in batch}
-        # When a sender fails, the receiver starts over, perhaps with another version.
-        is_new_attempt = not self._loaded_names or not self._loaded_names.isdisjoint(names)
-        if is_new_attempt:
-            assert self._receiver is not None
-            self._loaded_names = set()
-            self.adapter = self._receiver.adapter
-            self.adapter_tensors = {}
-        if self.adapter is not None:
-            self._loaded_names |= names
-            self.adapter_tensors |= {name: tensor.cpu() for name, tensor in batch}
-            return
+    def _choose_slices(self, published: RankLayout) -> LocalTensors | None:
+        """Take note of a new attempt. Return where it is to write, or None for whole tensors."""
+        self._has_begun_attempt = False
+        if published != self._published or (self._slices and self._slices.has_moved()):
+            self._published = published
+            self._slices = None
+            self._has_loaded_once = False
+        return self._slices.tensors if self._slices and self._has_loaded_once else None
 
-        if any(name.startswith(PEFT_PREFIX) for name in names):
+    def _begin_attempt(self, *, needs_plan: bool = False) -> None:
+        """Prepare for the first write. When a sender fails, the receiver starts over."""
+        assert self._receiver is not None
+        self.adapter = self._receiver.adapter
+        self.adapter_tensors = {}
+        if self.adapter is None and any(
+            tensor.name.startswith(PEFT_PREFIX) for tensor in self._published
+        ):
             raise MisuseError(
                 "the published weights are those of a model of peft, whose names vLLM does not "
                 "know: create the sender with adapter_only=True or merge_lora=True"
             )
-        self._loaded_names |= names
-        if is_new_attempt:
+        self._has_begun_attempt = True
+        self._has_written = True
+        if self.adapter is None:
             self.has_base_model = False
             self._ignored_names = []
             self._converted_names = set()
-            self.converter.reset()
             self._loader.begin()
-        if converted := self.converter.convert(batch):
+            if needs_plan and self._slices is None:
+                try:
+                    self._slices = self._loader.plan_slices(self._published, self._convert_all)
+                except Exception as error:  # noqa: BLE001 - a whole load needs no plan
+                    self.why_not_sharded = str(error)
+            self.converter.reset()
+
+    def _convert_all(self, tensors: NamedTensors) -> NamedTensors:
+        self.converter.reset()
+        return self.converter.convert(tensors) + self.converter.flush()
+
+    def _load_batch(self, batch: NamedTensors, *, sharded: bool) -> None:
+        if not self._has_begun_attempt:
+            self._begin_attempt(needs_plan=sharded and not self._has_loaded_once)
+        if self.adapter is not None:
+            self.adapter_tensors |= {name: tensor.cpu() for name, tensor in batch}
+        elif converted := self.converter.convert(batch):
             self._load_converted(converted)
 
     def _finish_loading(self, name: str) -> None:
+        if self._slices and self._has_loaded_once:
+            if fallbacks := list(self._slices.fallbacks.items()):
+                self._loader.load(self._convert_all(fallbacks))
+            self._loader.finish_slices(self._slices)
+            return
+
         if held_back := self.converter.flush():
             self._load_converted(held_back)
         self._loader.finish()
         if not self._has_loaded_once:
             self._warn_of_missing_tensors(name)
         self._has_loaded_once = True
+        if self._slices and self._slices.has_moved():
+            self._slices = None
+            self.why_not_sharded = "it moves parameters after each load"
 
     @advisory
     def _warn_of_missing_tensors(self, name: str) -> None:

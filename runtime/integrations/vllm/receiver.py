@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from runtime.base import waits
-from runtime.base.logs import advisory
+from runtime.base.logs import advisory, warn_once
 from runtime.calls import context
 from runtime.control.messages import decode_error
 from runtime.control.public import ask_sync
@@ -166,8 +166,13 @@ class VllmWeightReceiver:
         _raise_first_error(ranks)
         waiter.extend_timeout(time.monotonic() - asked_at)
         first = ranks[0]
-        replica = tuple(rank.worker for rank in ranks)
-        request = UpdateRank(self.name, replica, min_version, timeout=None, sharded=self._sharded)
+        request = UpdateRank(
+            self.name,
+            tuple(rank.worker for rank in ranks),
+            min_version,
+            timeout=None,
+            sharded=self._sharded,
+        )
 
         if first.has_receiver_per_rank:
             # Only the update itself can tell all ranks alike whether something is new. Such an
@@ -261,6 +266,12 @@ class VllmWeightReceiver:
             control.set_version_label(str(self._version))
         _raise_first_error(reports)
         self._warn_of_ignored_tensors(reports)
+        if reasons := [report.why_not_sharded for report in reports if report.why_not_sharded]:
+            warn_once(
+                logger,
+                f"vLLM cannot plan its slices of the weights {self.name!r}, so it fetches them "
+                f"whole in spite of sharded=True: {reasons[0]}",
+            )
         if self._version is None:
             raise RuntimeFault(f"vLLM's ranks have different versions of the weights {self.name!r}")
         return self._version

@@ -9,12 +9,13 @@ fused layer of which a part is missing.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
+from vllm.distributed.weight_transfer import base as weight_transfer
 from vllm.model_executor.layers.attention import is_deferred_attention_layer
 from vllm.model_executor.layers.fused_moe import UnquantizedFusedMoEMethod
 from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
@@ -23,8 +24,10 @@ from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.meta import SKIP_LOAD_TENSORS
 from vllm.model_executor.model_loader.reload.utils import get_tensor_load_numel
 
-from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
 from runtime.errors import MisuseError, join_names
+from runtime.integrations.vllm.slices import RankSlices
+from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.receive.loader_use import NamedTensors
 
 _MAX_NAMES_IN_MESSAGE = 5
@@ -103,6 +106,52 @@ class Reloader:
             # The layer may compute with a repacked copy of the weight, as it does on the CPU.
             tied_layer.quant_method.process_weights_after_loading(tied_layer)
 
+    def plan_slices(
+        self, published: RankLayout, convert: Callable[[NamedTensors], NamedTensors]
+    ) -> RankSlices:
+        """Trace `convert` and the model's loader, or raise an error that says why that fails.
+
+        Call this between `begin` and a whole load, since tracing may change parameters.
+        """
+        if not hasattr(reload, "plan_loads"):
+            raise RuntimeError("that needs vLLM 0.36")
+        # Only a whole load would notice that two tensors for one tied weight drift apart.
+        weight_names = [
+            self._first_name_by_tied_name.get(tensor.name, tensor.name)
+            for tensor in published
+            if not tensor.tied_to
+        ]
+        if len(set(weight_names)) < len(weight_names):
+            raise RuntimeError("it ties embeddings that are published as separate tensors")
+
+        load_weights = self._model.load_weights
+
+        def convert_and_load(traces: Iterable[tuple[str, torch.Tensor]]) -> object:
+            try:
+                with _FunctionsAsMethods():
+                    converted = convert(list(traces))
+                return load_weights(converted)
+            except Exception as error:
+                # vLLM would go on behind a tensor whose values the loader has asked for. But the
+                # conversion changes their order, so that could leave tensors out of the plan.
+                raise RuntimeError(f"the loader has stopped with {error!r}") from error
+
+        metadata = [
+            weight_transfer.ParamMeta(tensor.name, get_dtype(tensor.dtype), tensor.shape)
+            for tensor in published
+        ]
+        self._model.load_weights = convert_and_load
+        try:
+            return RankSlices(self._model, reload.plan_loads(self._model, metadata), self._device)
+        finally:
+            self._model.load_weights = load_weights
+
+    def finish_slices(self, slices: RankSlices) -> None:
+        """Make the model ready for use, after its slices and its fallbacks have been written."""
+        for name in slices.written_names:
+            reload.direct.mark_loaded(self._model, name)
+        reload.finish_reload(self._model, self._model_config, self._device)
+
     def _find_open_layers(self) -> dict[str, Any]:
         """Return the layers that still wait for tensors, by name."""
         return {
@@ -161,6 +210,21 @@ class Reloader:
                 f"vLLM ties {name!r} to {other_name!r}, but the published values differ: tie "
                 "them in the trainer, or set tie_word_embeddings to false in the model's config"
             )
+
+
+class _FunctionsAsMethods(torch.overrides.TorchFunctionMode):
+    """Turns transformers' `torch.chunk(t)` into `t.chunk()`, which vLLM's tracer can follow."""
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        if func in (torch.chunk, torch.split, torch.transpose):
+            func = getattr(torch.Tensor, func.__name__)
+        return func(*args, **(kwargs or {}))
 
 
 class _WriteCounter(TorchDispatchMode):

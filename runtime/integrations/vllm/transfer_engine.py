@@ -8,9 +8,11 @@ from typing import Any
 import torch
 import vllm
 
+from runtime.base.tensors.local_shards import is_wrapper
 from runtime.errors import MisuseError
 from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
 from runtime.integrations.vllm.versions import describe_unknown_version
+from runtime.weights.checksums import take_samples
 
 logger = logging.getLogger(__name__)
 
@@ -42,16 +44,19 @@ class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]
         model_config = vllm_config.model_config
         self.weights = RankWeights(Reloader(model, model_config, device), model_config.hf_config)
         # The plug-in sees no sleep before a receiver's first request, but it can see the damage.
-        self._first_norm = self._read_norm() if model_config.enable_sleep_mode else None
+        self._first_samples = self._sample_weights() if model_config.enable_sleep_mode else None
 
     def has_lost_weights(self) -> bool:
         """Return whether a deep sleep has discarded the weights that vLLM has started with."""
-        return self._first_norm is not None and self._read_norm() != self._first_norm
+        return self._first_samples is not None and self._sample_weights() != self._first_samples
 
-    def _read_norm(self) -> list[float]:
-        """Return the values of a parameter that is small, and neither quantized nor all zeros."""
-        norms = (value for name, value in self.model.named_parameters() if "norm.weight" in name)
-        return next(norms, torch.empty(0)).tolist()
+    def _sample_weights(self) -> list[float]:
+        """Return a few values of the largest parameter.
+
+        A small one may share its allocation with a buffer, and a deep sleep keeps such allocations.
+        """
+        plain = (parameter for parameter in self.model.parameters() if not is_wrapper(parameter))
+        return take_samples([max(plain, key=torch.numel).data]).flatten().tolist()
 
     def is_model_asleep(self) -> bool:
         """Return whether sleep mode has taken the memory of the weights.

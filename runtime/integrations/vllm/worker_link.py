@@ -81,6 +81,7 @@ class WorkerLink:
         if self._guard is not None:
             report.version = self._weights.version
             report.is_whole = self._weights.is_whole
+            report.why_not_sharded = self._weights.why_not_sharded
             report.ignored_names = self._weights.take_ignored_names()
         return msgspec.json.encode(report).decode()
 
@@ -143,7 +144,12 @@ class WorkerLink:
             )
         replica = self._choose_replica(request)
         arguments = UpdateArguments(
-            request.name, replica, self._on_behalf_of, request.min_version, request.timeout
+            request.name,
+            replica,
+            self._on_behalf_of,
+            request.min_version,
+            request.timeout,
+            request.sharded,
         )
         self._worker.start_weight_update()
         self._worker.update_weights(asdict(arguments))  # An error here ends vLLM's update too.

@@ -13,7 +13,7 @@ import itertools
 import time
 import traceback
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 
@@ -34,6 +34,7 @@ from runtime.weights.control.messages import (
 from runtime.weights.control.name_runs import shorten_names
 from runtime.weights.control.sender_lists import complete_group
 from runtime.weights.messages import (
+    CallBeforeFreeing,
     GetChecksums,
     GetOffer,
     GetSamples,
@@ -129,14 +130,18 @@ class UpdateAttempt:
         # The offers tell whether the whole model is to be written, or only its adapter.
         offers = self._fetch_offers()
         tensors = self._locate_tensors(offers)
+        slices = self._choose_slices()
         # This comes before the pins, so that two peer replicas never wait for each other.
         self._state.stop_sharing(self._waiter)
-        plan, receipts = self._plan_and_pin(tensors)
+        plan, receipts = self._plan_and_pin(tensors or slices)
+        self._pin_mapped_memory(receipts)
         group_spec = self._wait_for_other_ranks(plan, receipts)
 
         self._has_begun_writing = True
         self._state.checks.check_no_forward_runs(self._state.options.weights)
-        destination = self._choose_destination(tensors, plan)
+        if slices is not None:
+            self._state.options.before_slices()
+        destination = self._choose_destination(tensors or slices, plan)
         checksums = self._receive(plan, destination, group_spec)
         mismatch = self._compare_checksums(plan, checksums)
         self._state.watch(None)  # A source may leave the job as soon as it has answered.
@@ -170,6 +175,14 @@ class UpdateAttempt:
             raise AttemptFailed(f"the tensors of {self._own_name} have changed")
         return tensors
 
+    def _choose_slices(self) -> LocalTensors | None:
+        """Return the views that an engine wants written instead of getting whole tensors."""
+        if self._state.options.choose_slices is None:
+            return None
+        index = self._state.plans.index_offers(self._order.sources, self._note_progress)
+        published = list(itertools.chain.from_iterable(index.list_whole_tensors()))
+        return self._state.options.choose_slices(published)
+
     def _plan_and_pin(self, tensors: LocalTensors | None) -> tuple[KeptPlan, dict[str, PinReceipt]]:
         """Return the plan, and the receipts of the sources that it needs, which stay pinned."""
         mapped = self._find_mapped_sources()
@@ -196,6 +209,17 @@ class UpdateAttempt:
         if self._find_mapped_sources() != mapped:
             raise AttemptFailed(f"the copies that {self._own_name} can map have changed")
         return plan, {peer: receipts[peer] for peer in needed_peers}
+
+    def _pin_mapped_memory(self, peers: Iterable[str]) -> None:
+        """Let the GPU read the copies of `peers` directly, until their senders free them."""
+        identity = self._state.identity
+        for peer in peers:
+            copy = self._connections.get_mapped_copy(peer)
+            if copy and identity.device.type == "cuda" and not self._order.is_from_peer_replica:
+                request = CallBeforeFreeing(identity.participant.address, self._state.unmap_method)
+                self._pins.ask(peer, request)
+                copy.pin_memory(identity.device)
+                self._note_progress()
 
     def _fetch_offers(self) -> list[Offer]:
         """Ask for the layouts that are not known yet, and try to map the copies that are new."""
@@ -275,7 +299,7 @@ class UpdateAttempt:
             index
             for index, peer in enumerate(self._peers)
             if self._may_be_mapped(self._order.sources[index])
-            and self._connections.get_mapped_tensors(peer) is not None
+            and self._connections.get_mapped_copy(peer) is not None
         }
 
     def _wait_for_other_ranks(
@@ -328,9 +352,9 @@ class UpdateAttempt:
         mapped = {}
         group_peers = {}
         for index in plan.transfer.lanes:
-            tensors = self._connections.get_mapped_tensors(self._peers[index])
-            if index in mapped_sources and tensors is not None:
-                mapped[index] = tensors
+            copy = self._connections.get_mapped_copy(self._peers[index])
+            if index in mapped_sources and copy is not None:
+                mapped[index] = copy.tensors
             else:
                 group_peers[index] = self._peers[index]
 

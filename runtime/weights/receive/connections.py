@@ -14,7 +14,6 @@ from runtime.weights.packing import BucketBuffers
 from runtime.weights.planning.layouts import StackedLayout
 from runtime.weights.process_groups.side_group import SideGroup
 from runtime.weights.send.published_copy import MappedCopy, map_copy
-from runtime.weights.stacks import TensorStacks
 
 _MAX_GROUPS = 2
 """A replica may change between the senders and a peer replica. Each NCCL group costs GPU memory."""
@@ -78,12 +77,15 @@ class SourceConnections:
         copy = None if address is None else map_copy(address, layout)
         self._mapping_by_peer[peer] = _Mapping(address, copy)
 
-    def get_mapped_tensors(self, peer: str) -> TensorStacks | None:
-        """Return the tensors in the copy of `peer`, or None if that is not mapped."""
+    def get_mapped_copy(self, peer: str) -> MappedCopy | None:
+        """Return the copy of `peer`, or None if that is not mapped."""
         mapping = self._mapping_by_peer.get(peer)
-        if mapping is None or mapping.copy is None:
-            return None
-        return mapping.copy.tensors
+        return None if mapping is None else mapping.copy
+
+    def unmap_when_unused(self, peer: str) -> None:
+        """Unmap the copy of `peer` once no attempt runs. This takes the lock by itself."""
+        with self.lock:
+            self._unmap(peer)
 
     def _unmap(self, peer: str) -> None:
         mapping = self._mapping_by_peer.pop(peer, None)

@@ -55,11 +55,11 @@ class _PlanKey(NamedTuple):
 class KeptPlans:
     """The layouts that sources have offered, by their digest, and the last plans made of them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, warns_of_dropped: bool = True) -> None:
         self._layout_by_digest: dict[str, StackedLayout] = {}
         self._inventory_by_digest: dict[str, Inventory] = {}
         self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
-        self._has_warned = False
+        self._may_warn = warns_of_dropped
 
     def has_offer(self, source: WeightSource) -> bool:
         """Return whether the layout of `source` is known."""
@@ -82,6 +82,14 @@ class KeptPlans:
             self._inventory_by_digest[layout.inventory_digest] = inventory
         self._layout_by_digest[offer.layout_digest] = StackedLayout(inventory, layout.kinds)
         return None
+
+    def index_offers(
+        self, sources: Sequence[WeightSource], note_progress: Callable[[], None]
+    ) -> OfferIndex:
+        """Sort the offers of `sources`, which must be known, by the names of their tensors."""
+        offers = [self.get_offer(source) for source in sources]
+        names = [get_actor_name(source.participant.peer) for source in sources]
+        return OfferIndex(offers, names, note_progress)
 
     def provide_plan(
         self,
@@ -115,10 +123,8 @@ class KeptPlans:
         key: _PlanKey,
         note_progress: Callable[[], None],
     ) -> KeptPlan:
-        offers = [self.get_offer(source) for source in sources]
-        names = [get_actor_name(source.participant.peer) for source in sources]
         layout = None if wanted is None else wanted.layout
-        index = OfferIndex(offers, names, note_progress)
+        index = self.index_offers(sources, note_progress)
         transfer = make_plan(
             index, layout, mapped=key.mapped, turn=key.turn, note_progress=note_progress
         )
@@ -135,9 +141,9 @@ class KeptPlans:
     @advisory
     def _warn_of_dropped_parameters(self, index: OfferIndex, wanted: RankLayout) -> None:
         """Warn once if parts of the receiver's layers stay behind. That may be meant, so go on."""
-        dropped = [] if self._has_warned else find_dropped_parameters(index, wanted)
+        dropped = find_dropped_parameters(index, wanted) if self._may_warn else []
         if dropped:
-            self._has_warned = True
+            self._may_warn = False
             logger.warning(
                 "the receiver's layers lack %s that the senders have in them, such as %r. What "
                 "training changes there does not arrive: publish with merge_lora=True, or "

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -12,13 +13,16 @@ import torch
 
 from runtime.base import gpu
 from runtime.base.concurrency.futures import SafeFuture
-from runtime.base.concurrency.threads import start_daemon
+from runtime.base.concurrency.threads import run_on_thread, start_daemon
 from runtime.calls.context import Context
 from runtime.calls.discovery.directory import CAUSE_LEFT, get_actor_name
+from runtime.calls.handlers.handler_context import get_current_call
+from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import MisuseError
 from runtime.weights.control.messages import CloseReceiver, Participant, UpdateOrder, WeightSource
 from runtime.weights.control.sender_lists import KnownSenders
 from runtime.weights.messages import AdapterDescription, Offer
+from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.process_groups.side_group import SideGroup, describe_participant
 from runtime.weights.receive.connections import SourceConnections
 from runtime.weights.receive.destinations import WeightLoader
@@ -27,6 +31,7 @@ from runtime.weights.receive.update_waits import AttemptWaiter, tell_master
 from runtime.weights.send.source import SourceServer
 from runtime.weights.shards import LocalTensors, Weights, locate_tensors
 from runtime.weights.value_checks import ReceiverChecks
+from runtime.wire.codec import Encoded
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +51,9 @@ class ReceiverOptions(NamedTuple):
     on_behalf_of: str = ""
     updates_in_flight: bool = False
     """True if running requests may be paused for an update, and then go on."""
+    # `DelegateReceiver` explains these two.
+    choose_slices: Callable[[RankLayout], LocalTensors | None] | None = None
+    before_slices: Callable[[], None] = lambda: None
 
 
 class ReceiverIdentity(NamedTuple):
@@ -79,11 +87,12 @@ class ReceiverState:
         self.context = context
         self.options = options
         self.senders = KnownSenders()
-        self.plans = KeptPlans()
+        self.plans = KeptPlans(warns_of_dropped=options.load is None)
         self.checks = ReceiverChecks(options.name)
         self.watches_loader = options.load is not None
         """Whether to look for tensors that `load` ignores. That slows it, so it is done once."""
         self.connections = SourceConnections()
+        self.unmap_method = f"{RESERVED_PREFIX}weights.unmap:{id(self)}"
         self.held: HeldVersion | None = None
         """What this rank has. It is None from before the first write until all have confirmed."""
         self.adapter: AdapterDescription | None = None
@@ -194,6 +203,7 @@ class ReceiverState:
         if self.is_closed:
             return
         self.is_closed = True
+        self.context.endpoint.unexport(self.unmap_method)
         if self._source_server is not None:
             self._source_server.close()
         self.closing_notice = tell_master(self.context, CloseReceiver(self.options.name))
@@ -204,6 +214,17 @@ class ReceiverState:
     def _close_connections(self) -> None:
         with self.connections.lock:
             self.connections.close()
+
+    async def unmap_callers_copy(self, empty: Encoded) -> Encoded:
+        """Answer the call of `unmap_method` by a sender that frees its copy."""
+        await asyncio.wrap_future(
+            run_on_thread(
+                "runtime-weights-cleanup",
+                self.connections.unmap_when_unused,
+                get_current_call().peer,
+            )
+        )
+        return empty
 
     # -- being a source for peer replicas ---------------------------------------------------------
 

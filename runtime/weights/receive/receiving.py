@@ -157,7 +157,7 @@ class IncomingTransfer:
             self._post_round(number)
 
     def run(self) -> None:
-        """Receive all rounds."""
+        """Receive all rounds. GPUs may read the mapped copies until the destination has waited."""
         self._destination.complete_rounds(0)
         for number in range(len(self._rounds)):
             self._write_round(number)
@@ -212,7 +212,8 @@ class IncomingTransfer:
                 received = view_pieces(next(buckets[source]), cut.offered.dtype, piece.box)
                 joined[(slice(None), *piece.within_bounds)].copy_(received)
 
-        for name, values in zip(names, joined.unbind(), strict=True):
+        # The next run overwrites the buffer, so a GPU gets all of it now, in one blocking copy.
+        for name, values in zip(names, joined.to(tensors.device).unbind(), strict=True):
             copy_values(tensors.find_view(TensorPiece(name, cut.bounds)), values)
 
     def _locate_mapped_pieces(self, run: TensorRun) -> Iterator[tuple[int, int, list[int]]]:

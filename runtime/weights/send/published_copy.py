@@ -6,7 +6,8 @@ that reads too late gets zeros and a broken pin, but no SIGBUS.
 
 The copy is always in host memory, which CUDA pins if the model is on a GPU. So it costs no GPU
 memory, and needs no CUDA IPC, which the tests' stand-in for CUDA cannot run. Freeing it punches
-holes into the file.
+holes into the file. Pinned pages would outlive that, so receivers that have pinned their mapping
+for a GPU are asked to unmap it.
 """
 
 from __future__ import annotations
@@ -163,19 +164,23 @@ def _queue_copy_from_gpu(source: torch.Tensor, target: torch.Tensor) -> None:
 class MappedCopy:
     """A sender's copy as a receiver of the same host sees it. Its tensors are read-only."""
 
-    def __init__(self, address: MappingAddress, tensors: TensorStacks) -> None:
-        self.address = address
-        self._tensors: TensorStacks | None = tensors
+    def __init__(self, segment: SharedSegment, memory: memoryview, layout: StackedLayout) -> None:
+        self.tensors = _view_stacks(memory, layout)
+        self._segment = segment
+        self._memory = memory
+        self._pin = staging.MemoryPin("received weights")
 
-    @property
-    def tensors(self) -> TensorStacks:
-        """Return the sender's tensors."""
-        assert self._tensors is not None, "the mapping was closed"
-        return self._tensors
+    def pin_memory(self, device: torch.device) -> None:
+        """Let GPUs read the copy directly, until `close`."""
+        if not self._pin.is_held:
+            # Not every GPU can pin read-only memory.
+            self._segment.protect(mmap.PROT_READ | mmap.PROT_WRITE)
+            self._pin.try_once(self._memory, device)
+            self._segment.protect(mmap.PROT_READ)
 
     def close(self) -> None:
-        """Unmap the copy, as soon as no view of its tensors is left."""
-        self._tensors = None
+        """Unpin the copy. It is unmapped when this object and all views of its tensors are gone."""
+        self._pin.release()
 
 
 def map_copy(address: MappingAddress, layout: StackedLayout) -> MappedCopy | None:
@@ -187,11 +192,11 @@ def map_copy(address: MappingAddress, layout: StackedLayout) -> MappedCopy | Non
         segment = _map_file(descriptor, address.size_bytes)
         memory = segment.begin_use()
         _close_descriptor(segment)
-        segment.forbid_writes()
+        segment.protect(mmap.PROT_READ)
     except OSError as error:
         logger.debug("cannot map the weights of process %d: %s", address.pid, error)
         return None
-    return MappedCopy(address, _view_stacks(memory, layout))
+    return MappedCopy(segment, memory, layout)
 
 
 def _open_senders_file(address: MappingAddress) -> int | None:

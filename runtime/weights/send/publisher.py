@@ -34,6 +34,9 @@ from runtime.weights.shards import LocalTensors
 from runtime.weights.value_checks import SenderChecks
 from runtime.worker.identity import current_worker
 
+_UNMAP_TIMEOUT_S = 5.0
+"""How long freeing a copy waits for receivers that have pinned it for their GPUs."""
+
 _publishers: dict[str, Publisher] = {}
 
 
@@ -132,6 +135,9 @@ class Publisher:
         self._copy = None
         if copy is not None:
             copy.free()
+            with suppress(Closed):
+                unmapped = peer_loop.submit(self.server.ask_receivers_to_unmap(), self.context.loop)
+                futures.wait_for_all([unmapped], _UNMAP_TIMEOUT_S)
 
     def _tell_master(self, request: ControlRequest[None]) -> SafeFuture[None]:
         """Send a message to the master, behind all earlier ones."""

@@ -7,6 +7,7 @@ from forking import run_checks
 
 from runtime.checkpoint.save.memory import StagingMemory
 from runtime.checkpoint.snapshot import Snapshot
+from runtime.weights.packing import copy_all
 from runtime.weights.planning.plan import LoadBatch
 from runtime.weights.process_groups import nccl_backend
 from runtime.weights.process_groups.group_backend import TensorMessage
@@ -108,6 +109,14 @@ def check_an_update_waits_for_its_writes_to_the_model():
     weight.copy_(compute_values())
     destination.wait_for_gpus()
     assert read_on_another_stream(weight) == VALUES
+
+
+def check_an_update_does_not_wait_after_each_tensor():
+    sources = torch.ones(4, 64).pin_memory()
+    targets = torch.zeros(4, 64, device=GPU)
+    standin.busy(5)
+    copy_all(zip(targets, sources, strict=True))
+    assert not torch.cuda.current_stream().query()
 
 
 def check_load_may_read_on_its_own_stream():

@@ -12,6 +12,7 @@ from runtime.integrations.vllm.rank_weights import (
     UpdateArguments,
 )
 from runtime.weights.messages import AdapterDescription
+from runtime.weights.planning.layouts import TensorLayout
 from runtime.weights.receive.loader_use import find_ignored_tensors
 
 ARGUMENTS = UpdateArguments("policy", ("rollout-0",), "", None, None)
@@ -35,12 +36,16 @@ def script_receiver(monkeypatch, names: str, outcome: int | Exception, adapter=N
     """Make the next receiver deliver a batch for each of `names`, and then end with `outcome`."""
 
     class ScriptedReceiver:
-        def __init__(self, name, load, *_) -> None:
+        def __init__(self, name, load, replica, owner, choose_slices, before_slices) -> None:
+            self._choose_slices = choose_slices
             self._load = load
             self.adapter = adapter
 
         def update(self, min_version, timeout) -> int:
+            published = [TensorLayout(name, (1,), "float32", 4, ()) for name in names]
             for name in names:
+                if name == names[0]:  # Each attempt begins with that one.
+                    self._choose_slices(published)
                 self._load([(name, torch.zeros(1))])
             if isinstance(outcome, Exception):
                 raise outcome

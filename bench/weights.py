@@ -4,7 +4,8 @@
 weights from two FSDP2 ranks to two tensor-parallel ranks of another test host, and compares that
 with `full_tensor()` and `broadcast`. Both need root. `same` does both kinds of transfer within one
 host, beside `broadcast`. `lora` sends the adapter of a model of peft to another test host, alone
-and merged. It needs root too, and always runs on the CPU.
+and merged. `slices` updates four tensor-parallel ranks of another test host through the plug-in for
+vLLM, with and without `sharded`. These two need root too, and always run on the CPU.
 
 Where there are GPUs, the other parts put the weights on them, and each title names them. Then
 `gloo` compares with bare NCCL, two agents of this machine pose as the hosts, so no root is needed.
@@ -32,7 +33,15 @@ NCCL = "bare NCCL"
 BROADCAST = "broadcast"
 ADAPTER_ONLY = "adapter_only"
 MERGE_LORA = "merge_lora"
+SLICED = "sliced"
+WHOLE = "whole"
 _LIMIT_S = 300
+_MODULE_BY_WAY = {
+    ADAPTER_ONLY: "bench.weights_lora_job",
+    MERGE_LORA: "bench.weights_lora_job",
+    SLICED: "bench.weights_slices_job",
+    WHOLE: "bench.weights_slices_job",
+}
 
 _JOB_FILE = """
 config = {{ way = "{way}" }}
@@ -63,9 +72,8 @@ resource = { accelerator = 1 }
 
 def format_job(way: str, trainers: int, receivers: int, gpus: Sequence[str] = ()) -> str:
     """Return the job file. The trainers get the first of `gpus`, and the receivers the last."""
-    has_lora = way in (ADAPTER_ONLY, MERGE_LORA)
     return _JOB_FILE.format(
-        module="bench.weights_lora_job" if has_lora else "bench.weights_job",
+        module=_MODULE_BY_WAY.get(way, "bench.weights_job"),
         way=way,
         device_type="GPU" if gpus else "CPU",
         trainers=trainers,
@@ -88,9 +96,10 @@ def take_turns_on(gpus: Sequence[str], title: str, sides: list[Side], turns: int
 
 
 def run_on_test_hosts(hosts: Hosts, folder: Path, way: str, ranks: int) -> dict[str, float]:
-    """Run one turn with `ranks` trainers on one test host, and as many receivers on another."""
-    (folder / "job.toml").write_text(format_job(way, ranks, ranks))
-    host_lines = [f"host1 slots={ranks} role=trainer", f"host2 slots={ranks} role=replica"]
+    """Run one turn with the trainers on one test host, and `ranks` receivers on another."""
+    trainers = 1 if way in (SLICED, WHOLE) else ranks
+    (folder / "job.toml").write_text(format_job(way, trainers, ranks))
+    host_lines = [f"host1 slots={trainers} role=trainer", f"host2 slots={ranks} role=replica"]
     (folder / "hosts.txt").write_text("\n".join(host_lines))
     options = ["--job", "job.toml", "-H", "hosts.txt", "--log-dir", "logs", "-x", "BENCH_SCALE"]
     hosts.python("host1", "-m", "runtime.launch", *options, cwd=folder, timeout=_LIMIT_S)
@@ -145,6 +154,12 @@ def compare_lora(turns: int) -> list[Figures]:
     return compare_between_hosts("a LoRA adapter, two hosts", ways, 1, turns, gpus=[])
 
 
+def compare_slices(turns: int) -> list[Figures]:
+    """Compare an engine whose ranks fetch their slices with one whose ranks fetch the model."""
+    ways = {SLICED: SLICED, WHOLE: WHOLE}
+    return compare_between_hosts("slices at TP=4, two hosts", ways, 4, turns, gpus=[])
+
+
 def compare_within_host(title: str, ranks: int, turns: int) -> Figures:
     """Compare a transfer within one host with broadcasting and loading."""
     gpus = choose_gpus(ranks, least=ranks)
@@ -187,6 +202,7 @@ PARTS = {
     "reshard": compare_resharding,
     "same": compare_layouts_within_host,
     "lora": compare_lora,
+    "slices": compare_slices,
 }
 
 

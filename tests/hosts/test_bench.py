@@ -14,6 +14,7 @@ def test_weights_arrive_in_each_way_that_is_measured(hosts, tmp_path, monkeypatc
     # The program of a way is the same on one host, where its ranks share the import of torch.
     for way, ranks in [("gloo", 1), ("broadcast", 2)]:
         assert weights.run_within_host(way, ranks, gpus=[])[timing.WHOLE_STEP] > 0
+    assert weights.run_within_host(weights.SLICED, 1, gpus=[])[timing.TRANSFER] > 0
     # One layer has 366,592 parameters of the adapter, in bfloat16.
     figures = weights.run_within_host(weights.ADAPTER_ONLY, 1, gpus=[])
     assert figures[timing.RECEIVED] == 2 * 366_592 / 1e6

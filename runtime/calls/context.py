@@ -127,14 +127,18 @@ def get_identity() -> Any:
     return _process_context.identity
 
 
-def fetch_roles(needed_role: str) -> Mapping[str, list[ActorInfo]]:
+def fetch_roles(needed_role: str, needed_actor: str = "") -> Mapping[str, list[ActorInfo]]:
     """Return the job's actors by role.
 
-    If `needed_role` is not known here, it may be new, so the master is asked first. That is skipped
-    on the peer loop, which must not block.
+    If `needed_role` or its `needed_actor` is not known here, it may be new, so the master is asked
+    first. That is skipped on the peer loop, which must not block.
     """
     context = get_current()
     is_known = needed_role in context.directory.roles()
+    if is_known and needed_actor:
+        is_known = any(
+            actor.name == needed_actor for actor in context.directory.roles().get(needed_role, ())
+        )
     if not is_known and context.control and not context.endpoint.mailbox.is_loop_thread():
         # This imports asyncio, which a script may never need.
         from runtime.calls.loops.peer_loop import run_blocking

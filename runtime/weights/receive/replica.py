@@ -66,10 +66,8 @@ def _find_member(worker: ActorInfo, member: int | str) -> ActorInfo:
     if name == worker.name:
         return worker
 
-    role = name.rpartition("-")[0]
-    actor_by_name = {}
-    for actors in context.fetch_roles(role).values():
-        actor_by_name.update({actor.name: actor for actor in actors})
+    roles = context.fetch_roles(needed_role=name.rpartition("-")[0], needed_actor=name)
+    actor_by_name = {actor.name: actor for actors in roles.values() for actor in actors}
     if name not in actor_by_name:
         suggestion = suggest_name(name, actor_by_name) if isinstance(member, str) else ""
         raise MisuseError(f"replica= names {member!r}, but the job has no {name}{suggestion}")

@@ -9,10 +9,11 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
+from runtime.calls import context
 from runtime.cluster.group_worker import GroupWorker
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo, Entry, RoleSpec
-from runtime.weights.receive.replica import choose_default_replica
+from runtime.weights.receive.replica import check_replica, choose_default_replica
 
 WHOLE_ROLE = ("engine-0", "engine-1", "engine-2", "engine-3")
 
@@ -53,3 +54,16 @@ def test_shards_without_a_mesh_join_the_ranks_only_in_a_worker_group():
     assert choose_default_replica(in_group, {}, is_sharded=True) == WHOLE_ROLE
     assert choose_default_replica(in_group, {}, is_sharded=False) == ("engine-2",)
     assert choose_default_replica(make_worker(), {}, is_sharded=True) == ("engine-2",)
+
+
+def test_a_rank_that_has_just_joined_a_known_role_is_found(job, monkeypatch):
+    current = context.get_current()
+    roles = dict(current.directory.roles())
+    outdated = roles | {"trainer": roles["trainer"][:1]}
+
+    async def refresh():
+        outdated.update(roles)
+
+    monkeypatch.setattr(current.directory, "roles", lambda: outdated)
+    monkeypatch.setattr(current.control, "refresh", refresh)
+    assert check_replica(roles["trainer"][0], [0, 1]) == ("trainer-0", "trainer-1")

@@ -1,10 +1,10 @@
 """Follow the trainers with an unsharded model of transformers, on the CPU."""
 
 import torch
-from counting import LLAMA
 from transformers import LlamaForCausalLM
 
 import runtime
+from counting import LLAMA
 
 
 class Engine:

@@ -2,7 +2,6 @@
 
 import torch
 import torch.distributed as dist
-from counting import LLAMA
 from megatron.core import parallel_state
 from megatron.core.distributed import (
     DistributedDataParallel,
@@ -15,6 +14,8 @@ from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
 from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
+
+from counting import LLAMA
 
 MICRO_BATCH_SIZE = 8
 

@@ -2,16 +2,16 @@
 
 from contextlib import suppress
 
-import gpt
 import torch
 import torch.distributed as dist
-from counting import LLAMA, make_batch
-from llama_names import describe_as_llama
 from megatron.core import parallel_state
 from megatron.core.distributed import DistributedDataParallelConfig
 from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 
+import gpt
 import runtime
+from counting import LLAMA, make_batch
+from llama_names import describe_as_llama
 from runtime.integrations.megatron import (
     MegatronModelState,
     MegatronOptimizerState,

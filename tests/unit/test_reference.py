@@ -22,6 +22,7 @@ PUBLIC_MODULES = [
     "runtime.datasets",
     "runtime.errors",
     "runtime.integrations.lightning",
+    "runtime.integrations.megatron",
     "runtime.integrations.sglang",
     "runtime.integrations.transformers",
     "runtime.integrations.vllm",

@@ -3,10 +3,10 @@
 import os
 import signal
 
-from counting import make_batch
 from transformers import LlamaForCausalLM
 
 import trainer
+from counting import make_batch
 
 
 def make_batch_or_die(step):

@@ -11,17 +11,17 @@ import signal
 import sys
 from dataclasses import dataclass, replace
 
-import gpt
 import pytest
 import torch
 import torch.distributed as dist
-from counting import make_batch
-from llama_names import describe_as_llama
 from megatron.core import parallel_state
 from megatron.core.distributed import DistributedDataParallelConfig
 from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 
+import gpt
+from counting import make_batch
+from llama_names import describe_as_llama
 from runtime import CheckpointError, CheckpointManager, MisuseError
 from runtime.integrations.megatron import (
     MegatronModelState,

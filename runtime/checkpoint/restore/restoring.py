@@ -428,9 +428,9 @@ def _refuse_missing_keys(keys: list[Any], saved: Mapping[Any, Any], path: Path) 
 
 
 def _holds_weights(value: Any) -> bool:
-    """Return whether a value holds tensors, arrays or objects, which must not stay unread."""
+    """Return whether a value holds what must not stay unread, such as tensors and objects."""
     if isinstance(value, Mapping):
-        return any(map(_holds_weights, value.values()))
+        return isinstance(value, objects.FixedLayout) or any(map(_holds_weights, value.values()))
     if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):
         return not SCALARS.issuperset(map(type, value)) and any(map(_holds_weights, value))
     return (

@@ -35,19 +35,14 @@ class SglangEngine:
     async def generate(
         self, prompts: list[list[int]], temperature: float, seed: int
     ) -> list[Completion]:
-        """Return a completion for each prompt. A temperature of 0 is greedy."""
-        # Equal prompts with one seed would get equal completions, so each has a seed of its own.
-        requests = [
-            self.complete(prompt, temperature, seed + index) for index, prompt in enumerate(prompts)
-        ]
-        return await asyncio.gather(*requests)
+        """Return a completion for each prompt. A temperature of 0 is greedy.
 
-    async def complete(self, prompt: list[int], temperature: float, seed: int) -> Completion:
-        sampling = {
-            "temperature": temperature,
-            "max_new_tokens": self.max_new_tokens,
-            "sampling_seed": seed,
-        }
+        `seed` is not used, since SGLang needs its compiled kernels for a request's own seed.
+        """
+        return await asyncio.gather(*(self.complete(prompt, temperature) for prompt in prompts))
+
+    async def complete(self, prompt: list[int], temperature: float) -> Completion:
+        sampling = {"temperature": temperature, "max_new_tokens": self.max_new_tokens}
         output = await self.engine.async_generate(
             input_ids=prompt, sampling_params=sampling, return_logprob=True
         )

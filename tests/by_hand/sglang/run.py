@@ -33,6 +33,7 @@ def main() -> None:
         "SGLANG_HOST_IP": "127.0.0.1",
         "GLOO_SOCKET_IFNAME": "lo",
         "TORCHDYNAMO_DISABLE": "1",
+        "PYTHON_COLLECT_RARELY": "1",
         "HF_HUB_OFFLINE": "1",
         "USE_HUB_KERNELS": "0",
     }

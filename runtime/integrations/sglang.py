@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import torch
 
@@ -132,8 +132,7 @@ class SglangWeightReceiver(WeightReceiver):
         held_before = self._state.held
         try:
             version = super()._run_update(min_version, waiter)
-            if self._pausing is not None:
-                self._wait_for(self._pausing)
+            if self._state.held is not held_before:
                 self._load(self._group_by_layer(self._take_tensors()), version)
             return version
         except BaseException:
@@ -210,9 +209,10 @@ class SglangWeightReceiver(WeightReceiver):
         return True
 
     def _load(self, layers: list[NamedTensors], version: int) -> None:
-        """Write a version into the paused engine."""
+        """Write a version into the engine, once that is paused."""
         from sglang.srt.managers import io_struct
 
+        self._wait_for(cast(Future[bool], self._pausing))
         self._ask(self._manager.flush_cache())
         self._ask(self._manager.begin_weight_update(io_struct.BeginWeightUpdateReqInput()))
         try:

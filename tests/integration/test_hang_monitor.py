@@ -86,6 +86,40 @@ def test_a_worker_group_may_idle_but_not_hang(write, shell):
     assert "the job is stopped, with exit code 124 (--on-hang fail)" in after
 
 
+ENGINE_JOB = """
+    [roles.trainer]
+    entry = "roles:train"
+
+    [roles.engine]
+    entry = "roles:Engine"
+    driver = false
+"""
+ENGINE_ROLES = """
+    import time
+    import runtime
+    from runtime.base import waits
+
+    class Engine:
+        @runtime.rpc
+        def generate(self):
+            waits.progress.items_moved += 1  # An update of weights does this.
+
+    def train():
+        runtime.RoleGroup("engine").call("generate").result()
+        for step in range(50):
+            runtime.current_worker().report(step=step)
+            time.sleep(0.1)
+        time.sleep(600)
+"""
+
+
+def test_an_idle_engine_is_not_blamed_for_having_fetched_weights(launch, write):
+    write("roles.py", ENGINE_ROLES)
+    job = launch("--job", write("job.toml", ENGINE_JOB), "--hang-timeout", "2")
+    job.wait_for_text("in train    time.sleep(600)", timeout=120)
+    assert "engine-0 has been at the same work" not in job.err
+
+
 HEALTHY_JOB = """
     [roles.trainer]
     entry = "trainer.py"

@@ -1,12 +1,12 @@
 """Check weight sync into real SGLang. `tox -e sglang` runs this, and the trainers assert."""
 
+import json
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3MoeConfig
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -35,7 +35,8 @@ restart = {{ max = {restarts} }}
 def run_job(folder, config, **fields):
     """Run `JOB` with a model of this config, and return its exit code and its output."""
     shutil.copytree(Path(__file__).with_name("programs"), folder, dirs_exist_ok=True)
-    AutoModelForCausalLM.from_config(config).save_pretrained(folder / "model")
+    (folder / "model").mkdir()
+    (folder / "model/config.json").write_text(json.dumps(SIZES | config))
     (folder / "job.toml").write_text(JOB.format(**fields))
     launch = [sys.executable, "-m", "runtime.launch", "--job", "job.toml", "--log-dir", "logs"]
     with open(folder / "output.txt", "w") as file:
@@ -46,7 +47,11 @@ def run_job(folder, config, **fields):
 
 
 def test_ten_versions_with_a_kill_of_each_side(tmp_path):
-    config = LlamaConfig(**SIZES, tie_word_embeddings=True)
+    config = {
+        "model_type": "llama",
+        "architectures": ["LlamaForCausalLM"],
+        "tie_word_embeddings": True,
+    }
     exit_code, output = run_job(
         tmp_path, config, trainer="KillingTrainer", rollout="BlockingRollout", restarts=1
     )
@@ -56,7 +61,13 @@ def test_ten_versions_with_a_kill_of_each_side(tmp_path):
 
 
 def test_overlapping_requests_on_two_ranks_with_experts(tmp_path):
-    config = Qwen3MoeConfig(**SIZES, moe_intermediate_size=64, num_experts=4, num_experts_per_tok=2)
+    config = {
+        "model_type": "qwen3_moe",
+        "architectures": ["Qwen3MoeForCausalLM"],
+        "moe_intermediate_size": 64,
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+    }
     _, output = run_job(
         tmp_path, config, trainer="OverlappingTrainer", rollout="AsyncRollout", restarts=0
     )

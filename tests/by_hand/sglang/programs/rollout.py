@@ -15,6 +15,7 @@ PROMPT = list(range(3, 20))
 def start_engine(**options):
     return sglang.Engine(
         model_path="model",
+        load_format="dummy",
         device="cpu",
         dtype="float32",
         attention_backend="torch_native",

@@ -59,3 +59,4 @@ def is_required_by_sglang(frame):
 
 sys.meta_path.append(StubFinder())
 sys.modules[IMAGE_MODULE] = StubModule(IMAGE_MODULE)
+sys.modules["torchao"] = None  # Nothing needs it, and its import is slow.

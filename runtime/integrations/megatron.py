@@ -21,6 +21,9 @@ from runtime.errors import MisuseError
 
 __all__ = ["MegatronModelState", "MegatronOptimizerState", "MegatronRandomState"]
 
+_FORMAT = 1
+"""The number of the format in which these entries are saved."""
+
 _UNSUPPORTED_OPTIONS = (
     "use_megatron_fsdp",
     "fp8_param_gather",
@@ -55,7 +58,9 @@ class MegatronModelState(_InPlaceEntry):
     """
 
     def __init__(self, model: Any) -> None:
-        self._chunks = torch.nn.ModuleList(model if isinstance(model, list | tuple) else [model])
+        self._chunks: Any = torch.nn.ModuleList(
+            model if isinstance(model, list | tuple) else [model]
+        )
         for chunk in self._chunks:
             _refuse_unsupported_options(getattr(chunk, "ddp_config", None))
 
@@ -156,7 +161,7 @@ class MegatronRandomState(_InPlaceEntry):
 
 
 def _describe_layout(**more: Any) -> FixedLayout:
-    """Return what decides which shards this rank has. The sizes come first, for the refusal."""
+    """Return what decides which shards this rank has. A refusal names the first difference."""
     groups = {
         "tensor": parallel_state.get_tensor_model_parallel_group(),
         "pipeline": parallel_state.get_pipeline_model_parallel_group(),
@@ -165,10 +170,13 @@ def _describe_layout(**more: Any) -> FixedLayout:
         "expert": parallel_state.get_expert_model_parallel_group(),
         "expert_tensor": parallel_state.get_expert_tensor_parallel_group(),
     }
-    sizes = {f"{name}_parallel_size": group.size() for name, group in groups.items()}
-    ranks = {f"{name}_parallel_rank": group.rank() for name, group in groups.items()}
+    facts = {
+        "format": _FORMAT,
+        **{f"{name}_parallel_size": group.size() for name, group in groups.items()},
+        **{f"{name}_parallel_rank": group.rank() for name, group in groups.items()},
+    }
     return FixedLayout(
-        sizes | ranks | more,
+        facts | more,
         advice="resume as it was saved. To move the weights to another layout, save them as "
         "runtime.TensorShards, restore only those, and call optimizer.reload_model_params()",
     )

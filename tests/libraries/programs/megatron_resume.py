@@ -34,6 +34,7 @@ STEPS_AFTER_KILL = 3
 
 @dataclass(frozen=True)
 class Case:
+    layers: int = 1
     tensor: int = 1
     pipeline: int = 1
     virtual: int | None = None
@@ -41,14 +42,13 @@ class Case:
     dtype: torch.dtype = torch.bfloat16
     is_distributed: bool = True
     overlaps: bool = False
-    bucket_size: int = 4000
 
 
 CASES = {
     "tensor": Case(tensor=2),
-    "pipeline": Case(pipeline=2, dtype=torch.float16, is_distributed=False),
+    "pipeline": Case(layers=2, pipeline=2, dtype=torch.float16, is_distributed=False),
     # Megatron chains two optimizers here: one for the first chunk, and one for the rest.
-    "virtual": Case(pipeline=2, virtual=2, overlaps=True),
+    "virtual": Case(layers=4, pipeline=2, virtual=2, overlaps=True),
 }
 
 
@@ -62,6 +62,7 @@ class Training:
             order=case.order,
             create_gloo_process_groups=False,
         )
+        gpt.LLAMA.num_hidden_layers = case.layers
         gpt.MICRO_BATCH_SIZE = 4 if case.virtual else 8
         config = gpt.make_config(case.dtype, virtual_pipeline_model_parallel_size=case.virtual)
         ddp_config = DistributedDataParallelConfig(
@@ -69,7 +70,7 @@ class Training:
             grad_reduce_in_fp32=True,
             overlap_grad_reduce=case.overlaps,
             overlap_param_gather=case.overlaps,
-            bucket_size=case.bucket_size,
+            bucket_size=2000,
         )
         self.chunks = gpt.build_chunks(config, ddp_config, seed)
         optimizer_config = OptimizerConfig(
@@ -81,6 +82,7 @@ class Training:
             initial_loss_scale=4,
             loss_scale_window=2,
             use_distributed_optimizer=case.is_distributed,
+            overlap_param_gather=case.overlaps,
             overlap_param_gather_with_optimizer_step=bool(case.virtual),
         )
         self.optimizer = get_megatron_optimizer(
@@ -167,8 +169,8 @@ def check_going_back_to_before_the_first_step():
 
 def check_other_layouts_are_refused():
     for name, case, cause in [
-        ("tensor", Case(pipeline=2), "tensor_parallel_size=2, but has 1"),
-        ("virtual", Case(pipeline=2), "layers="),
+        ("tensor", Case(), "tensor_parallel_size=2, but has 1"),
+        ("virtual", Case(layers=4, pipeline=2), "layers="),
         ("tensor", replace(CASES["tensor"], overlaps=True), "bucket_sizes="),
     ]:
         training = Training(case, seed=1)
@@ -187,13 +189,13 @@ def check_other_layouts_are_refused():
 
 
 def hold_weights_as_shards():
-    training = Training(Case(tensor=2, pipeline=2, dtype=torch.float32))
+    training = Training(Case(layers=4, tensor=2, pipeline=2, dtype=torch.float32))
     state = {"llama": describe_as_llama(training.chunks), "loss": training.evaluate()}
     CheckpointManager("shards").save(state, 1, durable=False)
 
 
 def check_weights_move_to_another_layout():
-    training = Training(Case(pipeline=4, dtype=torch.float32), seed=1)
+    training = Training(Case(layers=4, pipeline=4, dtype=torch.float32), seed=1)
     state = {"llama": describe_as_llama(training.chunks), "loss": None}
     CheckpointManager("shards").restore(state, step=1)
     assert training.evaluate() == pytest.approx(state["loss"], abs=1e-5)

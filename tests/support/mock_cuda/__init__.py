@@ -31,17 +31,20 @@ def mock_cuda_env(count, folder):
 
 
 @functools.cache
-def build_library():
-    """Compile the mock unless that has been done, and return the path of its library."""
-    packages = Path(importlib.util.find_spec("torch").origin).parents[1]
+def build_library(packages=None, main_source=SOURCES / "mock.cpp"):
+    """Compile the mock unless that has been done, and return the path of its library.
+
+    `packages` is the folder in which torch is installed, if that is in another environment.
+    """
+    packages = packages or Path(importlib.util.find_spec("torch").origin).parents[1]
     headers = [packages / folder for folder in HEADER_FOLDERS]
     need(all(folder.is_dir() for folder in headers), "a build of torch for CUDA 13")
     need(shutil.which("g++"), "g++, which builds the mock of CUDA")
 
     includes = [f"-I{folder}" for folder in headers]
-    command = [*COMPILER, *SKIPPED_HEADERS, *includes, str(SOURCES / "mock.cpp")]
+    command = [*COMPILER, *SKIPPED_HEADERS, *includes, str(main_source)]
     digest = hashlib.sha256(repr(command).encode())
-    for source in sorted(SOURCES.iterdir()):
+    for source in sorted({main_source, *SOURCES.iterdir()}):
         digest.update(source.read_bytes())
     library = BUILDS / f"{digest.hexdigest()[:16]}.so"
 

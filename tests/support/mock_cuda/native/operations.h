@@ -85,12 +85,41 @@ inline ncclResult_t post_collective(
   return post({comm, stream, [] { return true; }, run});
 }
 
-// Add all contributions to the first one.
 template <typename Number>
-void add_up(std::vector<char>& contributions, size_t count) {
+void reduce_as(std::vector<char>& contributions, size_t count, ncclRedOp_t reduction) {
   auto* numbers = reinterpret_cast<Number*>(contributions.data());
-  for (size_t index = count; index < contributions.size() / sizeof(Number); ++index) {
-    numbers[index % count] += numbers[index];
+  size_t total_count = contributions.size() / sizeof(Number);
+  for (size_t index = count; index < total_count; ++index) {
+    Number& result = numbers[index % count];
+    if (reduction == ncclSum || reduction == ncclAvg) {
+      result += numbers[index];
+    } else if (reduction == ncclMax) {
+      result = std::max(result, numbers[index]);
+    } else if (reduction == ncclMin) {
+      result = std::min(result, numbers[index]);
+    }
+  }
+  if (reduction == ncclAvg) {
+    for (size_t index = 0; index < count; ++index) {
+      numbers[index] /= Number(total_count / count);
+    }
+  }
+}
+
+// Reduce all contributions into the first one. For other types, that stays as it is.
+inline void reduce(
+    std::vector<char>& contributions, size_t count, ncclDataType_t type, ncclRedOp_t reduction) {
+  switch (type) {
+    case ncclUint8:
+      return reduce_as<uint8_t>(contributions, count, reduction);
+    case ncclInt32:
+      return reduce_as<int32_t>(contributions, count, reduction);
+    case ncclInt64:
+      return reduce_as<int64_t>(contributions, count, reduction);
+    case ncclFloat32:
+      return reduce_as<float>(contributions, count, reduction);
+    case ncclFloat64:
+      return reduce_as<double>(contributions, count, reduction);
   }
 }
 
@@ -173,12 +202,20 @@ ncclResult_t ncclAllReduce(
     ncclComm_t comm, cudaStream_t stream) {
   size_t size = count * mock::get_item_size(type);
   return mock::post_collective(comm, stream, input, size, [=](std::vector<char>& contributions) {
-    if (reduction == ncclSum && type == ncclInt64) {
-      mock::add_up<int64_t>(contributions, count);
-    } else if (reduction == ncclSum && type == ncclFloat32) {
-      mock::add_up<float>(contributions, count);
-    }
+    mock::reduce(contributions, count, type, reduction);
     std::memcpy(output, contributions.data(), size);
+  });
+}
+
+// API, `ncclReduceScatter`: `count` is that of the output, and each rank gets its part.
+ncclResult_t ncclReduceScatter(
+    const void* input, void* output, size_t count, ncclDataType_t type, ncclRedOp_t reduction,
+    ncclComm_t comm, cudaStream_t stream) {
+  size_t part_size = count * mock::get_item_size(type);
+  size_t size = part_size * comm->size;
+  return mock::post_collective(comm, stream, input, size, [=](std::vector<char>& contributions) {
+    mock::reduce(contributions, count * comm->size, type, reduction);
+    std::memcpy(output, contributions.data() + comm->rank * part_size, part_size);
   });
 }
 

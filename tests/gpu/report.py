@@ -7,6 +7,7 @@ it prints a short form of the report, to paste into a bug report.
 """
 
 import argparse
+import importlib.util
 import os
 import shlex
 import signal
@@ -37,13 +38,18 @@ class ReportStep(NamedTuple):
 def list_steps(tiny: bool) -> list[ReportStep]:
     weights = ["--turns=1", "--scale=0.01"] if tiny else ["--quick"]
     checkpoint = ["--turns=1", "--mib=4", "--tensors=4"] if tiny else []
-    return [
+    steps = [
         ReportStep("Versions", ["-m", "tests.gpu.versions"], 5),
         ReportStep("Check", ["-m", "runtime", "check"], 15),
         ReportStep("Tests", ["-m", "pytest", "tests/gpu", "--real-gpus", "-v"], 90),
-        ReportStep("Weights", ["-m", "bench.weights", *weights], 45),
+        ReportStep("Weights", ["-m", "bench.weights", "gloo", "reshard", "same", *weights], 45),
         ReportStep("Checkpoints", ["-m", "bench.checkpoint", *checkpoint], 30),
     ]
+    if importlib.util.find_spec("vllm"):
+        launch = ["-m", "runtime", "launch", "--nproc-per-node=2"]
+        program = "tests/by_hand/vllm_slices/check_engine.py"
+        steps.append(ReportStep("Sharded updates of vLLM", [*launch, program], 20))
+    return steps
 
 
 def write_report(steps: list[ReportStep], path: Path) -> bool:

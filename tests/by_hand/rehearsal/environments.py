@@ -1,0 +1,85 @@
+"""Install what each page says into a new environment, and give its processes emulated GPUs."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.job import ROOT
+from tests.support.mock_cuda import build_library
+
+BUILDS = ROOT / "build" / "rehearsal"
+EMULATION = Path(__file__).with_name("emulation")
+# The page of each environment, and the heading below which it says what to install.
+PAGES = {
+    "trl": ("docs/trl.md", "# TRL with `vllm serve`"),
+    "sft": ("docs/getting-started.md", "## A TRL run that survives a kill"),
+    "example": ("examples/smollm_grpo/README.md", "## With vLLM"),
+}
+
+
+def read_page(name):
+    path, heading = PAGES[name]
+    text = (ROOT / path).read_text()
+    return text[text.index(heading) :]
+
+
+def find_arguments(text, command):
+    """Return the arguments with which a page's text first shows `command`."""
+    return shlex.split(re.search(rf"{command} ([^`\n]+)", text)[1])
+
+
+def install(name):
+    """Build an environment. With uv, all of them share the files of their wheels."""
+    folder = BUILDS / name
+    uv = [sys.executable, "-m", "uv"]
+    requirements = find_arguments(read_page(name), "pip install")
+    subprocess.run([*uv, "venv", "--clear", "--python", sys.executable, folder], check=True)
+    subprocess.run([*uv, "pip", "install", "-p", folder, "-e", ROOT, *requirements], check=True)
+
+
+def prepare_gpus(name, count, folder):
+    """Return the variables of a user of this environment who has `count` GPUs."""
+    [packages] = (BUILDS / name).glob("lib/python*/site-packages")
+    driver = build_library(packages, EMULATION / "driver.cpp")
+    folder.mkdir()
+    (folder / "libnvidia-ml.so.1").symlink_to(driver)
+
+    # vLLM looks NCCL's functions up in one library. This one has the mock's, and then the rest.
+    nccl = folder / "nccl.so"
+    real_nccl = packages / "nvidia/nccl/lib/libnccl.so.2"
+    link = ["g++", "-shared", "-Wl,--no-as-needed", driver, real_nccl, "-o", nccl]
+    subprocess.run(link, check=True)
+
+    return {
+        "PATH": f"{BUILDS / name / 'bin'}:{os.environ['PATH']}",
+        "HOME": str(folder),
+        "PYTHONPATH": str(EMULATION),
+        "LD_PRELOAD": str(driver),
+        "LD_LIBRARY_PATH": str(folder),
+        "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(count))),
+        "MOCK_CUDA_FOLDER": str(folder),
+        "VLLM_NCCL_SO_PATH": str(nccl),
+        "VLLM_CACHE_ROOT": str(BUILDS / name / "vllm-cache"),
+        "OMP_NUM_THREADS": "1",
+        # These would compile or download kernels.
+        "TORCH_COMPILE_DISABLE": "1",
+        "TORCH_DISABLE_NATIVE_JIT": "1",
+        "USE_HUB_KERNELS": "0",
+        "VLLM_USE_DEEP_GEMM": "0",
+        "VLLM_USE_FLASHINFER_SAMPLER": "0",
+        # There is no network but loopback.
+        "HF_HUB_OFFLINE": "1",
+        "VLLM_NO_USAGE_STATS": "1",
+        "VLLM_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+
+
+if __name__ == "__main__":
+    for name in PAGES:
+        install(name)
+    make_hub = Path(__file__).with_name("make_hub.py")
+    subprocess.run([BUILDS / "trl/bin/python", make_hub, BUILDS / "hub"], check=True)

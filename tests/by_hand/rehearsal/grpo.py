@@ -1,0 +1,28 @@
+"""Stand for the user's own script in the manual's recipe for `GRPOTrainer`."""
+
+import random
+
+from datasets import Dataset
+from transformers import HfArgumentParser
+from trl import GRPOConfig, GRPOTrainer
+
+from runtime.integrations.transformers import RuntimeTrainerCallback, find_last_checkpoint
+
+
+def reward_at_random(completions, **_):
+    return [random.random() for _ in completions]
+
+
+parser = HfArgumentParser(GRPOConfig)
+parser.set_defaults(output_dir="out", save_steps=2, max_steps=10)
+[config] = parser.parse_args_into_dataclasses()
+trainer = GRPOTrainer(
+    "Qwen/Qwen2.5-7B",
+    reward_at_random,
+    config,
+    train_dataset=Dataset.from_dict({"prompt": [f"After {number}:" for number in range(100)]}),
+    callbacks=[RuntimeTrainerCallback()],
+)
+checkpoint = find_last_checkpoint("out")
+print("starting from", checkpoint)
+trainer.train(resume_from_checkpoint=checkpoint)

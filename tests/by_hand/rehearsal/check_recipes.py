@@ -1,6 +1,6 @@
 """Run the manual's recipes for GPUs on the emulated driver, through a kill and a restart.
 
-`tox -e rehearsal` runs this. docs/contributing/environments.md says what is real in it.
+`tox -e rehearsal` runs this. docs/contributing/testbed.md says what is real in it.
 """
 
 import json

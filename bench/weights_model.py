@@ -26,11 +26,13 @@ def count_layers() -> int:
     return timing.scale_count(32, least=2)
 
 
-def make_model(rows: int = WIDTH, columns: int = WIDTH, device: str = "cpu") -> nn.Sequential:
+def make_model(
+    rows: int = WIDTH, columns: int = WIDTH, device: str = "cpu", layer_count: int | None = None
+) -> nn.Sequential:
     """Return a model of linear layers whose weights are zero."""
     layers = [
         nn.Linear(columns, rows, bias=False, dtype=DTYPE, device="meta")
-        for _ in range(count_layers())
+        for _ in range(layer_count or count_layers())
     ]
     model = nn.Sequential(*layers).to_empty(device=device).requires_grad_(False)
     fill_model(model, 0)

@@ -13,11 +13,22 @@ import torch.distributed as dist
 
 import runtime
 from bench import timing
-from bench.weights_model import DTYPE, WIDTH, fill_model, make_model, measure_rate, read_corners
+from bench.weights_model import (
+    DTYPE,
+    count_layers,
+    fill_model,
+    make_model,
+    measure_rate,
+    read_corners,
+)
 from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
 from runtime.integrations.vllm.slices import RankSlices
 from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.receive.loader_use import NamedTensors
+
+# These are the bytes of the other comparisons, in matrices as wide as those of an 8B model.
+WIDTH = 4096
+LAYER_COUNT = max(1, count_layers() // 4)
 
 
 class Loader:
@@ -26,7 +37,7 @@ class Loader:
     def __init__(self) -> None:
         width = WIDTH // dist.get_world_size()
         own = (dist.get_rank() * width, (dist.get_rank() + 1) * width)
-        self.model = make_model(rows=width)
+        self.model = make_model(width, WIDTH, layer_count=LAYER_COUNT)
         self._boxes = {}
         for number, (name, weight) in enumerate(self.model.named_parameters()):
             box = ((0, WIDTH), own) if number % 2 else (own, (0, WIDTH))
@@ -80,7 +91,7 @@ class Trainer:
 
     def run(self) -> None:
         sharded = runtime.current_worker().job_info.user_config["way"] == "sliced"
-        model = make_model()
+        model = make_model(WIDTH, WIDTH, layer_count=LAYER_COUNT)
         sender = runtime.WeightSender("policy", model)
 
         def publish(version: int) -> None:

@@ -30,13 +30,14 @@ from runtime.status.checked_record import map_file, read_record, write_record
 
 logger = logging.getLogger(__name__)
 
-MAX_METRICS = 64
+MAX_METRICS = 128
+"""The most metrics of one worker. TRL's `AsyncGRPOTrainer` alone logs about 90."""
 _MAX_METRIC_NAME_LENGTH = 48
 _KEPT_NAME_ENDING = 12
 _MAX_STEP = (1 << 64) - 2
 _NO_STEP = _MAX_STEP + 1
 
-_RECORD_BYTES = 16 * 1024
+_RECORD_BYTES = 32 * 1024
 
 _RING_SLOT = struct.Struct("=QdI")
 """A point's step, its value and its checksum."""

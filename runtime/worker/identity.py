@@ -145,7 +145,7 @@ class Worker:
     def report(self, step: int | None = None, **metrics: Any) -> None:
         """Report this worker's `step` and any other numbers. It is cheap enough for every step.
 
-        `peer-runtime status` shows the step and up to 64 metrics, and `members()` the step. The
+        `peer-runtime status` shows the step and up to 128 metrics, and `members()` the step. The
         dashboard draws their curves. The first step at which one becomes NaN or infinite is shown
         on the screen and by `peer-runtime why`. A metric that is a tensor makes the call wait for
         its GPU. Raises `MisuseError` for a step that is negative, or not a whole number.

@@ -103,11 +103,11 @@ def test_a_point_of_another_writer_is_not_taken_for_a_metrics_own(spec: WorkerSp
 
 
 def test_the_most_metrics_with_the_longest_names_all_fit(spec: WorkerSpec) -> None:
-    names = [chr(0x1F600 + number) * 100 for number in range(70)]
+    names = [chr(0x1F600 + number) * 100 for number in range(140)]
     Worker(spec).report(2**70, **dict.fromkeys(names, math.nan))
     points, found = ProgressReader(spec).read_news()
     assert list(points) == [value.metric for value in found]
-    assert [name[0] for name in points] == [name[0] for name in names[:64]]
+    assert [name[0] for name in points] == [name[0] for name in names[:128]]
     assert all(points.values())
 
 
@@ -125,7 +125,7 @@ def test_the_first_metric_beyond_the_limit_is_named_once(
     spec: WorkerSpec, caplog: pytest.LogCaptureFixture
 ) -> None:
     progress = ProgressFile(spec)
-    progress.write(1, {f"reward{number}": 0 for number in range(64)} | {"text": "no number"})
+    progress.write(1, {f"reward{number}": 0 for number in range(128)} | {"text": "no number"})
     progress.write(2, {"late_loss": 1, "later_loss": 2})
     progress.write(3, {"later_loss": 2})
     (message,) = caplog.messages

@@ -91,9 +91,9 @@ def test_a_worker_with_many_metrics_has_a_bounded_file() -> None:
     history = MetricHistory()
     for incarnation in range(3):
         points = make_points(range(incarnation * 256, (incarnation + 1) * 256), 1.0)
-        names = [f"{incarnation // 2}/{number}" for number in range(64)]
+        names = [f"{incarnation // 2}/{number}" for number in range(128)]
         history.add(describe_worker(), incarnation, dict.fromkeys(names, points))
-        assert len(history.encode()) < MAX_POINTS_PER_WORKER * 16 + 64 * 200
+        assert len(history.encode()) < MAX_POINTS_PER_WORKER * 16 + 128 * 200
     assert [curve.metric for curve in read_all(history)] == names
 
 

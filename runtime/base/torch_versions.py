@@ -20,6 +20,7 @@ from runtime.base.imports import get_imported
 RECORDED_BACKENDS = ("gloo", "nccl", "nccl2")
 """The backends that may have a flight recorder, by the names that they give themselves."""
 NCCL_ERROR_VARIABLE = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+"""What torch does after a failed collective: 1 aborts and exits, 2 only aborts, 3 only exits."""
 
 
 def get_version() -> tuple[int, ...]:
@@ -51,7 +52,7 @@ def prevent_unseen_aborts() -> None:
     """Have torch before 2.7 end the process after a failed collective, without an abort first.
 
     There a save cannot ask for the failure (`checkpoint/save/failed_collectives.py`). Call this
-    before the first process group is made.
+    before the first process group is made. It does nothing unless torch has been imported.
     """
     if (2, 5) <= get_version() < (2, 7) and os.environ.get(NCCL_ERROR_VARIABLE) == "1":
         os.environ[NCCL_ERROR_VARIABLE] = "3"

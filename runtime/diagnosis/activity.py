@@ -302,7 +302,7 @@ class ActivityTracker:
 
 
 def _count_own_work(pulse: Pulse) -> int:
-    return pulse.collectives_done + pulse.items_moved
+    return pulse.collectives_done + pulse.items_moved + pulse.update_steps
 
 
 def _has_phase_ended(old: Pulse, new: Pulse) -> bool:

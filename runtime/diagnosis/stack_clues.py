@@ -152,9 +152,9 @@ def reads_like_wait(frames: Frames) -> bool:
 
     With NCCL, a transfer's `wait()` returns at once, and Megatron then synchronizes.
     """
-    return _is_in_function(frames[:1], "/torch/cuda/__init__.py", "synchronize") or (
-        bool(frames) and ".wait(" in frames[0].code and "await " not in frames[0].code
-    )
+    if _is_in_function(frames[:1], "/torch/cuda/__init__.py", "synchronize"):
+        return True
+    return bool(frames) and ".wait(" in frames[0].code and "await " not in frames[0].code
 
 
 def find_transfer(frames: Frames) -> str:

@@ -69,6 +69,8 @@ class Pulse:
     seconds_by_use: dict[tuple[str, str], float] = field(default_factory=dict)
     """How much time the worker has spent so far on each of its recent `pulse.TimeUse`s."""
     bottleneck: LoopBottleneck | None = None
+    update_steps: int = 0
+    """How often an update of weights has advanced. Unlike moved items, that promises no more."""
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,7 @@ _NOTES_FORMAT = 1
 """The number of the layout of a held step."""
 
 _HOLDS_PER_FROZEN_CHECK = 32
+"""The most held steps between two checks of the frozen parameters."""
 
 _RESUMING_METHODS = (
     "_inner_training_loop",
@@ -174,6 +175,7 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
     def _count_shards(self, tensors: dict[str, Any]) -> int:
         """Return the number of ranks that divide the model between them."""
         world_size: int = self._trainer.args.world_size
+        # ZeRO-3 marks its parameters with `ds_id`.
         is_divided = any(is_sharded(each) or hasattr(each, "ds_id") for each in tensors.values())
         return world_size if is_divided else 1
 

@@ -23,7 +23,7 @@ def list_tensors(model: Any) -> dict[str, Any]:
     """Return the parameters, and the buffers that Trainer would save, by their names."""
     parameters: dict[Any, str] = {}
     buffers: dict[Any, str] = {}
-    # Each walk through a model takes milliseconds, and so would `named_parameters()` of each part.
+    # One walk does it all, since each takes milliseconds. A tied tensor keeps its first name.
     for path, module in model.named_modules():
         # After an evaluation, FSDP2 shows gathered copies in place of its shards.
         if fsdp_groups.list_groups(module):
@@ -39,6 +39,7 @@ def list_tensors(model: Any) -> dict[str, Any]:
         saved_ids = {id(entry) for entry in model.state_dict(keep_vars=True).values()}
         buffers = {buffer: name for buffer, name in buffers.items() if id(buffer) in saved_ids}
     names = parameters | buffers
+    # A module registers an absent bias or buffer as None.
     return {_strip_wrapper_names(name): each for each, name in names.items() if each is not None}
 
 

@@ -60,6 +60,7 @@ class PulseCounters(NamedTuple):
     serving_s: float | None = None
     held_bytes: int = 0
     serving_method: str = ""
+    update_steps: int = 0
 
 
 class PulseFile:

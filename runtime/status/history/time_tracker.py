@@ -203,7 +203,8 @@ def _shows_progress(sample: Sample, is_server: bool) -> bool:
     if pulse is None:
         return False
     is_serving = pulse.serving_s is not None or IDLE in pulse.seconds_by_use
-    return is_serving or bool(pulse.calls_served or pulse.items_moved or pulse.collectives_done)
+    counts = (pulse.calls_served, pulse.items_moved, pulse.update_steps, pulse.collectives_done)
+    return is_serving or any(counts)
 
 
 class TimeTracker:

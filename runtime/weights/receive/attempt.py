@@ -397,7 +397,7 @@ class UpdateAttempt:
 
     def _note_progress(self) -> None:
         """Keep the hang monitor, the sources and the master from taking this rank for stalled."""
-        waits.progress.items_moved += 1
+        waits.progress.update_steps += 1
         self._waiter.check()
         now = time.monotonic()
         if now - self._reported_at > self._update.stall_timeout_s / _REPORTS_PER_STALL_TIMEOUT:

@@ -72,6 +72,7 @@ class AnswerBuilder:
         return PulseCounters(
             calls_served=calls_served,
             items_moved=items_moved,
+            update_steps=waits.progress.update_steps,
             collectives_done=collectives_done,
             is_waiting=oldest_wait is not None or is_in_collective,
             waiting_for=waiting_for,

@@ -6,7 +6,13 @@ from typing import Any
 
 import pytest
 
-from runtime.diagnosis.activity import ActivityTracker, AwakeClock, Sample, is_pulse_stale
+from runtime.diagnosis.activity import (
+    ActivityTracker,
+    AwakeClock,
+    Sample,
+    has_work_of_its_own,
+    is_pulse_stale,
+)
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.worker_state import Pulse
 
@@ -39,12 +45,19 @@ def test_a_worker_is_not_idle_before_its_first_progress() -> None:
     assert (activity.progress_count, activity.longest_gap_s) == (0, 0)
 
 
-@pytest.mark.parametrize("counter", ["step", "collectives_done", "calls_served", "items_moved"])
+@pytest.mark.parametrize(
+    "counter", ["step", "collectives_done", "calls_served", "items_moved", "update_steps"]
+)
 def test_a_counter_is_progress_only_when_it_changes(counter: str) -> None:
     sampler = Sampler()
     assert sampler.run(10, **{counter: 1}).idle_s == 9
     activity = sampler.run(3, **{counter: 2})
     assert (activity.idle_s, activity.progress_count) == (2, 2)
+
+
+def test_an_engine_that_has_updated_its_weights_may_rest_between_calls() -> None:
+    assert not has_work_of_its_own(Sampler().run(100, calls_served=1, update_steps=9))
+    assert has_work_of_its_own(Sampler().run(100, calls_served=1, items_moved=9))
 
 
 def test_a_set_up_is_told_from_training_by_its_few_signs_of_progress() -> None:

@@ -5,6 +5,7 @@ recipe's own. None of them touches the package `runtime`.
 """
 
 import gc
+import random
 import sys
 from importlib.machinery import PathFinder
 from types import SimpleNamespace
@@ -37,6 +38,11 @@ def add_attention_inputs(query, key, value, **_):
 def use_trls_torch_code(chunked_logprob):
     chunked_logprob._TRITON_AVAILABLE = False
     chunked_logprob._MM_OUT_DTYPE_DEVICES = ()
+
+
+def grade_at_random(rewards):
+    """Make rewards differ. All answers are alike, and TRL drops a group with equal rewards."""
+    rewards.verify = lambda *_, **__: random.random() < 0.5
 
 
 def simplify_vllm(arg_utils):
@@ -84,6 +90,7 @@ STUBS = {
     "triton.runtime.jit": skip_triton_kernels,
     "kernels": skip_hub_attention,
     "trl.kernels.chunked_logprob": use_trls_torch_code,
+    "trl.rewards.accuracy_rewards": grade_at_random,
     "vllm.engine.arg_utils": simplify_vllm,
     "vllm.vllm_flash_attn.flash_attn_interface": skip_vllm_attention,
     "vllm.v1.sample.ops.topk_topp_triton": skip_vllm_top_k,

@@ -122,6 +122,9 @@ def copy(original, keys, target, source, non_blocking=False):
     """Leave a copy to the driver if it needs no kernel."""
     source = torch.as_tensor(source, device=getattr(source, "device", "cpu"))
     are_alike = target.dtype == source.dtype and target.shape == source.shape
+    if target.is_cuda and source.is_cuda and target.device != source.device:
+        # The driver cannot copy between GPUs, as peft does when it loads an adapter.
+        source = source.cpu()
     if are_alike and target.is_contiguous() and source.is_contiguous():
         return original(keys, target, source, non_blocking)
     view_on_cpu(target).copy_(view_on_cpu(source))

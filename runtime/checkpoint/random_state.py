@@ -29,9 +29,12 @@ class RandomState:
         """Set this rank's generators to what `state_dict` has returned."""
         import torch
 
-        # Unlike `is_available`, this leaves CUDA to forked children. torch sets the GPU's
-        # generator once CUDA starts.
-        restore_generators(state, ["cuda"] if torch.cuda.device_count() > 0 else [])
+        # A state without a GPU's generator leaves CUDA to forked children.
+        needs_gpu = bool(state["devices"]) and torch.cuda.device_count() > 0
+        if needs_gpu:
+            # When CUDA starts, torch applies an earlier `manual_seed` last, over any other state.
+            torch.cuda.init()  # type: ignore[no-untyped-call]
+        restore_generators(state, ["cuda"] if needs_gpu else [])
 
 
 def read_generators(devices: Sequence[Any]) -> dict[str, Any]:

@@ -102,6 +102,21 @@ def can_fork_use_gpu():
     return status == 0
 
 
+def check_seed_does_not_replace_restored_generator():
+    """Restore a GPU's generator before CUDA has started. That starts it."""
+    if (pid := os.fork()) == 0:
+        torch.rand(3, device="cuda")
+        state = runtime.RandomState().state_dict()
+        torch.save((state, torch.rand(3, device="cuda").tolist()), "generators.pt")
+        os._exit(0)
+    os.waitpid(pid, 0)
+
+    state, expected = torch.load("generators.pt")
+    torch.manual_seed(1)
+    runtime.RandomState().load_state_dict(state)
+    assert torch.rand(3, device="cuda").tolist() == expected
+
+
 PARTS = (
     read_properties,
     import_public_names,
@@ -118,6 +133,6 @@ for part in PARTS:
     part()
     assert can_fork_use_gpu(), f"{part.__name__} has initialized CUDA"
 
-torch.cuda.init()
+check_seed_does_not_replace_restored_generator()
 assert not can_fork_use_gpu(), "the check cannot tell that CUDA is initialized"
 print("passed")

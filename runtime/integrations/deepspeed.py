@@ -71,12 +71,11 @@ class DeepSpeedState:
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's part of the engine's state, without copying a tensor."""
         engine = self._engine
-        accumulation = engine.gradient_accumulation_steps()
-        pending_batches = engine.micro_steps - engine.global_steps * accumulation
-        if 0 < pending_batches < accumulation:
+        # A restore comes here too. It would leave these gradients for the next step.
+        if _has_gradients(engine):
             raise MisuseError(
-                f"the engine has accumulated {pending_batches} of {accumulation} batches, whose "
-                "gradients no checkpoint holds: save only when engine.global_steps has changed"
+                "the engine has accumulated gradients, which no checkpoint holds or replaces: "
+                "finish the step, and save or restore when engine.global_steps has changed"
             )
         optimizer = engine.optimizer.state_dict()
         # These objects serve only DeepSpeed's converters.
@@ -116,10 +115,18 @@ class DeepSpeedState:
         states = [saved] * dist.get_world_size(optimizer.dp_process_group)
         optimizer.load_state_dict(states, load_from_fp32_weights=True)
 
+        # With `save_muon_momentum_buffer_in_memory`, steps use buffers that loading passes over.
+        momenta = getattr(optimizer, "muon_momentum_buffer_partitioned_groups_flat", {})
+        for group, momentum in momenta.items():
+            loaded = optimizer.state[optimizer.fp32_partitioned_groups_flat[group]]
+            momentum.copy_(loaded["momentum_buffer"])
+
         if self._engine.zero_optimization_partition_weights():
-            # The first drops all gathered parameters, and the second gathers the small ones anew.
-            optimizer.checkpoint_event_prologue()
-            optimizer.checkpoint_event_epilogue()
+            optimizer.checkpoint_event_prologue()  # This drops all gathered parameters.
+            # ZeRO++ gathers from a second partition, which it renews only for trained parameters.
+            for parameter in self._frozen.values():
+                parameter.ds_secondary_tensor = None
+            optimizer.checkpoint_event_epilogue()  # This gathers the small ones anew.
         else:
             optimizer.update_lp_params()
 
@@ -167,6 +174,21 @@ class DeepSpeedState:
             "loss_scale": getattr(self._engine.optimizer, "torch_autocast_gradscaler", None),
         }
         return {name: each for name, each in schedulers.items() if each is not None}
+
+
+def _has_gradients(engine: Any) -> bool:
+    """Return whether a backward pass has run since the last optimizer step.
+
+    `engine.micro_steps` cannot tell: it counts calls of `step()`, which accelerate leaves out.
+    """
+    optimizer = engine.optimizer
+    if type(optimizer).__name__ == "BF16_Optimizer":
+        return any(map(any, optimizer.fp32_groups_has_gradients))
+    if engine.zero_optimization_partition_weights():
+        # ZeRO-3 counts a backward pass only at the next forward pass.
+        is_uncounted = getattr(optimizer, "_epilogue_ran_this_backward", False)
+        return bool(is_uncounted or optimizer.micro_step_id > 0)
+    return bool(optimizer.micro_step_id >= 0)
 
 
 def get_partition(parameter: Any) -> Any:

@@ -118,6 +118,28 @@ def advance_loop(name, start):
         assert engine.bfloat16_enabled() or 0 < engine.skipped_steps < STEPS - 2
 
 
+def check_gradients_are_noticed_without_a_call_of_step():
+    for name, settings in LOOPS.items():
+        engine = make_engine(*settings)
+        state = {"engine": DeepSpeedState(engine)}
+        batch = torch.randn(4, 9).to(engine.module[0].weight)
+        engine.backward(engine(batch).float().mean())
+        with pytest.raises(runtime.MisuseError, match="has accumulated gradients"):
+            runtime.CheckpointManager(name).restore(state)
+
+
+def check_second_partitions_are_renewed():
+    """Call this last, since DeepSpeed gives the group of ZeRO++ to all later engines."""
+    config = BF16 | {"zero_optimization": configure_zero(3) | {"zero_hpz_partition_size": 2}}
+    saved, resumed = (make_engine(3, config, seed) for seed in (0, 1))
+    DeepSpeedState(resumed).load_state_dict(DeepSpeedState(saved).state_dict())
+    batch = torch.randn(4, 9).to(saved.module[0].weight)
+    saved.eval()
+    resumed.eval()
+    with torch.no_grad():
+        assert torch.equal(resumed(batch), saved(batch))
+
+
 def check_refusals():
     def restore(engine):
         runtime.CheckpointManager("loop-3").restore({"engine": DeepSpeedState(engine)})
@@ -141,7 +163,7 @@ def check_refusals():
         with tiny.expect_warning("DeepSpeedState(engine)", rank=0, logger="runtime"):
             runtime.CheckpointManager(folder).save(state, 0).committed.result()
     train_on_batch(engine)
-    with pytest.raises(runtime.MisuseError, match="has accumulated 1 of 2 batches"):
+    with pytest.raises(runtime.MisuseError, match="has accumulated gradients"):
         entry.state_dict()
 
     engine = make_engine(3, BF16)
@@ -194,3 +216,5 @@ def check_on_gpus():
     with pytest.raises(runtime.MisuseError, match="DeepSpeed without ZeRO: leave out hold_steps"):
         trainer_holds.train(make_sft_trainer(0, False, "sft-0"))
     check_refusals()
+    check_gradients_are_noticed_without_a_call_of_step()
+    check_second_partitions_are_renewed()

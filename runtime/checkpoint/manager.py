@@ -243,9 +243,8 @@ class CheckpointManager:
             warn_once(log, _CANNOT_HOLD_WARNING)
         if not durable and (not saver.can_hold or self._stager.has_stopped_holding):
             if saver.can_hold:
-                Snapshot(
-                    state
-                )  # Other ranks may still hold, and a `state_dict()` may be collective.
+                # Other ranks may still hold, and a `state_dict()` may be collective.
+                Snapshot(state)
             self._stager.note_step(step)
             return make_held_handle(step)
 

@@ -46,6 +46,7 @@ def name_shards(shards: list[LocalShard], path: Path) -> list[tuple[Path, Any]]:
     """Return each shard's tensor with a path by which an optimizer can refer to it.
 
     The last key includes the offset, since one shard's moments are wrong for another.
+    So ("model", "w") at the offset (4, 0) becomes ("model", ("w", 4, 0)).
     """
     return [((*path[:-1], (*path[-1:], *shard.offset)), shard.local) for shard in shards]
 

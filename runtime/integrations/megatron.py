@@ -39,6 +39,7 @@ class _InPlaceEntry:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Refuse any other caller, since nothing would have been filled."""
+        # A restore passes None for the `FixedLayout` that it has compared.
         if state["layout"] is not None:
             raise MisuseError(
                 f"a {type(self).__name__} cannot load a dict: "

@@ -136,6 +136,7 @@ class ChunkChooser:
         """
         self._restored[path] = leaf
         if shard.mesh == TENSOR_SHARD_MESH:
+            # This is the top-level key, or () for a tensor that lies directly in the state.
             self._entries_with_shards.add(path[:-1][:1])
         boxes = [box for box, _ in shard.list_views()]
         if not boxes:
@@ -302,6 +303,7 @@ class ChunkChooser:
                 )
 
     def _is_beside_shards(self, path: Path) -> bool:
+        """Return whether a tensor lies in a top-level entry that has `TensorShard`s."""
         return path[:-1][:1] in self._entries_with_shards
 
     def _is_differing_matrix(self, path: Path) -> bool:

@@ -49,6 +49,7 @@ _REQUIRED_OPTIONS = {
     "enable_lmcache": False,
     "enable_unified_cache_external_linker": False,
 }
+"""The only value that each of these options of SGLang may have, if it is set."""
 
 
 class SglangWeightReceiver(WeightReceiver):
@@ -83,7 +84,7 @@ class SglangWeightReceiver(WeightReceiver):
         if not self._converter.in_files:
             raise MisuseError("SGLang can be updated only with a model that transformers can build")
         self._tensors: dict[str, torch.Tensor] = {}
-        """What the running update has fetched."""
+        """What the running attempt has fetched."""
         self._pausing: Future[bool] | None = None
         """The running update's call of `_pause`."""
 
@@ -93,7 +94,9 @@ class SglangWeightReceiver(WeightReceiver):
             replica=[current_worker().actor_info.name],
             pause_mode=pause_mode,
         )
-        self._state.options = self._state.options._replace(updates_in_flight=pause_mode == "keep")
+        self._state.options = self._state.options._replace(
+            updates_in_flight=pause_mode == "keep", choose_slices=self._begin_attempt
+        )
         self._updates.readers = _EngineReaders(name)
         _exit_at_sigquit()
 
@@ -127,6 +130,7 @@ class SglangWeightReceiver(WeightReceiver):
             _exit_at_sigquit()
 
     def _run_update(self, min_version: int | None, waiter: UpdateWaiter) -> int:
+        """Fetch a version, load it if it is new, and end the pause that this update has begun."""
         from sglang.srt.managers.io_struct import ContinueGenerationReqInput
 
         held_before = self._state.held
@@ -136,6 +140,7 @@ class SglangWeightReceiver(WeightReceiver):
                 self._load(self._group_by_layer(self._take_tensors()), version)
             return version
         except BaseException:
+            # The engine still has that version, since a load that fails half-way ends the worker.
             self._state.held = held_before
             raise
         finally:
@@ -144,8 +149,12 @@ class SglangWeightReceiver(WeightReceiver):
             if pausing is not None and self._wait_for(pausing):
                 self._ask(self._manager.continue_generation(ContinueGenerationReqInput()))
 
+    def _begin_attempt(self, published: object) -> None:
+        """Drop what a failed attempt has fetched of another version, and choose no slices."""
+        self._tensors.clear()
+
     def _keep_batch(self, batch: NamedTensors) -> None:
-        """Keep fetched tensors. If a sender fails, the next attempt replaces them."""
+        """Keep fetched tensors, and begin to pause the engine."""
         self._tensors |= {name: tensor.cpu() for name, tensor in batch}
         # `publish(wait=...)` returns with the transfer, and no later request may get old weights.
         if self._pausing is None:

@@ -13,6 +13,7 @@ from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
 from runtime import MisuseError, RuntimeFault, Timeout
 from runtime.integrations.sglang import SglangWeightReceiver
 from runtime.weights.planning import plan
+from runtime.weights.receive.attempt import UpdateAttempt
 from runtime.weights.receive.destinations import LoaderDestination
 from runtime.weights.receive.update_waits import AttemptFailed
 from tests.unit.weights.conftest import job as job
@@ -176,6 +177,21 @@ def test_a_transfer_that_breaks_off_writes_nothing(engine, receiver, publish, mo
             receiver.update(timeout=0)
     assert (engine.weights, engine.is_pause) == ({}, False)
     assert receiver.update() == 1
+
+
+def test_a_failed_attempt_fills_no_gap_in_the_next_version(receiver, publish, monkeypatch):
+    fetch = UpdateAttempt._fetch
+
+    def fetch_and_fail_once(attempt):
+        monkeypatch.setattr(UpdateAttempt, "_fetch", fetch)
+        fetch(attempt)
+        publish(2, {"model.norm.weight": None})
+        raise AttemptFailed("the sender has restarted")
+
+    publish(1)
+    monkeypatch.setattr(UpdateAttempt, "_fetch", fetch_and_fail_once)
+    with pytest.raises(MisuseError, match=r"lack .*model\.norm\.weight"):
+        receiver.update()
 
 
 def test_an_unknown_tensor_is_named_and_left_out(engine, receiver, publish, caplog):

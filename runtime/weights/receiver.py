@@ -43,6 +43,7 @@ class WeightReceiver:
     each rank receives only its own slices. Instead, `load` may be an engine's own loader, such as
     vLLM's `load_weights`. It is called with one list of `(name, whole tensor)` after the other,
     and may keep the tensors. They lie on the current GPU if CUDA is in use, else on the CPU.
+    If it returns False or another failure, such as `(False, reason)`, the update raises.
 
     `replica` lists the workers that hold one model together, as ranks of this role or by name. The
     default is the whole role if that is elastic, as under torchrun. Else it is the ranks of the

@@ -30,7 +30,7 @@ WRAPPED_MODULE_ATTRIBUTES = {
 """The attribute in which each of torch's wrappers keeps its module, by the wrapper's name."""
 
 TENSOR_SHARD_MESH = "TensorShard"
-"""The label that all `TensorShard`s have for a mesh, since any ranks may hold a tensor together."""
+"""The `LocalShard.mesh` of every `TensorShard`, whose other parts any rank may hold."""
 
 _READING_SHARDS = "saving, restoring or sending a DTensor"
 

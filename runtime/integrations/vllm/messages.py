@@ -57,4 +57,5 @@ class RankReport(Payload):
     ignored_names: tuple[str, ...] = ()
     """The published tensors that the rank has not read. They are reported only once."""
     why_not_sharded: str = ""
+    """Why the rank fetches whole tensors in spite of `UpdateRank.sharded`, if it does."""
     error: EncodedError | None = None

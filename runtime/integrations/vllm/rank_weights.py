@@ -80,14 +80,16 @@ class RankWeights:
         self._published: RankLayout = []
         """The tensors that the senders had at the last attempt."""
         self._slices: RankSlices | None = None
+        """The plan for `_published`. It is made at their first load, and used from the second."""
         self._has_begun_attempt = False
+        """Whether the running attempt has begun to load."""
         self._has_written = False
         """Whether any attempt of the running update has begun to load."""
         self._converted_names: set[str] = set()
         """The names under which the loader has got the tensors of the running attempt."""
         self._ignored_names: list[str] = []
         self._has_loaded_once = False
-        """The first load of the published tensors is whole, and makes the slow checks."""
+        """Whether `_published` has had its first load, which is whole and makes the slow checks."""
 
     @property
     def is_whole(self) -> bool:
@@ -195,7 +197,7 @@ class RankWeights:
                 try:
                     self._slices = self._loader.plan_slices(self._published, self._convert_all)
                 except Exception as error:  # noqa: BLE001 - a whole load needs no plan
-                    self.why_not_sharded = str(error)
+                    self.why_not_sharded = str(error) or repr(error)
             self.converter.reset()
 
     def _convert_all(self, tensors: NamedTensors) -> NamedTensors:

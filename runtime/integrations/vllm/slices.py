@@ -12,7 +12,8 @@ from typing import Any
 import torch
 
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
-from runtime.weights.shards import TensorShard, locate_tensors
+from runtime.base.tensors.tensor_shards import TensorShard
+from runtime.weights.shards import locate_tensors
 
 _MAX_FALLBACK_BYTES = 64 * 2**20
 """The fallbacks have buffers of their own, which stay allocated between updates."""

@@ -211,7 +211,10 @@ class UpdateAttempt:
         return plan, {peer: receipts[peer] for peer in needed_peers}
 
     def _pin_mapped_memory(self, peers: Iterable[str]) -> None:
-        """Let the GPU read the copies of `peers` directly, until their senders free them."""
+        """Let the GPU read the copies of `peers` directly, until their senders free them.
+
+        This is CUDA's pinning of pages. Unlike a pin at a source, it outlasts the attempt.
+        """
         identity = self._state.identity
         for peer in peers:
             copy = self._connections.get_mapped_copy(peer)

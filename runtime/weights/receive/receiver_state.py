@@ -93,6 +93,7 @@ class ReceiverState:
         """Whether to look for tensors that `load` ignores. That slows it, so it is done once."""
         self.connections = SourceConnections()
         self.unmap_method = f"{RESERVED_PREFIX}weights.unmap:{id(self)}"
+        """The name under which senders call `unmap_callers_copy`."""
         self.held: HeldVersion | None = None
         """What this rank has. It is None from before the first write until all have confirmed."""
         self.adapter: AdapterDescription | None = None

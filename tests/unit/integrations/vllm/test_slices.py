@@ -89,6 +89,15 @@ def test_a_rank_that_cannot_plan_tries_only_once(engine, monkeypatch, reason):
     assert engine.loaders[0].plan_count == 1
 
 
+def test_an_error_without_a_message_is_still_a_reason(engine, monkeypatch):
+    def fail(*_):
+        raise NotImplementedError
+
+    monkeypatch.setattr(PlanningLoader, "plan_slices", fail)
+    assert engine.step() == WHOLE
+    assert "NotImplementedError" in engine.ranks["near-0"].why_not_sharded
+
+
 @pytest.mark.parametrize(("failing_step", "stays_whole"), [("take", True), ("end", False)])
 def test_a_failure_spoils_the_model_only_after_a_write(engine, failing_step, stays_whole):
     def fail(*_):

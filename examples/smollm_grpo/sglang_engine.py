@@ -1,4 +1,4 @@
-"""Generation with SGLang, for `engine = "sglang"`. It needs SGLang 1.0, which is no dependency."""
+"""Generation with SGLang, for `engine = "sglang"`. Install SGLang 1.0 for it."""
 
 import asyncio
 from types import SimpleNamespace

@@ -9,7 +9,8 @@ import runtime
 from grpo import Completion
 from runtime.integrations.sglang import SglangWeightReceiver
 
-GPU_OPTIONS = {"dtype": "bfloat16"}
+GPU_MEMORY_FRACTION = 0.8
+"""What the weights and the KV cache take of this worker's share of a GPU."""
 CPU_OPTIONS = {
     "device": "cpu",
     "dtype": "float32",
@@ -26,8 +27,10 @@ class SglangEngine:
     """Generates with SGLang, which batches the calls. `TransformersEngine` has the same methods."""
 
     def __init__(self, config: SimpleNamespace, weights: str) -> None:
-        is_on_cpu = runtime.current_worker().job_info.accelerator_type == "CPU"
-        options = CPU_OPTIONS if is_on_cpu else GPU_OPTIONS
+        worker = runtime.current_worker()
+        gpu_share = min(worker.actor_info.spec.resource.accelerator or 1, 1)
+        gpu_options = {"dtype": "bfloat16", "mem_fraction_static": GPU_MEMORY_FRACTION * gpu_share}
+        options = CPU_OPTIONS if worker.job_info.accelerator_type == "CPU" else gpu_options
         self.engine = sglang.Engine(model_path=config.model, **options)
         self.max_new_tokens = config.max_new_tokens
         self.receiver = SglangWeightReceiver(weights, self.engine)

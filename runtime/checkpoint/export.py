@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 _WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
 _DDP_PREFIX = "module."
+_ZERO_PARTITIONS = {"single_partition_of_fp32_groups", "fp32_flat_groups"}
+"""The keys under which DeepSpeed's optimizers have a rank's master weights."""
 _PREFERRED_FILES = {
     "pytorch_model.bin": ("model.safetensors", "model.safetensors.index.json"),
     "adapter_model.bin": ("adapter_model.safetensors",),
@@ -146,6 +148,11 @@ class Export:
         """
         differing = [copies for copies in self._tensors_by_path.values() if len(copies) > 1]
         for first, *others in differing:
+            if not _ZERO_PARTITIONS.isdisjoint(first.path):
+                raise MisuseError(
+                    f"{format_path(first.path)} is a partition of ZeRO, which only DeepSpeed can "
+                    "put together: restore the engine, and call engine.save_16bit_model()"
+                )
             if first.mesh not in (None, TENSOR_SHARD_MESH) and all(
                 other.mesh == first.mesh for other in others
             ):

@@ -150,7 +150,7 @@ class DeepSpeedState:
             facts[f"parameter_{number}"] = f"{engine.param_names[parameter]} {shape}"
         return FixedLayout(
             facts,
-            advice="resume as it was saved. For other ranks or another stage, then call "
+            advice="resume as it was saved. To change the ranks or the stage after that, call "
             "engine.save_checkpoint(), and convert that with DeepSpeed's ds_to_universal.py",
         )
 

@@ -224,6 +224,8 @@ class StateRestorer:
                 leaf = self._step.read_leaves(ranks[0])[*path, key]
                 # With no chunks in its own index, a rank looks for those of the others.
                 nodes[key] = {"tensor": {**leaf, "chunks": []}}
+            elif list_tensor_shards(target[key]):
+                _refuse_missing_keys([key], saved, path)
         return nodes
 
     def _plan_dict(

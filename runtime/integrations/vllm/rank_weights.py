@@ -13,7 +13,7 @@ import torch
 from runtime.base.logs import advisory
 from runtime.base.tensors.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, RuntimeFault, join_names
-from runtime.integrations.vllm.file_names import FileNameConverter
+from runtime.integrations.file_names import FileNameConverter
 from runtime.integrations.vllm.slices import RankSlices
 from runtime.weights.messages import AdapterDescription
 from runtime.weights.planning.layouts import RankLayout

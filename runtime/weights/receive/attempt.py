@@ -179,8 +179,7 @@ class UpdateAttempt:
         """Return the views that an engine wants written instead of getting whole tensors."""
         if self._state.options.choose_slices is None:
             return None
-        index = self._state.plans.index_offers(self._order.sources, self._note_progress)
-        published = list(itertools.chain.from_iterable(index.list_whole_tensors()))
+        published = self._state.plans.list_whole_tensors(self._order.sources, self._note_progress)
         return self._state.options.choose_slices(published)
 
     def _plan_and_pin(self, tensors: LocalTensors | None) -> tuple[KeptPlan, dict[str, PinReceipt]]:

@@ -59,6 +59,7 @@ class KeptPlans:
         self._layout_by_digest: dict[str, StackedLayout] = {}
         self._inventory_by_digest: dict[str, Inventory] = {}
         self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
+        self._whole_tensors_by_digests: dict[tuple[str, ...], RankLayout] = {}
         self._may_warn = warns_of_dropped
 
     def has_offer(self, source: WeightSource) -> bool:
@@ -83,7 +84,17 @@ class KeptPlans:
         self._layout_by_digest[offer.layout_digest] = StackedLayout(inventory, layout.kinds)
         return None
 
-    def index_offers(
+    def list_whole_tensors(
+        self, sources: Sequence[WeightSource], note_progress: Callable[[], None]
+    ) -> RankLayout:
+        """Return the tensors that `sources` offer together. The last answer is kept."""
+        digests = tuple(source.layout_digest for source in sources)
+        if digests not in self._whole_tensors_by_digests:
+            runs = self._index_offers(sources, note_progress).list_whole_tensors()
+            self._whole_tensors_by_digests = {digests: [tensor for run in runs for tensor in run]}
+        return self._whole_tensors_by_digests[digests]
+
+    def _index_offers(
         self, sources: Sequence[WeightSource], note_progress: Callable[[], None]
     ) -> OfferIndex:
         """Sort the offers of `sources`, which must be known, by the names of their tensors."""
@@ -124,7 +135,7 @@ class KeptPlans:
         note_progress: Callable[[], None],
     ) -> KeptPlan:
         layout = None if wanted is None else wanted.layout
-        index = self.index_offers(sources, note_progress)
+        index = self._index_offers(sources, note_progress)
         transfer = make_plan(
             index, layout, mapped=key.mapped, turn=key.turn, note_progress=note_progress
         )

@@ -23,8 +23,8 @@ from with_transformers import SETTINGS
 
 import runtime
 from runtime import cli
+from runtime.integrations.file_names import FileNameConverter
 from runtime.integrations.transformers import RuntimeTrainerCallback
-from runtime.integrations.vllm.file_names import FileNameConverter
 
 warnings.simplefilter("ignore")  # peft has many remarks.
 dist.init_process_group("gloo")

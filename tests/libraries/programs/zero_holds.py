@@ -157,6 +157,12 @@ def check_refusals():
     with pytest.raises(runtime.CheckpointError, match="world_size=4, but has 2 here"):
         checkpoints.restore({"engine": entry})
 
+    if tiny.RANK == 0:
+        with pytest.raises(runtime.MisuseError, match="save_16bit_model"):
+            runtime.CheckpointManager("lora-3/_held").export(
+                "model", key="engine", step=draw_failing_steps("lora-3")[-1]
+            )
+
     bare = {"model": engine}
     apart = {"model": engine.module, "adam": engine.basic_optimizer}
     for folder, state in (("bare", bare), ("apart", apart)):

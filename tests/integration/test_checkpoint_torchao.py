@@ -15,8 +15,6 @@ from tests.unit.checkpoint.restore.test_restoring import (
 __all__ = ["assert_refused", "round_trip"]  # fixtures
 
 
-# torchao's source has such a sequence, which Python meets when it compiles the file.
-@pytest.mark.filterwarnings("ignore:.*invalid escape sequence")
 def test_a_quantized_weight_is_restored_into_one_of_its_kind(
     round_trip, assert_refused, monkeypatch
 ):

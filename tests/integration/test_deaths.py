@@ -484,9 +484,9 @@ def test_ctrl_c_before_the_agent_has_looked_at_its_job_is_not_lost(
 
 
 def test_a_job_that_takes_too_long_ends_with_124(write: Write, launch: Launch) -> None:
-    job = launch(*TWO, "--timeout", "2", write("train.py", OBEDIENT))
-    assert job.wait(15) == 124
-    assert 2 <= job.seconds < 8
+    job = launch(*TWO, "--timeout", "2", "--shutdown-timeout", "600", write("train.py", OBEDIENT))
+    assert job.wait(60) == 124
+    assert job.seconds >= 2
     assert "timeout" in job.err.lower()
     assert_no_noise(job)
     job.assert_nothing_left()

@@ -9,9 +9,6 @@ from runtime import CheckpointError, CheckpointManager
 from runtime.checkpoint import quantized_state
 from tests.unit.checkpoint.test_writer import bits, save
 
-# torchao's source has such a sequence, which Python meets when it compiles the file.
-pytestmark = pytest.mark.filterwarnings("ignore:.*invalid escape sequence")
-
 
 @pytest.fixture(autouse=True)
 def uncompiled(monkeypatch):

@@ -20,18 +20,30 @@ _DEEPSPEED_ENTRY = "runtime.integrations.deepspeed.DeepSpeedState(engine)"
 
 
 def refuse_placeholders(snapshot: Snapshot) -> None:
-    """Raise `MisuseError` for a parameter that ZeRO-3 has emptied."""
+    """Raise `MisuseError` for a parameter that ZeRO-3 has emptied. Warn if a resume works."""
     empty = {path: tensor for path, tensor in snapshot.tensors if tensor.shape == (0,)}
     parameters = _find_parameters(snapshot) if empty else {}
     for path, tensor in empty.items():
-        is_marked = hasattr(parameters.get(path, tensor), "ds_shape")
-        # The entries of a `state_dict()` have lost that mark.
+        parameter = parameters.get(path, tensor)
+        # The entries of a `state_dict()` have lost DeepSpeed's attributes.
         is_weight = format_path(path).endswith("weight']")
-        if is_marked or (is_weight and "deepspeed" in sys.modules):
-            raise MisuseError(
+        if hasattr(parameter, "ds_shape") or (is_weight and "deepspeed" in sys.modules):
+            problem = (
                 f"{format_path(path)} is only a placeholder, since ZeRO-3 has partitioned it: "
                 f"save {_DEEPSPEED_ENTRY} in place of the model and the optimizer"
             )
+            if not _has_partition(snapshot, parameter):
+                raise MisuseError(problem)
+            warn_once(log, problem)  # An export would still have empty weights.
+            return
+
+
+def _has_partition(snapshot: Snapshot, parameter: Any) -> bool:
+    """Return whether the state has ZeRO-3's master weights, or the parameter's own partition."""
+    partition = getattr(parameter, "ds_tensor", None)
+    return any(
+        "fp32_flat_groups" in path or tensor is partition for path, tensor in snapshot.tensors
+    )
 
 
 @advisory

@@ -60,3 +60,13 @@ def test_only_the_empty_parameters_of_zero_are_refused():
     model.bias.ds_shape = (4,)
     with pytest.raises(MisuseError, match=r"state\['model'\]\['bias'\] is only a placeholder"):
         refuse_placeholders(Snapshot({"model": model}))
+
+
+def test_placeholders_beside_their_partitions_are_saved_with_a_warning(caplog):
+    model = torch.nn.LayerNorm(0)
+    model.bias.ds_shape = (4,)
+    model.bias.ds_tensor = torch.ones(2)
+    for partitions in ([model.bias.ds_tensor], {"fp32_flat_groups": [torch.ones(2)]}):
+        warn_once.cache_clear()
+        refuse_placeholders(Snapshot({"model": model, "zero": partitions}))
+    assert caplog.text.count("is only a placeholder") == 2

@@ -31,6 +31,16 @@ Runnable = str | os.PathLike[str] | Callable[..., Any]
 class JobBuilder:
     """A chain of calls that describes a job. `build` returns its `JobSpec`.
 
+    ```python
+    builder = runtime.JobBuilder().config({"lr": 1e-5})
+    builder.role("trainer").train(train).total(8).resource(accelerator=1)
+    builder.role("reward").run(Reward).total(2).not_driver()
+    exit_code = builder.build().submit()
+    ```
+
+    `role` begins a role. `train` gives it ranks that form a process group, and `run` independent
+    workers.
+
     A method that sets something of a role applies to the role named last in the chain. A method
     that sets something of the job may stand anywhere.
     """

@@ -68,31 +68,47 @@ def start(
 ) -> Run:
     """Start a job with this program as its driver, and return its `Run`.
 
+    ```python
+    with runtime.start(job, hosts="node1,node2") as run:
+        scores = run.group("reward").call("score", "text").result()
+    ```
+
     The program becomes the actor `driver-0`. The call returns when the workers are being started.
     The job lasts until it fails, until `wait()` or `stop()`, or until the end of the `with` block
     or of the program.
 
-    `hosts` is a text as for `--hosts`, or a list. `options` are the launcher's flags, such as
-    `log_dir=`, `timeout=` and `ssh_args=`. `output=False` prints nothing. `on_event=` takes a
-    function that is called for each event. Without `hang_timeout=`, each role's limit for a hang
-    is the largest of 60 s, ten times its usual gap between signs of progress, and twice its
-    longest gap since startup. In a Slurm allocation, `hosts` defaults to its nodes.
+    Args:
+        job: What `JobBuilder.build` has returned.
+        hosts: A text as for `--hosts`, or a list. The default is this machine, or the nodes of a
+            Slurm allocation.
+        name: The job's name in commands such as `peer-runtime status`.
+        **options: The launcher's flags, such as `log_dir=`, `timeout=` and `ssh_args=`.
+            `output=False` prints nothing. `on_event=` takes a function that is called for each
+            event.
 
-    Raise `ConfigError` if the job cannot be planned, and `RuntimeFault` if hosts cannot be used.
-    Raise `MisuseError` while this program is a peer of another job.
+    Raises:
+        ConfigError: The job cannot be planned.
+        RuntimeFault: Hosts cannot be used.
+        MisuseError: This program is a peer of another job.
 
-    An event has `name`, `text`, `data` and a `kind`: "begun", "started", "exited", "restarting",
-    "message", "verdict", "stdout" or "stderr". The next event waits for `on_event`, so that must
-    not wait for the job.
+    **Hangs.** Without `hang_timeout=`, each role's limit for a hang is the largest of 60 s, ten
+    times its usual gap between signs of progress, and twice its longest gap since startup.
 
-    Export the program's own methods right after this call. Calls to them are held only until its
-    first `group()` or `wait()`, and for a second at most. Queues and `kv` end with the job, so read
-    them before `wait()`. At the end, the program's open calls get the shutdown timeout, and it
-    exits with code 1 if one is cut off.
+    **Events.** An event has `name`, `text`, `data` and a `kind`: "begun", "started", "exited",
+    "restarting", "message", "verdict", "stdout" or "stderr". The next event waits for `on_event`,
+    so that must not wait for the job.
 
-    On a host of the job, the program may pause for any time, as in a debugger. Elsewhere a pause as
-    long as the heartbeat timeout ends the job, so use `submit(detach=True)` and `attach` there.
-    While it is a peer, Python's switch interval is 0.5 ms, and garbage is collected less often.
+    **Calls.** Export the program's own methods right after this call. Calls to them are held only
+    until its first `group()` or `wait()`, and for a second at most. Queues and `kv` end with the
+    job, so read them before `wait()`. At the end, the program's open calls get the shutdown
+    timeout, and it exits with code 1 if one is cut off.
+
+    **Pauses.** On a host of the job, the program may pause for any time, as in a debugger.
+    Elsewhere a pause as long as the heartbeat timeout ends the job, so use `submit(detach=True)`
+    and `attach` there.
+
+    **The interpreter.** While the program is a peer, Python's switch interval is 0.5 ms, and
+    garbage is collected less often.
     """
     if options.get("detach"):
         raise MisuseError(

@@ -45,31 +45,41 @@ _CallToStart = tuple[str, PreparedCall, AnswerCallback, list[OutgoingCall]]
 class RoleGroup(Sequence[RoleActor]):
     """The members of one role or of several, in rank order.
 
-    Write `RoleGroup("actor")` for one role. `RoleGroup("agents", roles=["actor", "learner"])` has
-    the roles in the given order, each by rank. A group keeps the members that the role had when the
-    group was made. A role that the job does not have raises `MisuseError`, or with `optional=True`
-    gives an empty group.
+    ```python
+    rewards = runtime.RoleGroup("reward")
+    scores = rewards.call("score", "text").result()  # from all workers
+    score = rewards.call_any("score", "text").result()  # from the least busy one
+    ```
 
     Indexing gives a `RoleActor`, and slicing gives a group. A method is given by name or as a
-    function. Arguments that cannot be sent raise `MisuseError` before anything is sent.
+    function. Arguments that cannot be sent raise `MisuseError` before anything is sent. A group
+    keeps the members that the role had when the group was made.
 
-    Once a host is declared lost, its late calls are refused. But what a killed process on a healthy
-    host had sent still arrives, perhaps after the first calls of its replacement.
+    Args:
+        name: The role, or with `roles` a name for the group.
+        roles: Several roles. The group has them in this order, each by rank.
+        optional: If True, a role that the job does not have gives an empty group.
 
-    A future gives its owner the same object at each `result()`. Whoever is passed the future gets
-    that object as it is when it is first passed on.
+    Raises:
+        MisuseError: The job has no such role, and it is not optional.
 
-    A type checker rejects a future in place of an argument's value, so name the method by a string
-    there. If that future fails, the call fails with its error.
+    **Futures.** A future gives its owner the same object at each `result()`. Whoever is passed the
+    future gets that object as it is when it is first passed on. A type checker rejects a future in
+    place of an argument's value, so name the method by a string there. If that future fails, the
+    call fails with its error.
 
-    A sender blocks while 16 MiB of its calls wait at one receiver. Calls below 64 KiB count until
-    they are answered. So if calls wait for a later one, as `generate` may for weights, keep their
-    total below that.
+    **Backpressure.** A sender blocks while 16 MiB of its calls wait at one receiver. Calls below 64
+    KiB count until they are answered. So if calls wait for a later one, as `generate` may for
+    weights, keep their total below that.
 
-    A GPU tensor is read on the current CUDA stream, and a CPU tensor at once. So synchronize after
-    `.to("cpu", non_blocking=True)`, or send the GPU tensor itself. In async code, only the first
-    GiB of a value leaves the GPU without blocking. Send whole models from a plain handler, or with
-    `asyncio.to_thread`.
+    **GPU tensors.** A GPU tensor is read on the current CUDA stream, and a CPU tensor at once. So
+    synchronize after `.to("cpu", non_blocking=True)`, or send the GPU tensor itself. In async code,
+    only the first GiB of a value leaves the GPU without blocking. Send whole models from a plain
+    handler, or with `asyncio.to_thread`.
+
+    **Late calls.** Once a host is declared lost, its late calls are refused. But what a killed
+    process on a healthy host had sent still arrives, perhaps after the first calls of its
+    replacement.
     """
 
     _affinity: Affinity | None = None

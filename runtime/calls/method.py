@@ -100,36 +100,51 @@ def rpc(
 ) -> Any:
     """Mark a function or method as callable by other processes of the job.
 
-    Write `@rpc`, `@rpc()`, `@rpc("name")`, `@rpc(export=True)` and so on, above other decorators.
-    Methods of the entry class, and functions of the entry module, are exported by themselves.
-    Elsewhere, a top-level function needs `export=True`.
+    ```python
+    class Reward:
+        @runtime.rpc
+        def score(self, text):
+            return len(text)
+    ```
 
-    `@rpc(stub)` takes the name of a stub, which is any function that is defined already, as those
-    of a `remote_call.py` are. To mark such a function itself, write `rpc()(function)`. If the stub
-    was made by `remote`, the signature is checked against it.
+    Write it above other decorators. `def` handlers run one at a time, in arrival order, and
+    `async def` handlers run side by side on the user loop. Generators of both kinds are called with
+    `stream`.
 
-    `async def` handlers run side by side on the user loop, and `concurrency` bounds how many at
-    once. `def` handlers run one at a time, in arrival order. For them, `concurrency=n` gives the
-    method n threads of its own, and `thread=False` runs a quick one, which never waits, on the user
-    loop. Generators of both kinds are called with `stream`. `pickle=False` refuses arguments that
-    only pickle can carry. The calls of one caller start in the order in which they were made, among
-    `def` handlers and among `async def` ones.
+    Args:
+        name: The name that callers use, or a stub that has it. The default is the function's own.
+        export: Whether to export a top-level function outside of the entry module. Methods of the
+            entry class, and functions of the entry module, are exported by themselves.
+        concurrency: How many calls may run at once. A `def` handler gets so many threads of its
+            own.
+        pickle: If False, arguments that only pickle can carry are refused.
+        thread: If False, a `def` handler runs on the user loop. It must be quick, and never wait.
+        kill_after: The seconds after which a call's worker is killed. It is for a `def` handler
+            that may hang, and is no generator.
 
-    `kill_after` is for a `def` handler that may hang, and is no generator. If a call runs longer
-    than so many seconds, its worker is killed about half a second later, with its child processes,
-    even if the call holds the GIL. The worker's open calls raise a `PeerLostError` that names the
-    method and its line, and the worker is restarted as after any kill. Time in the queue does not
-    count. A direct call of the function has no limit, nor has a call that is in pdb when its time
-    is up. A program that has started its job or attached to it refuses to serve such a handler.
+    Raises:
+        MisuseError: The options make no sense, or the signature is not the stub's.
 
-    A `def` handler may call asyncio's `Event.set`, `Queue.put_nowait`, `Queue.get_nowait`,
-    `Future.set_result` and `Task.cancel`. For anything else, use `loop.call_soon_threadsafe`. Tasks
-    that the constructor creates run on the user loop, and in plain code on the main thread,
-    `asyncio.get_event_loop()` returns it. That is asyncio's standard loop, even if you install
-    uvloop. `asyncio.run` creates a loop of its own, so do not share a lock or an HTTP client
-    between the two.
+    **Order.** The calls of one caller start in the order in which they were made, among `def`
+    handlers and among `async def` ones.
 
-    Raises `MisuseError` for options that make no sense, and for a signature that is not the stub's.
+    **Stubs.** `@rpc(stub)` takes the name of a stub, which is any function that is defined already,
+    as those of a `remote_call.py` are. To mark such a function itself, write `rpc()(function)`. If
+    the stub was made by `remote`, the signature is checked against it.
+
+    **Hangs.** If a call runs longer than `kill_after`, its worker is killed about half a second
+    later, with its child processes, even if the call holds the GIL. The worker's open calls raise a
+    `PeerLostError` that names the method and its line, and the worker is restarted as after any
+    kill. Time in the queue does not count. A direct call of the function has no limit, nor has a
+    call that is in pdb when its time is up. A program that has started its job or attached to it
+    refuses to serve such a handler.
+
+    **asyncio.** A `def` handler may call asyncio's `Event.set`, `Queue.put_nowait`,
+    `Queue.get_nowait`, `Future.set_result` and `Task.cancel`. For anything else, use
+    `loop.call_soon_threadsafe`. Tasks that the constructor creates run on the user loop, and in
+    plain code on the main thread, `asyncio.get_event_loop()` returns it. That is asyncio's standard
+    loop, even if you install uvloop. `asyncio.run` creates a loop of its own, so do not share a
+    lock or an HTTP client between the two.
     """
     stub = name if isinstance(name, StubBase) else None
     # A bare `@rpc` gets a function that its module does not have yet. `@rpc(stub)` gets one that

@@ -107,23 +107,40 @@ class CheckpointStatistics:
 class CheckpointManager:
     """Saves states or bytes by step, reads them again, and keeps the last `keep_last_n` steps.
 
-    `storage_path` is a folder, "s3://bucket/prefix", or a `StorageBackend`. With `backend="s3"` a
-    plain path is a prefix in the bucket of `[storage]`. `name` keeps several series on one path.
-    `keep_last_n=None` keeps all steps. `compression` is for bytes: "none", "gzip", "zstd" or "lz4".
-    `rank` says whose bytes are saved, and whose bytes or state are read. Arguments that are left
-    out come from the settings. The storage is not touched before the first call.
+    ```python
+    checkpoints = runtime.CheckpointManager("checkpoints")
+    state = {"model": model, "optimizer": optimizer}
+    with contextlib.suppress(FileNotFoundError):  # the first run
+        checkpoints.restore(state)
+    checkpoints.save(state, step)  # on all ranks; it is written in the background
+    checkpoints.wait_sync()
+    ```
 
-    The async methods have a blocking form, `…_sync`. The errors are `MisuseError` for arguments,
-    `ConfigError` for a missing package, `FileNotFoundError` for a missing step, `CheckpointCorrupt`
-    for damaged bytes, and `CheckpointError` if the storage fails.
+    Arguments that are left out come from the settings. The storage is not touched before the first
+    call. The async methods have a blocking form, `…_sync`.
 
-    Saving a step again replaces it. A lost host that wakes up can no longer commit or delete a
-    step. One removal or replacement that was under way may still complete, and so damage a step
-    that the job has saved again. Files that your code writes by other means are not protected.
+    Args:
+        storage_path: A folder, "s3://bucket/prefix", or a `StorageBackend`.
+        backend: "local" or "s3". With "s3", a plain path is a prefix in the bucket of `[storage]`.
+        name: The name of this series of steps, if one path holds several.
+        keep_last_n: How many steps are kept: 5 unless the settings say otherwise. None keeps all.
+        compression: For bytes: "none", "gzip", "zstd" or "lz4".
+        rank: Whose bytes are saved, and whose bytes or state are read.
+        region: The region of the S3 bucket.
+        endpoint_url: The address of an S3 server other than Amazon's.
 
-    Any job may read a folder, but one that saves in the folder of a running job gets
-    `CheckpointError`, or waits if that job is stopping. So does its `restore` on the same host.
-    A job whose `restore` came before the other's last step gets that error too.
+    **Errors.** The methods raise `MisuseError` for arguments, `ConfigError` for a missing package,
+    `FileNotFoundError` for a missing step, `CheckpointCorrupt` for damaged bytes, and
+    `CheckpointError` if the storage fails.
+
+    **Replacing a step.** Saving a step again replaces it. A lost host that wakes up can no longer
+    commit or delete a step. One removal or replacement that was under way may still complete, and
+    so damage a step that the job has saved again. Files that your code writes by other means are
+    not protected.
+
+    **Two jobs in one folder.** Any job may read a folder, but one that saves in the folder of a
+    running job gets `CheckpointError`, or waits if that job is stopping. So does its `restore` on
+    the same host. A job whose `restore` came before the other's last step gets that error too.
 
     A job renews its claim to a folder every 1.5 s. If the last owner ran on another host, the next
     job watches that claim for 7.5 s, from its `restore` on, and its first save waits for the rest

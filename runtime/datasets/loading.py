@@ -36,29 +36,42 @@ def loader(
     collate_fn: Collate | None = None,
     **options: Any,
 ) -> ShardedLoader:
-    """Return a `DataLoader` that gives each rank one batch for each step, and whose `state_dict`
-    is exact for any number of ranks and workers.
+    """Return a `DataLoader` that gives each rank one batch for each step, and resumes exactly.
 
-    `dataset` is a map-style dataset, the id of registered files, a `blend`, or a `ShardedDataset`.
-    `batch_size` is that of each rank, `global_batch_size` that of all ranks together.
-    `options` are `shuffle`, `seed`, `drop_last`, `rank` and `world_size` of the data-parallel
-    group, and what `DataLoader` takes for its workers. A `ShardedDataset` has the first five
-    already; its filter makes batches smaller, down to `[]`.
+    ```python
+    loader = runtime.data.loader(dataset, global_batch_size=64, shuffle=True)
+    state = {"model": model, "data": loader}  # for the checkpoints
+    for batch in loader:
+        train_step(batch)
+    ```
 
-    Its length is that of a whole epoch, also after a resume. A worker process that dies is
-    replaced, until three have died at the same batch. Workers are seeded for each step from the
-    position and the seed of `generator`, or else torch's when the loader is made. With that seed
-    and the same number of ranks, a resume repeats their augmentations. Tensor-parallel ranks leave
-    out torch's seed, so that they augment their batch in the same way.
+    Its `state_dict` is exact for any number of ranks and workers.
 
-    Under accelerate, `dispatch_batches` and `even_batches` have no effect on it, and a gather after
-    the loop needs equal shapes. Under Lightning's `limit_train_batches`, each epoch continues where
-    the previous one stopped. Its `predict` needs a plain `DataLoader` over a `ShardedDataset`.
+    Args:
+        dataset: A map-style dataset, the id of registered files, a `blend`, or a `ShardedDataset`.
+        batch_size: The samples of each rank in a step.
+        global_batch_size: In place of `batch_size`, the samples of all ranks together.
+        collate_fn: The function that makes a batch from a list of samples, as for `DataLoader`.
+        **options: `shuffle`, `seed`, `drop_last`, `rank` and `world_size` of the data-parallel
+            group, and what `DataLoader` takes for its workers. A `ShardedDataset` has the first
+            five already; its filter makes batches smaller, down to `[]`.
 
-    If fewer samples than ranks would be left for the last step, they join the step before. Within
-    the loop, accelerate's `gather_for_metrics` returns each sample once. A resume compares the
-    sizes and the ends of files, so it does not notice rows that have changed places in the middle
-    of one.
+    **Epochs.** Its length is that of a whole epoch, also after a resume. If fewer samples than
+    ranks would be left for the last step, they join the step before. A resume compares the sizes
+    and the ends of files, so it does not notice rows that have changed places in the middle of one.
+
+    **Workers.** A worker process that dies is replaced, until three have died at the same batch.
+    Workers are seeded for each step from the position and the seed of `generator`, or else torch's
+    when the loader is made. With that seed and the same number of ranks, a resume repeats their
+    augmentations. Tensor-parallel ranks leave out torch's seed, so that they augment their batch in
+    the same way.
+
+    **accelerate.** `dispatch_batches` and `even_batches` have no effect on it, and a gather after
+    the loop needs equal shapes. Within the loop, accelerate's `gather_for_metrics` returns each
+    sample once.
+
+    **Lightning.** Under `limit_train_batches`, each epoch continues where the previous one stopped.
+    Its `predict` needs a plain `DataLoader` over a `ShardedDataset`.
     """
     for name in ("sampler", "batch_sampler"):
         if options.pop(name, None) is not None:

@@ -90,34 +90,44 @@ class Resource:
 class Restart:
     """What happens when a worker of a role fails.
 
-    The `policy` "gang" restarts all workers of the role, "one" restarts that worker, and "never"
-    ends the job. `max` limits the restarts: of the role for "gang", and of each worker for "one".
+    Set it with `restart = { max = 5 }` in a job file, or `JobBuilder.restart(max=5)`. Without that,
+    a worker that is killed is restarted 3 times, and an exception ends the job.
 
-    A worker that has run for an hour has all of `max` again when the job commits a higher step than
-    ever before. A role that has saved earns this only by its own checkpoints. Temporary roles and
-    the actors of `ray` never do. The checkpoint must come from `CheckpointManager.save`,
-    `notify_checkpoint` or a trainer's callback. A gang counts as killed if any of its ranks was.
+    Args:
+        policy: "gang" restarts all workers of the role, "one" restarts that worker, and "never"
+            ends the job.
+        max: The limit on restarts: of the role for "gang", and of each worker for "one".
+        only_killed: True if the job says nothing of restarts. A gang counts as killed if any of its
+            ranks was.
+        together_with: The roles that restart whenever this one does, and the other way round.
+        has_default_max: True if the job sets no `max`.
 
-    A server is restarted 3 times by default, however it ends. So is a role whose `restart` has no
-    `max`. The processes that the old worker had started are killed first, so that its GPUs are
-    free. Two failures are never restarted: a function or class that cannot be imported, and the
-    same exception, or a hang in the same line, at the same reported step three times in a row.
+    **What is restarted.** A server is restarted 3 times by default, however it ends. So is a role
+    whose `restart` has no `max`. The processes that the old worker had started are killed first, so
+    that its GPUs are free. Two failures are never restarted: a function or class that cannot be
+    imported, and the same exception, or a hang in the same line, at the same reported step three
+    times in a row.
 
-    In a role that is not a driver and has no `max`, a worker earns its restarts back whenever a
-    handler returns a result, and a gang does so through any rank. Any method counts, so a worker
-    that answers a `ping` and crashes on all real work is restarted for ever, unless `max` is set.
-    Requests to a server's own port do not count, and temporary roles and the actors of `ray` earn
-    nothing. Without any `restart`, such a worker is restarted if it is killed, or if a handler
-    ends the process with an error code. An exception in its constructor or its `run` ends the
-    job, and after exit code 0 it stays down.
+    **Long jobs.** A worker that has run for an hour has all of `max` again when the job commits a
+    higher step than ever before. A role that has saved earns this only by its own checkpoints.
+    Temporary roles and the actors of `ray` never do. The checkpoint must come from
+    `CheckpointManager.save`, `notify_checkpoint` or a trainer's callback.
 
-    Roles restart together if `together_with` links them, also through a third role. Each of them
-    is restarted after errors too, but only the one that has failed first uses up a restart. A role
-    that has finished is not run again. A role without a `max` takes the largest that one of the
-    others sets, or else 3. They earn restarts by answering calls only if none of them is a driver
-    or sets a `max`. The policy "never" is refused there. With `max = 0`, a role restarts with the
-    others, and its own failure ends the job. If a driver restarts without a failure, the roles
-    that only serve it stay until it has ended.
+    **Services.** In a role that is not a driver and has no `max`, a worker earns its restarts back
+    whenever a handler returns a result, and a gang does so through any rank. Any method counts, so
+    a worker that answers a `ping` and crashes on all real work is restarted for ever, unless `max`
+    is set. Requests to a server's own port do not count, and temporary roles and the actors of
+    `ray` earn nothing. Without any `restart`, such a worker is restarted if it is killed, or if a
+    handler ends the process with an error code. An exception in its constructor or its `run` ends
+    the job, and after exit code 0 it stays down.
+
+    **Linked roles.** Roles restart together if `together_with` links them, also through a third
+    role. Each of them is restarted after errors too, but only the one that has failed first uses up
+    a restart. A role that has finished is not run again. A role without a `max` takes the largest
+    that one of the others sets, or else 3. They earn restarts by answering calls only if none of
+    them is a driver or sets a `max`. The policy "never" is refused there. With `max = 0`, a role
+    restarts with the others, and its own failure ends the job. If a driver restarts without a
+    failure, the roles that only serve it stay until it has ended.
     """
 
     policy: Policy = "one"

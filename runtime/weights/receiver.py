@@ -39,46 +39,54 @@ _open_receivers = weakref.WeakValueDictionary[str, "WeightReceiver"]()
 class WeightReceiver:
     """Fetches the weights that `WeightSender(name, ...)` publishes, into any sharding.
 
-    `tensors` is a module, a state dict, or a dict of `TensorShard`s. They are written in place, and
-    each rank receives only its own slices. Instead, `load` may be an engine's own loader, such as
-    vLLM's `load_weights`. It is called with one list of `(name, whole tensor)` after the other,
-    and may keep the tensors. They lie on the current GPU if CUDA is in use, else on the CPU.
-    If it returns False or another failure, such as `(False, reason)`, the update raises.
+    ```python
+    policy = runtime.WeightReceiver("policy", model)
+    version = policy.update()  # before each request
+    ```
 
-    `replica` lists the workers that hold one model together, as ranks of this role or by name. The
-    default is the whole role if that is elastic, as under torchrun. Else it is the ranks of the
-    DTensors' meshes, the whole worker group for `TensorShard`s, or this worker alone. So if rank 0
-    of torchrun publishes and rank 1 receives, give the sender `ranks=[0]`, and this `replica=[1]`.
+    Args:
+        name: The senders' name for the weights. A process has one receiver for each name.
+        tensors: A module, a state dict, or a dict of `TensorShard`s. They are written in place, and
+            each rank receives only its own slices.
+        load: In place of `tensors`, an engine's own loader, such as vLLM's `load_weights`. It is
+            called with one list of `(name, whole tensor)` after the other, and may keep the
+            tensors. They lie on the current GPU if CUDA is in use, else on the CPU. If it returns
+            False or another failure, such as `(False, reason)`, the update raises.
+        replica: The workers that hold one model together, as ranks of this role or by name. The
+            default is the whole role if that is elastic, as under torchrun. Else it is the ranks of
+            the DTensors' meshes, the whole worker group for `TensorShard`s, or this worker alone.
+            So if rank 0 of torchrun publishes and rank 1 receives, give the sender `ranks=[0]`, and
+            this `replica=[1]`.
+        verify: Whether to compare a checksum of each piece with its source's.
+        share: Whether replicas of the same layout may fetch a version from this one. That keeps the
+            tensors' memory in use, so pass `share=False` if you offload the model.
+        pause_mode: What becomes of running `@rpc` handlers when new weights come. With "wait" they
+            finish first. With "keep" their event loop is paused during the transfer, and they go on
+            with the new weights after their current `await`.
 
-    `verify` compares a checksum of each piece with its source's. With `share`, replicas of the
-    same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
-    `share=False` if you offload the model. A process has one receiver for each name.
-
-    `pause_mode` says what becomes of running `@rpc` handlers when new weights come. With "wait"
-    they finish first. With "keep" their event loop is paused during the transfer, and they go on
-    with the new weights after their current `await`. If the transfer breaks off, their calls fail
-    with `PeerLostError`. Their forward passes must stay whole, so "keep" still waits:
+    **In-flight updates.** If a transfer breaks off, the paused handlers' calls fail with
+    `PeerLostError`. Their forward passes must stay whole, so "keep" still waits:
 
     - while a plain `def` handler or `asyncio.to_thread` runs, or the program has its own threads;
     - in a replica of several ranks, which would be paused at different tokens;
     - if `load` is not a method of a module, since the engine may then be another process;
     - if the senders have gone back to a lower version.
 
-    If the senders have `adapter_only`, `tensors` is a model of peft with their `LoraConfig` and
-    their base model, which may be quantized. Only its active adapter is written. A few values of
-    the base model are compared with the trainer's, and another one is refused. `load` gets the
-    adapter's tensors under the names of peft's files, and must know the configuration itself.
+    **LoRA.** If the senders have `adapter_only`, `tensors` is a model of peft with their
+    `LoraConfig` and their base model, which may be quantized. Only its active adapter is written. A
+    few values of the base model are compared with the trainer's, and another one is refused. `load`
+    gets the adapter's tensors under the names of peft's files, and must know the configuration
+    itself.
 
-    The receiver may need fewer names than are offered. float64, float32, float16 and bfloat16 are
-    converted to each other. For float8 or integers, use `load` and quantize there.
-    Non-persistent buffers, such as Llama's `inv_freq`, are not sent.
+    **Names and dtypes.** The names are those of the senders' `state_dict()`, without the prefixes
+    of DDP and `torch.compile`. The receiver may need fewer names than are offered. float64,
+    float32, float16 and bfloat16 are converted to each other. For float8 or integers, use `load`
+    and quantize there. Non-persistent buffers, such as Llama's `inv_freq`, are not sent.
 
-    The names are those of the senders' `state_dict()`, without the prefixes of DDP and
-    `torch.compile`.
-
-    Between hosts, `update` may use NCCL in this process, so start no collective of that GPU on
-    another thread while it runs. If NCCL fails to connect twice, it warns and uses gloo. With
-    `share`, passing a version on by NCCL takes a helper process with a CUDA context of its own.
+    **NCCL.** Between hosts, `update` may use NCCL in this process, so start no collective of that
+    GPU on another thread while it runs. If NCCL fails to connect twice, it warns and uses gloo.
+    With `share`, passing a version on by NCCL takes a helper process with a CUDA context of its
+    own.
     """
 
     def __init__(

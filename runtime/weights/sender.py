@@ -54,31 +54,39 @@ class DeliveryReport:
 class WeightSender:
     """Publishes versions of a model's weights, which the `WeightReceiver`s of `name` fetch.
 
-    `tensors` is a module, or a dict of tensors, DTensors and `TensorShard`s. It is read anew at
-    each `publish`. Floating-point tensors of 16 bits or more are cast to `dtype`, if given,
-    except for a module's buffers and what transformers keeps in float32. Leave `dtype` out if
-    others must stay exact, such as the scales of float8 weights.
-
-    With `adapter_only` or `merge_lora`, `tensors` is a model of peft, which is not changed. With
-    the former, only its active LoRA adapter is sent, to vLLM or to a model of peft that has the
-    same base model. With the latter, receivers get the base model with the adapters merged in.
-
-    `adapter_only` refuses what would stay behind: `modules_to_save`, trained embeddings or biases,
-    DoRA, and adapters on experts. `merge_lora` refuses DoRA, `lora_bias`, trainable tokens and a
-    quantized base model. While it publishes, the merged shard takes host memory a second time, and
-    one adapter's product takes as much GPU memory as its whole weight.
-
-    All workers of the caller's role publish each version, each its own shard. If only some do, as
-    under `if rank == 0:`, name them in `ranks`.
+    ```python
+    policy = runtime.WeightSender("policy", model, dtype=torch.bfloat16)
+    policy.publish(version=step)  # on all ranks, after each step
+    ```
 
     The sender keeps one copy of its shard in the host's shared memory. Receivers fetch from that
     while the program goes on, and also after it has returned. A receiver that fails never makes a
     sender fail.
 
-    Parameters that several senders hold must be equal, since a receiver takes each piece from any
-    one of them. Extra state and non-persistent buffers are not sent.
+    Args:
+        name: The name by which receivers find these weights.
+        tensors: A module, or a dict of tensors, DTensors and `TensorShard`s. It is read anew at
+            each `publish`.
+        dtype: Floating-point tensors of 16 bits or more are cast to `dtype`, if given, except for a
+            module's buffers and what transformers keeps in float32. Leave `dtype` out if others
+            must stay exact, such as the scales of float8 weights.
+        ranks: The ranks that publish, such as `[0]` under `if rank == 0:`. By default all workers
+            of the caller's role publish each version, each its own shard.
+        merge_lora: If True, receivers get the base model with the adapters merged in.
+        adapter_only: If True, only the active LoRA adapter is sent, to vLLM or to a model of peft
+            that has the same base model.
 
-    Between hosts the weights are not encrypted. If they must be, use `RoleGroup.broadcast`.
+    **LoRA.** With `adapter_only` or `merge_lora`, `tensors` is a model of peft, which is not
+    changed. `adapter_only` refuses what would stay behind: `modules_to_save`, trained embeddings or
+    biases, DoRA, and adapters on experts. `merge_lora` refuses DoRA, `lora_bias`, trainable tokens
+    and a quantized base model. While it publishes, the merged shard takes host memory a second
+    time, and one adapter's product takes as much GPU memory as its whole weight.
+
+    **What is sent.** Parameters that several senders hold must be equal, since a receiver takes
+    each piece from any one of them. Extra state and non-persistent buffers are not sent.
+
+    **Security.** Between hosts the weights are not encrypted. If they must be, use
+    `RoleGroup.broadcast`.
     """
 
     def __init__(

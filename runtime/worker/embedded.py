@@ -81,44 +81,57 @@ def init(
 ) -> Worker:
     """Make this rank of a running torchrun, srun or mpirun job a worker, and return it.
 
+    ```python
+    worker = runtime.init()
+    runtime.barrier("ready")
+    ```
+
     All ranks must call it, before or after `init_process_group`. It returns when the agents of all
     hosts are there. A second call returns the same worker, and so does a call in a worker that
     `runtime.launch` has started. Under `python train.py`, the process becomes the only worker of a
     job of its own, which has no verdicts and no in-memory checkpoints.
 
-    It blocks its thread, and the event loop if one runs there. A signal handler that raises, as for
-    Ctrl-C, ends the wait. On any thread but the main one it leaves SIGTERM alone.
+    Args:
+        config: For tests of a role's code. The process becomes a job of its own, whose
+            `job_info.user_config` is a copy of this.
+        timeout: How many seconds to wait for the other ranks.
+        transport: "zmq" turns off unix sockets and shared memory.
+        arena: The bytes of shared memory on this host: by default a quarter of its memory, and none
+            with 0.
+        port_range: The lowest and the highest port for TCP, which only jobs of several hosts use.
 
-    The role is `default`, or torchrun's `--role`. Once the script has read `worker.should_stop`,
-    SIGTERM only sets that, unless the script has its own handler. A rank that owns a queue stays
-    for up to 60 s after its script has ended, until the others have taken the items or have ended.
+    Raises:
+        RendezvousError: Some ranks did not come. The message names them.
+        ConfigError: The environment or `runtime.toml` is wrong.
+        MisuseError: Another launcher has started the ranks, `shutdown` was called, an earlier call
+            had other settings, or `config` is given within a job.
 
-    The ranks meet at torchrun's store, or else at one that rank 0 serves on MASTER_ADDR. Without
-    that variable they try the nodes of srun's step, or mpirun's own host, which Open MPI 5 does not
-    tell them. Without MASTER_PORT they try eight ports between 20,000 and 30,000.
+    **Meeting.** The role is `default`, or torchrun's `--role`. The ranks meet at torchrun's store,
+    or else at one that rank 0 serves on MASTER_ADDR. Without that variable they try the nodes of
+    srun's step, or mpirun's own host, which Open MPI 5 does not tell them. Without MASTER_PORT they
+    try eight ports between 20,000 and 30,000. Only torchrun sets the variables that
+    `init_process_group` needs.
 
-    The first rank of each host starts an agent, which only watches the ranks. If the first host's
-    agent is killed, calls by name, barriers and kv fail. A restart by torchrun empties kv.
-    RUNTIME_HANG_TIMEOUT sets the limit for hangs. With RUNTIME_ON_HANG=restart the agent kills a
-    hung rank, and your launcher decides what follows. Of these launchers, only torchrun sets the
-    variables that `init_process_group` needs. RUNTIME_DRAIN_TIMEOUT is the time that the agents
+    **Signals.** The call blocks its thread, and the event loop if one runs there. A signal handler
+    that raises, as for Ctrl-C, ends the wait. On any thread but the main one it leaves SIGTERM
+    alone. Once the script has read `worker.should_stop`, SIGTERM only sets that, unless the script
+    has its own handler.
+
+    **Agents.** The first rank of each host starts an agent, which only watches the ranks. If the
+    first host's agent is killed, calls by name, barriers and kv fail. A restart by torchrun empties
+    kv.
+
+    **Hangs.** RUNTIME_HANG_TIMEOUT sets the limit for hangs. With RUNTIME_ON_HANG=restart the agent
+    kills a hung rank, and your launcher decides what follows.
+
+    **The end.** A rank that owns a queue stays for up to 60 s after its script has ended, until the
+    others have taken the items or have ended. RUNTIME_DRAIN_TIMEOUT is the time that the agents
     have to finish writing checkpoints after the ranks have ended.
 
-    With `config`, it needs no launcher: this process becomes a job of its own, so that a test can
-    run a role's code. It is the only worker, `default-0`, and its `job_info.user_config` is a copy
-    of `config`. Queues, weights, datasets, kv, barriers and checkpoints work, and the test plays
-    the other roles' parts in them. There are no other roles to call, and no worker groups can be
-    added. `shutdown` ends that job, and so do `start` and the next call with a `config`.
-
-    `timeout` is how many seconds to wait for the other ranks. `transport="zmq"` turns off unix
-    sockets and shared memory. `arena` is the bytes of shared memory on this host: by default a
-    quarter of its memory, and none with 0. `port_range` is (low, high) for TCP, which only jobs of
-    several hosts use.
-
-    Raises `RendezvousError` naming the ranks that did not come, and `ConfigError` if the
-    environment or `runtime.toml` is wrong. Raises `MisuseError` in ranks that another launcher has
-    started, after `shutdown`, if it was called with other settings before, and for a `config`
-    within a job.
+    **Tests.** With `config`, the process needs no launcher, and is the only worker, `default-0`.
+    Queues, weights, datasets, kv, barriers and checkpoints work, and the test plays the other
+    roles' parts in them. There are no other roles to call, and no worker groups can be added.
+    `shutdown` ends that job, and so do `start` and the next call with a `config`.
     """
     settings = InitSettings(timeout, transport, arena, port_range)
     _check_settings(settings)

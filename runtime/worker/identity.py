@@ -218,7 +218,15 @@ _current_worker: Worker | None = None
 def current_worker() -> Worker:
     """Return the worker that this process is.
 
-    Raises `MisuseError` unless our launcher has started the process, or it has called `init`.
+    ```python
+    worker = runtime.current_worker()
+    rank = worker.actor_info.rank
+    config = worker.job_info.user_config
+    worker.report(step=step, loss=loss)
+    ```
+
+    Raises:
+        MisuseError: Our launcher has not started the process, and it has not called `init`.
     """
     if _current_worker is None:
         raise MisuseError(

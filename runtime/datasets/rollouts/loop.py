@@ -44,38 +44,53 @@ def rollouts(
 ) -> Rollouts:
     """Return an iterable of batches: lists of the results of `workers.call_any(method, prompt)`.
 
+    ```python
+    workers = runtime.RoleGroup("rollout")
+    batches = runtime.data.rollouts(prompts, workers, "generate", global_batch_size=64)
+    for batch in batches:
+        train_step(batch)
+    ```
+
     Put it into the state that you checkpoint. Each prompt is then trained once in each epoch,
     through failures of any process and resumes on any number of ranks.
 
-    `prompts` is a map-style dataset, the id of registered files, a `blend`, or a `ShardedDataset`
-    with only `map`. `shuffle` and `seed` order a map-style dataset as in `loader`. One loop covers
-    all `epochs`. `workers` is a `RoleGroup`, or the `workers` of a `WorkerGroup`, and its timeout
-    applies to each call. A handler that returns None filters its prompt, and the next one fills the
-    place. So the number of batches is not known, and there is no `len()`. Nor is there an
-    `async for`: loop in a plain `def`.
+    Args:
+        prompts: A map-style dataset, the id of registered files, a `blend`, or a `ShardedDataset`
+            with only `map`.
+        workers: A `RoleGroup`, or the `workers` of a `WorkerGroup`. Its timeout applies to each
+            call.
+        method: The handler that gets each prompt, by name or as a function.
+        global_batch_size: The results in each batch but the last.
+        max_staleness: How many batches old a result may be. 0 is on-policy.
+        prefetch: How many batches are begun ahead. The default is `max_staleness`, with which the
+            results come in the prompts' order. With a smaller `prefetch`, quick results overtake
+            slow ones. A slow one is waited for when it is due, and never dropped.
+        epochs: How many passes over the prompts the one loop makes.
+        shuffle: Whether each epoch of a map-style dataset has another order, as in `loader`.
+        seed: The seed of that order.
+
+    **Filters.** A handler that returns None filters its prompt, and the next one fills the place.
+    So the number of batches is not known, and there is no `len()`. Nor is there an `async for`:
+    loop in a plain `def`.
 
     **Staleness.** Calls begin only while the loop asks for a batch. So publish the weights before
     you ask for the next, and let the workers update before they generate. Then no result is more
-    than `max_staleness` batches old, and 0 is on-policy. `prefetch` batches are begun ahead, by
-    default `max_staleness`, and the results come in the prompts' order. With a smaller `prefetch`,
-    quick results overtake slow ones. A slow one is waited for when it is due, and never dropped.
-    In a job with a `WeightSender`, a checkpointed loop warns once if no receiver has fetched a new
-    version during `max_staleness` + 16 batches.
+    than `max_staleness` batches old. In a job with a `WeightSender`, a checkpointed loop warns once
+    if no receiver has fetched a new version during `max_staleness` + 16 batches.
 
     **Ranks.** All ranks of the role loop together and get the same lists, so slice them by your
     data-parallel rank. If `workers` is a part of that role, as `RoleGroup("default")[2:]` under
-    torchrun, the other ranks loop. Each batch but the last has `global_batch_size` results. A rest
-    of fewer prompts than ranks goes with the batch before it. If filters still leave a rank's slice
-    empty, taking that slice logs a warning.
+    torchrun, the other ranks loop. A rest of fewer prompts than ranks goes with the batch before
+    it. If filters still leave a rank's slice empty, taking that slice logs a warning.
 
     **Failures.** A prompt whose call fails is repeated, so a handler may run more than once for it.
-    With a `prefetch` below `max_staleness`, the batches go on without it meanwhile.
-    It is skipped, with a warning that names it, only if it fails at least seven times while other
-    prompts succeed in between. To find that out, another prompt may be called once more, and that
-    result is thrown away. The loop waits and skips nothing while all calls fail, and while a prompt
-    cannot reach a role or a server that it needs. It raises the error after half an hour or more,
-    or within half a minute if all calls fail from the start and the error is no `OSError`. A wrong
-    method raises at once. All ranks get the error.
+    With a `prefetch` below `max_staleness`, the batches go on without it meanwhile. It is skipped,
+    with a warning that names it, only if it fails at least seven times while other prompts succeed
+    in between. To find that out, another prompt may be called once more, and that result is thrown
+    away. The loop waits and skips nothing while all calls fail, and while a prompt cannot reach a
+    role or a server that it needs. It raises the error after half an hour or more, or within half a
+    minute if all calls fail from the start and the error is no `OSError`. A wrong method raises at
+    once. All ranks get the error.
 
     These errors show that something was unreachable:
 
@@ -89,8 +104,8 @@ def rollouts(
     not, so let the handler catch that. requests and openai have one error for a refused and a reset
     connection, and both count as unreachable.
 
-    With `max_staleness=0`, deterministic kernels and sampling that is seeded by the prompt, a run
-    with crashes ends with the same weights as one without.
+    **Determinism.** With `max_staleness=0`, deterministic kernels and sampling that is seeded by
+    the prompt, a run with crashes ends with the same weights as one without.
 
     **Large results** pass through the first rank. If the handler returns `runtime.put(value)`, by
     itself or as an item of a tuple, list or dict, each rank fetches only the futures that it reads.
@@ -99,10 +114,13 @@ def rollouts(
     one prompt raises `ValueLostError`. Once the batch is handed out, reading the future raises
     that, and a resume repeats the prompt.
 
-    `state_dict()` is the position after the last batch that the loop has got, and holds no results.
-    `break` cancels the calls in flight, and the next `for` goes on at that position. `peer-runtime
-    status` and the dashboard show the loop, if the launcher has started its process. The numbers
-    are the first rank's metrics `rollouts/METHOD/...`. `peer-runtime why` says what limits it.
+    **Position.** `state_dict()` is the position after the last batch that the loop has got, and
+    holds no results. `break` cancels the calls in flight, and the next `for` goes on at that
+    position.
+
+    **Metrics.** `peer-runtime status` and the dashboard show the loop, if the launcher has started
+    its process. The numbers are the first rank's metrics `rollouts/METHOD/...`. `peer-runtime why`
+    says what limits it.
     """
     if not isinstance(workers, RoleGroup):
         raise MisuseError(

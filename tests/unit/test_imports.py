@@ -40,9 +40,10 @@ PAGES = sorted(
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """The headings of a page as links name them."""
+    """The headings of a page as links name them, and its explicit anchors."""
     headings = re.findall(r"^#+ +(.*)$", page.read_text(), re.M)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    slugs = {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return slugs | set(re.findall(r'<a id="(.+?)">', page.read_text()))
 
 
 def links() -> list[tuple[Path, str]]:
@@ -59,8 +60,7 @@ def test_links_lead_to_files_and_headings_that_exist() -> None:
     for page, link in links():
         path, _, anchor = link.partition("#")
         target = (page.parent / path) if path else page
-        # The entries of the API exist only on the site, whose build checks the links to them.
-        names_heading = anchor and target.suffix == ".md" and not anchor.startswith("runtime.")
+        names_heading = anchor and target.suffix == ".md"
         if not target.is_file() or (names_heading and anchor not in anchors(target)):
             broken.append(f"{page.relative_to(ROOT)}: {link}")
     assert broken == []

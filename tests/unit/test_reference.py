@@ -2,6 +2,7 @@
 
 import ast
 import dataclasses
+import os
 import re
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import runtime
 from runtime import job_toml
 from runtime.config import Config
 from runtime.job.validation import IDENTITY_ENV
+from tests.unit.api_lists import ROW, SECTION_BY_CLASS, refresh_rows
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -35,9 +37,22 @@ def read_pages(folder):
     return "".join(page.read_text() for page in folder.glob("*.md"))
 
 
+def list_rows():
+    return ROW.findall(read_pages(DOCS / "api"))
+
+
 def list_entries():
-    """Return the names for which the site makes an entry from the docstrings."""
-    return re.findall(r"(?m)^::: (\S+)$", read_pages(DOCS / "api"))
+    """Return the listed names without the members of classes."""
+    paths = list_rows()
+    return [path for path in paths if path.rpartition(".")[0] not in paths]
+
+
+def test_the_lists_have_the_summary_and_the_file_of_each_name():
+    for page in sorted(DOCS.glob("api/*.md")):
+        expected = refresh_rows(page.read_text())
+        if os.environ.get("REWRITE"):
+            page.write_text(expected)
+        assert page.read_text() == expected, "run `REWRITE=1 pytest tests/unit/test_reference.py`"
 
 
 def test_every_public_name_has_one_entry():
@@ -47,11 +62,14 @@ def test_every_public_name_has_one_entry():
     assert public - set(names) == {"__version__"}
 
 
-def test_every_section_of_the_settings_has_an_entry():
-    defaults = Config()
-    sections = {field.name for field in dataclasses.fields(Config)} - {"log", "source"}
-    classes = {type(getattr(defaults, section)).__name__ for section in sections}
-    assert {f"runtime.config.{name}" for name in classes} <= set(list_entries())
+def test_every_setting_is_listed():
+    expected = set()
+    for class_name, section in SECTION_BY_CLASS.items():
+        path = f"runtime.config.{class_name}"
+        fields = dataclasses.fields(getattr(Config(), section))
+        expected.add(path)
+        expected.update(f"{path}.{field.name}" for field in fields if field.repr)
+    assert expected - set(list_rows()) == set()
 
 
 def test_the_manual_names_every_key_of_a_job_file():

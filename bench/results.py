@@ -52,18 +52,24 @@ class Row:
         return f"**{speed:.2f}, slower**" if speed < 1 else format_number(speed)
 
 
+def format_cells(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a Markdown table."""
+    table = [headings, ["---"] * len(headings), *rows]
+    return [f"| {' | '.join(cells)} |" for cells in table]
+
+
 def format_table(rows: Sequence[Row], caption: str) -> str:
     """Return the rows as a Markdown table, followed by `caption` and by what went wrong."""
     has_peers = any(row.peers for row in rows)
     headings = ["what", "runtime", "peer", "times as fast"] if has_peers else ["what", "runtime"]
-    table = [headings, ["---"] * len(headings)]
+    table = []
     for row in rows:
         cells = [row.what, row.format_figure(row.ours)]
         if has_peers:
             cells.append("<br>".join(f"{peer}: {row.format_figure(peer)}" for peer in row.peers))
             cells.append("<br>".join(row.format_speed(peer) for peer in row.peers))
         table.append(cells)
-    lines = [f"| {' | '.join(cells)} |" for cells in table]
+    lines = format_cells(headings, table)
 
     notes = [caption]
     comparisons = {row.figures.title: row.figures for row in rows}.values()

@@ -24,7 +24,7 @@ from bench import common
 from bench.common import Figures, Side
 from bench.gpus import list_gpus
 from bench.results import Row
-from bench.timing import RECEIVED, UPDATE, WHOLE_STEP
+from bench.timing import RECEIVED, TRANSFER, UPDATE, WHOLE_STEP
 from tests.support.hosts import Hosts, make_testbed
 
 OURS = "WeightSender"
@@ -185,6 +185,8 @@ def measure_rows(turns: int = 5) -> list[Row]:
         Row(figures.title, figures, WHOLE_STEP, "GB/s", [BROADCAST], ours=OURS)
         for figures in comparisons
     ]
+    [slices] = compare_slices(min(turns, 3))
+    rows.append(Row(slices.title, slices, TRANSFER, "GB/s", [WHOLE], ours=SLICED))
     return [*rows, *measure_lora_rows(min(turns, 2))]
 
 

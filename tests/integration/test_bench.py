@@ -6,7 +6,17 @@ from __future__ import annotations
 
 import pytest
 
-from bench import busy, busy_model, busy_work, calls, common, recovery, rollouts, watching
+from bench import (
+    busy,
+    busy_model,
+    busy_work,
+    calls,
+    common,
+    endurance,
+    recovery,
+    rollouts,
+    watching,
+)
 
 
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
@@ -47,3 +57,12 @@ def test_the_busy_share_is_measured_in_a_job_and_in_the_model():
     assert 0 < busy.measure_job(case, speedup=200) <= 100
     on_policy = busy_model.model_busy_share(case._replace(prefetch=0), max_age=8)
     assert 0 < on_policy < busy_model.model_busy_share(case, max_age=8) <= 100
+
+
+def test_the_row_of_a_leaking_process_shows_what_grows():
+    samples = [
+        endurance.Sample(step, "agent", 2000 * step, step // 500, 9, step**2 / 1e6)
+        for step in range(1000, 2000, 100)
+    ]
+    row = endurance.describe_process(samples)
+    assert row == ["agent", "4", "2000", "2 → 3", "9 → 9", "2.40 → 3.40"]

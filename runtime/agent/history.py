@@ -141,6 +141,7 @@ class HostHistory(aio.Service):
     def note_exit(self, spec: WorkerSpec, death: Death, *, was_stopped: bool) -> None:
         """Log the exit of a worker's process. `was_stopped` says that it had been asked to end."""
         step = self._reports.finish(spec)
+        self._logged_thread_deaths.pop(spec.info.name, None)
         self._time_tracker.close_account(spec.info.name, time.monotonic(), step)
         cause = describe_cause(death) if death.error else death.cause
         if death.exit_code and not was_stopped:

@@ -466,7 +466,7 @@ class Run:
         self._job = await job_client.refresh_record(self._job)  # it may have been added
         status = await self.status_async()
         roles = {*self._job.roles, *status.roles}
-        if role not in roles:
+        if role not in roles and not self._job.has_forgotten_workers:
             raise MisuseError(
                 f"the job has no role {role!r}{suggest_name(role, roles)}; "
                 f"it has {', '.join(sorted(roles))}"

@@ -43,7 +43,10 @@ def build_events(events: Sequence[JobEvent]) -> dict[str, Any]:
             rows.append(_build_event_row(equal_events[-1], text))
         else:
             rows += [_build_event_row(event, event.text) for event in equal_events]
-    shown_rows = rows[-_MAX_EVENT_ROWS:]
+    # The oldest starts and exits give way first, and then the oldest deaths.
+    priorities = {"start": 0, "exit": 0, "death": 1}
+    by_priority = sorted(range(len(rows)), key=lambda index: priorities.get(rows[index]["kind"], 2))
+    shown_rows = [rows[index] for index in sorted(by_priority[-_MAX_EVENT_ROWS:])]
     return {"events": shown_rows, "omitted": len(rows) - len(shown_rows)}
 
 
@@ -78,11 +81,11 @@ def rebuild_roles(
 ) -> dict[str, list[WorkerStatus]]:
     """Return the last status of each worker of a job that is over, by role."""
     # The record and the outcome also cover the hosts whose events cannot be read.
-    workers: dict[str, WorkerStatus] = {}
-    for host in job.hosts:
-        for role, rank in host.ranks:
-            worker = _make_ended_worker(role, rank, host.name)
-            workers[worker.name] = worker
+    workers = {
+        format_actor_name(role, rank): _make_ended_worker(role, rank, host.name)
+        for host in job.hosts
+        for role, rank in host.ranks
+    }
 
     for event in events:
         if event.kind in _STATE_BY_KIND:
@@ -101,10 +104,8 @@ def rebuild_roles(
             workers[failure.name] = worker._replace(state="failed", cause=describe_cause(failure))
 
     roles: dict[str, list[WorkerStatus]] = {}
-    for worker in workers.values():
+    for worker in sorted(workers.values(), key=lambda worker: worker.rank):
         roles.setdefault(worker.role, []).append(worker)
-    for members in roles.values():
-        members.sort(key=lambda member: member.rank)
     return roles
 
 

@@ -177,7 +177,9 @@ def _answer_from_files(
             folder = find_log_folder(envelope.log_dir)
             if not os.path.isdir(folder):
                 return Problem(f"there is no directory {folder}")
-            return logfiles.read(folder, request.query, request.positions, set(request.ranks))
+            return logfiles.read(
+                folder, request.query, request.positions, set(request.ranks) - {logfiles.ANY_WORKER}
+            )
         case EventsRequest():
             content = history_files.read_file(_locate_history(envelope, request.agent).events)
             return EventsAnswer(is_found=content is not None, content=content or b"")

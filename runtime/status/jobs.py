@@ -24,7 +24,7 @@ import os
 import shutil
 import socket
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from glob import glob
 from pathlib import Path
@@ -45,8 +45,8 @@ _RECORD_FORMAT_VERSION = 3
 _RECORD_FILE = "endpoint.json"
 _LEARNED_HOSTS_FILE = "learned.json"
 _LOG_FOLDER_RECORD_FILE = "job.json"
-_LOG_FOLDER_PATTERNS = ("*.json", "history/*", "attempt_*/*/*/std*")
-"""The files of a log folder that the commands read."""
+_LOG_FOLDER_PATTERNS = ("*.json", "history/*", "attempt_*")
+"""What all commands read of a log folder. Logs are many, and are checked only when asked for."""
 _MAX_RECORD_BYTES = 16 * 1024 * 1024
 
 
@@ -67,9 +67,7 @@ def read_log_folder(folder: str) -> JobRecord:
     """Read the record in a job's log folder. Raise `ConfigError` if it cannot be used."""
     root = Path(os.path.realpath(folder))
     for pattern in _LOG_FOLDER_PATTERNS:
-        for path in root.glob(pattern):
-            if not Path(os.path.realpath(path)).is_relative_to(root):
-                raise ConfigError(f"{path} is a link out of the log folder; remove the link")
+        refuse_outward_links(str(root), glob(pattern, root_dir=root, include_hidden=True))
     try:
         job = decode_record(json.loads((root / _LOG_FOLDER_RECORD_FILE).read_bytes()))
         job = decode(json.loads(json.dumps(job)), JobRecord)  # This checks the types.
@@ -83,6 +81,13 @@ def read_log_folder(folder: str) -> JobRecord:
         ) from None
     hosts = [LogFolderHost(*host)._replace(log_dir=str(root), way=None) for host in job.hosts]
     return job._replace(hosts=tuple(hosts))
+
+
+def refuse_outward_links(root: str, paths: Iterable[str]) -> None:
+    """Raise `ConfigError` if one of the `paths` below the real path `root` leads out of it."""
+    for path in paths:
+        if not os.path.realpath(f"{root}/{path}").startswith(os.path.join(root, "")):
+            raise ConfigError(f"{root}/{path} is a link out of the log folder; remove the link")
 
 
 def list_known() -> tuple[list[JobRecord], list[str]]:
@@ -224,12 +229,13 @@ def merge(job: JobRecord, other: JobRecord) -> JobRecord:
     """
     if other.peer != job.peer:  # It belongs to another job that had the same id.
         return job
-    hosts = list(job.hosts)
-    if len(other.hosts) > len(job.hosts):
-        hosts = list(other.hosts)
+    hosts = list(max(job.hosts, other.hosts, key=len))
     for index, (host, other_host) in enumerate(zip(job.hosts, other.hosts, strict=False)):
         hosts[index] = hosts[index]._replace(lost=host.lost or other_host.lost)
-    return job._replace(hosts=tuple(hosts))
+    return job._replace(
+        hosts=tuple(hosts),
+        has_forgotten_workers=job.has_forgotten_workers or other.has_forgotten_workers,
+    )
 
 
 def has_new_host_information(job: JobRecord, other: JobRecord) -> bool:
@@ -254,7 +260,9 @@ def apply_nodes(job: JobRecord, nodes: Sequence[JobNode | Any]) -> JobRecord:
             lost=node.state == "lost",
             joined=node.joined,
         )
-    return job._replace(hosts=tuple(hosts))
+    return job._replace(
+        hosts=tuple(hosts), has_forgotten_workers=any(node.has_forgotten_workers for node in nodes)
+    )
 
 
 def encode_record(job: JobRecord) -> dict[str, Any]:
@@ -344,11 +352,11 @@ def _list_possible_job_folders(job_id: str) -> list[str]:
 
 
 def _list_job_ids() -> set[str]:
-    job_ids: set[str] = set()
-    for home in list_homes():
-        paths = glob(f"*/{_RECORD_FILE}", root_dir=os.path.join(home, "jobs"))
-        job_ids.update(map(os.path.dirname, paths))
-    return job_ids
+    return {
+        os.path.dirname(path)
+        for home in list_homes()
+        for path in glob(f"*/{_RECORD_FILE}", root_dir=os.path.join(home, "jobs"))
+    }
 
 
 def _make_job_folder(job_id: str, home: str) -> str:

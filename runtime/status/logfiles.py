@@ -5,6 +5,9 @@ kept between two reads. The caller remembers how far each file was read (`positi
 serve any number of followers, and a follower can resume after a break. `logprint.py` turns the
 bytes into lines.
 
+A file may be emptied or rotated between two reads. So `positions` also has a checksum of its first
+bytes, by which the next read notices that, and finds the unread rest in a file like `stdout.log.1`.
+
 A query may also name the streams "stdout.bars" and "stderr.bars". Those files are replaced instead
 of appended to, so each of their pieces is a whole file, and their position is a checksum.
 """
@@ -16,18 +19,23 @@ import os
 import re
 import zlib
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from runtime.job.role_names import is_name_of_role
 from runtime.processes.stdio.lines import BARS_SUFFIX
 
 STREAMS = ("stdout", "stderr")
+ANY_WORKER = ("*", 0)
+"""Stands for a role and rank in a request for logs, where the record does not name them all."""
 BATCH_BYTES = 512 * 1024
 """One read returns at most this many bytes."""
 _MAX_BYTES_PER_FILE_READ = 64 * 1024
 """One read takes at most this many bytes from each file, so that no file crowds out the others."""
 _MAX_SEARCH_BYTES = 64 * 1024 * 1024
 """The search for a file's last lines goes back at most this far from its end."""
+_HEAD_BYTES = 1024
 _LOG_PATH_PATTERN = (
     r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+(\.bars)?)(\.log)?"
 )
@@ -85,13 +93,13 @@ def read(
     folder: str,
     query: LogQuery,
     positions: Mapping[str, int] | None = None,
-    ranks: Collection[tuple[str, int]] | None = None,
+    ranks: Collection[tuple[str, int]] = (),
 ) -> LogBatch:
     """Read the next batch after `positions`, or the last lines if that is None. This blocks.
 
-    `ranks` limits the output to these (role, rank) pairs, for a folder that several hosts share.
+    Any `ranks` limit the output to these (role, rank) pairs, for a folder that hosts share.
     """
-    all_files = list(_find_log_files(folder, query, ranks))
+    all_files = list(find_log_files(folder, query, ranks))
     bar_files = [file for file in all_files if file.stream.endswith(BARS_SUFFIX)]
     files = [file for file in all_files if not file.stream.endswith(BARS_SUFFIX)]
     files.sort(key=lambda file: (file.attempt, file.modified_at))
@@ -103,21 +111,36 @@ def read(
     free_bytes = BATCH_BYTES
     has_more = False
     for file in files:
-        start = new_positions.get(file.path, 0)
-        unread_bytes = file.size - start
-        size = min(unread_bytes, _MAX_BYTES_PER_FILE_READ, free_bytes)
-        if size < unread_bytes:
-            has_more = True
-        if size <= 0:
+        if not free_bytes or file.size == new_positions.get(file.path, 0):
             continue
-        data = _read_byte_range(os.path.join(folder, file.path), start, size)
-        if not data:
-            continue
+        path, start = _find_unread_output(folder, file.path, new_positions)
+        size = min(_MAX_BYTES_PER_FILE_READ, free_bytes)
+        data = _read_byte_range(path, start, size)
+        # After the rest of a rotated file, the new file is still to be read.
+        has_more |= len(data) == size or not path.endswith(file.path)
         free_bytes -= len(data)
         new_positions[file.path] = start + len(data)
-        pieces.append(LogPiece(file.role, file.rank, file.attempt, file.stream, data))
+        new_positions[f"{file.path} head"] = _checksum_head(path, start + len(data))
+        if data:
+            pieces.append(LogPiece(file.role, file.rank, file.attempt, file.stream, data))
     pieces += _read_changed_bars(folder, bar_files, new_positions)
     return LogBatch(pieces, new_positions, has_more)
+
+
+def _find_unread_output(folder: str, name: str, positions: Mapping[str, int]) -> tuple[str, int]:
+    """Return the path and the offset at which the log `name` goes on."""
+    offset = positions.get(name, 0)
+    path = os.path.join(folder, name)
+    for candidate in sorted(glob.glob(f"{glob.escape(path)}*")) if offset else ():
+        is_same_log = _checksum_head(candidate, offset) == positions.get(f"{name} head")
+        if is_same_log and _read_byte_range(candidate, offset, 1):
+            return candidate, offset
+    return path, 0
+
+
+def _checksum_head(path: str, offset: int) -> int:
+    """Return a checksum of the first bytes of a file that has been read up to `offset`."""
+    return zlib.crc32(_read_byte_range(path, 0, min(offset, _HEAD_BYTES))) if offset else 0
 
 
 def _read_changed_bars(
@@ -138,32 +161,39 @@ def _read_changed_bars(
             yield LogPiece(match["role"], rank, int(match["attempt"]), match["stream"], data)
 
 
-def list_attempts(folder: str) -> set[tuple[str, int, int]]:
-    """Return each (role, rank, attempt) that has a log in `folder`, which may begin with "~"."""
-    files = _find_log_files(os.path.expanduser(folder), LogQuery(), None)
-    return {(file.role, file.rank, file.attempt) for file in files}
-
-
-def _find_log_files(
-    folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] | None
+def find_log_files(
+    folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] = ()
 ) -> Iterator[_FileInfo]:
-    """Yield the log files that both `query` and `ranks` select."""
-    role_glob = "*" if query.role is None else glob.escape(query.role)
-    rank_glob = "*" if query.rank is None else str(query.rank)
-    for path in glob.iglob(f"attempt_*/{role_glob}/{rank_glob}/std*", root_dir=folder):
-        match = re.fullmatch(_LOG_PATH_PATTERN, path)
-        if match is None or match["stream"] not in query.streams:
-            continue
-        role = match["role"]
-        rank = int(match["rank"])
-        if ranks is not None and (role, rank) not in ranks:
-            continue
-        try:
-            stat = os.stat(os.path.join(folder, path))
-        except OSError:  # The file was removed after it was listed.
-            continue
-        attempt = int(match["attempt"])
-        yield _FileInfo(path, role, rank, attempt, match["stream"], stat.st_size, stat.st_mtime)
+    """Yield the log files that `query` selects. If there are `ranks`, yield only theirs."""
+    # A long job has the folders of many thousand roles, so only those in question are opened.
+    for wanted_role in {role for role, _ in ranks} or [query.role]:
+        for path in _list_paths(folder, wanted_role, query.rank):
+            match = re.fullmatch(_LOG_PATH_PATTERN, path)
+            if match is None or match["stream"] not in query.streams:
+                continue
+            worker = (match["role"], int(match["rank"]))
+            if ranks and worker not in ranks:
+                continue
+            with suppress(OSError):  # The file was removed after it was listed.
+                stat = os.stat(f"{folder}/{path}")
+                attempt = int(match["attempt"])
+                yield _FileInfo(
+                    path, *worker, attempt, match["stream"], stat.st_size, stat.st_mtime
+                )
+
+
+def _list_paths(folder: str, role: str | None, rank: int | None) -> Iterator[str]:
+    """Yield the files of the role of this name, or else of the actors of this class or alias."""
+    role_glob = "*" if role is None else glob.escape(role)
+    role_folders = glob.glob(f"attempt_*/{role_glob}", root_dir=folder) or [
+        path
+        for path in glob.iglob("attempt_*/*", root_dir=folder)
+        if role and is_name_of_role(role, os.path.basename(path))
+    ]
+    for role_folder in role_folders:
+        top = role_folder if rank is None else f"{role_folder}/{rank}"
+        for parent, _, names in os.walk(f"{folder}/{top}"):
+            yield from (f"{parent}/{name}".removeprefix(f"{folder}/") for name in names)
 
 
 def _find_start_positions(
@@ -183,6 +213,7 @@ def _find_start_positions(
         path = os.path.join(folder, file.path)
         offset, found_count = _find_last_lines(path, file.size, missing_count)
         positions[file.path] = offset
+        positions[f"{file.path} head"] = _checksum_head(path, offset)
         missing_by_stream[stream] = missing_count - found_count
     return positions
 

@@ -73,7 +73,7 @@ class LogPrinter:
         self._measure_terminal = measure_terminal
         self._bars = BarArea()
         self._open_logs: dict[_StreamKey, _OpenLog] = {}
-        self._coloured_roles: list[str] = []
+        self._role_numbers: dict[str, int] = {}
 
     def show(self, host: str, piece: LogPiece) -> None:
         """Print the lines that this piece completes, or draw the bars that it has."""
@@ -171,9 +171,8 @@ class LogPrinter:
         if self._has_several_hosts and key.host:
             prefix = f"[{key.role} {key.rank} {key.host}] "
         if self._colour:
-            if key.role not in self._coloured_roles:
-                self._coloured_roles.append(key.role)
-            colour = _FIRST_ROLE_COLOUR - self._coloured_roles.index(key.role) % _COLOUR_COUNT
+            number = self._role_numbers.setdefault(key.role, len(self._role_numbers))
+            colour = _FIRST_ROLE_COLOUR - number % _COLOUR_COUNT
             prefix = f"\x1b[{colour}m{prefix}\x1b[0m"
         return prefix.encode(errors="backslashreplace")
 

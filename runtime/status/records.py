@@ -74,6 +74,8 @@ class JobRecord(NamedTuple):
     """Hosts that this record does not name may join the job."""
     version: str = VERSION
     """The version of the package that runs the job."""
+    has_forgotten_workers: bool = False
+    """The hosts' `ranks` lack roles that were removed long ago. Only their logs tell of those."""
 
     @property
     def can_move(self) -> bool:
@@ -93,10 +95,7 @@ class JobRecord(NamedTuple):
     @property
     def roles(self) -> set[str]:
         """Return the roles whose workers have run on any host."""
-        roles: set[str] = set()
-        for host in self.hosts:
-            roles.update(role for role, _ in host.ranks)
-        return roles
+        return {role for host in self.hosts for role, _ in host.ranks}
 
     @property
     def log_dir(self) -> str:
@@ -117,9 +116,7 @@ class JobRecord(NamedTuple):
             first_attempt = host.since.get(f"{role}-{rank}", 0)
             if (role, rank) in host.ranks and first_attempt <= attempt:
                 arrivals.append((first_attempt, host.name))
-        if not arrivals:
-            return None
-        _, name = max(arrivals)
+        _, name = max(arrivals, default=(0, None))
         return name
 
 

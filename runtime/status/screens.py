@@ -69,9 +69,7 @@ class ListedJob(NamedTuple):
 
 def describe_start(job: JobRecord) -> str:
     """Return one line that says which workers start on which hosts, and where their logs are."""
-    counts: Counter[str] = Counter()
-    for host in job.hosts:
-        counts.update(role for role, _ in host.ranks)
+    counts = Counter(role for host in job.hosts for role, _ in host.ranks)
     workers = []
     for role, count in counts.items():
         if role == "default":

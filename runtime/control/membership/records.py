@@ -54,6 +54,8 @@ class JobNode(HostDescription, omit_defaults=False):
     """The version of the node's desired state."""
     started: dict[str, int] = field(default_factory=dict)
     """For each actor, its first incarnation on this node, so that its logs can be found."""
+    has_forgotten_workers: bool = False
+    """Whether `started` lacks some actors, whose roles were removed long ago."""
     amounts: Amounts = field(default_factory=dict)
     """The amounts that the host offers besides its devices."""
     withheld_devices: list[str] = field(default_factory=list)

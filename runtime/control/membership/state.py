@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -40,6 +41,8 @@ from runtime.plan.job_setup import JobSettings
 
 _EXIT_HISTORY_LENGTH = 8192
 """How many ended processes, and removed actors, are remembered beyond the size of the job."""
+_REMOVED_ROLES_IN_RECORD = 64
+"""How many removed roles stay in the job's record, which is sent and written whole each time."""
 _MAX_RELEASED_RESERVATIONS = 1024
 _NEWS_DELAY_S = 1.0
 """How long the news of temporary roles is gathered. Each announcement wakes every process and
@@ -517,6 +520,7 @@ class JobState:
         """
         self._emit_changed_actors()
         if self._have_hosts_changed and self.stage != "new":
+            self._forget_hosts_of_old_roles()
             placed = {
                 actor.name: actor.node
                 for actor in self.iter_actors()
@@ -556,6 +560,15 @@ class JobState:
             )
             self.emit(event)
             self.effects.append(Changed(make_actor_topic(actor.name)))
+
+    def _forget_hosts_of_old_roles(self) -> None:
+        """Forget where the workers of all but the last removed roles have run. Their logs stay."""
+        kept_roles = {*self.roles, *islice(reversed(self.removed_roles), _REMOVED_ROLES_IN_RECORD)}
+        for node in self.nodes:
+            for name in list(node.started):
+                if name.rpartition("-")[0] not in kept_roles:
+                    del node.started[name]
+                    node.has_forgotten_workers = True
 
     def _trim_exit_history(self) -> None:
         """Forget the oldest ended processes and removed actors, so that the state stays bounded."""

@@ -117,7 +117,9 @@ async def store_learned_hosts(job: JobRecord, remote_record: JobRecord) -> JobRe
         host._replace(way=shell) for host, shell in zip(remote_record.hosts, shells, strict=False)
     )
 
-    updated = jobs.merge(job._replace(hosts=hosts), job)
+    updated = jobs.merge(
+        job._replace(hosts=hosts, has_forgotten_workers=remote_record.has_forgotten_workers), job
+    )
     if jobs.has_new_host_information(job, updated):
         with suppress(OSError, ConfigError):
             await run_on_disk(jobs.extend, updated, timeout_s=_DISK_TIMEOUT_S)

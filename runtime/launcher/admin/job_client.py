@@ -40,9 +40,10 @@ from runtime.launcher.admin.host_search import (
 from runtime.launcher.connections.remote_shell import build_remote_shell, derive_remote_shell
 from runtime.launcher.connections.ssh import DialSettings
 from runtime.plan.plan import Host
-from runtime.processes.disks import run_in_home, run_on_disk
+from runtime.processes.disks import find_log_folder, run_in_home, run_on_disk
 from runtime.status import jobs, logfiles
-from runtime.status.logfiles import LogPiece, LogQuery
+from runtime.status.history.history_files import locate_history_files, name_agent
+from runtime.status.logfiles import ANY_WORKER, LogPiece, LogQuery
 from runtime.status.messages import (
     LogsRequest,
     LookRequest,
@@ -124,10 +125,8 @@ async def find_job(id_or_name: str | None, *, must_be_unique: bool = False) -> J
     if may_choose and isinstance(await query_state(newest), JobStatus):
         return newest
 
-    running = []
-    for job, state in zip(matches, await query_states(matches), strict=True):
-        if isinstance(state, JobStatus):
-            running.append(job)
+    states = zip(matches, await query_states(matches), strict=True)
+    running = [job for job, state in states if isinstance(state, JobStatus)]
     if len(running) > 1 and not may_choose:
         raise MisuseError(jobs.describe_ambiguity(id_or_name, running))
     return running[0] if running else newest
@@ -582,18 +581,26 @@ class _LogCollector:
 
         This machine stands in for every host whose files it can see.
         """
-        local_logs = logfiles.list_attempts(self._job.log_dir)
+        folder = find_log_folder(self._job.log_dir)
         local_ranks: list[tuple[str, int]] = []
         sources = []
         for host in self._job.hosts:
             ranks = self._claim_unread_ranks(host)
             first_logs = {(role, rank, host.since.get(f"{role}-{rank}", 0)) for role, rank in ranks}
-            if first_logs <= local_logs:
+            unseen = [
+                f"{role}-{rank}"
+                for role, rank, attempt in sorted(first_logs)
+                if not os.path.isdir(f"{folder}/attempt_{attempt}/{role}/{rank}")
+            ]
+            # A host's events show that it writes into this folder, whatever its workers were.
+            history = locate_history_files(folder, name_agent(host.machine, host.process))
+            if not unseen or (ANY_WORKER in ranks and os.path.exists(history.events)):
                 local_ranks += ranks
             else:
                 sources.append(host._replace(ranks=tuple(ranks)))
-                unseen = sorted(first_logs - local_logs)
-                self._workers_elsewhere += [f"{role}-{rank}" for role, rank, _ in unseen]
+                self._workers_elsewhere += (
+                    [f"{host.name}'s workers"] if ANY_WORKER in ranks else unseen
+                )
         if local_ranks:
             first_host = self._job.hosts[0]
             here = first_host._replace(ranks=tuple(local_ranks), machine=socket.gethostname())
@@ -602,27 +609,36 @@ class _LogCollector:
 
     def _claim_unread_ranks(self, host: JobHost) -> list[tuple[str, int]]:
         """Return a host's selected ranks that have no reader yet, and mark them as covered."""
-        ranks = []
-        for role, rank in host.ranks:
-            is_selected = self._is_role_selected(role) and self._query.rank in (None, rank)
-            if is_selected and (host.name, role, rank) not in self._ranks_with_reader:
-                self._ranks_with_reader.add((host.name, role, rank))
-                ranks.append((role, rank))
-        return ranks
+        selected = [
+            (role, rank)
+            for role, rank in host.ranks
+            if self._is_role_selected(role) and self._query.rank in (None, rank)
+        ]
+        if self._job.has_forgotten_workers and self._query.role not in self._job.roles:
+            selected = [ANY_WORKER]
+        unread = [each for each in selected if (host.name, *each) not in self._ranks_with_reader]
+        self._ranks_with_reader.update((host.name, *each) for each in unread)
+        return unread
 
     def _is_role_selected(self, role: str) -> bool:
         """Return whether the query names a role. A role's exact name selects no other."""
-        if self._query.role in (None, role):
+        if self._query.role is None or self._query.role == role:
             return True
-        assert self._query.role is not None
         return is_name_of_role(self._query.role, role) and self._query.role not in self._job.roles
 
     async def _read_host_logs(self, source: JobHost) -> None:
         """Show the logs of one host batch by batch, or show why they cannot be read."""
         query = self._query
-        if query.role not in self._job.roles:  # It stands for the roles in `source.ranks`.
-            query = query._replace(role=None)
+        if ANY_WORKER not in source.ranks and query.role not in self._job.roles:
+            query = query._replace(role=None)  # It stands for the roles in `source.ranks`.
         try:
+            if self._job.is_from_log_folder:
+                files = logfiles.find_log_files(
+                    source.log_dir, query, set(source.ranks) - {ANY_WORKER}
+                )
+                await read_records(
+                    jobs.refuse_outward_links, source.log_dir, (file.path for file in files)
+                )
             async with connect_admin(source, self._login_semaphore) as admin:
                 positions = None
                 while True:
@@ -648,4 +664,6 @@ class _LogCollector:
         file = (piece.role, piece.rank, piece.attempt, piece.stream)
         if self._source_by_file.setdefault(file, source) is source:
             host_name = self._job.find_host_of(piece.role, piece.rank, piece.attempt)
-            await self._show(host_name or source.name, piece)
+            # On a shared disk, a forgotten worker may have run on any host.
+            is_uncertain = ANY_WORKER in source.ranks and len(self._job.hosts) > 1
+            await self._show(host_name or ("" if is_uncertain else source.name), piece)

@@ -34,6 +34,7 @@ _NOTICE_DELAY_S = 2.0
 """How long further copies are waited for, before their senders are named."""
 _MAX_AGE_S = 60.0
 """A traceback is shown again if it has not occurred for so long, and a warning after so long."""
+_MAX_SENDERS = 16384
 _MAX_REMEMBERED_TRACEBACKS = 64
 _MAX_REMEMBERED_WARNINGS = 1024
 _MAX_SIMILAR_LINES = 8
@@ -315,7 +316,8 @@ class TracebackFolder:
 
 
 def _is_old(traceback: _ShownTraceback, now: float) -> bool:
-    return now - traceback.last_seen_at > _MAX_AGE_S
+    # Short-lived actors may repeat one traceback for weeks, each under a new name.
+    return now - traceback.last_seen_at > _MAX_AGE_S or len(traceback.workers) > _MAX_SENDERS
 
 
 def _split_lines(event: LaunchEvent) -> list[_Line]:

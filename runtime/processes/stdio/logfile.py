@@ -1,7 +1,7 @@
 """Write one log file of a worker without blocking the event loop.
 
 A slow disk slows the worker down. A disk that is full or hangs only costs output, and that loss is
-reported.
+reported. A file that was emptied, removed or renamed from outside goes on under its own name.
 
 Beside `stderr.log`, the file `stderr.bars` has the current state of the stream's progress bars, for
 `logs -f`. It exists only while there are any.
@@ -107,6 +107,13 @@ class BufferedLogFile:
 
     def _append_to_file(self, data: memoryview, is_last: bool) -> None:
         """Append to the file, and mark the gap if that fails. This runs on a thread."""
+        is_in_place = False
+        with suppress(OSError):
+            is_in_place = os.path.samefile(self._path, self._fd)
+        if data and self._fd >= 0 and not is_in_place:
+            with suppress(OSError):  # NFS reports here that another host has removed the file.
+                os.close(self._fd)
+            self._fd = -1
         if self._fd < 0:
             os.makedirs(os.path.dirname(self._path), exist_ok=True)
             self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)

@@ -14,9 +14,10 @@ import json
 import logging
 import math
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -24,6 +25,7 @@ from runtime.base.concurrency import aio
 from runtime.base.messages import Payload, decode, encode
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import WireError
+from runtime.job.role_names import generalize_role
 from runtime.processes.disks import run_on_disk
 from runtime.status.history import history_files
 
@@ -32,6 +34,10 @@ logger = logging.getLogger(__name__)
 _FORMAT_VERSION = 1
 MAX_FILE_BYTES = 4 * 1024 * 1024
 """A file that grows beyond this keeps only its first and its last events."""
+_THINNING_STEP_BYTES = 128 * 1024
+"""A file is thinned out each time that it has grown by this much."""
+_KEPT_BY_KIND = {"start": 256, "exit": 256, "death": 256, "restart": 8192}
+"""How many events of these kinds outlast a thinning, for each role or class of actors."""
 _MAX_LINE_BYTES = MAX_FILE_BYTES // 8
 _MAX_TEXT_LENGTH = 2000
 _MAX_CULPRITS_OF_LARGE_VERDICT = 16
@@ -148,7 +154,9 @@ def append_events(path: str, events: Iterable[JobEvent]) -> None:
         if size and os.pread(file.fileno(), 1, size - 1) != b"\n":
             file.write(b"\n")
         file.write(lines)
-    if size + len(lines) > MAX_FILE_BYTES:
+    if size % _THINNING_STEP_BYTES + len(lines) >= _THINNING_STEP_BYTES:
+        _thin_out_file(path)
+    if os.path.getsize(path) > MAX_FILE_BYTES:
         _drop_middle_of_file(path)
 
 
@@ -170,6 +178,25 @@ def _encode_event_within_limit(event: JobEvent) -> bytes:
 
 def _encode_event(event: JobEvent) -> bytes:
     return json.dumps({"format": _FORMAT_VERSION, **encode(event)}).encode() + b"\n"
+
+
+def _thin_out_file(path: str) -> None:
+    """Keep the latest events of each kind and role, so that frequent ones push out no others."""
+    counts = Counter[tuple[str, str]]()
+    lines = []
+    for event in reversed(parse_events(history_files.read_file(path) or b"")):
+        # Roles that differ only in a number, as those of episodes do, count as one.
+        role = generalize_role(event.role).rstrip("0123456789")
+        counts[event.kind, role] += 1
+        if counts[event.kind, role] <= _KEPT_BY_KIND.get(event.kind, math.inf):
+            lines.append(_encode_event(event))
+        elif event.kind not in ("start", "exit"):
+            gap = JobEvent("gap", f"the earliest {event.kind}s of {role} were dropped")
+            lines.append(_encode_event(gap))
+    content = b"".join(dict.fromkeys(reversed(lines)))  # Equal gaps become one.
+    # After a small gain, the next few events would have the file thinned out again.
+    if len(content) < os.path.getsize(path) - _THINNING_STEP_BYTES // 2:
+        history_files.replace_file(path, content)
 
 
 def _drop_middle_of_file(path: str) -> None:
@@ -219,8 +246,7 @@ def _decode_event(stored: dict[str, object]) -> JobEvent:
 
 def merge_events(logs: Iterable[Sequence[JobEvent]]) -> list[JobEvent]:
     """Return the events of several agents in one list, with the oldest first."""
-    events = [event for log in logs for event in log]
-    events.sort(key=lambda event: event.at)
+    events = sorted(chain.from_iterable(logs), key=lambda event: event.at)
 
     # A new master cannot know which changes of hosts the old one has logged, so it repeats them.
     merged = []

@@ -68,7 +68,7 @@ def _ends_stall(event: JobEvent, stall: Verdict) -> bool:
     """Return whether the job moves again, or whoever has held it up has a new process."""
     if event.kind == "moving again":
         return True
-    if event.kind != "start":
+    if event.kind not in ("start", "restart"):  # A long log has lost its earlier starts.
         return False
     culprits = [culprit.worker for culprit in stall.culprits]
     if culprits:

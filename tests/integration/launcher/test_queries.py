@@ -185,3 +185,13 @@ def stopped(child: str) -> proctable.ProcessInfo:
     while (info := proctable.read_process(pid)) is None or info.state != "T":
         time.sleep(0.01)
     return info
+
+
+@pytest.mark.parametrize("role", [None, "Env", "Env.7"])
+async def test_the_logs_of_a_forgotten_worker_are_found_on_its_host(tmp_path, role):
+    (tmp_path / "h1").mkdir()
+    log(tmp_path / "h2", 0)
+    (tmp_path / "h2/attempt_0/t").rename(tmp_path / "h2/attempt_0/Env.7")
+    made = job(host("h1", tmp_path / "h1"), host("h2", tmp_path / "h2", 1))
+    found = await read(made._replace(has_forgotten_workers=True), LogQuery(role, lines=1))
+    assert found == {"": b"two 0\n"}

@@ -111,7 +111,7 @@ async def test_nothing_that_the_record_names_is_run_asked_or_read(folder, tmp_pa
     assert os.listdir(tmp_path) == ["copy"]
 
 
-@pytest.mark.parametrize("name", [OUTPUT_FILE, "attempt_0", "history", "outcome.json"])
+@pytest.mark.parametrize("name", ["attempt_0", "history", "outcome.json"])
 async def test_a_link_out_of_the_folder_is_refused(folder: Path, tmp_path: Path, name: str) -> None:
     (folder / name).rename(tmp_path / "outside")
     (folder / name).symlink_to(tmp_path / "outside")
@@ -125,3 +125,11 @@ async def test_a_broken_record_is_refused(folder: Path, change: dict[str, object
     (folder / "job.json").write_text(json.dumps(stored | change))
     with pytest.raises(ConfigError, match=r"has no usable job\.json"):
         await find(folder)
+
+
+@pytest.mark.parametrize("name", [OUTPUT_FILE, "attempt_0/t"])
+async def test_a_log_that_is_a_link_out_of_the_folder_is_refused(folder, tmp_path, name):
+    (folder / name).rename(tmp_path / "outside")
+    (folder / name).symlink_to(tmp_path / "outside")
+    (problem,) = await read_output(await find(folder))
+    assert "is a link out of the log folder" in str(problem)

@@ -6,6 +6,7 @@ import os
 import socket
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import msgpack
 import pytest
@@ -47,7 +48,7 @@ async def ask(host: JobHost, **request: Any) -> Any:
 async def test_the_requests_of_the_released_version_get_the_answers_that_it_reads(host):
     assert await ask(host, op="logs", query=[None, None, ["stdout"], 1], positions=None) == {
         "pieces": [["t", 0, 0, "stdout", b"\xff\n"]],
-        "positions": {"attempt_0/t/0/stdout.log": 6},
+        "positions": {"attempt_0/t/0/stdout.log": 6, "attempt_0/t/0/stdout.log head": ANY},
         "more": False,
     }
     assert await ask(host, op="left", within=0) == {"left": []}

@@ -357,3 +357,16 @@ def test_a_deferred_role_starts_once_when_it_is_admitted_and_may_be_removed_twic
     assert send(rig, RemoveRole(name), by=f"{name}-0") is True
     rig.exits(f"{name}-0", **STOPPED)
     assert send(rig, RemoveRole(name)) is False
+
+
+def test_the_hosts_forget_the_workers_of_roles_that_ended_long_ago(monkeypatch):
+    monkeypatch.setattr("runtime.control.membership.state._REMOVED_ROLES_IN_RECORD", 2)
+    rig = job_on(0)
+    add(rig)
+    for _ in range(5):
+        rig.exits(f"{add(rig)['name']}-0", **KILLED)
+    rig.adds(role("late", 1, "one"))
+    [node] = rig.ask("status")["nodes"]
+    assert list(node["started"]) == ["main-0", "main-1", "a.1-0", "a.5-0", "a.6-0", "late-0"]
+    assert node["has_forgotten_workers"]
+    assert add(rig)["name"] == "a.8"

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.dashboard.history import build_events
 from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
 from runtime.status.history import event_log
 from runtime.status.history.event_log import (
@@ -166,3 +167,21 @@ async def test_a_log_folder_that_was_removed_is_not_made_again(tmp_path: Path) -
     async with EventLog(str(tmp_path / "removed" / "history" / "events")) as log:
         log.append(JobEvent("end", "nobody reads this"))
     assert os.listdir(tmp_path) == []
+
+
+def test_episodes_push_out_no_failure_or_restart_of_another_role(path, monkeypatch):
+    monkeypatch.setattr(event_log, "MAX_FILE_BYTES", 300_000)
+    for day in range(30):
+        events = [JobEvent(kind, f"day {day}", role="Engine.1") for kind in ("death", "restart")]
+        for number in range(day * 200, (day + 1) * 200):
+            events += [
+                JobEvent(kind, "episode", role=f"Env.{number}") for kind in ("start", "death")
+            ]
+        append_events(str(path), events)
+
+    events = parse_events(path.read_bytes())
+    assert [event.kind for event in events if event.role == "Engine.1"] == ["death", "restart"] * 30
+    gaps = [event.text for event in events if event.kind == "gap"]
+    assert gaps == ["the earliest deaths of Env were dropped"]
+    assert events[-1].role == "Env.5999"
+    assert sum(row["kind"] == "restart" for row in build_events(events)["events"]) == 30

@@ -27,6 +27,7 @@ PARTS = {
     "weights": "bench.weights",
     "data": "bench.data",
     "size": "bench.scale",
+    "history": "bench.history",
 }
 """The module of each part. Its `measure_rows(turns)` has the usual turns as its default."""
 

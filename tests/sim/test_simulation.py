@@ -52,6 +52,12 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
         assert seen[what] > runs / 100, seen
 
 
+@pytest.mark.parametrize("seed", [1023, 2509, 5411, 5812])
+def test_rare_schedules_with_unfit_hosts_break_no_rule(seed: int) -> None:
+    """In the first, the only idle host is reserved. In the others, a dropped host joins again."""
+    play(seed)
+
+
 def test_a_seed_decides_everything() -> None:
     first, again, other = (play(seed).world.master.plane.dump() for seed in (7, 7, 8))
     assert first == again != other

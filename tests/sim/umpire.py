@@ -277,6 +277,8 @@ class Umpire:
                 return True
         homes = {actor.node for actor in role.actors if not job.is_unplaced(actor)}
         used = {actor.node for actor in job.iter_actors()}
+        for reservation in job.reservations.values():  # It holds its devices even without workers.
+            used.update(bundle.node for bundle in reservation.bundles)
         empty = any(node.state == "up" and n not in used for n, node in enumerate(job.nodes))
         may_shrink = role.nnodes and role.policy == "gang" and len(homes) >= role.nnodes[0]
         return any(map(job.is_unplaced, role.actors)) and not empty and not may_shrink

@@ -48,10 +48,11 @@ def is_death_due_to_unfit_host(job: JobState, actor: Actor, death: Death) -> boo
         return False
 
     # If a host that is beyond doubt has just failed in the same way, the program is broken.
+    # Only hosts that have run the role count: a new one may have the name of one that was dropped.
     trusted_hosts = {
-        node.name
-        for number, node in enumerate(job.nodes)
-        if node.state == "up" and not is_late_host_on_trial(job, role, number)
+        job.nodes[number].name
+        for number in role.arrival_times
+        if job.nodes[number].state == "up" and not is_late_host_on_trial(job, role, number)
     }
     for other in job.failures:
         is_recent = job.now < other.job_time + LATE_HOST_TRIAL_S

@@ -58,6 +58,10 @@ def test_rare_schedules_with_unfit_hosts_break_no_rule(seed: int) -> None:
     play(seed)
 
 
+def test_partners_whose_failures_are_reported_in_reverse_break_no_rule() -> None:
+    play(11613)
+
+
 def test_a_seed_decides_everything() -> None:
     first, again, other = (play(seed).world.master.plane.dump() for seed in (7, 7, 8))
     assert first == again != other

@@ -132,7 +132,10 @@ class Umpire:
         for role, partner in permutations(linked, 2):
             if self._causes[_unit(role, role.actors[0])] - {"together", "was lost"}:
                 unit = _unit(partner, partner.actors[0])
-                if any(seat.unit == unit and seat.desired for seat in self._seats.values()):
+                runs = any(seat.unit == unit and seat.desired for seat in self._seats.values())
+                # If both have failed, the first to fail pays, which may be the last to be reported.
+                own_causes = self._causes[_unit(role, role.actors[0])]
+                if runs or "failed" in own_causes & self._causes[unit]:
                     self._causes[unit].add("together")
                     self.seen["together"] = 1
             attempts = {actor.peer.partition(".")[2] for actor in partner.actors if actor.desired}

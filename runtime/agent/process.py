@@ -532,5 +532,6 @@ def _make_transport(peer: str, assignment: Assignment) -> Transport:
         assignment.security,
         assignment.accept_from,
         assignment.options.port_range,
+        assignment.settings.coordinator.heartbeat_timeout_ms / 1000,
     )
     return HostTransport(peer, address, settings=settings)

@@ -270,6 +270,8 @@ class Launcher:
         addresses = None
         if not is_alone:
             addresses = await self._choose_addresses(plan, settings, is_per_node)
+        for warning in addresses.warnings if addresses else ():
+            await listener(LaunchEvent("message", warning))
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
         record = build_record(links, assignments, settings, plan.launches)
         on_invitation = partial(self._accept_invitation, plan)

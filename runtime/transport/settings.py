@@ -15,6 +15,10 @@ class SocketSettings:
 
     connect_s: float = 5.0
     """How long a dial waits for a peer that does not listen yet."""
+    paused_peer_s: float = 0.0
+    """How much longer it waits for a peer that listens and is silent, as a paused one is."""
+    outage_s: float = 30.0
+    """The longest outage of the network that an idle tcp:// link is certain to survive."""
     linger_s: float = 1.0
     """How long a closing link waits for a peer that takes nothing of what is left to send."""
     high_water_bytes: int = 8 * 1024 * 1024
@@ -55,6 +59,7 @@ def plan_listening(
     keys: tuple[bytes, bytes, frozenset[bytes]] | None,
     accept_from: tuple[str, ...],
     ports: tuple[int, int] | None,
+    heartbeat_timeout_s: float | None = None,
 ) -> tuple[str, SocketSettings | None]:
     """Return the addresses at which a process of a job is to listen, and its settings.
 
@@ -64,5 +69,11 @@ def plan_listening(
     if not host:
         return ipc, None
     security = Security(*keys) if keys else None
-    settings = SocketSettings(security=security, accept_from=accept_from, ports=ports)
+    settings = SocketSettings(
+        security=security,
+        accept_from=accept_from,
+        ports=ports,
+        paused_peer_s=25.0,
+        outage_s=heartbeat_timeout_s or SocketSettings().outage_s,
+    )
     return f"{ipc} {Address('tcp', host)}", settings

@@ -319,20 +319,22 @@ class DiallingRouter(LinkRouter):
         return None
 
     def _handle_dial_timeout(self, link: ZmqLink) -> None:
-        self.end(link, self._explain_dial_timeout(link))
+        """Give up a dial, but first wait on for a peer that may be paused or hold its GIL."""
+        extra_s = self.settings.paused_peer_s if link.connected else 0.0
+        reason = self._explain_dial_timeout(link, self.settings.connect_s + extra_s)
+        link.start_timeout(extra_s, functools.partial(self.end, link, reason))
 
-    def _explain_dial_timeout(self, link: ZmqLink) -> str:
+    def _explain_dial_timeout(self, link: ZmqLink, waited_s: float) -> str:
         """Return the likely reason why a dial has timed out. libzmq does not report its errors."""
-        seconds = f"{self.settings.connect_s:g} s"
         if link.connected:
             keys = "other keys, or " if link.encrypted else ""
             causes = f"it may have {keys}too many open files: `ulimit -n`"
-            return f"no answer from {link.endpoint} within {seconds} ({causes})"
+            return f"no answer from {link.endpoint} within {waited_s:g} s ({causes})"
         try:
             limits.check_descriptors(1)
         except OSError as error:
             return f"{self.hub.peer} cannot connect: {limits.explain(error)}"
-        return f"connection refused: nobody listens at {link.endpoint} ({seconds})"
+        return f"connection refused: nobody listens at {link.endpoint} ({waited_s:g} s)"
 
     def on_link_message(
         self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch

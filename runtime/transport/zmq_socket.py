@@ -39,6 +39,8 @@ _MONITOR_EVENT_KINDS = {
 }
 _MONITOR_EVENT_MASK = sum(_MONITOR_EVENT_KINDS)
 
+_KEEPALIVE_S = 10
+"""The time between TCP's probes of an idle connection."""
 _DESCRIPTORS_PER_SOCKET = 3
 """A socket takes one descriptor, and each end of its monitor another."""
 _MAX_PYZMQ_GC_DESCRIPTORS = 16
@@ -66,15 +68,27 @@ class RouterSocket:
         socket = context.socket(zmq.ROUTER)
         self._socket = socket
         self._settings = settings
-        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        socket.setsockopt(zmq.LINGER, int(settings.linger_s * 1000))
-        socket.setsockopt(zmq.SNDHWM, settings.unsent_messages)
-        socket.setsockopt(zmq.RCVHWM, settings.unread_messages)
-        socket.setsockopt(zmq.MAXMSGSIZE, settings.limits.buffer_bytes)
-        socket.setsockopt(zmq.HANDSHAKE_IVL, int(settings.connect_s * 1000))
-        socket.setsockopt(zmq.RECONNECT_IVL, 10)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 100)
-        socket.setsockopt(zmq.BACKLOG, 1024)
+        options = {
+            zmq.ROUTER_MANDATORY: 1,
+            zmq.LINGER: int(settings.linger_s * 1000),
+            zmq.SNDHWM: settings.unsent_messages,
+            zmq.RCVHWM: settings.unread_messages,
+            zmq.MAXMSGSIZE: settings.limits.buffer_bytes,
+            zmq.HANDSHAKE_IVL: int(settings.connect_s * 1000),
+            zmq.RECONNECT_IVL: 10,
+            zmq.RECONNECT_IVL_MAX: 100,
+            zmq.BACKLOG: 1024,
+            # Probes keep a firewall from forgetting an idle connection, and reveal a dead one. The
+            # peer's kernel answers them, even if the process is paused or reads nothing. ZeroMQ's
+            # heartbeats and TCP_MAXRT would take such a process for dead.
+            zmq.TCP_KEEPALIVE: 1,
+            zmq.TCP_KEEPALIVE_IDLE: _KEEPALIVE_S,
+            zmq.TCP_KEEPALIVE_INTVL: _KEEPALIVE_S,
+            # One more probe lets the master declare the host lost first. Linux allows 127.
+            zmq.TCP_KEEPALIVE_CNT: min(int(settings.outage_s / _KEEPALIVE_S) + 1, 127),
+        }
+        for option, value in options.items():
+            socket.setsockopt(option, value)
 
         monitor_address = f"inproc://monitor-{id(self)}"
         socket.monitor(monitor_address, _MONITOR_EVENT_MASK)

@@ -31,7 +31,8 @@ MAX_CANDIDATE_ADDRESSES = 16
 _CONNECT_TIMEOUTS_S = (0.3, 1.7)
 """The time limit of each round of connection attempts.
 
-The second round takes place only if some host has not reached the preferred address in the first.
+The second round takes place only if some host has not reached the preferred address in the first,
+or only a link-local one.
 """
 _ANSWER_TIMEOUT_S = 5.0
 _RESOLVE_TIMEOUT_S = 1.0
@@ -60,6 +61,7 @@ class ChosenAddresses:
     """All addresses from which the job's hosts and its launcher may connect."""
     is_explicit: bool = False
     """The user has chosen the interfaces with `--iface`."""
+    warnings: tuple[str, ...] = ()
 
     def build_env(self, host: str) -> dict[str, str]:
         """Return the variables that tell torch's backends which interface to use on `host`."""
@@ -96,6 +98,24 @@ async def choose_addresses(
         interface={host: candidate.interface for host, candidate in chosen.items()},
         accept_from=_list_source_addresses(links),
         is_explicit=is_explicit,
+        warnings=_warn_of_link_local(
+            links[0].host.name, chosen[links[0].host.name], candidates[links[0]]
+        ),
+    )
+
+
+def _warn_of_link_local(
+    host: str, chosen: Candidate, candidates: Sequence[Candidate]
+) -> tuple[str, ...]:
+    """Return a warning for each address that gloo and NCCL would prefer to a link-local one."""
+    return tuple(
+        f"the job reaches {host} at the link-local address {chosen.address}, but gloo and NCCL "
+        f"take {other.address} ({other.interface}), and hang if that does not answer: "
+        "open the firewall between the hosts, or choose another network with --iface"
+        for other in candidates
+        if ip_address(chosen.address).is_link_local
+        and other.interface == chosen.interface
+        and not ip_address(other.address).is_link_local
     )
 
 
@@ -117,10 +137,11 @@ def list_candidates(
 
     If `iface` names any interfaces, networks or addresses, a candidate must match one of them.
     """
-    candidates = []
-    for interface, address in addresses:
-        if not iface or any(_matches_iface(interface, address, choice) for choice in iface):
-            candidates.append(Candidate(address, interface, address in preferred))
+    candidates = [
+        Candidate(address, interface, address in preferred)
+        for interface, address in addresses
+        if not iface or any(_matches_iface(interface, address, choice) for choice in iface)
+    ]
     candidates.sort(key=_compute_candidate_sort_key)
     return tuple(candidates[:MAX_CANDIDATE_ADDRESSES])
 
@@ -216,7 +237,11 @@ async def _probe_addresses(
         # Among the targets that most hosts have reached, `max` returns the first and best one.
         best = max(targets, key=lambda target: len(_find_hosts_that_reached(attempts, target)))
         source_by_host = _find_hosts_that_reached(attempts, best)
-        if len(source_by_host) == len(others) and best.preferred == targets[0].preferred:
+        if (
+            len(source_by_host) == len(others)
+            and best.preferred == targets[0].preferred
+            and not ip_address(best.address).is_link_local
+        ):
             break
 
     failures = [
@@ -284,11 +309,11 @@ def _explain_unreached_first_host(
     host: str, first_host: str, targets: Sequence[Candidate], attempts: _AttemptsByTarget
 ) -> HostFailure:
     """Return the failure of a host that cannot reach the first host, with each address tried."""
-    errors = []
-    for target in targets:
-        result = attempts[target.address]
-        if isinstance(result, str):
-            errors.append(f"{target.address} ({target.interface}): {result}")
+    errors = [
+        f"{target.address} ({target.interface}): {attempts[target.address]}"
+        for target in targets
+        if isinstance(attempts[target.address], str)
+    ]
     reason = f"it cannot reach {first_host} at {', '.join(errors)}"
     return HostFailure(host, reason, unreachable=True)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import socket
@@ -299,3 +300,37 @@ async def test_a_message_that_fails_half_way_ends_its_link_and_no_other(
     assert at_b.headers == [b"first"]
     assert at_c.headers == [b"first", b"second"]
     await peers.close()
+
+
+async def test_the_kernel_probes_an_idle_link_for_longer_than_an_outage() -> None:
+    peers = Peers(TcpNetwork())
+    listener, inbox = await peers.start("a.1")
+    dialler, _ = await peers.start("b.1")
+    link = dialler.connect("a.1", listener.address)
+    link.send(Record(b"x"))
+    await inbox.until_count(1)
+    with socket.socket(fileno=os.dup(link.get_socket_fd())) as connection:
+        assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        options = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+        idle_s, interval_s, count = (
+            connection.getsockopt(socket.SOL_TCP, each) for each in options
+        )
+    await peers.close()
+    assert idle_s < SETTINGS.outage_s < interval_s * count < 2 * SETTINGS.outage_s
+
+
+async def test_a_dial_outlasts_a_peer_whose_kernel_alone_answers() -> None:
+    dialler = ZmqTransport("b.1", "tcp://127.0.0.1:0", replace(SETTINGS, paused_peer_s=30))
+    await dialler.start(Inbox())
+    with socket.create_server(("127.0.0.1", 0)) as paused:
+        address = f"tcp://127.0.0.1:{paused.getsockname()[1]}?key={KEYS.public.hex()}"
+        dialler.connect("a.1", address).send(Record(b"x"))
+        await asyncio.sleep(SETTINGS.connect_s + 0.5)
+    listener = ZmqTransport("a.1", address, SETTINGS)
+    inbox = Inbox()
+    await listener.start(inbox)
+    try:
+        await inbox.until_count(1)
+    finally:
+        await dialler.close()
+        await listener.close()

@@ -18,6 +18,7 @@ from runtime.launcher.connections.addresses import (
     MAX_CANDIDATE_ADDRESSES,
     Candidate,
     ChosenAddresses,
+    _warn_of_link_local,
     list_candidates,
 )
 from runtime.launcher.joining import choose_first_address
@@ -164,3 +165,14 @@ async def test_a_first_node_that_nobody_reaches_goes_on_only_if_it_may_start_alo
     assert await choose_first(port, JobSettings(fewest=1, last_call_s=0.01)) == "docker0"
     with pytest.raises(RendezvousError, match="no other node came"):
         await choose_first(port, JobSettings(fewest=2, join_timeout_s=0.01))
+
+
+def test_a_link_local_address_is_warned_of_if_its_interface_has_another() -> None:
+    routable = Candidate("10.0.0.1", "eth0")
+    beside = Candidate("fe80::1%eth0", "eth0")
+    alone = Candidate("fe80::2%eth1", "eth1")
+    candidates = [routable, beside, alone]
+    (warning,) = _warn_of_link_local("h1", beside, candidates)
+    assert "gloo and NCCL take 10.0.0.1 (eth0)" in warning
+    assert not _warn_of_link_local("h1", routable, candidates)
+    assert not _warn_of_link_local("h1", alone, candidates)

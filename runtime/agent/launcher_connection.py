@@ -14,7 +14,7 @@ import pickle
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 from runtime.agent.messages import (
@@ -37,6 +37,7 @@ from runtime.control.membership.events import ActorsRestarting
 from runtime.errors import WireError
 from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
+from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Channel, FrameKind, pack_output
 from runtime.processes.disks import run_on_disk
 from runtime.processes.stdio.records import OpenRows, StreamId, StreamName
@@ -136,9 +137,9 @@ class LauncherConnection:
         Return None if the launcher has ended, or its pings have stopped for the heartbeat timeout.
         """
         while True:
-            timeout_s = self._silence_timeout_s if self._expects_pings else None
+            limit = timeout_awake(self._silence_timeout_s) if self._expects_pings else nullcontext()
             try:
-                async with asyncio.timeout(timeout_s):
+                async with limit:
                     frame = await self._channel.receive()
             except TimeoutError:
                 logger.error("no sign of life of the launcher for %g s", self._silence_timeout_s)

@@ -96,6 +96,7 @@ class ControlService(Service):
         super().__init__("control")
         self.steps: Callable[[], Mapping[str, Any]] = dict
         """Returns the progress of the hosting agent's workers. It is called for each heartbeat."""
+        self.clock = LogClock(lambda: asyncio.get_running_loop().time(), heartbeat_interval)
         self._endpoint = endpoint
         self._master = master
         self._replica = master if isinstance(master, Replica) else None
@@ -114,9 +115,8 @@ class ControlService(Service):
 
     async def _on_start(self) -> None:
         """Start the runner and the heartbeats, and export the control plane's methods."""
-        clock = LogClock(asyncio.get_running_loop().time, self._heartbeat_interval)
         self._plane_runner = StateMachineRunner(
-            self._master, self._perform_effect, clock=clock, name="control plane"
+            self._master, self._perform_effect, clock=self.clock, name="control plane"
         )
         await self._plane_runner.start()
         self.serve(self._plane_runner.wait(), "plane")

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import pickle
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -463,16 +464,20 @@ class LaunchSession(aio.Service):
         last_round_at = clock()
         while True:
             now = clock()
-            if now - last_round_at > 3 * _PING_INTERVAL_S:
-                # This process did not run, so the silence is not the agents' fault.
-                for agent in self._agents:
-                    agent.last_message_at = max(agent.last_message_at, now)
+            # If this process did not run, the silence is not the agents' fault.
+            was_paused = now - last_round_at > 3 * _PING_INTERVAL_S
             last_round_at = now
+            # Slurm suspends a job's nodes, but not a launcher under `salloc` on a login node.
+            # If the nodes have failed instead, Slurm ends their links.
+            is_job_suspended = "SLURM_JOB_ID" in os.environ and all(
+                now - agent.last_message_at > timeout_s / 2 and not agent.link.local
+                for agent in self._agents
+            )
 
             for agent in self._agents:
                 agent.send(PingCommand(vital=is_silence_fatal))
-                if not agent.is_awaited:
-                    agent.last_message_at = now
+                if was_paused or is_job_suspended or not agent.is_awaited:
+                    agent.last_message_at = max(agent.last_message_at, now)
                 if now - agent.last_message_at > timeout_s and not agent.link_failure:
                     agent.link_failure = f"no sign of life for {timeout_s:g} s"
                     agent.link.kill()

@@ -23,6 +23,7 @@ from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
+from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.jobdir import remove_job_dir
 from runtime.processes.watch import ChildWatcher
@@ -73,7 +74,7 @@ async def _start_agent_and_wait_until_ready(
         channel.send(FrameKind.JOB, pickle.dumps(assignment, protocol=5))
         if assignment.node_rank > 0:
             channel.send_message(FrameKind.COMMAND, await _wait_for_master_address(rendezvous))
-        async with asyncio.timeout(_READY_TIMEOUT_S):
+        async with timeout_awake(_READY_TIMEOUT_S):
             await _handle_events_until_ready(channel, rendezvous)
     except BaseException as error:
         watcher.send_signal(signal.SIGKILL)

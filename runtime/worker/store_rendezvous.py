@@ -59,7 +59,8 @@ class StoreRendezvous:
         _import_distributed()  # This may take seconds, which must not count towards the timeout.
         self._own_rank = me
         self._timeout = timeout
-        self._deadline = time.monotonic() + timeout
+        self._deadline_checked_at = time.monotonic()
+        self._deadline = self._deadline_checked_at + timeout
         if me.rank != 0:
             self._deadline += _WAIT_PAST_DEADLINE_S
         self._key_prefix = f"runtime/{me.run_id}/"
@@ -194,8 +195,14 @@ class StoreRendezvous:
 
     # -- the store ----------------------------------------------------------------------------
 
-    def _is_past_deadline(self) -> bool:
-        return time.monotonic() > self._deadline
+    def _is_past_deadline(self, longest_step_s: float = _WAIT_PAST_DEADLINE_S) -> bool:
+        """Return whether the time is up. What has passed since the last check beyond
+        `longest_step_s` is taken for a pause of the job, and does not count.
+        """
+        now = time.monotonic()
+        self._deadline += max(0.0, now - self._deadline_checked_at - longest_step_s)
+        self._deadline_checked_at = now
+        return now > self._deadline
 
     def _write_key(self, name: str, text: str) -> None:
         self._call_store(self._store.set, self._key_prefix + name, text)
@@ -251,7 +258,7 @@ class StoreRendezvous:
         location = self._own_rank.store
         problem = ""
         for host, port in _iterate_store_addresses(location):
-            if problem and self._is_past_deadline():
+            if problem and self._is_past_deadline(longest_step_s=2 * _CONNECT_TIMEOUT_S):
                 break
             try:
                 self.own_address, self.store_address = self._run_opening_step(

@@ -253,3 +253,21 @@ def test_a_host_that_cannot_begin_says_why(hosts: Hosts, start: Start) -> None:
         hosts.exec("host2", "umount", "/tmp/runtime-0")
     assert "host2: cannot make the job's folder /tmp/runtime-0/" in job.box
     assert "No space left on device" in job.box
+
+
+HOLDING = WRITE_PID + (
+    "import runtime, time\n"
+    "checkpoints = runtime.CheckpointManager('out')\n"
+    "checkpoints.save({'step': 1}, 1, durable=False)\n"
+    "print('held', flush=True)\n"
+    "time.sleep(600)\n"
+)
+
+
+def test_the_hosts_of_a_killed_launcher_write_their_held_step(start: Start, tmp_path: Path) -> None:
+    job = start(HOLDING, timeout_s=30)
+    job.wait_until(lambda: job.out.count("held") == 6, "a held step")
+    job.kill("host1", LAUNCHER)
+    job.wait()
+    job.assert_nothing_left(60)
+    assert list((tmp_path / "out").glob("*manifest.json"))

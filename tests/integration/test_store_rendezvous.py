@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -202,3 +203,11 @@ def test_what_interrupts_the_caller_ends_a_loop_thread() -> None:
 
     interrupted(0.1, lambda: LoopThread(work(), "test").result())
     assert ended.is_set()
+
+
+def test_a_pause_of_the_job_does_not_use_up_the_timeout(served: Served, monkeypatch) -> None:
+    place = StoreLocation((HOST,), (served.port,), is_served=True)
+    rendezvous = StoreRendezvous(outer(1, place), 60)
+    an_hour_later = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600)
+    monkeypatch.setattr("runtime.worker.store_rendezvous.time", an_hour_later)
+    assert rendezvous.get_nowait("records", "nobody has come") is None

@@ -24,6 +24,7 @@ from runtime.control.membership.messages import ReportServerState
 from runtime.errors import ResourceInsufficientError
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE
 from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes.awake import timeout_awake
 from runtime.processes.ports import PortChooser, is_free
 
 _FAILED_PROBES_BEFORE_KILL = 4
@@ -121,7 +122,7 @@ class ServerWatch:
     async def run(self) -> None:
         """Report when the server is ready. Kill it if that takes too long, or if it fails later."""
         try:
-            async with asyncio.timeout(self._ready_timeout_s):
+            async with timeout_awake(self._ready_timeout_s):
                 await self._wait_until_ready()
         except TimeoutError:
             cause = f"not ready within its ready_timeout of {self._ready_timeout_s:g} s"

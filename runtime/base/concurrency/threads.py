@@ -15,7 +15,7 @@ import math
 import queue
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import Protocol, TypeVar, TypeVarTuple
 
 from runtime.base import limits
@@ -55,8 +55,12 @@ def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], 
     """Return the result of `function(*args)`, which may hang in C code or in a system call.
 
     Raises `TimeoutError` after `timeout` seconds. The function then goes on, on its daemon thread.
+    The time passes in ten steps, of which a pause of this process uses up only one.
     """
-    return run_on_thread(name, function, *args).result(timeout)
+    future = run_on_thread(name, function, *args)
+    for _ in range(10):
+        wait([future], timeout / 10)
+    return future.result(0)
 
 
 def _call_and_settle_future(

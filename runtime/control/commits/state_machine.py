@@ -478,6 +478,12 @@ class Commits(StateMachine):
         save = self._state.open_saves.get(token)
         return None if save is None else save.held
 
+    @property
+    def has_unwritten_steps(self) -> bool:
+        """Return whether any host holds a step, or is writing one."""
+        state = self._state
+        return bool(state.held.holders or state.held.gatherings or state.open_saves)
+
     def _get_held_progress(self) -> int | None:
         state = self._state
         is_writing = any(save.held for save in state.open_saves.values())

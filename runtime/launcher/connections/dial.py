@@ -197,7 +197,11 @@ class _DialAttempt:
         argv = build_remote_argv(self._host, self._settings, command, connect_s)
 
         self._waiting_for = f"{self._settings.carrier} and {self._python}"
-        self.link = await AgentLink.start_through(self._host, argv)
+        # Slurm kills the agent of a killed srun, and so its in-memory checkpoints. An srun that
+        # outlives us passes the end of its input on, and exits with its agent.
+        self.link = await AgentLink.start_through(
+            self._host, argv, tied=self._settings.carrier != "srun"
+        )
         python_version = await self.link.read_marker(token)
         if python_version is None:
             raise await self._explain_exit(self.link.startup_output)

@@ -132,15 +132,20 @@ class AgentLink:
         return cls(host, channel, agent.pid)
 
     @classmethod
-    async def start_through(cls, host: Host, argv: Sequence[str]) -> AgentLink:
-        """Start the command `argv`, and use its standard streams as the link. Raise `OSError`."""
+    async def start_through(
+        cls, host: Host, argv: Sequence[str], *, tied: bool = True
+    ) -> AgentLink:
+        """Start the command `argv`, and use its standard streams as the link. Raise `OSError`.
+
+        If it is `tied`, it is killed when this process dies.
+        """
         limits.raise_open_file_limit()  # A process may have a link to each host.
         child_stdin, our_stdin = os.pipe()
         our_stdout, child_stdout = os.pipe()
         our_stderr, child_stderr = os.pipe()
         try:
             streams = spawn.StandardStreams(child_stdin, child_stdout, child_stderr)
-            pid = spawn.start(argv, streams=streams, tied=True)
+            pid = spawn.start(argv, streams=streams, tied=tied)
         except OSError:
             for fd in (our_stdin, our_stdout, our_stderr):
                 os.close(fd)

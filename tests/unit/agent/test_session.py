@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 import pytest
 
 from runtime.agent.messages import HostGoneCommand, KillCommand, LeaveCommand, StopCommand
-from runtime.agent.session import AgentSession
+from runtime.agent.session import AgentSession, UndecidedEnd
 from runtime.base.messages import encode
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, CoordinatorConfig
+from runtime.control.commits.messages import ReportHolding
 from runtime.control.events import MasterElected, ProcessLost
 from runtime.control.kv import PutAnswer, PutKey, WatchKey
 from runtime.control.membership.admission import AGENT_TIMEOUT_S
@@ -495,3 +496,64 @@ async def test_a_host_that_is_no_voter_names_the_lost_quorum_too():
         job.cut(0)
         job.cut(1)
         assert "QuorumLost" in (await job.supervisors[3].ended).lost
+
+
+# Held steps
+
+
+class FakeSaves:
+    """Records whether its host was still heard by the master when it came to write."""
+
+    def __init__(self, session, *, holds):
+        self.has_unwritten_steps = holds
+        self.has_written = False
+        self._session = session
+        session._saves = self
+
+    async def offer_all_held_steps(self):
+        await asyncio.sleep(2 if self.has_unwritten_steps else 0)
+
+    async def drain(self, limit_s, **options):
+        await self._session.client.ask(PutKey("commit"), 1)
+        self.has_written = True
+
+
+async def test_voters_without_a_launcher_stay_for_the_step_that_another_host_holds():
+    job = Replicated(3)
+    job.assignments = [replace(each, rendezvous=("h1", 1)) for each in job.assignments]
+    async with job.running(1, 2):
+        sessions = [job.first, *job.followers.values()]
+        saves = [FakeSaves(session, holds=session is sessions[2]) for session in sessions]
+        await sessions[2].ask(ReportHolding("w", "w-2.0", is_holding=True))
+        await asyncio.sleep(2)
+
+        async def leave(session):
+            await session.handle_launcher_gone("gone", 0.2)
+            await session.close()
+
+        async with asyncio.timeout(20):
+            await asyncio.gather(*map(leave, sessions))
+        assert saves[2].has_written
+
+
+async def test_a_master_without_a_launcher_waits_for_a_holder_that_dies_slowly():
+    job = Several(1)
+    async with job.running():
+        FakeSaves(job.first, holds=True)
+        job.first.spawn(job.first.handle_launcher_gone("gone", 3.0), "gone")
+        await asyncio.sleep(8)
+        await job.exits(0, code=0, signal=9, cause="SIGKILL")
+        assert not isinstance(job.supervisors[0].ended.result(), UndecidedEnd)
+
+
+async def test_a_long_wait_outlives_two_short_cuts_that_are_far_apart():
+    job = Several(2)
+    async with job.running(1):
+        watch = job.followers[1].spawn(job.followers[1].client.ask(WatchKey("k")), "watch")
+        for quiet_s in (1, 45):
+            await asyncio.sleep(quiet_s)
+            job.part(1)
+            await asyncio.sleep(1)
+            job.network.heal()
+        await job.first.ask(PutKey("k", 7))
+        assert (await watch).value == 7

@@ -410,3 +410,14 @@ async def test_a_job_that_may_go_on_at_hosts_that_joined_is_not_written_down_as_
             agent.dies(ExitStatus(code=255))
     assert "The job may go on at h3, h4" in " ".join(job.box.split())
     assert await asyncio.to_thread(jobs.read_outcome, job.session.job) is None
+
+
+async def test_under_slurm_only_a_host_that_is_silent_alone_is_given_up(monkeypatch) -> None:
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    async with play("h1", "h2", silence_s=5) as job:
+        await asyncio.sleep(20)
+        assert not any(agent.exit.done() for agent in job.agents)
+        _obliging(job.agents[0])
+        await asyncio.sleep(8)
+        assert [agent.exit.done() for agent in job.agents] == [False, True]
+        job.ends_with(69, reason="h2")

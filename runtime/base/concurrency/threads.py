@@ -60,7 +60,10 @@ def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], 
     future = run_on_thread(name, function, *args)
     for _ in range(10):
         wait([future], timeout / 10)
-    return future.result(0)
+    try:
+        return future.result(0)
+    finally:
+        del future  # It holds the error, whose traceback holds this frame.
 
 
 def _call_and_settle_future(

@@ -287,10 +287,11 @@ async def _try_connecting(
     """
     assert link.hello is not None
     answer = await _ask_agent(link, command, command.timeout_s)
-    own_addresses = {}
-    for interface, address in link.hello.addresses:
-        without_scope, _, _ = address.partition("%")
-        own_addresses[without_scope] = Candidate(address, interface)
+    # The agent reports its source address without the scope.
+    own_addresses = {
+        address.partition("%")[0]: Candidate(address, interface)
+        for interface, address in link.hello.addresses
+    }
     return {
         target: error or own_addresses.get(source, fallback)
         for target, (source, error) in answer.attempts.items()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import glob
 import inspect
 import logging
 import os
@@ -113,13 +114,13 @@ def _runtime_dir() -> Iterator[Path]:
     Short, for ipc paths.
     """
     path = Path(tempfile.mkdtemp(prefix="rt-", dir="/tmp"))
-    before = os.environ.get("XDG_RUNTIME_DIR")
-    os.environ["XDG_RUNTIME_DIR"] = str(path)
+    before = os.environ.get("RUNTIME_TMPDIR")
+    os.environ["RUNTIME_TMPDIR"] = str(path)
     yield path
     if before is None:
-        del os.environ["XDG_RUNTIME_DIR"]
+        del os.environ["RUNTIME_TMPDIR"]
     else:
-        os.environ["XDG_RUNTIME_DIR"] = before
+        os.environ["RUNTIME_TMPDIR"] = before
     shutil.rmtree(path, ignore_errors=True)
 
 
@@ -278,4 +279,4 @@ def _is_helper(process: Process) -> bool:
 
 
 def _runtime_entries(base: Path) -> set[str]:
-    return {str(p.relative_to(base)) for p in base.iterdir()} if base.exists() else set()
+    return {*glob.glob("*", root_dir=base), *glob.glob("*/*", root_dir=base)}

@@ -49,7 +49,7 @@ from runtime.control.state_machine import Event
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.processes import child, lease, proctable, reaper, spawn, titles
-from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
+from runtime.processes.disks import keep_from_cleaners, make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
 from runtime.processes.ports import refuse_taken_port
 from runtime.processes.starter import Starter
@@ -146,7 +146,10 @@ class _Agent:
         configure_logging(assignment.settings.log, sys.stderr)
         try:
             make_job_dir(assignment.job_dir)
-            async with _make_endpoint(assignment) as endpoint:
+            async with (
+                aio.background(keep_from_cleaners(assignment.job_dir, assignment.job_id), "files"),
+                _make_endpoint(assignment) as endpoint,
+            ):
                 await adopted.run(
                     assignment, endpoint, self._launcher.send_event, self._wait_for_master_address
                 )
@@ -175,6 +178,7 @@ class _Agent:
             output_settings = replace(assignment.output, log_dir=log_folder)
             self._event_log = make_event_log(self._assignment)
             async with (
+                aio.background(keep_from_cleaners(assignment.job_dir, assignment.job_id), "files"),
                 self._event_log,
                 _make_endpoint(assignment) as endpoint,
                 Outputs(output_settings, self._launcher) as outputs,

@@ -47,7 +47,7 @@ _ADVICE_BY_CHECK = {
     Check.CALL: f"Try --transport zmq. If the host's limits are in order, {_REPORT_BUG_ADVICE}",
     Check.TENSOR_CALL: f"If the matmul and the call have passed, {_REPORT_BUG_ADVICE}",
     Check.CHECKPOINT: (
-        "The check writes 9 MiB a rank into $XDG_RUNTIME_DIR or /tmp. If there is room and the "
+        "The check writes 9 MiB a rank into $RUNTIME_TMPDIR or /tmp. If there is room and the "
         f"matmul has passed, {_REPORT_BUG_ADVICE}"
     ),
     Check.STORAGE: (

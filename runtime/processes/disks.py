@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
+import glob
 import os
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
@@ -99,6 +101,26 @@ async def run_in_home(work: Callable[[str], T], timeout_s: float = STUCK_S) -> T
     fallback = homes[-1]
     await run_on_disk(make_private, fallback, timeout_s=timeout_s)
     return await run_on_disk(work, fallback, timeout_s=timeout_s)
+
+
+async def keep_from_cleaners(job_dir: str, job_id: str, interval_s: float = 600.0) -> None:
+    """Keep cleaners of old temporary files away from a job's folder and from its record."""
+    # systemd-tmpfiles spares a locked folder, also that of a suspended job. The lock is to last
+    # until this process ends.
+    with suppress(OSError):
+        fcntl.flock(os.open(job_dir, os.O_RDONLY), fcntl.LOCK_SH | fcntl.LOCK_NB)
+    # Others, such as tmpwatch, go only by the files' times.
+    while True:
+        await asyncio.sleep(interval_s)
+        with suppress(OSError):
+            await run_on_disk(_touch_job_files, job_dir, job_id)
+
+
+def _touch_job_files(job_dir: str, job_id: str) -> None:
+    for folder in (job_dir, f"{list_homes()[-1]}/jobs/{job_id}"):
+        for path in glob.glob(f"{glob.escape(folder)}/**", recursive=True):
+            with suppress(FileNotFoundError):
+                os.utime(path, follow_symlinks=False)
 
 
 async def make_log_folder(log_dir: str, job_id: str) -> str:

@@ -29,32 +29,21 @@ WorkerFlag = Literal["answered", "serving"]
 def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
     """Return a path for a job's folder that is short enough for unix sockets.
 
-    It lies in `$XDG_RUNTIME_DIR` if that is set, usable and short. Otherwise it lies in the folder
-    runtime-<uid> of /tmp or, where /tmp is read-only, of `$TMPDIR`.
+    It lies in the folder runtime-<uid> of `$RUNTIME_TMPDIR`, or else of /tmp, unless that is
+    read-only. `$XDG_RUNTIME_DIR` would not do: systemd removes it when the user logs out.
     """
-    runtime_dir = env.get("XDG_RUNTIME_DIR", "")
-    longest_path = len(runtime_dir) + len(f"/runtime-{token}/") + _MAX_FILE_NAME_LENGTH
-    if longest_path <= MAX_SOCKET_PATH_BYTES and _is_writable(runtime_dir):
-        return os.path.join(runtime_dir, f"runtime-{token}")
-
     suffix = f"/runtime-{os.getuid()}/{token}"
-    candidates = ["/tmp"]
-    tmpdir = env.get("TMPDIR", "")
-    if len(tmpdir + suffix) + _MAX_FILE_NAME_LENGTH < MAX_SOCKET_PATH_BYTES:
-        candidates.append(tmpdir)
-    return choose_temp_folder(*candidates) + suffix
+    room = MAX_SOCKET_PATH_BYTES - len(suffix) - _MAX_FILE_NAME_LENGTH
+    candidates = (env.get("RUNTIME_TMPDIR", ""), "/tmp", env.get("TMPDIR", ""), "/var/tmp")
+    return choose_temp_folder(*(path for path in candidates if len(path) < room)) + suffix
 
 
 def choose_temp_folder(*candidates: str) -> str:
     """Return the first of these folders that is writable, or else /dev/shm."""
     for path in candidates:
-        if _is_writable(path):
+        if os.path.isabs(path) and os.access(path, os.W_OK | os.X_OK):
             return path.rstrip("/")
     return "/dev/shm"
-
-
-def _is_writable(folder: str) -> bool:
-    return os.path.isabs(folder) and os.access(folder, os.W_OK | os.X_OK)
 
 
 def make_private(path: str) -> None:
@@ -67,7 +56,7 @@ def make_private(path: str) -> None:
     if status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise ConfigError(
             f"{path} is not a private folder of ours (owner {status.st_uid}, mode "
-            f"{status.st_mode & 0o777:o}); remove it, or set XDG_RUNTIME_DIR and TMPDIR"
+            f"{status.st_mode & 0o777:o}); remove it, or set RUNTIME_TMPDIR and TMPDIR"
         )
 
 

@@ -105,7 +105,7 @@ def _parse_ipc_address(text: str, path: str) -> Address:
     if size > IPC_PATH_BYTES:
         raise ConfigError(
             f"the path in {text!r} has {size} bytes, a unix socket's at most {IPC_PATH_BYTES}: "
-            "use a shorter runtime directory (XDG_RUNTIME_DIR)"
+            "use a shorter runtime directory (RUNTIME_TMPDIR)"
         )
     return Address("ipc", path)
 

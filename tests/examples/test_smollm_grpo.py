@@ -103,7 +103,7 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
         generators.append(find_worker(job, "generator-1"))
         source = tmp_path / "trainer.py"
         source.write_text(source.read_text().replace("resumed step", "edited, and resumed step"))
-        places = f"HOME={job.home} XDG_RUNTIME_DIR={job.runtime_dir}"
+        places = f"HOME={job.home} RUNTIME_TMPDIR={job.runtime_dir}"
         shell(f"{places} peer-runtime restart trainer", timeout=WAIT_S)
     with paused_in_step(5):
         assert [find_worker(job, f"generator-{rank}") for rank in (0, 1)] == generators

@@ -37,9 +37,9 @@ def test_a_machine_without_gpus_passes_over_gloo_and_keeps_nothing(tmp_path):
 def test_ctrl_c_shows_what_is_known_and_leaves_nothing(tmp_path):
     marker = uuid.uuid4().hex
     env = os.environ | NO_GPUS | {"HOME": str(tmp_path), "MARKER": marker}
-    job_folders = Path(os.environ["XDG_RUNTIME_DIR"])
+    job_folders = Path(os.environ["RUNTIME_TMPDIR"])
     with subprocess.Popen([*CHECK, *PATIENT], env=env, stdout=subprocess.PIPE, text=True) as check:
-        while not list(job_folders.glob("*/logs/*/*")):
+        while not list(job_folders.glob("*/*/logs/*/*")):
             assert check.poll() is None
             time.sleep(0.01)
         check.send_signal(signal.SIGINT)
@@ -50,7 +50,7 @@ def test_ctrl_c_shows_what_is_known_and_leaves_nothing(tmp_path):
     assert "FAILED" not in table
     assert table.splitlines()[-1].startswith("stopped by SIGINT")
     assert processes.with_marker(marker) == []
-    assert list(job_folders.glob("*/logs")) == []
+    assert list(job_folders.glob("*/*/logs")) == []
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def test_two_jobs_side_by_side_do_not_see_each_other(write: Write, launch: Launc
     script = write("train.py", body)
     first = launch("--nproc-per-node", "1", script, "first")
     first.wait_for_text("first")
-    env = {"XDG_RUNTIME_DIR": str(first.runtime_dir)}
+    env = {"RUNTIME_TMPDIR": str(first.runtime_dir)}
     second = launch("--nproc-per-node", "1", script, "second", env=env)
     second.wait_for_text("second")
     second.popen.terminate()
@@ -107,7 +107,7 @@ def test_a_job_starts_beside_what_a_killed_one_may_have_left(write: Write, launc
     job = launch(*TWO, script)
     job.worker_pid(0)
     job.worker_pid(1)
-    env = {"XDG_RUNTIME_DIR": str(job.runtime_dir)}
+    env = {"RUNTIME_TMPDIR": str(job.runtime_dir)}
     for process in job.processes():
         with contextlib.suppress(ProcessLookupError):
             os.kill(process.pid, signal.SIGKILL)

@@ -43,7 +43,7 @@ class Terminal:
 
     def __init__(self, job: Job) -> None:
         self.env = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": str(job.home)}
-        self.env["XDG_RUNTIME_DIR"] = str(job.runtime_dir)
+        self.env["RUNTIME_TMPDIR"] = str(job.runtime_dir)
 
     def start(self, *words: str) -> subprocess.Popen[str]:
         pipe = subprocess.PIPE

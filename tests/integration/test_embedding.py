@@ -123,7 +123,7 @@ class Outside:
         name, _, value = self.marker.partition("=")
         kept = {k: v for k, v in os.environ.items() if not k.startswith(("RUNTIME_", "SLURM_"))}
         self.env = {**kept, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), name: value}
-        self.env["XDG_RUNTIME_DIR"] = str(self._runtime)
+        self.env["RUNTIME_TMPDIR"] = str(self._runtime)
         self._output = folder / "output"
         self._started: list[subprocess.Popen[bytes]] = []
 

@@ -35,7 +35,7 @@ LEAKS = """
         kept.append(subprocess.Popen(["sleep", "1"]))
 
     def test_directory():
-        os.mkdir(os.environ["XDG_RUNTIME_DIR"] + "/left")
+        os.mkdir(os.environ["RUNTIME_TMPDIR"] + "/left")
 
     def test_memory():
         open("/dev/shm/left-by-test-guard", "w").close()

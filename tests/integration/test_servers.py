@@ -44,7 +44,7 @@ except runtime.errors.MisuseError as error:
 
 
 def run_command(job, *words):
-    env = {"HOME": job.home, "XDG_RUNTIME_DIR": job.runtime_dir, "PYTHONPATH": ROOT}
+    env = {"HOME": job.home, "RUNTIME_TMPDIR": job.runtime_dir, "PYTHONPATH": ROOT}
     argv = [sys.executable, "-m", "runtime", *words]
     return subprocess.run(argv, env=env, capture_output=True, text=True, check=True).stdout
 

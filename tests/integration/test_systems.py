@@ -111,7 +111,7 @@ def test_an_unknown_user_runs_a_job_beside_a_read_only_tmp(write, shell):
     out = shell("""unshare -m sh -ec '
         mount -t tmpfs none /mnt; cp t.py /mnt; cd /mnt
         mount --bind /tmp /tmp; mount -o remount,ro,bind /tmp
-        env -u HOME -u XDG_RUNTIME_DIR TMPDIR=/mnt unshare --map-user=54321 peer-runtime launch t.py
+        env -u HOME -u RUNTIME_TMPDIR TMPDIR=/mnt unshare --map-user=54321 peer-runtime launch t.py
         ls'
     """)
     assert "logs in /mnt/runtime-home-54321-" in out

@@ -32,7 +32,7 @@ if os.environ["RANK"] == "1":
     got[0] = 7  # writable
     with open("/proc/net/unix") as table:
         rows = [line.split() for line in table]
-    links = [row[-1] for row in rows if row[-1].startswith(os.environ["XDG_RUNTIME_DIR"])]
+    links = [row[-1] for row in rows if row[-1].startswith(os.environ["RUNTIME_TMPDIR"])]
     connected = [
         row[-1] for row in rows if row[-1] in links and row[-1].endswith(".u") and row[5] == "03"
     ]

@@ -79,7 +79,7 @@ def wait_for_phase(job, shell, phase):
     workers = []
 
     def is_shown():
-        places = f"HOME={job.home} XDG_RUNTIME_DIR={job.runtime_dir}"
+        places = f"HOME={job.home} RUNTIME_TMPDIR={job.runtime_dir}"
         status = json.loads(shell(f"{places} peer-runtime status --json"))
         workers[:] = status["roles"]["default"]
         return [worker["phase"] for worker in workers] == [phase] * 2

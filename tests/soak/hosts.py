@@ -55,7 +55,7 @@ class Site:
             "OMP_NUM_THREADS": 1,
             **variables,
         }
-        lines = ["#!/bin/sh", "unset XDG_RUNTIME_DIR XDG_CACHE_HOME"]
+        lines = ["#!/bin/sh", "unset RUNTIME_TMPDIR XDG_CACHE_HOME"]
         lines += [f"export {name}={shlex.quote(str(value))}" for name, value in fixed.items()]
         lines.append("read -r host < /etc/hostname")
         by_host = {

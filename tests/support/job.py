@@ -123,7 +123,7 @@ class Job:
         ours = {
             name: value,
             "PYTHONPATH": f"{ROOT}{os.pathsep}{self.cwd}",
-            "XDG_RUNTIME_DIR": str(self.runtime_dir),
+            "RUNTIME_TMPDIR": str(self.runtime_dir),
             "TMPDIR": str(self.temp_dir),
             "HOME": str(self.home),
             "XDG_CACHE_HOME": str(self.home / ".cache"),

@@ -14,18 +14,15 @@ from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_di
 FALLBACK = f"/tmp/runtime-{os.getuid()}/abcd1234"
 
 
-def test_the_users_runtime_directory_is_used_where_it_can_be(tmp_path: Path) -> None:
-    base = f"/tmp/rt-{os.getpid()}"
-    os.mkdir(base)
-    try:
-        assert choose_job_dir("abcd1234", {"XDG_RUNTIME_DIR": base}) == f"{base}/runtime-abcd1234"
-    finally:
-        os.rmdir(base)
+def test_the_folder_that_the_user_names_is_used_but_not_that_of_the_login() -> None:
+    base = os.environ["RUNTIME_TMPDIR"]
+    assert choose_job_dir("a", {"RUNTIME_TMPDIR": base}) == f"{base}/runtime-{os.getuid()}/a"
+    assert choose_job_dir("abcd1234", {"XDG_RUNTIME_DIR": base, "TMPDIR": base}) == FALLBACK
 
 
 @pytest.mark.parametrize("base", ["", "relative", "/no/such/folder", "/tmp/" + "long" * 30])
 def test_else_a_short_one_of_our_own(base: str) -> None:
-    assert choose_job_dir("abcd1234", {"XDG_RUNTIME_DIR": base}) == FALLBACK
+    assert choose_job_dir("abcd1234", {"RUNTIME_TMPDIR": base}) == FALLBACK
 
 
 def test_a_folder_is_private_and_removed_with_what_is_in_it(tmp_path: Path) -> None:

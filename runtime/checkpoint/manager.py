@@ -27,10 +27,11 @@ from runtime.base.concurrency.futures import SafeFuture, wait_for_all
 from runtime.base.concurrency.serial import SerialExecutor
 from runtime.base.logs import advisory, warn_once
 from runtime.base.pickles import pickle_by_public_name
+from runtime.base.tensors.sizes import estimate_bytes
 from runtime.base.user_program.exit_delay import delay_exit
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context
-from runtime.calls.identity import get_torch_distributed
+from runtime.calls.identity import count_local_ranks, get_torch_distributed
 from runtime.calls.loops import peer_loop
 from runtime.checkpoint import agreement, claims, commands, compress, stale_copies
 from runtime.checkpoint.catalog import Catalog, RestoredStep
@@ -60,6 +61,7 @@ from runtime.errors import MisuseError, Timeout
 from runtime.storage.backends import StorageBackend, attach_own_lease
 from runtime.storage.files import FileSystem
 from runtime.storage.paths import locate_series, open_store, resolve_address
+from runtime.transport.staging import warn_if_no_room
 
 log = logging.getLogger(__name__)
 
@@ -370,8 +372,15 @@ class CheckpointManager:
                 "CheckpointManager(folder) says where, and step= which"
             )
         # Also a first run, which finds no checkpoint, has to know how its optimizers were built.
-        read_built_settings(state, is_new=True)
+        has_optimizer = bool(read_built_settings(state, is_new=True))
         self._wait_for_state_saves()
+        warn_if_no_room(
+            f"saving this state to {self._path}",
+            estimate_bytes(state),
+            count_local_ranks(),
+            # A program that only evaluates has a checkpoint, and no optimizer.
+            is_expected=lambda: has_optimizer or not self._catalog.list_state_steps(),
+        )
         step = _check_optional_step(step)
         has_other_saver = step is None and claims.prepare_to_restore(self._store)
         agreed_step = agreement.agree_on_step(

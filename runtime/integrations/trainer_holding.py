@@ -30,6 +30,8 @@ from transformers.trainer_callback import ExportableState
 from runtime.base import private_names
 from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import is_sharded
+from runtime.base.tensors.sizes import estimate_bytes
+from runtime.calls.identity import count_local_ranks
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.checkpoint.random_state import read_generators, restore_generators
 from runtime.control.commits.events import TRAINER_HELD_FOLDER
@@ -48,6 +50,7 @@ from runtime.integrations.trainer_tensors import (
 )
 from runtime.integrations.trainer_weights import find_resumed_checkpoint
 from runtime.storage.folder import FolderStore
+from runtime.transport.staging import warn_if_no_room
 
 log = logging.getLogger(__name__)
 
@@ -205,6 +208,12 @@ class StepHolder(TrainerCallback):  # type: ignore[misc]
                 if isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
             }
             self._fingerprints = take_fingerprints(frozen)
+        trained = [each for each in trainer.model.parameters() if each.requires_grad]
+        warn_if_no_room(
+            "keeping two copies for hold_steps",
+            2 * (estimate_bytes([trained, getattr(trainer.optimizer, "optimizer", None)]) or 0),
+            count_local_ranks(),
+        )
         self._interval = interval
         self._epoch_generators = epoch_generators
 

@@ -17,9 +17,19 @@ MAX_SOCKET_PATH_BYTES = 107
 
 _MAX_FILE_NAME_LENGTH = 24
 _ABANDONED_AFTER_S = 600.0
-_WORKER_FILE_SUFFIXES = ("", ".u", ".watch", ".step", ".pulse", ".stack", ".stop", ".exit")
+_WORKER_FILE_SUFFIXES = (
+    "",
+    ".u",
+    ".watch",
+    ".step",
+    ".pulse",
+    ".stack",
+    ".stop",
+    ".exit",
+    ".copies",
+)
 """The files of a worker process are named by its address and one of these: its three sockets, its
-progress file, its pulse, its stacks, its stop note and its exit note.
+progress file, its pulse, its stacks, its stop note, its exit note and the size of its copies.
 """
 
 WorkerFlag = Literal["answered", "serving"]
@@ -128,30 +138,21 @@ def remove_worker_files(address: str) -> None:
 
 
 def make_job_dir(path: str) -> None:
-    """Make a job's folder. Raise `ConfigError` if that fails, or others could use the folder."""
+    """Make a folder of `choose_job_dir`. Raise `ConfigError` if that fails or is not private."""
     parent = os.path.dirname(path)
-    has_own_parent = _is_users_temp_folder(parent)
     try:
-        if has_own_parent:
-            make_private(parent)
+        make_private(parent)
         os.mkdir(path, 0o700)
-        if has_own_parent:
-            _remove_abandoned_job_dirs(parent, now=os.stat(path).st_mtime)
+        _remove_abandoned_job_dirs(parent, now=os.stat(path).st_mtime)
     except OSError as error:
         raise ConfigError(f"cannot make the job's folder {path}: {error.strerror}") from error
 
 
 def remove_job_dir(path: str) -> None:
-    """Remove a job's folder, and also its parent if that is ours and is now empty."""
+    """Remove a folder of `choose_job_dir`, and also its parent if that is now empty."""
     shutil.rmtree(path, ignore_errors=True)
-    parent = os.path.dirname(path)
-    if _is_users_temp_folder(parent):
-        with suppress(OSError):  # Other jobs have folders there.
-            os.rmdir(parent)
-
-
-def _is_users_temp_folder(path: str) -> bool:
-    return os.path.basename(path) == f"runtime-{os.getuid()}"
+    with suppress(OSError):  # Other jobs have folders there.
+        os.rmdir(os.path.dirname(path))
 
 
 def _remove_abandoned_job_dirs(parent: str, now: float) -> None:

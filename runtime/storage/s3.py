@@ -82,10 +82,11 @@ class S3Store:
         }
 
     def list_folders(self) -> list[str]:
-        names = []
-        for page in self._list_pages("", Delimiter="/"):
-            for entry in page.get("CommonPrefixes", ()):
-                names.append(entry["Prefix"].removeprefix(self._prefix))
+        names = [
+            entry["Prefix"].removeprefix(self._prefix)
+            for page in self._list_pages("", Delimiter="/")
+            for entry in page.get("CommonPrefixes", ())
+        ]
         # A folder that has only unfinished uploads counts too, so that it can be cleaned up.
         names += self._list_unfinished_uploads().values()
         return sorted({name.partition("/")[0] for name in names if "/" in name})
@@ -279,13 +280,13 @@ class S3Store:
 
     def _list_objects(self, prefix: str, **arguments: str) -> dict[str, int]:
         """Return the sizes of the objects that a listing finds, by their names in this store."""
-        sizes = {}
-        for page in self._list_pages(prefix, **arguments):
-            for entry in page.get("Contents", ()):
-                # Some tools mark a folder by an empty object of its own name.
-                if entry["Key"] != self._prefix:
-                    sizes[entry["Key"].removeprefix(self._prefix)] = entry.get("Size", 0)
-        return sizes
+        return {
+            entry["Key"].removeprefix(self._prefix): entry.get("Size", 0)
+            for page in self._list_pages(prefix, **arguments)
+            for entry in page.get("Contents", ())
+            # Some tools mark a folder by an empty object of its own name.
+            if entry["Key"] != self._prefix
+        }
 
     def _list_pages(self, prefix: str, **arguments: str) -> Iterator[Any]:
         """Yield the pages of a listing, each of which takes one request."""

@@ -3,7 +3,7 @@
 The memory is refused where the kernel would kill a process for it. The ranks of a host copy at the
 same moment, so the free memory is divided among them. But a rank whose copy exceeds its share may
 just be the last, or have the largest state. It takes its pages in steps, which the others see, and
-gives up only when the rest no longer fits.
+gives up only when the rest no longer fits, and its process has no optional copy left to release.
 """
 
 from __future__ import annotations
@@ -12,13 +12,16 @@ import ctypes
 import errno
 import logging
 import os
+import re
 import weakref
+from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from runtime.base.concurrency.serial import SerialExecutor
-from runtime.base.logs import warn_once
+from runtime.base.logs import advisory, warn_once
 from runtime.base.text.phrases import format_size
 from runtime.processes import cgroups
 
@@ -31,13 +34,26 @@ _ALLOCATION_STEP_BYTES = 16 << 20
 _WRITER_PROCESS_BYTES = 16 << 20
 """The approximate memory of the process that writes a rank's part."""
 
+releasers: list[Callable[[int, object], bool]] = []
+"""Functions that release one optional copy of this process, and return whether they have.
+
+They get the number of bytes that are missing, and the `owner` of the copy that lacks them.
+"""
+
 
 def reserve(
-    fd: int, size: int, local_ranks: int, *, content: str = "the state", remedy: str = "save less"
+    fd: int,
+    size: int,
+    local_ranks: int,
+    owner: object = None,
+    *,
+    content: str = "the state",
+    remedy: str = "save less",
 ) -> None:
     """Make an empty file in memory `size` bytes long. Raises `OSError` if they do not fit.
 
-    The error says that the file is for a copy of `content`, and recommends `remedy`.
+    Optional copies give way, except those of `owner`. The error says that the file is for a copy of
+    `content`, and recommends `remedy`.
     """
     limits = cgroups.find_memory_limits()
     # The other ranks may be taking a step just now, and each will need a writer.
@@ -45,42 +61,73 @@ def reserve(
     writers_bytes = local_ranks * _WRITER_PROCESS_BYTES
     spare = other_steps_bytes + writers_bytes
     os.ftruncate(fd, size)
-    available, _ = _measure_available_memory(limits)
-    share = (available - spare) // local_ranks
+    share = (_measure_available_memory(limits) - spare) // local_ranks
     if size <= share // 2:
         return  # The pages come with the copy, which is faster.
+    copies_bytes = _measure_own_copies()
+    released = 0
     for taken in range(0, size, _ALLOCATION_STEP_BYTES):
-        available, limit = _measure_available_memory(limits)
-        if taken + available < size + spare:
-            free = max(0, taken + available - spare)
-            shortage = _explain_memory_shortage(size, free, limit, local_ranks)
-            raise OSError(f"a copy of {content} {shortage}. Give the job more memory, or {remedy}")
-        allocate_pages(fd, taken, min(_ALLOCATION_STEP_BYTES, size - taken))
+        step_end = min(size, taken + _ALLOCATION_STEP_BYTES)
+        # Another rank may begin to take what this one has released. This one then goes on while
+        # the next step fits, so that the other runs short, and releases its own.
+        while (free := taken + _measure_available_memory(limits) - spare) < max(
+            size - released, step_end
+        ):
+            if not any(release(size - free, owner) for release in releasers):
+                shortage = _explain_memory_shortage(size, max(0, free), limits, local_ranks)
+                raise OSError(
+                    f"a copy of {content} {shortage}. Give the job more memory, or {remedy}"
+                )
+            released = copies_bytes - _measure_own_copies()
+        allocate_pages(fd, taken, step_end - taken)
 
 
-def _measure_available_memory(
-    limits: list[cgroups.MemoryLimit],
-) -> tuple[int, cgroups.MemoryLimit | None]:
-    """Return the bytes that still fit, and the cgroup limit that decides this, if one does."""
+@advisory
+def warn_if_no_room(
+    action: str, size: int | None, local_ranks: int, is_expected: Callable[[], bool] = lambda: True
+) -> None:
+    """Warn now if `action` needs `size` bytes in each rank, and the host lacks them.
+
+    `is_expected` says whether the program will come to it, and is asked only after a shortage.
+    """
+    limits = cgroups.find_memory_limits()
+    # The copies that exist would be used again, or give way.
+    share = _measure_available_memory(limits) // local_ranks + _measure_own_copies()
+    if size is not None and size > share and is_expected():
+        shortage = _explain_memory_shortage(size, share, limits, local_ranks)
+        logger.warning("%s will fail: it %s. Give the job more memory", action, shortage)
+
+
+@advisory
+def note_copies(worker: Any) -> None:
+    """Note the size of this process's copies for its agent, which cannot see it after a kill.
+
+    `worker` is this process's `WorkerSpec`, or None outside of a job.
+    """
+    if worker is not None:
+        note = Path(worker.address.removeprefix("ipc://") + ".copies")
+        note.write_text(str(_measure_own_copies()))
+
+
+def _measure_own_copies() -> int:
+    """Return the bytes of this process's checkpoint copies and published weights."""
+    sizes = {}  # By inode, since a mapping has a second descriptor of its file.
+    for link in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError):  # The descriptor has been closed meanwhile.
+            if os.readlink(link).startswith(("/memfd:checkpoint", "/memfd:runtime-weights")):
+                sizes[link.stat().st_ino] = link.stat().st_size
+    return sum(sizes.values())
+
+
+def _measure_available_memory(limits: list[cgroups.MemoryLimit]) -> int:
+    """Return the bytes that still fit into the host and into all of these cgroups."""
     import psutil
 
-    available = psutil.virtual_memory().available
-    tightest = None
-    free_swap = _measure_free_swap() if limits else 0
-    for limit in limits:
-        available_in_cgroup = limit.measure_room(free_swap)
-        if available_in_cgroup < available:
-            available = available_in_cgroup
-            tightest = limit
-    return available, tightest
-
-
-def _measure_free_swap() -> int:
     # psutil's `swap_memory` also reads /proc/vmstat, and warns in containers that lack it.
-    for line in Path("/proc/meminfo").read_text().splitlines():
-        if line.startswith("SwapFree:"):
-            return int(line.split()[1]) << 10
-    return 0
+    swap_line = re.search(r"SwapFree:\s+(\d+) kB", Path("/proc/meminfo").read_text())
+    free_swap = int(swap_line[1]) << 10 if swap_line else 0
+    rooms = [limit.measure_room(free_swap) for limit in limits]
+    return min([int(psutil.virtual_memory().available), *rooms])
 
 
 def allocate_pages(fd: int, start: int, size: int) -> None:
@@ -94,11 +141,11 @@ def allocate_pages(fd: int, start: int, size: int) -> None:
 
 
 def _explain_memory_shortage(
-    size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int
+    size: int, free: int, limits: list[cgroups.MemoryLimit], local_ranks: int
 ) -> str:
-    text = f"needs {format_size(size)} of memory"
-    text += f", and {format_size(free)} are free"
-    if limit is not None:
+    text = f"needs {format_size(size)} of memory, and {format_size(free)} are free"
+    limit = min(limits, key=lambda limit: limit.measure_room(0), default=None)
+    if limit is not None and limit.measure_room(0) < _measure_available_memory([]):
         text += f" within the limit of {format_size(limit.size)} (cgroup {limit.folder})"
     if local_ranks > 1:
         text += f"; each of the {local_ranks} ranks on this host keeps a copy of its own"

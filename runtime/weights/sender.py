@@ -18,6 +18,7 @@ from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.pickles import pickle_by_public_name
+from runtime.base.tensors.sizes import estimate_bytes
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.wait_records import OpenWait
 from runtime.calls.future import Future
@@ -26,6 +27,7 @@ from runtime.control.client import ControlClient
 from runtime.control.packing import unpack
 from runtime.errors import Closed, MisuseError, Timeout
 from runtime.job import ActorInfo, format_actor_name
+from runtime.transport.staging import warn_if_no_room
 from runtime.weights.control.messages import ReplicaDelivery, WaitForDelivery
 from runtime.weights.send.publisher import claim_publisher
 from runtime.weights.send.source import check_weights_name
@@ -117,6 +119,11 @@ class WeightSender:
         """The version that this rank has just failed to publish, while the others may have."""
         self._in_use = threading.Lock()
         self._publisher = claim_publisher(name)
+        warn_if_no_room(
+            f"publishing the weights {name!r}",
+            None if adapter_only else estimate_bytes(tensors, dtype),
+            local_ranks=1,  # The others may have made their copies already.
+        )
 
     @property
     def name(self) -> str:

@@ -1,4 +1,4 @@
-"""A host whose memory limit has room for one copy of each rank's state, but not for two."""
+"""A host whose memory limit has room for some copies of each rank's state, but not for all."""
 
 from runtime import CheckpointManager
 from tests.support.hosts_job import HostsJob
@@ -24,3 +24,26 @@ def test_the_job_warns_once_and_goes_on_with_written_steps(hosts, tmp_path):
     checkpoints = CheckpointManager(tmp_path / "c")
     assert checkpoints.list_checkpoints_sync() == [5]
     checkpoints.delete_sync(5)  # It is large.
+
+
+TWO_FOLDERS = """
+import numpy, runtime
+state = numpy.zeros(100 << 20, numpy.uint8)
+latest, best = runtime.CheckpointManager("latest"), runtime.CheckpointManager("best")
+for step in range(1, 6):
+    runtime.barrier("step")
+    latest.save(state, step, durable=False)
+    if step == 3:
+        best.save(state, step)
+"""
+
+
+def test_two_folders_take_turns_where_only_two_copies_fit(hosts, tmp_path):
+    (tmp_path / "t.py").write_text(TWO_FOLDERS)
+    hosts.memory("host2", "700M")
+    job = HostsJob(hosts, "-n", "2", "t.py", cwd=tmp_path, launcher="host2")
+    assert job.wait(150) == 0, job.describe()
+    assert CheckpointManager(tmp_path / "best").list_checkpoints_sync() == [3]
+    # A rank whose room another has taken stops holding steps, and says so.
+    has_stopped = "are skipped from now on" in job.err
+    assert has_stopped or CheckpointManager(tmp_path / "latest").list_checkpoints_sync() == [5]

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import stat
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -173,3 +174,14 @@ def test_shared_memory_and_semaphores_do_not_outlive_a_kill(
     assert job.wait() == code, job.describe()
     assert "resource_tracker" not in job.err
     job.assert_nothing_left()
+
+
+def test_a_running_jobs_folder_is_locked_against_systemd_tmpfiles(
+    write: Write, launch: Launch
+) -> None:
+    job = launch(write("train.py", wait_for_go()))
+    job.worker_pid(0)
+    (folder,) = job.runtime_dir.glob("*/*")
+    assert subprocess.run(["flock", "--nonblock", folder, "true"], check=False).returncode == 1
+    write("go", "")
+    assert job.wait() == 0

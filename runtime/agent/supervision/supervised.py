@@ -11,9 +11,12 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from runtime.agent.exits import add_exit_note, is_exiting
 from runtime.agent.inspection.inspected import ServerHealth
+from runtime.base.logs import advisory
+from runtime.base.text.phrases import format_size
 from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
@@ -97,6 +100,11 @@ class SupervisedProcess:
         may_be_oom_kill = status.signal == signal.SIGKILL and not evidence
         if may_be_oom_kill and count_oom_kills() > self.oom_kills_at_start:
             evidence = "out of memory: the cgroup's oom_kill count rose"
+            if size := self._measure_copies_on_host():
+                evidence += (
+                    "; the runtime's copies for checkpoints and published weights took up to "
+                    f"{format_size(size)} on this host"
+                )
         info = self.spec.info
         has_exited_well = not status.code and not status.signal
         is_server = self.spec.job.roles[info.role].is_server
@@ -121,6 +129,12 @@ class SupervisedProcess:
             was_serving=has_worker_flag(self.spec.address, "serving"),
         )
         return add_exit_note(death, self.spec.address)
+
+    @advisory
+    def _measure_copies_on_host(self) -> int:
+        """Add up the bytes that this host's workers have noted with `staging.note_copies`."""
+        job_dir = Path(self.spec.address.removeprefix("ipc://")).parent
+        return sum(int(note.read_text() or 0) for note in job_dir.glob("*.copies"))
 
     def has_ended_after_stop(self, death: Death) -> bool:
         """Return whether the process raised or died only after the stop had reached it."""

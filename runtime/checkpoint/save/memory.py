@@ -23,12 +23,12 @@ class StagingMemory:
     copy from a torn one by the *mark* in the last bytes (`agent/checkpoints/held_copies.py`).
     """
 
-    def __init__(self, size: int, local_ranks: int = 1) -> None:
+    def __init__(self, size: int, local_ranks: int = 1, owner: object = None) -> None:
         self.fd = syscalls.memfd_create("checkpoint")
         close = weakref.finalize(self, os.close, self.fd)
         close.atexit = False
         try:
-            reserve(self.fd, size, local_ranks)
+            reserve(self.fd, size, local_ranks, owner)
         except BaseException:
             # The error's traceback holds this object, and other ranks may need the pages.
             close()

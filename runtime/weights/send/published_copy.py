@@ -25,6 +25,7 @@ from runtime.base import gpu, syscalls
 from runtime.base.tensors.geometry import Box
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
 from runtime.base.text.phrases import format_size
+from runtime.calls import context
 from runtime.calls.identity import count_local_ranks
 from runtime.errors import ResourceInsufficientError
 from runtime.transport import staging
@@ -90,6 +91,7 @@ class PublishedCopy:
         self.tensors = _view_tensors(_view_stacks(self._memory, stacked), layout)
         self._pin = staging.MemoryPin("published weights")
         _copies_of_this_process.add(self)
+        staging.note_copies(context.get_identity())
 
     def fill(self, model: LocalTensors) -> None:
         """Copy the model's tensors, which have this copy's boxes, and return when all are here."""

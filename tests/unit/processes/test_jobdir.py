@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from pathlib import Path
 
 import pytest
 
+from runtime.base.concurrency import aio
 from runtime.errors import ConfigError
+from runtime.processes import disks
 from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_dir
 
 FALLBACK = f"/tmp/runtime-{os.getuid()}/abcd1234"
@@ -26,7 +29,7 @@ def test_else_a_short_one_of_our_own(base: str) -> None:
 
 
 def test_a_folder_is_private_and_removed_with_what_is_in_it(tmp_path: Path) -> None:
-    path = tmp_path / "runtime-1"
+    path = tmp_path / "runtime-1" / "job"
     make_job_dir(str(path))
     assert path.stat().st_mode & 0o777 == 0o700
     (path / "socket").write_text("")
@@ -72,3 +75,20 @@ def test_what_dead_jobs_left_long_ago_is_removed_and_nothing_else(tmp_path: Path
 def test_a_folder_that_is_there_already_is_an_error_naming_it(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=str(tmp_path)):
         make_job_dir(str(tmp_path))
+
+
+@pytest.mark.may_block
+async def test_a_jobs_files_and_its_temporary_record_never_grow_old(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    record = Path(disks.list_homes()[-1], "jobs", "j", "job.json")
+    flag = tmp_path / "job" / "0.serving"
+    for path in (record, flag):
+        path.parent.mkdir(parents=True)
+        path.symlink_to("nowhere")
+    paths = [record, flag, flag.parent]
+    for path in paths:
+        os.utime(path, (1, 1), follow_symlinks=False)
+    keeping = disks.keep_from_cleaners(str(flag.parent), "j", interval_s=0.01)
+    async with asyncio.timeout(30), aio.background(keeping, "files"):
+        while any(path.lstat().st_mtime == 1 for path in paths):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)

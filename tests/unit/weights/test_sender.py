@@ -250,3 +250,8 @@ def test_one_of_several_ranks_must_not_repeat_a_version_that_has_failed(job, ask
     find_wait("the receivers of the last version")
     job.kill("near-0")
     publishing.result(WAIT_S)
+
+
+def test_a_sender_warns_at_once_if_its_copy_will_not_fit(job, caplog):
+    job.open_sender("trainer-0", {"w": torch.zeros(1).expand(2**44)}, dtype=torch.bfloat16)
+    assert "will fail: it needs 32768.0 GiB" in caplog.text

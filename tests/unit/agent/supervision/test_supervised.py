@@ -1,12 +1,16 @@
-"""Which signal asks a worker to stop."""
+"""Which signal asks a worker to stop, and what is said of its death."""
 
+import gc
 import os
 import signal
 from types import SimpleNamespace
 
 from runtime.agent.supervision import supervised
+from runtime.base.text.phrases import format_size
+from runtime.checkpoint.save.memory import StagingMemory
 from runtime.job import Entry
 from runtime.processes import spawn
+from runtime.transport import staging
 from tests.support.worker_process import worker_spec
 
 
@@ -26,3 +30,19 @@ def test_workers_whose_handlers_are_unknown_get_sigterm_and_one_warning(
 
     assert sent == [signal.SIGTERM, signal.SIGCONT] * 2
     assert caplog.text.count("a handler for SIGUSR1 here, so it gets SIGTERM") == 1
+
+
+def test_an_out_of_memory_kill_names_the_copies_of_all_workers(tmp_path, monkeypatch):
+    monkeypatch.setattr(supervised, "count_oom_kills", lambda: 1)
+    spec = worker_spec(tmp_path, Entry("script", "train.py"))
+    process = supervised.SupervisedProcess(spec, None, SimpleNamespace(pid=1), None, 0)
+    killed = SimpleNamespace(code=None, signal=signal.SIGKILL, cause="SIGKILL")
+    assert process.describe_death(killed, 0).evidence.endswith("count rose")
+
+    gc.collect()
+    size = staging._measure_own_copies() + (5 << 20)
+    memory = StagingMemory(5 << 20)
+    staging.note_copies(spec)
+    staging.note_copies(SimpleNamespace(address=f"{spec.address}2"))
+    memory.release()
+    assert f"took up to {format_size(2 * size)}" in process.describe_death(killed, 0).evidence

@@ -1,6 +1,7 @@
 """Held steps between a manager and a real `Saves` service, and in a store. No writer is started."""
 
 import asyncio
+import gc
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -10,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from runtime import CheckpointManager, MisuseError
+from runtime import CheckpointManager, MisuseError, ResourceInsufficientError
 from runtime.agent.checkpoints.saves import Saves
 from runtime.base.logs import warn_once
 from runtime.checkpoint import manager, writer
@@ -29,6 +30,9 @@ from runtime.processes.jobdir import locate_saves_socket
 from runtime.storage import caches
 from runtime.storage.folder import FolderStore
 from runtime.storage.store import StoreAddress
+from runtime.transport import staging as room
+from runtime.weights.send.published_copy import PublishedCopy
+from runtime.weights.shards import locate_tensors
 from tests.unit.checkpoint.test_writer import save as write
 
 pytestmark = pytest.mark.may_block
@@ -142,6 +146,49 @@ async def test_without_room_one_warning_is_given(agent, tmp_path, monkeypatch, c
     assert "are skipped from now on" in warning
     assert warning.endswith("it does not fit")
     assert await agent.end_rank() == [], "step 1 must not be written after step 4"
+
+
+@pytest.fixture
+def publish(monkeypatch):
+    """Leave room for 10 MiB of copies, and provide a function that publishes so many MiB."""
+    gc.collect()
+    total = measure_copies() + 10 * MIB
+    monkeypatch.setattr(staging, "_stagers", {})
+    monkeypatch.setattr(room, "_WRITER_PROCESS_BYTES", 0)
+    monkeypatch.setattr(room, "_measure_available_memory", lambda _: total - measure_copies())
+
+    async def publish_and_free(size):
+        model = locate_tensors({"w": torch.empty(size * MIB // 4)}, writable=False)
+        copy = await asyncio.to_thread(PublishedCopy, model.layout)
+        copy.free()
+
+    return publish_and_free
+
+
+@pytest.mark.parametrize(("size", "kept"), [(1, [1, 2]), (5, [2]), (8, [])])
+async def test_held_steps_give_way_as_far_as_needed(agent, publish, tmp_path, caplog, size, kept):
+    for step in (1, 2):
+        await hold(tmp_path, step, 3 * MIB)
+    await publish(size)
+    assert [step for _, step in await agent.end_rank()] == kept
+    assert ("a publication needs their memory" in caplog.text) == (not kept)
+
+
+async def test_the_newest_step_is_not_given_up_in_vain(agent, publish, tmp_path):
+    await hold(tmp_path, 1, 3 * MIB)
+    with pytest.raises(ResourceInsufficientError):
+        await publish(12)
+    assert await agent.end_rank() == [(0, 1)]
+
+
+async def test_an_idle_copy_goes_first_unless_a_thread_uses_it(agent, publish, tmp_path):
+    await hold(tmp_path, 1, 3 * MIB)
+    with staging.get_stager("best").copy(Snapshot(np.ones(4 * MIB, np.uint8))) as view:
+        with pytest.raises(ResourceInsufficientError):
+            await publish(8)
+        assert view[0] == 1
+    await publish(5)
+    assert await agent.end_rank() == [(0, 1)]
 
 
 async def test_the_handle_of_a_held_step_cannot_be_waited_for(agent, tmp_path):

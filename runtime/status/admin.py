@@ -11,6 +11,7 @@ nothing, and the end of a job waits for nobody.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 from contextlib import suppress
@@ -22,7 +23,7 @@ from runtime.errors import RuntimeFault, WireError
 from runtime.processes import proctable, spawn
 from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Channel, FrameKind
-from runtime.processes.disks import find_log_folder, run_on_disk
+from runtime.processes.disks import STUCK_S, find_log_folder, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.proctable import ProcessInfo
 from runtime.status import jobs, logfiles
@@ -95,8 +96,17 @@ class AdminEndpoint:
 
         if isinstance(request, ProcessesRequest):
             return encode(await self._list_processes(envelope, request))
+        # A search through the logs of many thousand workers gets as long as the asker waits.
+        is_search = isinstance(request, LogsRequest) and logfiles.ANY_WORKER in request.ranks
         try:
-            return encode(await run_on_disk(_answer_from_files, envelope, request))
+            return encode(
+                await run_on_disk(
+                    _answer_from_files,
+                    envelope,
+                    request,
+                    timeout_s=math.inf if is_search else STUCK_S,
+                )
+            )
         except OSError as error:
             return encode(Problem(f"{envelope.log_dir}: {error.strerror}"))
 

@@ -35,6 +35,8 @@ from runtime.status.records import JobHost, JobRecord
 from runtime.status.report import Outcome
 
 RESTARTS = 30
+PLAYED_ACTORS = 9000
+"""So many fill all of the master's tables of ended workers. Further numbers are skipped."""
 COMMANDS = ("status", "why", "logs --role trainer", "logs --role Env.7", "dashboard")
 TOKEN = "t" * 32
 
@@ -50,8 +52,15 @@ class EpisodeJob(PlayedJob):
         self.episodes = 0
         self._now = 1.0
         # While no time passes, the master announces nothing, so the past is played faster.
-        for _ in range(episodes - 1):
+        for _ in range(min(episodes - 1, PLAYED_ACTORS)):
             self.play_episode(duration_s=0)
+        self.skip_to(episodes)
+
+    def skip_to(self, number: int) -> None:
+        """Play the episode of this number next."""
+        self.episodes = number - 1
+        membership: Any = self.master.plane.state_machines[AddTemporaryRole.state_machine]
+        membership._job.additions = self.episodes
         self.play_episode()
 
     def play_episode(self, duration_s: float = 26) -> float:
@@ -87,14 +96,17 @@ def write_files(job: EpisodeJob, home: Path) -> None:
     events_path = locate_history_files(str(logs), name_agent(host.machine, host.process)).events
     for rank in range(job.world):
         write_log(logs, "trainer", rank)
+    write_log(logs, "Env.0", 0)
+    events = []
     for number in range(1, job.episodes + 1):
         role = f"Env.{number}"
-        write_log(logs, role, 0)
+        (logs / "attempt_0" / role).symlink_to("Env.0")  # Links are quick to make and remove.
         kinds = ("start", "death" if number % 2 else "exit")
-        events = [JobEvent(kind, f"{kind} of {role}", number, f"{role}-0", role) for kind in kinds]
+        events += [JobEvent(kind, f"{kind} of {role}", number, f"{role}-0", role) for kind in kinds]
         if number % (job.episodes // RESTARTS) == 0:
             events.append(JobEvent("restart", "trainer restarts", number, role="trainer"))
-        append_events(events_path, events)
+            append_events(events_path, events)
+            events.clear()
     jobs.register(job.record, str(home / ".runtime"))
     store_outcome(Outcome(0, "finished", "month"), job.record.peer, str(logs))
 
@@ -141,15 +153,14 @@ def measure(month_actors: int, most_actors: int) -> common.Metrics:
         write_files(EpisodeJob(RESTARTS), folder / "young")
         write_files(old, folder / "old")
         for command in COMMANDS:
-            young_s, _ = min(run_command(command, folder / "young") for _ in range(2))
-            old_s, output = min(run_command(command, folder / "old") for _ in range(2))
+            young_s, _ = run_command(command, folder / "young")
+            old_s, output = run_command(command, folder / "old")
             assert "a line" in output or not command.startswith("logs"), output
             ratios[command] = old_s / young_s
         _, output = run_command("why --json", folder / "old")
         assert sum(event["kind"] == "restart" for event in json.loads(output)["events"]) == RESTARTS
 
-    while old.episodes < most_actors:
-        old.play_episode(duration_s=0)
+    old.skip_to(most_actors)
     young = EpisodeJob(50)
     pairs = [
         (old.play_episode() + old.play_episode()) / (young.play_episode() + young.play_episode())

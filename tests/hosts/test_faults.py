@@ -13,6 +13,7 @@ import re
 import signal
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -255,19 +256,20 @@ def test_a_host_that_cannot_begin_says_why(hosts: Hosts, start: Start) -> None:
     assert "No space left on device" in job.box
 
 
-HOLDING = WRITE_PID + (
+HOLDING = (
     "import runtime, time\n"
-    "checkpoints = runtime.CheckpointManager('out')\n"
+    "checkpoints = runtime.CheckpointManager('saved')\n"
     "checkpoints.save({'step': 1}, 1, durable=False)\n"
     "print('held', flush=True)\n"
     "time.sleep(600)\n"
 )
 
 
-def test_the_hosts_of_a_killed_launcher_write_their_held_step(start: Start, tmp_path: Path) -> None:
-    job = start(HOLDING, timeout_s=30)
-    job.wait_until(lambda: job.out.count("held") == 6, "a held step")
-    job.kill("host1", LAUNCHER)
-    job.wait()
-    job.assert_nothing_left(60)
-    assert list((tmp_path / "out").glob("*manifest.json"))
+def test_the_hosts_of_a_killed_launcher_write_their_held_step(hosts: Hosts, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(HOLDING)
+    with closing(HostsJob(hosts, "--hosts", "host1,host2", "train.py", cwd=tmp_path)) as job:
+        job.wait_until(lambda: job.out.count("held") == 2, "a held step", timeout=60)
+        job.kill("host1", LAUNCHER)
+        job.wait()
+        job.assert_nothing_left(60)
+    assert list((tmp_path / "saved").glob("*manifest.json"))

@@ -9,7 +9,7 @@ collectives.
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
@@ -30,6 +30,8 @@ _MIN_UNEVEN_WAIT = 0.1
 _MAX_UNEVEN_LATE_SHARE = 0.85
 _MAX_WINDOW_AGE = 1
 """A finding is dropped when more than this many readings in a row have brought no new step."""
+_MAX_WORLD_AGE = 500
+"""After this many such readings a group is forgotten. A restart has probably replaced it."""
 
 _NCCL_NOTE = (
     "with NCCL a rank's lateness is that of its CPU: a slow GPU is not seen, and a late CPU costs "
@@ -49,7 +51,7 @@ class SlowRankHistory:
 
     def __init__(self) -> None:
         self.slowness = Slowness([], [])
-        self._windows_by_world: dict[str, deque[StepWindow]] = {}
+        self._windows_by_world: dict[str, list[StepWindow]] = {}
         self._ages_by_world: Counter[str] = Counter()
 
     @property
@@ -62,17 +64,20 @@ class SlowRankHistory:
         self._ages_by_world.update(self._windows_by_world.keys())
         for world, steps in steps_by_world.items():
             if steps:
-                self._windows_by_world.setdefault(world, deque(maxlen=_WANTED_STEP_COUNT))
-                self._windows_by_world[world].append(steps)
+                earlier = self._windows_by_world.get(world, [])
+                self._windows_by_world[world] = _select_recent_windows([*earlier, steps])
                 self._ages_by_world[world] = 0
 
         slow_ranks = []
         notes = []
-        for world, windows in self._windows_by_world.items():
+        for world, windows in list(self._windows_by_world.items()):
             if self._ages_by_world[world] <= _MAX_WINDOW_AGE:
-                slowness = find_slow_ranks(list(windows))
+                slowness = find_slow_ranks(windows)
                 slow_ranks += slowness.slow_ranks
                 notes += slowness.notes
+            elif self._ages_by_world[world] > _MAX_WORLD_AGE:
+                del self._windows_by_world[world]
+                del self._ages_by_world[world]
         slow_ranks.sort(key=lambda rank: (-rank.cost, rank.worker))
         self.slowness = Slowness(slow_ranks, list(dict.fromkeys(notes)))
 
@@ -89,7 +94,7 @@ def find_slow_ranks(windows: Sequence[StepWindow]) -> Slowness:
     """Judge the windows of one default group. They come oldest first, and none is empty."""
     if len(windows) < 2:
         return Slowness([], [])
-    steps = _select_recent_steps(windows)
+    steps = [step for window in windows for step in window]
     late_counts = _count_late_steps(steps)
     rank_count = steps[-1].rank_count
     usual_late_share = late_counts.total() / (len(steps) * rank_count)
@@ -108,14 +113,11 @@ def find_slow_ranks(windows: Sequence[StepWindow]) -> Slowness:
     return Slowness([], _describe_uneven_work(steps))
 
 
-def _select_recent_steps(windows: Sequence[StepWindow]) -> list[MeasuredStep]:
-    """Return the steps of the last two windows, and of earlier ones if those are too few."""
-    steps = list(windows[-1])
-    for window in reversed(windows[:-1]):
-        steps = [*window, *steps]
-        if len(steps) >= _WANTED_STEP_COUNT:
-            break
-    return steps
+def _select_recent_windows(windows: list[StepWindow]) -> list[StepWindow]:
+    """Return the last two windows, and earlier ones if those have too few steps."""
+    while len(windows) > 2 and sum(map(len, windows[1:])) >= _WANTED_STEP_COUNT:
+        windows = windows[1:]
+    return windows
 
 
 def _count_late_steps(steps: Sequence[MeasuredStep]) -> Counter[WorkerOnHost]:

@@ -1,10 +1,12 @@
 """Slow ranks are found in the arrivals of simulated training jobs, and healthy jobs have none."""
 
+import weakref
+
 import pytest
 
 from runtime.diagnosis.looks import HostArrivals
-from runtime.diagnosis.rank_waits import select_newest
-from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.rank_waits import MeasuredStep, select_newest
+from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
 from tests.support.simulated_arrivals import (
     SimulatedJob,
     barrier_step,
@@ -151,3 +153,17 @@ def test_with_nccl_a_late_cpu_counts_once_in_a_step(delay_s, names):
     assert ["a slow GPU is not seen" in note for note in job.history.slowness.notes] == [
         True for _ in names
     ]
+
+
+def test_steps_that_no_finding_needs_are_forgotten():
+    history = SlowRankHistory()
+    first_steps = []
+    for _ in range(5):
+        window = [MeasuredStep(0, 1, {}, 0, rank_count=2, uses_nccl=False) for _ in range(20)]
+        first_steps.append(weakref.ref(window[0]))
+        history.add_window({"before a restart": window})
+    assert [step() is not None for step in first_steps] == [False, False, False, True, True]
+
+    for _ in range(1000):
+        history.add_window({})
+    assert history.measured_until == {}

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _NOT_IN_A_JOB_MESSAGE = (
     "this process is not part of a job: start it with `python -m runtime.launch script.py`, "
-    "or use runtime.start(job)"
+    "call runtime.init() first, or use runtime.start(job)"
 )
 
 

@@ -15,6 +15,7 @@ from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.options import ACTOR_OPTIONS, override_options
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.separate_arguments import separate_arguments
+from runtime.calls.method import is_generator_function
 
 T = TypeVar("T")
 
@@ -72,7 +73,7 @@ class ActorClass(Generic[T]):
         if _is_special_name(name):
             raise AttributeError(name)
         stored = inspect.getattr_static(self.__ray_actor_class__, name, None)
-        if type(stored) is FunctionType and not _is_generator_function(stored):
+        if type(stored) is FunctionType and not is_generator_function(stored):
             # Pickle looks for a method here, by its name. If it found the very one, the actor would
             # import the module, and use the method and the globals of a second class. Static
             # methods and generators do go by name, as in Ray.
@@ -109,10 +110,6 @@ def outline_actor(cls: type, max_concurrency: int | None, max_task_retries: int)
         max_task_retries=max_task_retries,
         concurrency=concurrency,
     )
-
-
-def _is_generator_function(function: FunctionType) -> bool:
-    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _copy_function(function: FunctionType) -> FunctionType:

@@ -43,21 +43,15 @@ def put(value: T) -> EncodedFuture[T]:
     return future
 
 
-def create_pending(
-    what: str,
-    list_awaited: waits.AwaitedLister = tuple,
-    abandon: Callable[[], object] | None = None,
-) -> EncodedFuture[Any]:
+def create_pending(what: str, list_awaited: waits.AwaitedLister = tuple) -> EncodedFuture[Any]:
     """Return a future that the caller settles later, and that can be passed on meanwhile.
 
-    `what` describes its value. If it is cancelled, `abandon` is called on the peer loop.
+    `what` describes its value.
     """
 
-    def on_cancel(_: object) -> None:
-        if abandon is not None:
-            abandon()
-
-    return EncodedFuture(context.get_current().endpoint, (), lambda: what, on_cancel, list_awaited)
+    return EncodedFuture(
+        context.get_current().endpoint, (), lambda: what, lambda _: None, list_awaited
+    )
 
 
 def when_ready(futures: Sequence[Future[Any]]) -> Future[None]:

@@ -8,13 +8,13 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
+from runtime.base.text.phrases import GIB
 from runtime.check.records import Check, Finding, HostLimits, HostRecord, Software, Status
 from runtime.plan.devices import parse_mask
 
 T = TypeVar("T")
 
-_GIB = 1 << 30
-_MIN_FREE_SHM_BYTES = _GIB // 2
+_MIN_FREE_SHM_BYTES = GIB // 2
 """The free /dev/shm below which the check warns: half of NVIDIA's `--shm-size=1g` for
 containers."""
 _MIN_FILE_DESCRIPTOR_LIMIT = 4096
@@ -197,7 +197,7 @@ def _find_most_common(values: Sequence[T]) -> T:
 
 
 def _judge_shm(host: str, limits: HostLimits) -> Finding:
-    finding = partial(Finding, Check.SHM, host, value=limits.shm_free / _GIB, unit="GiB free")
+    finding = partial(Finding, Check.SHM, host, value=limits.shm_free / GIB, unit="GiB free")
     if limits.shm_free >= _MIN_FREE_SHM_BYTES:
         return finding(Status.OK, "")
     advice = (
@@ -210,10 +210,10 @@ def _judge_shm(host: str, limits: HostLimits) -> Finding:
 def _judge_memory(host: str, limits: HostLimits, gpu_memory: int) -> Finding:
     """Warn if a cgroup allows less memory than a save of the GPUs' state would need."""
     if limits.cgroup_memory is None:
-        size = limits.memory / _GIB
+        size = limits.memory / GIB
         return Finding(Check.MEMORY, host, Status.OK, "no cgroup limit", value=size, unit="GiB")
 
-    finding = partial(Finding, Check.MEMORY, host, value=limits.cgroup_memory / _GIB, unit="GiB")
+    finding = partial(Finding, Check.MEMORY, host, value=limits.cgroup_memory / GIB, unit="GiB")
     if limits.cgroup_memory >= gpu_memory:
         return finding(Status.OK, "limited by a cgroup")
     advice = (

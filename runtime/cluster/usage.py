@@ -7,10 +7,9 @@ import sys
 import time
 
 from runtime.base import gpu
+from runtime.base.text.phrases import GIB
 from runtime.cluster.messages import WorkerUsage
 from runtime.worker.identity import current_worker
-
-_GIB = 2**30
 
 
 class UsageMeter:
@@ -43,10 +42,10 @@ class UsageMeter:
 
 def report_memory() -> None:
     """Report this worker's memory as metrics, which `peer-runtime status` shows."""
-    metrics = {"memory_gib": _measure_memory() / _GIB}
+    metrics = {"memory_gib": _measure_memory() / GIB}
     if gpu.is_cuda_started():
         gpu_bytes, _ = _measure_gpu_memory()
-        metrics["gpu_gib"] = gpu_bytes / _GIB
+        metrics["gpu_gib"] = gpu_bytes / GIB
     current_worker().report(None, **metrics)
 
 

@@ -30,7 +30,7 @@ from runtime.errors import BarrierBroken, MisuseError, join_names
 
 EVERYBODY = "*"
 """The scope of a barrier at which every actor of the job must arrive, whatever its role."""
-_LIVE_STATES = ("starting", "running")
+LIVE_STATES = ("starting", "running")
 """The states in which a member has a process that can arrive."""
 _MAX_NAMED_MEMBERS = 20
 
@@ -116,7 +116,7 @@ class Barrier(StateMachine):
         self._reasons = {}
         previous = self._members.get(event.name)
         if previous is not None and previous.peer:
-            has_ended = previous.peer != event.peer or event.state not in _LIVE_STATES
+            has_ended = previous.peer != event.peer or event.state not in LIVE_STATES
             if has_ended:
                 # The arrivals of an earlier process do not count for the next one.
                 self.handle_loss(previous.peer, "ended", now)
@@ -279,7 +279,7 @@ class Barrier(StateMachine):
     def _record_member(self, member: MemberChanged) -> None:
         """Store a member's new state in the tables by name, by scope and by process."""
         self._members[member.name] = member
-        if member.state in _LIVE_STATES:
+        if member.state in LIVE_STATES:
             self._actor_by_peer[member.peer] = member.name
         scopes = [member.role]
         if member.role != self._attached_role:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import subprocess
 from typing import NamedTuple
 
+from runtime.base.text.phrases import MIB
 from runtime.processes.tools import run_tool
 
-_MIB = 2**20
 _GPU_FIELDS = ("index", "uuid", "utilization.gpu", "memory.used", "memory.total", "name")
 _PROCESS_FIELDS = ("pid", "gpu_uuid", "used_gpu_memory")
 
@@ -81,4 +81,4 @@ def _query(subject: str, fields: tuple[str, ...], timeout_s: float) -> list[list
 
 def _parse_mib(text: str) -> int | None:
     """Return a size in bytes, or None for a text such as "[N/A]" or "[Not Supported]"."""
-    return int(text) * _MIB if text.isdecimal() else None
+    return int(text) * MIB if text.isdecimal() else None

@@ -7,8 +7,8 @@ import logging
 
 from runtime.calls.context import Context
 from runtime.calls.discovery.directory import PeerAddress
-from runtime.control.client import ControlClient
 from runtime.control.directory import LookUpName, RegisterName
+from runtime.control.public import get_client
 from runtime.errors import MisuseError
 from runtime.queues.messages import build_drained_error
 from runtime.queues.server import QueueServer
@@ -27,7 +27,7 @@ class QueueName:
 
     async def find_owner(self) -> PeerAddress:
         """Wait until the queue has an owner, and return it. Raise `Closed` if it has returned."""
-        record = await self._get_control_client().ask(LookUpName(self._directory_name))
+        record = await get_client(self._context).ask(LookUpName(self._directory_name))
         if record.value is None:
             text = f"queue {self._name!r} is closed and empty, and its owner has returned"
             raise build_drained_error(text)
@@ -37,7 +37,7 @@ class QueueName:
         """Make this process the owner. Raise `MisuseError` if another living process is."""
         endpoint = self._context.endpoint
         try:
-            await self._get_control_client().ask(
+            await get_client(self._context).ask(
                 RegisterName(self._directory_name, list(endpoint.address))
             )
         except MisuseError:
@@ -54,9 +54,7 @@ class QueueName:
         owner.close("is closed: the program that owned it has returned")
         try:
             await owner.drained.wait()
-            await self._get_control_client().ask(
-                RegisterName(self._directory_name, None, last=True)
-            )
+            await get_client(self._context).ask(RegisterName(self._directory_name, None, last=True))
         except asyncio.CancelledError:
             lost_count = owner.compute_statistics().depth
             # An owner that reads from its own queue has chosen to leave the rest.
@@ -68,11 +66,3 @@ class QueueName:
                     self._name,
                 )
             raise
-
-    def _get_control_client(self) -> ControlClient:
-        client: ControlClient | None = self._context.control
-        if client is None:
-            raise MisuseError(
-                "this process has no control plane: it was not started as part of a job"
-            )
-        return client

@@ -13,6 +13,7 @@ a redraw leaves alone what others have written at the cursor, such as pdb or the
 from __future__ import annotations
 
 from runtime.base.text.phrases import format_count
+from runtime.processes.stdio.lines import RESET_STYLE
 from runtime.processes.stdio.ptys import TerminalSize
 from runtime.processes.stdio.records import OpenRows, StreamId
 
@@ -22,7 +23,6 @@ _DOWN_OR_SCROLL = b"\x1bD"
 _TO_NEXT_ROW = b"\r\x1b[B"
 _WRAPPING_OFF = b"\x1b[?7l"
 _WRAPPING_ON = b"\x1b[?7h"
-_RESET_STYLE = b"\x1b[0m"
 # The space moves the cursor away from the screen's corner. There, tmux would take the erasing for
 # a "clear screen", and save the bars to its history each time.
 _ERASE_AFTER_CURSOR = _SAVE_CURSOR + b" \x1b[J" + _RESTORE_CURSOR
@@ -111,4 +111,4 @@ def _draw_below_cursor(rows: list[bytes]) -> bytes:
 
 def _cut_off_at_margin(row: bytes) -> bytes:
     """Return the bytes that write `row` in one row of the terminal, however wide it is."""
-    return _WRAPPING_OFF + row + _RESET_STYLE + _WRAPPING_ON
+    return _WRAPPING_OFF + row + RESET_STYLE + _WRAPPING_ON

@@ -6,7 +6,6 @@ Each subject gets only a few lines, however large the job is. Users' text is not
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 from itertools import chain
 from math import inf
 
@@ -26,7 +25,7 @@ def list_highlights(status: JobStatus) -> dict[str, list[str]]:
     for weights in status.weights[:_MAX_LINES]:
         weights_lines += _describe_weights(weights)
     return {
-        "weights": weights_lines + _count_omitted(status.weights),
+        "weights": weights_lines + describe_omitted(len(status.weights) - _MAX_LINES),
         "checkpoint": _shorten([_describe_checkpoint(each) for each in newest_checkpoints]),
         "call": _describe_oldest_calls(status),
         "queue": _describe_queue_drops(status),
@@ -107,10 +106,11 @@ def _describe_checkpoint(checkpoint: CheckpointStatus) -> str:
 
 
 def _shorten(lines: list[str]) -> list[str]:
-    return lines[:_MAX_LINES] + _count_omitted(lines)
+    return lines[:_MAX_LINES] + describe_omitted(len(lines) - _MAX_LINES)
 
 
-def _count_omitted(items: Sequence[object]) -> list[str]:
-    if len(items) <= _MAX_LINES:
+def describe_omitted(count: int) -> list[str]:
+    """Return the line that stands for `count` items beyond a screen's limit, if there are any."""
+    if count <= 0:
         return []
-    return [f"… {len(items) - _MAX_LINES} more, which `status --json` lists"]
+    return [f"… {count} more, which `status --json` lists"]

@@ -21,7 +21,7 @@ from runtime.base.text.phrases import format_count, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import join_names
 from runtime.status import report, worker_table
-from runtime.status.highlights import list_highlights
+from runtime.status.highlights import describe_omitted, list_highlights
 from runtime.status.records import (
     EndedJob,
     HostStatus,
@@ -233,18 +233,12 @@ def _group_into_rows(
     return list(items_by_kind.values())
 
 
-def _describe_hidden_rows(rows: Sequence[Sequence[object]]) -> list[str]:
-    if not rows:
-        return []
-    return [f"… {sum(map(len, rows))} more, which `status --json` lists"]
-
-
 def _format_host_table(hosts: Sequence[HostStatus], width: int) -> list[str]:
     """Return an empty line, and the table of the hosts."""
     groups = _group_into_rows(hosts, _get_host_kind, _MAX_HOST_ROWS)
     rows = [_build_host_row(group, len(hosts) == 1) for group in groups[:_MAX_HOST_ROWS]]
     table = format_table(_HOST_COLUMN_TITLES, rows, width)
-    return ["", *table, *_describe_hidden_rows(groups[_MAX_HOST_ROWS:])]
+    return ["", *table, *describe_omitted(sum(map(len, groups[_MAX_HOST_ROWS:])))]
 
 
 def _get_host_kind(host: HostStatus) -> Hashable:
@@ -285,7 +279,7 @@ def _format_worker_tables(workers: Sequence[WorkerStatus], width: int, colour: b
     if len(groups) > _MAX_WORKER_ROWS:
         # Workers that are in trouble must not be among those that are left out.
         groups.sort(key=lambda group: group[0].state in ("running", "exited"))
-    hidden = _describe_hidden_rows(groups[_MAX_WORKER_ROWS:])
+    hidden = describe_omitted(sum(map(len, groups[_MAX_WORKER_ROWS:])))
     cells = [worker_table.format_worker_cells(group) for group in groups[:_MAX_WORKER_ROWS]]
 
     def format_columns(titles: Sequence[str], table_width: int, colour: bool) -> list[str]:

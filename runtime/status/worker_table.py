@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from math import isfinite
 from typing import Any
 
-from runtime.base.text.phrases import fold_names, format_duration, format_size
+from runtime.base.text.phrases import GIB, fold_names, format_duration, format_size
 from runtime.errors import join_names
 from runtime.status.records import GpuStatus, WorkerStatus
 from runtime.status.rollout_metrics import is_rollout_metric
@@ -30,7 +30,6 @@ ALL_TITLES = (*PROCESS_TITLES[:-1], *PROGRESS_TITLES[1:], "cause")
 
 MAX_NAMES = 2
 """A cell names so many hosts or ranges of workers, and counts the others."""
-_GIB = 2**30
 _MIN_SHOWN_HELD_BYTES = 2**20
 
 
@@ -112,8 +111,8 @@ def summarize_gpus(gpus: Sequence[GpuStatus]) -> str:
     percents = [gpu.percent for gpu in gpus if gpu.percent is not None]
     if percents:
         parts.append(f"{_format_range(percents, 0)} %")
-    used_gib = [gpu.used_bytes / _GIB for gpu in gpus if gpu.used_bytes is not None]
-    total_gib = [gpu.total_bytes / _GIB for gpu in gpus if gpu.total_bytes is not None]
+    used_gib = [gpu.used_bytes / GIB for gpu in gpus if gpu.used_bytes is not None]
+    total_gib = [gpu.total_bytes / GIB for gpu in gpus if gpu.total_bytes is not None]
     if used_gib and total_gib:
         parts.append(f"{_format_range(used_gib, 1)} of {_format_range(total_gib, 1)} GiB")
     if not parts:

@@ -17,7 +17,6 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.stream_consumer import StreamBuffer, StreamSource
-from runtime.errors import PeerLostError, RemoteError
 
 
 def start_attempt(
@@ -109,11 +108,6 @@ def watch(future: Future[Any]) -> asyncio.Future[None]:
     """
     signal: SafeFuture[None] = sharing.shield(future)
     return asyncio.wrap_future(signal)
-
-
-def is_lost_process(error: BaseException | None) -> bool:
-    """Return whether the called process itself has died, and not that of an argument."""
-    return isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
 
 
 def copy_answer(answer: Future[Any], results: CallResults) -> None:

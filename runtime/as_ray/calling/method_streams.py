@@ -12,6 +12,7 @@ from runtime.as_ray.failures import UserCodeFailure
 from runtime.as_ray.signatures import READY_METHOD
 from runtime.calls.actor import RoleActor
 from runtime.calls.future import Future
+from runtime.calls.group_calls.gather import is_callee_lost
 from runtime.calls.stream_consumer import StreamSource
 
 SPLIT_METHOD = "__ray_split__"
@@ -49,7 +50,7 @@ class MethodStream:
             return
         if source.opening_call is not None:  # It may have used some retries before it began.
             self._retries_left = source.opening_call.retries_left
-        if attempts.is_lost_process(answer.exception()) and self._retries_left:
+        if is_callee_lost(answer.exception()) and self._retries_left:
             self._retries_left -= 1
             # Only an ordinary call finds out whether the actor restarts, or is dead for good.
             self._worker.call(READY_METHOD).add_done_callback(self._on_restart)

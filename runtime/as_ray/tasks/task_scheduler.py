@@ -32,6 +32,7 @@ from runtime.as_ray.tasks.task_workers import (
 )
 from runtime.base.wait_records import OpenWait
 from runtime.calls.future import Future
+from runtime.calls.group_calls.gather import is_callee_lost
 from runtime.calls.loops import peer_loop
 from runtime.calls.submit import PreparedCall
 from runtime.control.membership.records import CPU
@@ -181,7 +182,7 @@ class TaskScheduler:
                 answer.cancel()  # This does something only at a shutdown.
 
             error = answer.exception()
-            is_worker_dead = attempts.is_lost_process(error)
+            is_worker_dead = is_callee_lost(error)
             if not is_worker_dead:
                 worker.count_call(task.function.reference, task.max_calls)
                 pool.give_back(worker)

@@ -6,8 +6,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
-_MIB = 2**20
-_GIB = 2**30
+MIB = 2**20
+GIB = 2**30
 _ROLE_AND_RANK_PATTERN = re.compile(r"(.+)-(0|[1-9][0-9]{0,8})", re.DOTALL)
 
 
@@ -20,9 +20,9 @@ def format_count(count: int, noun: str) -> str:
 
 def format_size(size: int) -> str:
     """Format a number of bytes, such as "512 MiB" or "1.5 GiB"."""
-    if size < _GIB:
-        return f"{size // _MIB} MiB"
-    return f"{size / _GIB:.1f} GiB"
+    if size < GIB:
+        return f"{size // MIB} MiB"
+    return f"{size / GIB:.1f} GiB"
 
 
 def format_duration(seconds: float) -> str:

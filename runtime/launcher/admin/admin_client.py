@@ -30,6 +30,7 @@ from runtime.status.admin import AdminEndpoint, answer_from_log_folder
 from runtime.status.messages import AnswerCheck, ProcessesRequest
 from runtime.status.records import JobHost, LogFolderHost, RemoteShell
 
+MAX_CONCURRENT_LOGINS = 8
 ANSWER_TIMEOUT_S = 10.0
 """The time limit for logging in to a host, and then for each answer."""
 _TIMEOUT_VARIABLE = "RUNTIME_CONNECT_TIMEOUT"

@@ -15,7 +15,11 @@ from typing import Generic, TypeVar
 from runtime.base.messages import Request
 from runtime.base.version import VERSION
 from runtime.errors import RuntimeFault
-from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
+from runtime.launcher.admin.admin_client import (
+    MAX_CONCURRENT_LOGINS,
+    AdminConnection,
+    connect_admin,
+)
 from runtime.launcher.admin.host_search import (
     fetch_record,
     find_admin_host,
@@ -38,8 +42,6 @@ from runtime.status.messages import (
 from runtime.status.records import JobHost, JobRecord
 
 T = TypeVar("T", EventsAnswer, CurvesAnswer, TimesAnswer)
-
-_MAX_CONCURRENT_LOGINS = 8
 
 
 async def fetch_events(job: JobRecord) -> list[JobEvent]:
@@ -101,7 +103,7 @@ class _FileCollector(Generic[T]):
     def __init__(self, job: JobRecord, make_request: Callable[[str], Request[T]]) -> None:
         self._job = job
         self._make_request: Callable[[str], Request[T]] = make_request
-        self._login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+        self._login_limit = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
         self._problems: dict[str, str] = {}
         self.answers: dict[str, T] = {}
         """By the agent's name, the answer for each file that was found."""

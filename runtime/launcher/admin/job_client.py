@@ -26,7 +26,11 @@ from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault, join_names
 from runtime.job.role_names import is_name_of_role
-from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
+from runtime.launcher.admin.admin_client import (
+    MAX_CONCURRENT_LOGINS,
+    AdminConnection,
+    connect_admin,
+)
 from runtime.launcher.admin.history_client import fetch_events as fetch_events
 from runtime.launcher.admin.history_client import fetch_metrics as fetch_metrics
 from runtime.launcher.admin.history_client import fetch_times as fetch_times
@@ -68,7 +72,6 @@ from runtime.status.records import (
 )
 from runtime.status.report import Outcome, get_own_command
 
-_MAX_CONCURRENT_LOGINS = 8
 _MAX_CONCURRENT_QUERIES = 32
 _RECORDS_TIMEOUT_S = 15.0
 """The time limit for reading the files without which a command cannot work."""
@@ -206,7 +209,7 @@ async def _try_optional_file_access(work: Callable[..., T], *args: Any) -> T | N
 
 async def query_states(records: Sequence[JobRecord]) -> list[JobState]:
     """Query the state of several jobs concurrently."""
-    login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+    login_limit = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
     # With a thousand at once, their files would be late, and the hosts of ended jobs be asked.
     turns = asyncio.Semaphore(_MAX_CONCURRENT_QUERIES)
 
@@ -450,7 +453,7 @@ async def stop(
     hosts = [
         host for index, host in enumerate(job.hosts) if not host.lost and index not in lost_indices
     ]
-    login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+    login_limit = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
     clock = asyncio.get_running_loop().time
     deadline = clock() + compute_stop_timeout(job, force)
 
@@ -524,7 +527,7 @@ class _LogCollector:
         self._show = show
         # A log folder does not show whether its job still runs.
         self._is_following = follow and not job.is_from_log_folder
-        self._login_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+        self._login_semaphore = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
         self._exit_stack = AsyncExitStack()
         self._readers: list[asyncio.Task[None]] = []
         self._ranks_with_reader: set[tuple[str, str, int]] = set()

@@ -37,7 +37,7 @@ _LIBRARY_FRAME = re.compile(r'-packages/|/lib(64)?/python3|File "<')
 _MAX_CRASH_FRAMES = 12
 _MORE_FRAMES_MARK = "  ... (the log has the other frames)"
 
-_RESET_STYLE = b"\x1b[0m"
+RESET_STYLE = b"\x1b[0m"
 _MAX_CARRIED_STYLES = 8
 _STYLE = re.compile(rb"\x1b\[[0-9;:]*m")
 """Matches an escape sequence that sets a colour, or another style such as bold."""
@@ -95,7 +95,7 @@ class LineFormatter:
                 else:
                     self._active_styles.append(style)
             del self._active_styles[:-_MAX_CARRIED_STYLES]
-            closing = _RESET_STYLE if self._active_styles else b""
+            closing = RESET_STYLE if self._active_styles else b""
             styled_lines.append(opening + line + closing + b"\n")
         return b"".join(styled_lines)
 

@@ -120,9 +120,7 @@ class Explainer:
 
     @cached_property
     def _supply(self) -> SourceSupply:
-        newest = self._weights.publications.newest
-        assert newest is not None
-        return SourceSupply(self._weights, newest)
+        return SourceSupply(self._weights)
 
     @cached_property
     def _fetching_workers(self) -> _Obstacle:

@@ -69,9 +69,7 @@ class _OrderGiver:
 
     @cached_property
     def _supply(self) -> SourceSupply:
-        newest = self._weights.publications.newest
-        assert newest is not None
-        return SourceSupply(self._weights, newest)
+        return SourceSupply(self._weights)
 
     @cached_property
     def _final_error(self) -> RuntimeFault | None:

@@ -5,10 +5,8 @@ from __future__ import annotations
 from msgspec import field
 
 from runtime.base.messages import Payload
+from runtime.control.barrier import LIVE_STATES
 from runtime.control.events import MemberChanged
-
-_LIVE_STATES = ("starting", "running")
-"""The states in which a worker has a process that can send requests."""
 
 
 class Roster(Payload):
@@ -28,7 +26,7 @@ class Roster(Payload):
         previous = self.workers.get(event.name)
         if previous is None or previous.peer not in self.worker_by_peer:
             return None
-        if previous.peer == event.peer and event.state in _LIVE_STATES:
+        if previous.peer == event.peer and event.state in LIVE_STATES:
             return None
         return previous.peer
 
@@ -44,7 +42,7 @@ class Roster(Payload):
         self.workers[event.name] = event
         if event.gone:
             self.gone[event.name] = None
-        if event.state not in _LIVE_STATES:
+        if event.state not in LIVE_STATES:
             return False
         self.worker_by_peer[event.peer] = event.name
         return previous is None or previous.peer != event.peer

@@ -15,7 +15,6 @@ from functools import cached_property
 from typing import NamedTuple
 
 from runtime.weights.control.messages import WeightSource
-from runtime.weights.control.publications import Publication
 from runtime.weights.control.records import AttemptRecord, Need, ReplicaRecord, Weights
 
 MAX_GROUPS_AT_SENDERS = 8
@@ -33,14 +32,15 @@ class SourceChoice(NamedTuple):
 
 
 class SourceSupply:
-    """Who holds the publication `newest`, and how busy each of them is.
+    """Who holds the newest publication, and how busy each of them is.
 
     It serves one pass over the waiting replicas, and must be told of each attempt that starts.
     """
 
-    def __init__(self, weights: Weights, newest: Publication) -> None:
+    def __init__(self, weights: Weights) -> None:
+        assert weights.publications.newest is not None
         self._weights = weights
-        self._newest = newest
+        self._newest = weights.publications.newest
         self._groups_at_senders = 0
         self._pulls_by_peer_replica = Counter[str]()
         self._fetching_by_layouts: dict[str, list[ReplicaRecord]] = {}

@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from runtime.base import held_values, waits
+from runtime.base.gpu import is_cuda_started
 from runtime.base.imports import get_imported
 from runtime.base.wait_records import DRAINING, OpenWait
 from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
@@ -48,7 +49,7 @@ class AnswerBuilder:
             queues=tuple(waits.list_queue_levels()),
             groups=groups,
             recorder_problem=recorder_problem,
-            has_started_cuda=_has_started_cuda(),
+            has_started_cuda=is_cuda_started(),
             only_serves=waits.main_thread.only_serves,
             last_call=None if last_call is None else last_call.describe(),
             filled_queues=tuple(waits.filled_queues.copy()),
@@ -103,8 +104,3 @@ def _find_draining_update() -> OpenWait | None:
     if get_imported("runtime.weights.receive.readers") is None:
         return None
     return next((wait for wait in waits.list_open_waits() if wait.what.startswith(DRAINING)), None)
-
-
-def _has_started_cuda() -> bool:
-    cuda = get_imported("torch.cuda")
-    return cuda is not None and bool(cuda.is_initialized())

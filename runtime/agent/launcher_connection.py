@@ -180,10 +180,16 @@ class LauncherConnection:
         # This happens on a thread, because the disk may be full or may hang.
         data = f"{line.rstrip()}\n".encode(errors="backslashreplace")
         with suppress(RuntimeError):  # No thread can be started.
+            self._log_writer.submit(self._append_to_log, data)
+
+    def _append_to_log(self, data: bytes) -> None:
+        """Open the log anew for each line, since it may have been rotated or removed."""
+        try:
+            with open(self.log_path, "ab") as file:
+                file.write(data)
+        except OSError:
             if self.is_detached:
-                self._log_writer.submit(os.write, 2, data)
-            else:
-                self._log_writer.submit(_append_to_file, self.log_path, data)
+                os.write(2, data)  # This needs no free descriptor.
 
     def send_final_report(self, event: AgentEvent) -> None:
         """Send the agent's last event to the launcher, even if that is detaching just now."""
@@ -227,11 +233,6 @@ class LauncherConnection:
         os.close(fd)
         self.send_event(DetachedEvent())
         self.is_detached = True
-
-
-def _append_to_file(path: str, data: bytes) -> None:
-    with open(path, "ab") as file:
-        file.write(data)
 
 
 def _format_event_for_log(event: AgentEvent) -> str:

@@ -43,3 +43,17 @@ async def test_a_malformed_command_is_skipped_and_a_ping_is_answered(caplog):
     assert (await launcher.receive()).decode(messages.AgentEvent) == messages.PongEvent()
     assert caplog.text.count("a command of the launcher is ignored") == 2
     await asyncio.gather(launcher.close(), agent.close())
+
+
+async def test_a_detached_agents_log_goes_on_under_its_name_after_a_rotation(tmp_path, capfd):
+    agent = LauncherConnection(await Channel.open(*os.pipe()))
+    log = tmp_path / "agent_0.log"
+    agent.log_path = str(log)
+    await agent.detach()  # `capfd` puts this process's standard error back afterwards.
+
+    log.rename(tmp_path / "agent_0.log.1")
+    agent.send_log_line("a warning")
+    agent._log_writer.shutdown()  # This waits for the write.
+    await agent.close()
+
+    assert log.read_text() == "a warning\n"

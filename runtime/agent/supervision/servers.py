@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -121,8 +122,9 @@ class ServerWatch:
 
     async def run(self) -> None:
         """Report when the server is ready. Kill it if that takes too long, or if it fails later."""
+        limit = timeout_awake(self._ready_timeout_s) if self._ready_timeout_s else nullcontext()
         try:
-            async with timeout_awake(self._ready_timeout_s):
+            async with limit:
                 await self._wait_until_ready()
         except TimeoutError:
             cause = f"not ready within its ready_timeout of {self._ready_timeout_s:g} s"

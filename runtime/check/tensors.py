@@ -22,6 +22,7 @@ from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.hostinfo import count_gpus
+from runtime.processes.jobdir import locate_job_dir
 from runtime.transport import staging
 from runtime.transport.zmq_transport import PYZMQ_VERSION
 from runtime.worker import rank_setup
@@ -193,8 +194,7 @@ def _locate_checkpoint_folder() -> str:
     """Return a path in the job's own folder, which is removed however the job ends."""
     spec = context.get_identity()
     assert spec is not None
-    job_folder = os.path.dirname(spec.address.removeprefix("ipc://"))
-    return os.path.join(job_folder, "checkpoints")
+    return os.path.join(locate_job_dir(spec.address), "checkpoints")
 
 
 def _make_random_tensors(seed: int) -> Tensors:

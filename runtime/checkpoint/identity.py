@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from typing import NamedTuple
 
 from runtime.base import ranks
 from runtime.calls import context
 from runtime.calls.identity import identify_rank
 from runtime.checkpoint.role_folders import Roles, read_owner
-from runtime.processes.jobdir import locate_saves_socket
+from runtime.processes.jobdir import locate_job_dir, locate_saves_socket
 from runtime.storage.store import Store
 
 
@@ -40,8 +39,7 @@ def identify_saver() -> SaverIdentity:
     if info.role not in spec.job.roles:
         # This is a driver. It may outlive the job, so it saves without an agent.
         return SaverIdentity(rank, world)
-    job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
-    agent_socket = locate_saves_socket(job_dir)
+    agent_socket = locate_saves_socket(locate_job_dir(spec.address))
     return SaverIdentity(
         rank,
         world,

@@ -26,6 +26,8 @@ _TROUBLE_KINDS = (
     "slow rank",
     "gap",
 )
+_LOW_PRIORITY_BY_KIND = {"start": -2, "exit": -2, "death": -1}
+"""If there are too many rows, those of the lowest priority are left out. Other kinds have 0."""
 _PHRASE_BY_ROUTINE_KIND = {"start": "have started", "exit": "have ended"}
 """The kinds of events that every worker has. Hundreds of them would bury the others."""
 _STATE_BY_KIND = {"start": "exited", "exit": "exited", "death": "failed"}
@@ -43,10 +45,10 @@ def build_events(events: Sequence[JobEvent]) -> dict[str, Any]:
             rows.append(_build_event_row(equal_events[-1], text))
         else:
             rows += [_build_event_row(event, event.text) for event in equal_events]
-    # The oldest starts and exits give way first, and then the oldest deaths.
-    priorities = {"start": 0, "exit": 0, "death": 1}
-    by_priority = sorted(range(len(rows)), key=lambda index: priorities.get(rows[index]["kind"], 2))
-    shown_rows = [rows[index] for index in sorted(by_priority[-_MAX_EVENT_ROWS:])]
+    priorities = [_LOW_PRIORITY_BY_KIND.get(row["kind"], 0) for row in rows]
+    # The sort is stable, so among rows of one priority the oldest give way first.
+    indexes = sorted(range(len(rows)), key=lambda index: priorities[index])
+    shown_rows = [rows[index] for index in sorted(indexes[-_MAX_EVENT_ROWS:])]
     return {"events": shown_rows, "omitted": len(rows) - len(shown_rows)}
 
 

@@ -56,6 +56,11 @@ def choose_temp_folder(*candidates: str) -> str:
     return "/dev/shm"
 
 
+def locate_job_dir(address: str) -> str:
+    """Return the job's folder on the host of the worker that has this address."""
+    return os.path.dirname(address.removeprefix("ipc://"))
+
+
 def make_private(path: str) -> None:
     """Make a private folder inside a shared one, such as /tmp.
 

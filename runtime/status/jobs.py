@@ -229,7 +229,7 @@ def merge(job: JobRecord, other: JobRecord) -> JobRecord:
     """
     if other.peer != job.peer:  # It belongs to another job that had the same id.
         return job
-    hosts = list(max(job.hosts, other.hosts, key=len))
+    hosts = list(other.hosts if len(other.hosts) > len(job.hosts) else job.hosts)
     for index, (host, other_host) in enumerate(zip(job.hosts, other.hosts, strict=False)):
         hosts[index] = hosts[index]._replace(lost=host.lost or other_host.lost)
     return job._replace(

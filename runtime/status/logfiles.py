@@ -36,6 +36,7 @@ _MAX_BYTES_PER_FILE_READ = 64 * 1024
 _MAX_SEARCH_BYTES = 64 * 1024 * 1024
 """The search for a file's last lines goes back at most this far from its end."""
 _HEAD_BYTES = 1024
+"""So many first bytes identify a log. Their checksum is in `positions` under "<path> head"."""
 _LOG_PATH_PATTERN = (
     r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+(\.bars)?)(\.log)?"
 )
@@ -128,7 +129,11 @@ def read(
 
 
 def _find_unread_output(folder: str, name: str, positions: Mapping[str, int]) -> tuple[str, int]:
-    """Return the path and the offset at which the log `name` goes on."""
+    """Return the path and the offset at which the log `name` goes on.
+
+    That is the file that begins as the one read so far did, if it has more. Otherwise the log has
+    been replaced, and is read from its start.
+    """
     offset = positions.get(name, 0)
     path = os.path.join(folder, name)
     for candidate in sorted(glob.glob(f"{glob.escape(path)}*")) if offset else ():

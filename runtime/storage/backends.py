@@ -14,6 +14,7 @@ from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context
 from runtime.errors import CheckpointError, MisuseError
 from runtime.processes import lease
+from runtime.processes.jobdir import locate_job_dir
 from runtime.storage.folder import TEMPORARY_NAME
 from runtime.storage.paths import open_store, resolve_address, resolve_folder
 from runtime.storage.store import Stat, Store, StoreAddress, put
@@ -147,8 +148,7 @@ def attach_own_lease(address: StoreAddress) -> StoreAddress:
     # A program that drives a job may outlive it, and has no successor.
     if spec is None or spec.info.role not in spec.job.roles:
         return address._replace(lease_path="")
-    job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
-    return address._replace(lease_path=lease.locate(job_dir))
+    return address._replace(lease_path=lease.locate(locate_job_dir(spec.address)))
 
 
 def _view_as_bytes(data: bytes) -> memoryview:

@@ -69,11 +69,15 @@ class S3Client:
         # Amazon's directory buckets know no Content-MD5.
         self._sends_md5 = not bucket.endswith("--x-s3")
 
-    def request(self, operation: str, *, is_repeat: bool = False, **arguments: Any) -> Any:
+    def request(self, operation: str, **arguments: Any) -> Any:
         """Call a method of boto3's client for this bucket. A body must be bytes, not a stream.
 
         A request whose keys may have been refused is repeated once, with keys that are read anew.
         """
+        return self._request(operation, arguments, may_repeat=True)
+
+    def _request(self, operation: str, arguments: dict[str, Any], *, may_repeat: bool) -> Any:
+        """Send a request, and turn boto3's errors into `OSError`."""
         from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
         try:
@@ -84,9 +88,9 @@ class S3Client:
             error_number = _ERRNO_BY_CODE.get(code, errno.EIO)
             # Servers have many codes for expired keys, and the answer to HEAD has none.
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-            if status in (400, 401, 403) and error_number != errno.ENOTSUP and not is_repeat:
+            if status in (400, 401, 403) and error_number != errno.ENOTSUP and may_repeat:
                 self._clients_by_pid.clear()
-                return self.request(operation, is_repeat=True, **arguments)
+                return self._request(operation, arguments, may_repeat=False)
             advice = _CREDENTIALS_ADVICE if error_number == errno.EACCES else ""
             failure = OSError(
                 error_number, f"{code}: {details.get('Message')} ({operation}){advice}"

@@ -8,6 +8,9 @@ from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.wire import frames
 
+_PAUSED_PEER_S = 25.0
+"""With `connect_s`, this must stay below `_OUTAGE_GAP_S` of `control/requester.py`."""
+
 
 @dataclass(frozen=True, slots=True)
 class SocketSettings:
@@ -73,7 +76,7 @@ def plan_listening(
         security=security,
         accept_from=accept_from,
         ports=ports,
-        paused_peer_s=25.0,
+        paused_peer_s=_PAUSED_PEER_S,
         outage_s=heartbeat_timeout_s or SocketSettings().outage_s,
     )
     return f"{ipc} {Address('tcp', host)}", settings

@@ -68,11 +68,12 @@ def reserve(
     released = 0
     for taken in range(0, size, _ALLOCATION_STEP_BYTES):
         step_end = min(size, taken + _ALLOCATION_STEP_BYTES)
-        # Another rank may begin to take what this one has released. This one then goes on while
-        # the next step fits, so that the other runs short, and releases its own.
-        while (free := taken + _measure_available_memory(limits) - spare) < max(
-            size - released, step_end
-        ):
+        while True:
+            free = taken + _measure_available_memory(limits) - spare
+            # Another rank may begin to take what this one has released. This one then goes on while
+            # the next step fits, so that the other runs short, and releases its own.
+            if free >= step_end and free + released >= size:
+                break
             if not any(release(size - free, owner) for release in releasers):
                 shortage = _explain_memory_shortage(size, max(0, free), limits, local_ranks)
                 raise OSError(

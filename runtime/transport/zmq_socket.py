@@ -26,7 +26,7 @@ CONNECTED = 1
 DISCONNECTED = 2
 
 # These are plain ints, because the operators of zmq's flag enums cost more than the calls.
-_NOBLOCK = int(zmq.NOBLOCK)
+NOBLOCK = int(zmq.NOBLOCK)
 _SEND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS_SOCKET_OPTION = int(zmq.EVENTS)
 _POLLIN = int(zmq.POLLIN)
@@ -129,14 +129,14 @@ class RouterSocket:
             return route, parts
         recv = self._recv
         try:
-            route = recv(_NOBLOCK)
+            route = recv(NOBLOCK)
         except zmq.Again:
             return None
-        frame: zmq.Frame = recv(_NOBLOCK, copy=False)
+        frame: zmq.Frame = recv(NOBLOCK, copy=False)
         self._last_frame = frame
         parts = [frame.bytes]
         while frame.more:
-            frame = recv(_NOBLOCK, copy=False)
+            frame = recv(NOBLOCK, copy=False)
             view = frame.buffer
             if len(view) >= self._zero_copy_bytes:
                 parts.append(view)
@@ -157,7 +157,7 @@ class RouterSocket:
     def receive_event(self) -> tuple[int, int, str] | None:
         """Return the kind, the descriptor and the endpoint of the monitor's next event, or None."""
         try:
-            head, endpoint = self._monitor.recv_multipart(_NOBLOCK)
+            head, endpoint = self._monitor.recv_multipart(NOBLOCK)
         except zmq.Again:
             return None
         zmq_kind, fd = struct.unpack("=hi", head)
@@ -186,19 +186,19 @@ class RouterSocket:
         """Send the parts of the message. Return a tracker and the size for each uncopied part."""
         min_bytes = self._zero_copy_bytes
         if len(parts) == 1 and len(parts[0]) < min_bytes:
-            self._send(parts[0], _NOBLOCK)
+            self._send(parts[0], NOBLOCK)
             return []
         # All that may fail is done before the first part is sent. See `abort_message`.
         prepared = [part if len(part) < min_bytes else _make_frame(part) for part in parts]
         for part in prepared[:-1]:
             self._send(part, _SEND_MORE)
-        self._send(prepared[-1], _NOBLOCK)
+        self._send(prepared[-1], NOBLOCK)
         frames = [part for part in prepared if isinstance(part, zmq.Frame)]
         return [(frame.tracker, len(frame)) for frame in frames if frame.tracker is not None]
 
     def abort_message(self) -> None:
         """End a half-sent message with an empty part, which makes its receiver end the link."""
-        self._send(b"", _NOBLOCK)
+        self._send(b"", NOBLOCK)
 
     # -- binding ------------------------------------------------------------------------------
 

@@ -43,11 +43,10 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool
 from runtime.transport.zmq_engine import ZmqHub
 from runtime.transport.zmq_router import BoundRouter, DiallingRouter, LinkRouter
-from runtime.transport.zmq_socket import RouterSocket
+from runtime.transport.zmq_socket import NOBLOCK, RouterSocket
 
 PYZMQ_VERSION = zmq.__version__
 
-_NOBLOCK = int(zmq.NOBLOCK)
 _MAX_PEER_ID_BYTES = 200
 _MALLOC_WARMUP_BYTES = 31 * 1024 * 1024
 """The size of the untouched block that `_make_malloc_keep_freed_memory` allocates and frees.
@@ -96,7 +95,7 @@ class Authenticator:
         """Answer libzmq's waiting authentication requests, and pause after too many in a row."""
         for _ in range(_MAX_HANDSHAKES_BEFORE_PAUSE):
             try:
-                request = self._socket.recv_multipart(_NOBLOCK)
+                request = self._socket.recv_multipart(NOBLOCK)
             except zmq.Again:
                 return
             _version, request_id, _domain, ip_address, _identity, mechanism, *credentials = request

@@ -21,7 +21,7 @@ from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
 from runtime.processes.cgroups import count_oom_kills
-from runtime.processes.jobdir import has_worker_flag, locate_stop_note
+from runtime.processes.jobdir import has_worker_flag, locate_job_dir, locate_stop_note
 from runtime.processes.process_tree import ProcessTree
 from runtime.processes.stdio.output import Capture
 from runtime.processes.watch import ChildWatcher
@@ -133,7 +133,7 @@ class SupervisedProcess:
     @advisory
     def _measure_copies_on_host(self) -> int:
         """Add up the bytes that this host's workers have noted with `staging.note_copies`."""
-        job_dir = Path(self.spec.address.removeprefix("ipc://")).parent
+        job_dir = Path(locate_job_dir(self.spec.address))
         return sum(int(note.read_text() or 0) for note in job_dir.glob("*.copies"))
 
     def has_ended_after_stop(self, death: Death) -> bool:

@@ -28,6 +28,8 @@ Args = TypeVarTuple("Args")
 _IDLE_THREAD_TIMEOUT_S = 10.0
 """How long a thread of an `ElasticThreadPool` waits for more work before it ends."""
 
+_STEPS_PER_TIMEOUT = 10
+
 
 def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -> threading.Thread:
     """Start `function(*args)` on a new daemon thread, and return the thread.
@@ -55,11 +57,11 @@ def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], 
     """Return the result of `function(*args)`, which may hang in C code or in a system call.
 
     Raises `TimeoutError` after `timeout` seconds. The function then goes on, on its daemon thread.
-    The time passes in ten steps, of which a pause of this process uses up only one.
+    The time passes in steps, of which a pause of this process uses up only one.
     """
     future = run_on_thread(name, function, *args)
-    for _ in range(10):
-        wait([future], timeout / 10)
+    for _ in range(_STEPS_PER_TIMEOUT):
+        wait([future], timeout / _STEPS_PER_TIMEOUT)
     try:
         return future.result(0)
     finally:

@@ -20,6 +20,8 @@ def estimate_bytes(state: Any, dtype: Any = None) -> int:
 
     No `state_dict()` is called, since that may be collective, or have effects. So only tensors,
     arrays, parameters and Adam's two moments count, the last even before they exist.
+
+    As an advisory, this returns None for a value that it cannot measure. Such a part counts as 0.
     """
     if is_torch_instance(state, "Module"):
         state = list(state.parameters())
@@ -28,6 +30,7 @@ def estimate_bytes(state: Any, dtype: Any = None) -> int:
         return 2 * (estimate_bytes([each for each in parameters if each.requires_grad]) or 0)
     if isinstance(state, Mapping | list | tuple):
         values = state.values() if isinstance(state, Mapping) else state
+        # Tied weights share their memory, and are copied once.
         untied = {identify_memory(each) if is_tensor(each) else id(each): each for each in values}
         return sum(estimate_bytes(each, dtype) or 0 for each in untied.values())
     size: int = getattr(state.to_local() if is_sharded(state) else state, "nbytes", 0)

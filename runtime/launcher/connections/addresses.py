@@ -108,14 +108,14 @@ def _warn_of_link_local(
     host: str, chosen: Candidate, candidates: Sequence[Candidate]
 ) -> tuple[str, ...]:
     """Return a warning for each address that gloo and NCCL would prefer to a link-local one."""
+    if not ip_address(chosen.address).is_link_local:
+        return ()
     return tuple(
         f"the job reaches {host} at the link-local address {chosen.address}, but gloo and NCCL "
         f"take {other.address} ({other.interface}), and hang if that does not answer: "
         "open the firewall between the hosts, or choose another network with --iface"
         for other in candidates
-        if ip_address(chosen.address).is_link_local
-        and other.interface == chosen.interface
-        and not ip_address(other.address).is_link_local
+        if other.interface == chosen.interface and not ip_address(other.address).is_link_local
     )
 
 

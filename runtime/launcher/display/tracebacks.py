@@ -35,6 +35,7 @@ _NOTICE_DELAY_S = 2.0
 _MAX_AGE_S = 60.0
 """A traceback is shown again if it has not occurred for so long, and a warning after so long."""
 _MAX_SENDERS = 16384
+"""A traceback is also shown again after so many workers have sent it."""
 _MAX_REMEMBERED_TRACEBACKS = 64
 _MAX_REMEMBERED_WARNINGS = 1024
 _MAX_SIMILAR_LINES = 8

@@ -146,18 +146,24 @@ def make_job_dir(path: str) -> None:
     """Make a folder of `choose_job_dir`. Raise `ConfigError` if that fails or is not private."""
     parent = os.path.dirname(path)
     try:
-        make_private(parent)
-        os.mkdir(path, 0o700)
+        try:
+            make_private(parent)
+            os.mkdir(path, 0o700)
+        except FileNotFoundError:  # Another job has just ended, and removed the empty parent.
+            make_private(parent)
+            os.mkdir(path, 0o700)
         _remove_abandoned_job_dirs(parent, now=os.stat(path).st_mtime)
     except OSError as error:
         raise ConfigError(f"cannot make the job's folder {path}: {error.strerror}") from error
 
 
 def remove_job_dir(path: str) -> None:
-    """Remove a folder of `choose_job_dir`, and also its parent if that is now empty."""
+    """Remove a job's folder, and also its parent if that is ours and is now empty."""
     shutil.rmtree(path, ignore_errors=True)
-    with suppress(OSError):  # Other jobs have folders there.
-        os.rmdir(os.path.dirname(path))
+    parent = os.path.dirname(path)
+    if os.path.basename(parent) == f"runtime-{os.getuid()}":
+        with suppress(OSError):  # Other jobs have folders there.
+            os.rmdir(parent)
 
 
 def _remove_abandoned_job_dirs(parent: str, now: float) -> None:

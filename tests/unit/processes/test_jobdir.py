@@ -92,3 +92,15 @@ async def test_a_jobs_files_and_its_temporary_record_never_grow_old(tmp_path, mo
     async with asyncio.timeout(30), aio.background(keeping, "files"):
         while any(path.lstat().st_mtime == 1 for path in paths):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+def test_a_job_starts_while_another_removes_their_parent(tmp_path, monkeypatch) -> None:
+    def make_and_lose(path):
+        monkeypatch.undo()
+        os.mkdir(path)
+        remove_job_dir(f"{path}/other")
+
+    monkeypatch.setattr("runtime.processes.jobdir.make_private", make_and_lose)
+    folder = tmp_path / f"runtime-{os.getuid()}" / "job"
+    make_job_dir(str(folder))
+    assert folder.is_dir()

@@ -63,6 +63,7 @@ from runtime.control.membership.events import ActorsRestarting, HostsChanged, Jo
 from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, WireError, join_names
 from runtime.job import format_actor_name
+from runtime.launcher import slurm
 from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss
 from runtime.launcher.connections.link import AgentLink
 from runtime.launcher.repeated_restarts import RestartLines
@@ -467,21 +468,27 @@ class LaunchSession(aio.Service):
             # If this process did not run, the silence is not the agents' fault.
             was_paused = now - last_round_at > 3 * _PING_INTERVAL_S
             last_round_at = now
-            # Slurm suspends a job's nodes, but not a launcher under `salloc` on a login node.
-            # If the nodes have failed instead, Slurm ends their links.
-            is_job_suspended = "SLURM_JOB_ID" in os.environ and all(
-                now - agent.last_message_at > timeout_s / 2 and not agent.link.local
-                for agent in self._agents
-            )
+            if not was_paused:
+                was_paused = await self._is_suspended_by_slurm(silent_since=now - timeout_s / 2)
 
             for agent in self._agents:
                 agent.send(PingCommand(vital=is_silence_fatal))
-                if was_paused or is_job_suspended or not agent.is_awaited:
+                if was_paused or not agent.is_awaited:
                     agent.last_message_at = max(agent.last_message_at, now)
                 if now - agent.last_message_at > timeout_s and not agent.link_failure:
                     agent.link_failure = f"no sign of life for {timeout_s:g} s"
                     agent.link.kill()
             await asyncio.sleep(_PING_INTERVAL_S)
+
+    async def _is_suspended_by_slurm(self, silent_since: float) -> bool:
+        """Return whether all agents are silent because Slurm has suspended their nodes.
+
+        A launcher under `salloc` runs on a login node, and is not suspended with them.
+        """
+        slurm_id = os.environ.get("SLURM_JOB_ID")
+        if not slurm_id or any(agent.last_message_at > silent_since for agent in self._agents):
+            return False
+        return await slurm.is_suspended(slurm_id)
 
     # The job's record
 

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgpack
 import pytest
@@ -412,8 +413,17 @@ async def test_a_job_that_may_go_on_at_hosts_that_joined_is_not_written_down_as_
     assert await asyncio.to_thread(jobs.read_outcome, job.session.job) is None
 
 
-async def test_under_slurm_only_a_host_that_is_silent_alone_is_given_up(monkeypatch) -> None:
+async def test_silent_hosts_that_slurm_has_not_suspended_are_given_up(monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "1")
+    monkeypatch.setattr("runtime.launcher.slurm.is_suspended", AsyncMock(return_value=False))
+    async with play("h1", "h2", silence_s=5) as job:
+        await asyncio.sleep(20)
+        assert all(agent.exit.done() for agent in job.agents)
+
+
+async def test_after_a_suspension_only_a_host_that_stays_silent_is_given_up(monkeypatch) -> None:
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    monkeypatch.setattr("runtime.launcher.slurm.is_suspended", AsyncMock(return_value=True))
     async with play("h1", "h2", silence_s=5) as job:
         await asyncio.sleep(20)
         assert not any(agent.exit.done() for agent in job.agents)

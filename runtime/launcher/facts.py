@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -57,6 +58,16 @@ def _describe_slurm_job(options: LaunchOptions) -> str:
         return ""
     if per_node.is_selected(options, os.environ):
         return ""  # Each launcher knows its own node, and hundreds would all ask at once.
+    return _ask_scontrol(slurm_id)
+
+
+async def is_slurm_job_suspended(slurm_id: str) -> bool:
+    """Return whether Slurm says that it has suspended an allocation."""
+    return " JobState=SUSPENDED " in await asyncio.to_thread(_ask_scontrol, slurm_id)
+
+
+def _ask_scontrol(slurm_id: str) -> str:
+    """Return `scontrol`'s line about an allocation, or "" if it gives none. This blocks."""
     try:
         scontrol = subprocess.run(
             ["scontrol", "--details", "--oneliner", "show", "job", slurm_id],

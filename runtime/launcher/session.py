@@ -63,7 +63,7 @@ from runtime.control.membership.events import ActorsRestarting, HostsChanged, Jo
 from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, WireError, join_names
 from runtime.job import format_actor_name
-from runtime.launcher import slurm
+from runtime.launcher import facts
 from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss
 from runtime.launcher.connections.link import AgentLink
 from runtime.launcher.repeated_restarts import RestartLines
@@ -488,7 +488,7 @@ class LaunchSession(aio.Service):
         slurm_id = os.environ.get("SLURM_JOB_ID")
         if not slurm_id or any(agent.last_message_at > silent_since for agent in self._agents):
             return False
-        return await slurm.is_suspended(slurm_id)
+        return await facts.is_slurm_job_suspended(slurm_id)
 
     # The job's record
 

@@ -8,9 +8,7 @@ from outside an allocation.
 
 from __future__ import annotations
 
-import asyncio
 import re
-import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -19,7 +17,6 @@ from runtime.launcher import slurm_gpus
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.hosts import parse_hosts
 from runtime.plan.plan import Facts, Host
-from runtime.processes.tools import run_tool
 
 NAME = "slurm"
 """The value of `--hosts` and `--launcher` that selects Slurm."""
@@ -228,13 +225,3 @@ def _parse_tasks_per_node(text: str) -> list[int]:
         if match:
             counts += [int(match["tasks"])] * int(match["nodes"] or 1)
     return counts
-
-
-async def is_suspended(slurm_id: str) -> bool:
-    """Ask Slurm whether it has suspended an allocation. Return False if it does not say so."""
-    command = ["scontrol", "--oneliner", "show", "job", slurm_id]
-    try:
-        answer = await asyncio.to_thread(run_tool, command, timeout_s=10)
-    except (OSError, subprocess.TimeoutExpired):
-        return False
-    return b" JobState=SUSPENDED " in answer.stdout

@@ -415,7 +415,9 @@ async def test_a_job_that_may_go_on_at_hosts_that_joined_is_not_written_down_as_
 
 async def test_silent_hosts_that_slurm_has_not_suspended_are_given_up(monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "1")
-    monkeypatch.setattr("runtime.launcher.slurm.is_suspended", AsyncMock(return_value=False))
+    monkeypatch.setattr(
+        "runtime.launcher.facts.is_slurm_job_suspended", AsyncMock(return_value=False)
+    )
     async with play("h1", "h2", silence_s=5) as job:
         await asyncio.sleep(20)
         assert all(agent.exit.done() for agent in job.agents)
@@ -423,7 +425,9 @@ async def test_silent_hosts_that_slurm_has_not_suspended_are_given_up(monkeypatc
 
 async def test_after_a_suspension_only_a_host_that_stays_silent_is_given_up(monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "1")
-    monkeypatch.setattr("runtime.launcher.slurm.is_suspended", AsyncMock(return_value=True))
+    monkeypatch.setattr(
+        "runtime.launcher.facts.is_slurm_job_suspended", AsyncMock(return_value=True)
+    )
     async with play("h1", "h2", silence_s=5) as job:
         await asyncio.sleep(20)
         assert not any(agent.exit.done() for agent in job.agents)

@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 import time
+from collections import defaultdict
 from contextlib import suppress
 from hashlib import sha256
 
@@ -55,6 +57,8 @@ _renewed: dict[tuple[str, str], Store] = {}
 """By job and path, the folders whose claims this process renews, with the last used at the end."""
 _heartbeat_threads: dict[int, HiddenThread] = {}
 """By pid, since a forked child has none."""
+_renewal_locks = defaultdict[int, threading.Lock](threading.Lock)
+"""By pid, the lock that is held while a claim is read and written anew."""
 _sightings: dict[str, tuple[Claim, float]] = {}
 """By path, the claim that this process has read last, and when it first read that."""
 _found_steps: dict[str, int] = {}
@@ -181,6 +185,12 @@ def _is_owner_running(store: Store, claim: Claim) -> bool:
     return _read_claim(store) not in (claim, None)
 
 
+def remove_claim(folder: str | os.PathLike[str]) -> None:
+    """Remove a folder's claim, so that no renewal writes into the folder while that is deleted."""
+    with _renewal_locks[os.getpid()], suppress(FileNotFoundError):
+        os.unlink(os.path.join(folder, _CLAIM_FILE))
+
+
 def _keep_renewing() -> None:
     while True:
         time.sleep(_HEARTBEAT_S)
@@ -190,7 +200,7 @@ def _keep_renewing() -> None:
 def _renew_claims() -> None:
     """Renew this process's claims. If one is gone, the next save takes the folder anew."""
     for (job, path), store in list(_renewed.items()):
-        with suppress(OSError):
+        with _renewal_locks[os.getpid()], suppress(OSError):
             claim = _read_claim(store) if job == identify_job() else None
             if claim is not None and claim.job == job:
                 _write_claim(store, job, claim)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -204,3 +205,21 @@ def test_a_cleared_folder_is_claimed_anew_and_a_sweep_renews_only_its_last_ones(
     for number in range(20):
         claims.claim_folder(store.open_subfolder(str(number)))
     assert len(claims._renewed) == claims._MAX_RENEWED_CLAIMS
+
+
+def test_a_claim_that_is_removed_amid_its_renewal_stays_away(store, become, monkeypatch):
+    become("first")
+    claims.claim_folder(store)
+    remover = threading.Thread(target=claims.remove_claim, args=[store.path])
+    write_claim = claims._write_claim
+
+    def write_late(*arguments):
+        remover.start()
+        remover.join(0.1)
+        write_claim(*arguments)
+
+    monkeypatch.setattr(claims, "_write_claim", write_late)
+    claims._renew_claims()
+    remover.join()
+    claims._renew_claims()
+    assert os.listdir(store.path) == []

@@ -14,9 +14,7 @@ from __future__ import annotations
 
 import os
 import secrets
-import threading
 import time
-from collections import defaultdict
 from contextlib import suppress
 from hashlib import sha256
 
@@ -29,6 +27,7 @@ from runtime.checkpoint.format import manifests
 from runtime.errors import CheckpointError
 from runtime.processes import proctable
 from runtime.processes.jobdir import locate_stop_note
+from runtime.storage.folder import FolderStore
 from runtime.storage.store import Store, put
 from runtime.worker.watcher.hidden_threads import HiddenThread
 
@@ -57,8 +56,6 @@ _renewed: dict[tuple[str, str], Store] = {}
 """By job and path, the folders whose claims this process renews, with the last used at the end."""
 _heartbeat_threads: dict[int, HiddenThread] = {}
 """By pid, since a forked child has none."""
-_renewal_locks = defaultdict[int, threading.Lock](threading.Lock)
-"""By pid, the lock that is held while a claim is read and written anew."""
 _sightings: dict[str, tuple[Claim, float]] = {}
 """By path, the claim that this process has read last, and when it first read that."""
 _found_steps: dict[str, int] = {}
@@ -185,12 +182,6 @@ def _is_owner_running(store: Store, claim: Claim) -> bool:
     return _read_claim(store) not in (claim, None)
 
 
-def remove_claim(folder: str | os.PathLike[str]) -> None:
-    """Remove a folder's claim, so that no renewal writes into the folder while that is deleted."""
-    with _renewal_locks[os.getpid()], suppress(FileNotFoundError):
-        os.unlink(os.path.join(folder, _CLAIM_FILE))
-
-
 def _keep_renewing() -> None:
     while True:
         time.sleep(_HEARTBEAT_S)
@@ -200,7 +191,7 @@ def _keep_renewing() -> None:
 def _renew_claims() -> None:
     """Renew this process's claims. If one is gone, the next save takes the folder anew."""
     for (job, path), store in list(_renewed.items()):
-        with _renewal_locks[os.getpid()], suppress(OSError):
+        with suppress(OSError):
             claim = _read_claim(store) if job == identify_job() else None
             if claim is not None and claim.job == job:
                 _write_claim(store, job, claim)
@@ -221,7 +212,13 @@ def _write_claim(store: Store, job: str, last_claim: Claim | None) -> None:
         is_stopping=os.path.islink(locate_stop_note(spec.address)),
         heartbeat=secrets.token_hex(4),
     )
-    put(store, _CLAIM_FILE, [msgspec.json.encode(claim)])
+    content = msgspec.json.encode(claim)
+    # The program may be deleting the folder, which fails if a new file appears there. A reader
+    # that meets half a renewal sees only other digits in the heartbeat.
+    is_renewal = last_claim is not None and last_claim.job == job
+    if is_renewal and isinstance(store, FolderStore) and store.overwrite(_CLAIM_FILE, content):
+        return
+    put(store, _CLAIM_FILE, [content])
 
 
 def _read_claim(store: Store) -> Claim | None:

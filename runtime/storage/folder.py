@@ -162,6 +162,25 @@ class FolderStore:
                 self._files.rename(staged.handle, path)
         self.sync()
 
+    def overwrite(self, name: str, text: bytes) -> bool:
+        """Write a short text over a file, padded with spaces. That is neither atomic nor durable.
+
+        Return False if the file cannot be changed in place. Raise if it does not exist.
+        """
+        lease.wait_until_held(self._lease_path)
+        path = refresh(self._join_path(name))
+        status = os.stat(path)
+        if status.st_nlink > 1:
+            return False  # A copy that `cp -l` has made would change, too.
+        try:
+            with open(path, "r+b") as file:
+                file.write(text.ljust(status.st_size))
+        except FileNotFoundError:
+            raise
+        except OSError:
+            return False  # Some mounts of buckets take only whole files.
+        return True
+
     def remove(self, name: str) -> None:
         lease.wait_until_held(self._lease_path)
         with suppress(FileNotFoundError):

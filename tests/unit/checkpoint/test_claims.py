@@ -2,7 +2,6 @@
 
 import json
 import os
-import threading
 from types import SimpleNamespace
 
 import pytest
@@ -207,19 +206,32 @@ def test_a_cleared_folder_is_claimed_anew_and_a_sweep_renews_only_its_last_ones(
     assert len(claims._renewed) == claims._MAX_RENEWED_CLAIMS
 
 
-def test_a_claim_that_is_removed_amid_its_renewal_stays_away(store, become, monkeypatch):
+def test_a_renewal_puts_nothing_into_a_folder_that_is_being_deleted(store, become, monkeypatch):
     become("first")
     claims.claim_folder(store)
-    remover = threading.Thread(target=claims.remove_claim, args=[store.path])
     write_claim = claims._write_claim
 
-    def write_late(*arguments):
-        remover.start()
-        remover.join(0.1)
+    def write_after_removal(*arguments):
+        store.remove(".job")
         write_claim(*arguments)
 
-    monkeypatch.setattr(claims, "_write_claim", write_late)
-    claims._renew_claims()
-    remover.join()
+    monkeypatch.setattr(claims, "_write_claim", write_after_removal)
     claims._renew_claims()
     assert os.listdir(store.path) == []
+
+
+def test_a_renewal_that_is_shorter_than_the_claim_can_be_read(store, become):
+    become("first")
+    claims.claim_folder(store)
+    edit_claim(store, heartbeat="long" * 100)
+    claims._renew_claims()
+    assert len(read_claim(store)["heartbeat"]) == 8
+
+
+def test_a_copy_by_hard_links_shows_no_heartbeat(store, become, tmp_path):
+    become("first")
+    claims.claim_folder(store)
+    claim = read_claim(store)
+    os.link(f"{store.path}/.job", tmp_path / ".job")
+    claims._renew_claims()
+    assert read_claim(FolderStore(tmp_path)) == claim != read_claim(store)

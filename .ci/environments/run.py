@@ -61,6 +61,7 @@ def test_wheel(name: str, pytest_arguments: list[str]) -> int:
         run("uv", "pip", "install", "--python", python, "--no-deps", "--reinstall", wheel)
         # This fails if pyproject.toml asks for more than the pins give.
         run("uv", "pip", "check", "--python", python)
+        add_start_hook(python)
 
         # The tests put their root on the import path, also that of their jobs. So they run in a
         # copy of the clone that lacks the package.
@@ -75,6 +76,13 @@ def test_wheel(name: str, pytest_arguments: list[str]) -> int:
         command += ["-p", "tests.support.no_skips", "-p", "tests.support.flaky"]
         command += pytest_arguments or list_tests(name)
         return subprocess.run(command, cwd=folder).returncode
+
+
+def add_start_hook(python: Path) -> None:
+    """Install `collect_rarely.py` as a copy, since the environment outlives this clone."""
+    packages = read_output(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))")
+    for name in ("collect_rarely.py", "collect_rarely.pth"):
+        shutil.copy(ROOT / "tests" / "support" / name, packages.strip())
 
 
 @contextmanager

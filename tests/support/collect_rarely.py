@@ -3,8 +3,8 @@
 That takes a third of a short program's time, and finds nothing. Our zygote avoids it, but torchrun,
 its ranks, and the programs that tests run with plain Python do not.
 
-`tox -e ci` sets PYTHON_COLLECT_RARELY, with which each Python of its environment imports this
-module at its start. The README's tests and those of the wheel run without it.
+tox sets PYTHON_COLLECT_RARELY for `ci`, `oldest` and `newest`. Each Python there then imports this
+module at its start. The README's tests, and those on Python 3.14, run without it.
 """
 
 import atexit

@@ -45,11 +45,10 @@ def _add_start_hook(folder: Path) -> None:
     A `sitecustomize` would not do, since many tests give their children a PYTHONPATH of their own.
     """
     packages = Path(sysconfig.get_path("purelib", "venv", vars={"base": folder}))
-    module = packages / "collect_rarely.py"
-    module.unlink(missing_ok=True)
-    module.symlink_to(ROOT / "tests" / "support" / module.name)
-    line = "import os; os.environ.get('PYTHON_COLLECT_RARELY') and __import__('collect_rarely')\n"
-    module.with_suffix(".pth").write_text(line)
+    for name in ("collect_rarely.py", "collect_rarely.pth"):
+        link = packages / name
+        link.unlink(missing_ok=True)
+        link.symlink_to(ROOT / "tests" / "support" / name)
 
 
 def _hash(data: bytes) -> str:

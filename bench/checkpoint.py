@@ -298,8 +298,7 @@ def main() -> None:
     parser.add_argument("--figures", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.first_save_of or "RUNTIME_ROLE" in os.environ:
-        # The job may renew its claim to a folder just while that is being removed.
-        with tempfile.TemporaryDirectory(dir=options.dir, ignore_cleanup_errors=True) as folder:
+        with tempfile.TemporaryDirectory(dir=options.dir) as folder:
             measure(options, Path(folder))
         return
 

@@ -56,6 +56,18 @@ def is_stop_wanted():
     return (get_folder() / "stop").exists()
 
 
+def pause(seconds):
+    """Sleep between two operations, and up to five times as long while the file "calm" exists.
+
+    The job runs at its full pace from a second before each fault until it has recovered. At
+    other times, that would only take the CPU from the hosts that start or join.
+    """
+    for _ in range(5):
+        time.sleep(seconds)
+        if IS_BROKEN or is_stop_wanted() or not (get_folder() / "calm").exists():
+            return
+
+
 def open_training_data():
     """Return what holds the position in the data, and this rank's batches without end."""
     path = get_folder() / "numbers.jsonl"
@@ -102,7 +114,7 @@ class _Training:
                 self._save()
             else:
                 self._checkpoints.save(self._state, self._state["step"], durable=False)
-            time.sleep(0.25)
+            pause(0.25)
 
         if self._me.rank == 0:
             self._end_job()
@@ -272,7 +284,7 @@ class _Rollout:
             record("wrote counter", count=count + 1)
         except runtime.VersionConflict:
             record("refused write", token=token)
-        time.sleep(random.uniform(0.1, 0.5))
+        pause(random.uniform(0.1, 0.5))
 
     def _hold_lock(self):
         name = self._me.name if IS_BROKEN else "the lock"
@@ -283,7 +295,7 @@ class _Rollout:
                 if turn >= 2 and not hold_file.exists():
                     break
                 record("in lock", number=number)
-                time.sleep(0.1)
+                pause(0.1)
 
     def _generate(self):
         path = get_folder() / "numbers.jsonl"
@@ -294,7 +306,7 @@ class _Rollout:
 
         while shards.epoch <= runtime.kv.get("last epoch", sys.maxsize):
             for shard in shards:
-                time.sleep(0.4)
+                pause(0.4)
                 self._put(queue, {"token": os.urandom(4).hex()})
                 record("worked on shard", epoch=shards.epoch, shard=shard.shard_id)
                 epoch = shards.epoch
@@ -371,7 +383,7 @@ def _drive_group(requests):
             else:
                 expected = [[rank, request, int(batch.sum())] for rank in range(GRADERS)]
                 record("graded", results=results, expected=expected)
-            time.sleep(0.3)
+            pause(0.3)
 
 
 if __name__ == "__main__":

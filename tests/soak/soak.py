@@ -28,6 +28,7 @@ _SIGNS_OF_PROGRESS = (
 )
 _HANG_S = 120
 """A job hangs if it makes no progress for so long after all was mended, even on a busy machine."""
+_PRELOAD = ["numpy", "psutil", "runtime.checkpoint.manager", "runtime.datasets.registry"]
 
 
 @dataclass(frozen=True)
@@ -127,12 +128,14 @@ class _Soak:
         self._history = History(site.folder)
         self._injector = Injector(site, setup.hosts, self._history, self._draw)
         self._stop_file = site.folder / "stop"
+        self._calm_file = site.folder / "calm"
         self._outcome = Outcome(setup, self._history)
 
     def run(self):
         setup = self._setup
         schedule = setup.schedule or draw_schedule(self._draw, setup.rounds, setup)
         self._say(f"seed {setup.seed} in {self._site.folder}: {format_schedule(schedule)}")
+        self._calm_file.touch()
         self._launch()
 
         is_going = self._require_progress()
@@ -165,9 +168,12 @@ class _Soak:
         timeout_ms = int(setup.heartbeat_timeout * 1000)
         (folder / "runtime.toml").write_text(f"[coordinator]\nheartbeat_timeout_ms = {timeout_ms}")
         (folder / "job.toml").write_text(_make_job_file(setup))
+        # With `--python`, workers would not be forked, and each would import everything itself.
+        host_lines = [f"{host} python={self._site.python}\n" for host in setup.hosts]
+        (folder / "hosts.txt").write_text("".join(host_lines))
 
-        words = ["launch", "--job", "job.toml", "--detach", "--python", self._site.python]
-        words += ["--hosts", ",".join(setup.hosts), "--join-timeout", 180, "--connect-timeout", 120]
+        words = ["launch", "--job", "job.toml", "--detach", "--hostfile", "hosts.txt"]
+        words += ["--join-timeout", 180, "--connect-timeout", 120]
         if setup.has_spare:
             words += ["--spares", 1]
         launch = self._site.run_command(*words)
@@ -210,6 +216,7 @@ class _Soak:
 
     def _play_round(self, planned_faults):
         """Play faults that begin a second apart, and return them when all have ended."""
+        self._calm_file.unlink()
         self._history.refresh()
         faults = [self._injector.aim(planned) for planned in planned_faults]
 
@@ -247,6 +254,7 @@ class _Soak:
         """Bring lost hosts back, and return whether the job goes on."""
         # The job may go on without the lost hosts, or it may need them.
         self._wait_for_progress(self._setup.heartbeat_timeout + 8)
+        self._calm_file.touch()
         self._join_lost_hosts()
         if not self._require_progress():
             return False
@@ -323,9 +331,7 @@ class _Soak:
 def _make_job_file(setup):
     trainer = ['kind = "elastic"', "nproc_per_node = 1"]
     trainer.append('nnodes = "3"' if setup.has_spare else 'nnodes = "2:4"')
-    if setup.uses_torch:
-        trainer.append('preload = ["torch"]')
-    else:
+    if not setup.uses_torch:
         trainer += ["comm_auto_setup_process_group = false", "comm_pre_check = false"]
     roles = {
         "rollout": [f"total = {ROLLOUTS}", "per_group = 2"],
@@ -339,5 +345,7 @@ def _make_job_file(setup):
         lines.append(f"[roles.{name}]")
         lines.append(f'entry = "tests.soak.job:{name}"')
         lines.append(f"restart = {{ max = {setup.restarts} }}")
+        preload = ["torch"] if name == "trainer" and setup.uses_torch else _PRELOAD
+        lines.append(f"preload = {json.dumps(preload)}")
         lines += options
     return "\n".join(lines) + "\n"

@@ -8,10 +8,9 @@ import re
 import runpy
 import shutil
 import signal
-import subprocess
-import sys
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -27,17 +26,31 @@ WAIT_S = 240
 # Nine samples in batches of two leave the second trainer without one in the last pass.
 SETTINGS = {"prompts_per_step": 3, "group_size": 3, "micro_batch_size": 2, "learning_rate": 0.01}
 # Otherwise each of the four workers would import these, which takes longer than its work.
-PRELOAD = '["tests.support.without_torchao", "transformers.models.llama.modeling_llama", "peft"]'
-SHARED_IMPORTS = [f"roles.{role}.preload={PRELOAD}" for role in ("trainer", "generator")]
+INSTALLED_PRELOAD = "transformers.models.llama.modeling_llama"
+PRELOAD = f"tests.support.without_torchao,{INSTALLED_PRELOAD}"
 
 pytestmark = pytest.mark.timeout(900)
+
+
+def run_program(name, *arguments):
+    """Run a program in this process, which imports transformers only once. Return its globals."""
+    argv = [name, *map(str, arguments)]
+    # The thread of tqdm's monitor would outlive the test.
+    with mock.patch("sys.argv", argv), mock.patch("tqdm.tqdm.monitor_interval", 0):
+        return runpy.run_path(str(PROGRAMS / name))
+
+
+def replay(job, model, tolerance):
+    """Compare a finished run with its replay, and return the number of steps."""
+    with chdir(job.cwd):
+        return run_program("replay.py", model, tolerance)["steps"]
 
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     """Return the folder of a tiny random model."""
     folder = tmp_path_factory.mktemp("model")
-    subprocess.run([sys.executable, PROGRAMS / "make_model.py", folder], check=True)
+    run_program("make_model.py", folder)
     return folder
 
 
@@ -53,9 +66,9 @@ def start(launch, model, tmp_path):
         text = re.sub(rf"(?m)^{key} = \S+", f"{key} = {value}", text)
     (tmp_path / "job.toml").write_text(text)
 
-    def start(*overrides, gpus=0):
-        options = ["--job", "job.toml", "--set", f"config.model={model}"]
-        for override in (*SHARED_IMPORTS, *overrides):
+    def start(*overrides, gpus=0, preload=PRELOAD):
+        options = ["--job", "job.toml", "--preload", preload, "--set", f"config.model={model}"]
+        for override in overrides:
             options += ["--set", override]
         env = {}
         if gpus:
@@ -92,8 +105,7 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
     for step in (1, 2, 4, 5):
         (tmp_path / f"hold-{step}").touch()
     # `restart` refuses a role that preloads a module from PYTHONPATH.
-    only_installed = 'roles.trainer.preload=["transformers.models.llama.modeling_llama"]'
-    job = start("config.steps=5", "config.save_every=3", only_installed)
+    job = start("config.steps=5", "config.save_every=3", preload=INSTALLED_PRELOAD)
     with paused_in_step(1):
         kill_worker(job, "generator-1")
     with paused_in_step(2):
@@ -118,7 +130,7 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
     job = start("config.steps=5", "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
     assert "resumed step 4" in job.out
-    assert "replayed 5 steps" in shell(f"python {PROGRAMS}/replay.py {model} 1e-3", timeout=WAIT_S)
+    assert replay(job, model, tolerance=1e-3) == 5
 
     other_model = shutil.copytree(model, tmp_path / "other-model")
     one_of_each = ["roles.trainer.total=1", "roles.generator.total=1"]
@@ -129,7 +141,8 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
 
 def test_the_generators_follow_an_adapter(start, tmp_path):
     on_policy = "config.max_staleness=0"
-    job = start("config.steps=2", "config.lora=4", on_policy, "roles.generator.total=1")
+    overrides = ["config.steps=2", "config.lora=4", on_policy, "roles.generator.total=1"]
+    job = start(*overrides, preload=f"{PRELOAD},peft")
     assert job.wait(WAIT_S) == 0, job.describe()
     assert_quiet(job.err)
     assert len(list_gaps(job)) == 2
@@ -138,7 +151,7 @@ def test_the_generators_follow_an_adapter(start, tmp_path):
     assert all(values.any() for values in adapter.values())
 
 
-def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
+def test_a_run_on_four_gpus_resumes_on_one(start, model):
     job = start("config.steps=2", gpus=4)
     assert job.wait(WAIT_S) == 0, job.describe()
     assert_quiet(job.err)
@@ -153,7 +166,7 @@ def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
     assert job.wait(WAIT_S) == 0, job.describe()
     assert "resumed step 2" in job.out
     # On GPUs the example computes in bfloat16, and the replay in float32.
-    assert "replayed 3 steps" in shell(f"python {PROGRAMS}/replay.py {model} 0.2", timeout=WAIT_S)
+    assert replay(job, model, tolerance=0.2) == 3
 
 
 def test_the_task_rewards_only_finished_right_answers_and_holds_problems_out():

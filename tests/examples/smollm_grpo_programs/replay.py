@@ -117,4 +117,3 @@ for line in Path("held_out.jsonl").read_text().splitlines()[-3:]:
     logits = run_model(exported, prompt, tokens)
     shortfall = logits.max(1).values - logits[range(len(tokens)), tokens]
     assert shortfall.max() < tolerance, answer
-print(f"replayed {len(norms)} steps")

@@ -29,9 +29,12 @@ _AMPLE_PREFETCH = 4
 """A queue inside an engine may not show. From this `prefetch` on, it is the likelier cause."""
 _MAX_ADVISED_PREFETCH = 64
 _MIN_STANDARD_ERRORS = 4
+_OUTAGE_FACTOR = 3
+"""Even with a long tail, the longest call is rarely so many times as long as the next."""
 
 
 class _EndedCall(NamedTuple):
+    began_at: float
     seconds: float
     calls_ahead: int
     is_kept: bool
@@ -57,7 +60,7 @@ class BottleneckMeter:
         if prompt.called_in_batch == 0:
             return  # It may have waited for minutes while the engines started.
         seconds = prompt.answered_at - prompt.called_at
-        self._calls.append(_EndedCall(seconds, prompt.calls_ahead, is_kept))
+        self._calls.append(_EndedCall(prompt.called_at, seconds, prompt.calls_ahead, is_kept))
 
     def record_step(self, seconds: float, workers_idle_s: float) -> None:
         """Note a step, and for how much of it no call was in flight."""
@@ -105,10 +108,12 @@ class BottleneckMeter:
             return "engines", f"Calls queue behind each other. {add_engines}"
 
         step_s = self._training_s / self._step_count
-        prefetch = self._compute_prefetch(step_s)
+        durations = self._list_usual_durations()
+        mean_s = fmean(durations)
+        prefetch = self._compute_prefetch(mean_s, step_s)
         if awaited == "results":
             prefetch = max(prefetch, limits.prefetch + 1)
-        long_s = max(call.seconds for call in self._calls)
+        long_s = max(durations)
         slack = math.ceil(_HEADROOM * long_s / step_s)
         if awaited == "oldest":
             # The call that holds the batch back may not have ended yet.
@@ -123,7 +128,6 @@ class BottleneckMeter:
             return "repeats", f"So that others overtake {failed_prompts}, use {remedy}"
         if awaited == "oldest":
             return "oldest", f"Calls take up to {_compare(long_s, step_s)}. Use {remedy}"
-        mean_s = fmean(call.seconds for call in self._calls)
         if limits.prefetch >= _AMPLE_PREFETCH:
             return "engines", f"{add_engines}. Only if they have room for more calls, use {remedy}"
         return "prefetch", f"The mean call takes {_compare(mean_s, step_s)}. Use {remedy}"
@@ -151,9 +155,26 @@ class BottleneckMeter:
         generation_s = delay_per_call_s * calls_per_batch
         return generation_s > max(self._training_s / self._step_count, batch_interval_s / 2)
 
-    def _compute_prefetch(self, step_s: float) -> int:
+    def _list_usual_durations(self) -> list[float]:
+        """Return the durations of the calls, except for those that an outage has prolonged.
+
+        Long episodes recur, while an outage or a pause prolongs only the calls of its own time.
+        So the longest call and those beside it are left out if all others were far shorter.
+        """
+        longest = max(self._calls, key=lambda call: call.seconds)
+        at_other_times = [
+            call.seconds
+            for call in self._calls
+            if call.began_at + call.seconds < longest.began_at
+            or call.began_at > longest.began_at + longest.seconds
+        ]
+        if at_other_times and longest.seconds > _OUTAGE_FACTOR * max(at_other_times):
+            return at_other_times
+        return [call.seconds for call in self._calls]
+
+    def _compute_prefetch(self, mean_s: float, step_s: float) -> int:
         # A call's place stays empty until the loop next asks, for half a step on average.
-        steps_per_call = fmean(call.seconds for call in self._calls) / step_s + 0.5
+        steps_per_call = mean_s / step_s + 0.5
         return math.ceil(_HEADROOM * steps_per_call * self._count_calls_per_result())
 
     def _count_calls_per_result(self) -> float:

@@ -11,9 +11,12 @@ from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
 
 STEP_S = 10
+OUTAGE_AT = 300
 
 
-def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=(), startup_s=0):
+def run_loop(
+    draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=(), startup_s=0, outage_s=0
+):
     """Return the bottleneck after 60 steps, with engines that serve `slots` calls at a time."""
     window = PromptWindow(WindowLimits(10**6, 16, max_staleness, prefetch), PromptLedger())
     meter = BottleneckMeter(window)
@@ -33,6 +36,8 @@ def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=(), star
             seconds = draw_seconds(random.Random(prompt.position))
             prompt.calls_ahead = len(calls)
             prompt.answered_at = max(now, slots_free_at[0]) + seconds
+            if prompt.answered_at > OUTAGE_AT and now < OUTAGE_AT + outage_s:
+                prompt.answered_at += OUTAGE_AT + outage_s - max(now, OUTAGE_AT)
             heapq.heapreplace(slots_free_at, prompt.answered_at)
             calls.append(prompt)
         if window.fill_batch():
@@ -44,6 +49,10 @@ def run_loop(draw_seconds, max_staleness=1, prefetch=1, slots=1000, bad=(), star
             meter.record_wait(1)
             now += 1
     return meter.find_bottleneck("the bad prompts")
+
+
+def read_settings(bottleneck):
+    return {name: int(value) for name, value in re.findall(r"(\w+)=(\d+)", bottleneck.advice)}
 
 
 @pytest.mark.parametrize(
@@ -59,8 +68,22 @@ def test_the_advised_settings_keep_the_trainer_busy(draw_seconds, bad, cause):
     before = run_loop(draw_seconds, bad=bad)
     assert before.cause == cause
     assert before.waiting_share > 0.4
-    settings = {name: int(value) for name, value in re.findall(r"(\w+)=(\d+)", before.advice)}
-    assert run_loop(draw_seconds, bad=bad, **settings).cause == "trainer"
+    assert run_loop(draw_seconds, bad=bad, **read_settings(before)).cause == "trainer"
+
+
+@pytest.mark.parametrize("outage_s", [1800, 7200])
+@pytest.mark.parametrize(
+    "draw_seconds",
+    [
+        lambda rng: rng.uniform(45, 50),
+        lambda rng: rng.lognormvariate(3, 0.8),
+        lambda rng: 200 if rng.random() < 0.03 else 5,
+    ],
+)
+def test_an_outage_does_not_change_the_advised_settings(draw_seconds, outage_s):
+    after_outage = read_settings(run_loop(draw_seconds, outage_s=outage_s))
+    assert after_outage == read_settings(run_loop(draw_seconds))
+    assert "max_staleness" in after_outage
 
 
 @pytest.mark.parametrize("settings", [(1, 1), (8, 2), (16, 4)])

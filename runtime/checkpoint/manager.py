@@ -1,38 +1,27 @@
 """Provide the public `CheckpointManager`.
 
-A manager uses its store on a background thread, in the order of the calls, so a `load` sees the
-saves before it. The failure of a background save is logged at once. It is raised by the next
-`wait`, or by a later save if all are failing, or else it fails the worker at its end
-(`background_saves.py`).
+It checks the arguments, and takes the steps of a save or a restore in their order. What runs in the
+background goes through `save/save_queue.py`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import os
-import time
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
 from functools import partial
-from typing import Any, ClassVar, Literal, TypeVar
+from typing import Any, ClassVar, Literal
 
 from runtime import config
 from runtime.base import ranks, waits
 from runtime.base.checks import check_int, encode_metadata
-from runtime.base.concurrency.aio import signal_first_done
-from runtime.base.concurrency.futures import SafeFuture, wait_for_all
-from runtime.base.concurrency.serial import SerialExecutor
 from runtime.base.logs import advisory, warn_once
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.tensors.sizes import estimate_bytes
 from runtime.base.user_program.exit_delay import delay_exit
 from runtime.base.wait_records import OpenWait
-from runtime.calls import context
 from runtime.calls.identity import count_local_ranks, get_torch_distributed
-from runtime.calls.loops import peer_loop
 from runtime.checkpoint import agreement, claims, commands, compress, stale_copies
 from runtime.checkpoint.catalog import Catalog, RestoredStep
 from runtime.checkpoint.identity import (
@@ -47,6 +36,12 @@ from runtime.checkpoint.role_folders import warn_of_folders_of_ranks
 from runtime.checkpoint.save import background_saves, lone_shards, unsaved_weights
 from runtime.checkpoint.save.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.save.failed_collectives import refuse_after_failed_collective
+from runtime.checkpoint.save.save_queue import (
+    CheckpointStatistics,
+    SaveQueue,
+    WriteFunction,
+    refuse_on_peer_loop,
+)
 from runtime.checkpoint.save.staging import (
     SaveHandle,
     SaveOptions,
@@ -56,8 +51,7 @@ from runtime.checkpoint.save.staging import (
     make_held_handle,
 )
 from runtime.checkpoint.series import Series
-from runtime.control.commits.messages import describe_save_wait
-from runtime.errors import MisuseError, Timeout
+from runtime.errors import MisuseError
 from runtime.storage.backends import StorageBackend, attach_own_lease
 from runtime.storage.files import FileSystem
 from runtime.storage.paths import locate_series, open_store, resolve_address
@@ -65,18 +59,7 @@ from runtime.transport.staging import warn_if_no_room
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Bytes = bytes | bytearray | memoryview
-_WriteFunction = Callable[[], SaveResult]
-"""A function that does one save on the background thread."""
-
-_MAX_SAVES_IN_FLIGHT = 2
-"""How many saves of bytes may be unwritten. Each holds its bytes, so a further one has to wait."""
-
-_MAX_FIRST_FAILURES = 2
-"""When so many saves have failed and none has succeeded, the next one raises."""
-_MAX_LATER_FAILURES = 5
-"""The same for failures in a row after a success. Storage that has worked may come back."""
 
 _CANNOT_HOLD_WARNING = (
     "in-memory checkpoints need peer-runtime launch, so saves with durable=False are skipped, "
@@ -85,25 +68,6 @@ _CANNOT_HOLD_WARNING = (
 
 _resumed_steps: dict[str, RestoredStep] = {}
 """By path, the step that this process has restored as the newest."""
-
-
-@dataclass(frozen=True)
-class CheckpointStatistics:
-    """What a manager has done so far. Times are in seconds, and sizes in bytes.
-
-    `stored_bytes` went to the store. That is less than `saved_bytes` with compression, or where
-    rank 0 had the same bytes. `last_save_s` is how long the last save took in the background.
-    """
-
-    saves: int = 0
-    failed: int = 0
-    in_flight: int = 0
-    saved_bytes: int = 0
-    stored_bytes: int = 0
-    last_step: int | None = None
-    last_save_s: float = 0.0
-    loads: int = 0
-    expired: int = 0
 
 
 class CheckpointManager:
@@ -203,11 +167,9 @@ class CheckpointManager:
         self._catalog = Catalog(self._series, self._path)
         # The stager's shared memory lasts as long as a manager holds the stager.
         self._stager = get_stager(self._path)
-        self._executor = SerialExecutor(f"checkpoints in {self._path}")
-        self._statistics = CheckpointStatistics()
+        self._saves = SaveQueue(self._path)
         self._has_checked_lone_shards = False
         self._has_checked_weights = False
-        self._failures_in_a_row = 0
 
     def __repr__(self) -> str:
         return f"CheckpointManager({self._path!r})"
@@ -302,10 +264,10 @@ class CheckpointManager:
             return make_held_handle(step)
 
         self._stager.wait()
-        self._raise_if_saves_keep_failing()
+        self._saves.raise_if_saves_keep_failing()
         self._warn_if_another_actor_saves_here()
         agreement.note_save(self._path, step)
-        run_in_background = partial(self._submit_save_and_log_failure, step, snapshot.size)
+        run_in_background = partial(self._saves.submit_and_log_failure, step, snapshot.size)
         with waits.Wait(_describe_copying):
             return self._stager.save(snapshot, step, options, alone, run_in_background)
 
@@ -393,7 +355,7 @@ class CheckpointManager:
         if step is None:
             _warn_if_paths_resume_apart(self._catalog)
         self._warn_if_rank_is_unknown()
-        self._add_to_statistics(loads=1)
+        self._saves.add_to_statistics(loads=1)
         return state
 
     def export(
@@ -485,22 +447,22 @@ class CheckpointManager:
         """
         _check_bytes(data)
         step = check_int("step", step, 0)
-        while (blocking_save := self._find_blocking_save()) is not None:
-            await self._wait_until_done(blocking_save, None)
-        self._raise_if_saves_keep_failing()
+        while (blocking_save := self._saves.find_blocking_save()) is not None:
+            await self._saves.wait_until_done(blocking_save, None)
+        self._saves.raise_if_saves_keep_failing()
         size, write = self._prepare_write(data, step)
-        self._submit_save_and_log_failure(step, size, write)
+        self._saves.submit_and_log_failure(step, size, write)
 
     def save_sync(self, data: Bytes, step: int) -> None:
         """Save bytes as `step`, and return when they are durable. Raise what goes wrong."""
-        _refuse_on_peer_loop("save_sync", "save_async")
+        refuse_on_peer_loop("save_sync", "save_async")
         _check_bytes(data)
         step = check_int("step", step, 0)
-        while (blocking_save := self._find_blocking_save()) is not None:
-            self._block_until_done(blocking_save)
+        while (blocking_save := self._saves.find_blocking_save()) is not None:
+            self._saves.block_until_done(blocking_save)
         # No name may hold the copy of the bytes, or the traceback of an error would keep it.
-        written = self._submit_save(step, *self._prepare_write(data, step))
-        self._block_until_done(written)
+        written = self._saves.submit(step, *self._prepare_write(data, step))
+        self._saves.block_until_done(written)
         background_saves.forget(written)
         try:
             written.result()
@@ -509,17 +471,17 @@ class CheckpointManager:
 
     async def load(self, step: int | None = None) -> bytes:
         """Return the bytes of `step`. Without a step, do as `load_latest` does."""
-        return await self._run_after_saves(self._load_bytes, _check_optional_step(step))
+        return await self._saves.run_after(self._load_bytes, _check_optional_step(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
-        return self._run_after_saves_sync("load", self._load_bytes, _check_optional_step(step))
+        return self._saves.run_after_sync("load", self._load_bytes, _check_optional_step(step))
 
     async def load_latest(self) -> bytes:
         """Return the bytes of the newest step that is whole. Log and skip damaged steps."""
-        return await self._run_after_saves(self._load_bytes, None)
+        return await self._saves.run_after(self._load_bytes, None)
 
     def load_latest_sync(self) -> bytes:
-        return self._run_after_saves_sync("load_latest", self._load_bytes, None)
+        return self._saves.run_after_sync("load_latest", self._load_bytes, None)
 
     async def load_checkpoint(self, name: str, step: int | None = None) -> bytes:
         """Return the bytes of a step, as `load` does, from the series of checkpoints `name`."""
@@ -529,26 +491,26 @@ class CheckpointManager:
 
     async def list_checkpoints(self) -> list[int]:
         """Return the complete steps in ascending order, including those of earlier processes."""
-        return await self._run_after_saves(self._list_steps)
+        return await self._saves.run_after(self._list_steps)
 
     def list_checkpoints_sync(self) -> list[int]:
-        return self._run_after_saves_sync("list_checkpoints", self._list_steps)
+        return self._saves.run_after_sync("list_checkpoints", self._list_steps)
 
     async def delete(self, step: int) -> None:
         """Remove `step`. If it holds bytes, a rank other than 0 removes only its own file."""
-        await self._run_after_saves(self._catalog.delete, check_int("step", step, 0))
+        await self._saves.run_after(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
-        self._run_after_saves_sync("delete", self._catalog.delete, check_int("step", step, 0))
+        self._saves.run_after_sync("delete", self._catalog.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Compare all files of `step` with their digests, and raise `CheckpointCorrupt` if one
         differs. Return False if a file was put there by hand and has no digest, and else True.
         """
-        return await self._run_after_saves(self._catalog.verify, check_int("step", step, 0))
+        return await self._saves.run_after(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
-        return self._run_after_saves_sync(
+        return self._saves.run_after_sync(
             "verify", self._catalog.verify, check_int("step", step, 0)
         )
 
@@ -557,25 +519,19 @@ class CheckpointManager:
 
         If a save has failed in the background, raise its error, once.
         """
-        all_written = self._executor.submit(_do_nothing)
-        await self._wait_until_done(all_written, timeout)
-        self._raise_unseen_failures()
+        await self._saves.wait(timeout)
 
     def wait_sync(self, timeout: float | None = None) -> None:
-        _refuse_on_peer_loop("wait_sync", "wait")
-        all_written = self._executor.submit(_do_nothing)
-        if not self._block_until_done(all_written, timeout):
-            raise self._make_timeout_error(timeout)
-        self._raise_unseen_failures()
+        refuse_on_peer_loop("wait_sync", "wait")
+        self._saves.wait_sync(timeout)
 
     def statistics(self) -> CheckpointStatistics:
         """Return the counts of saves, failures, loads and bytes, and the time of the last save."""
-        unfinished = background_saves.find_unfinished(self._executor)
-        return replace(self._statistics, in_flight=len(unfinished))
+        return self._saves.compute_statistics()
 
-    # Saving in the background
+    # Saving
 
-    def _prepare_write(self, data: Bytes, step: int) -> tuple[int, _WriteFunction]:
+    def _prepare_write(self, data: Bytes, step: int) -> tuple[int, WriteFunction]:
         """Copy `data` if it is mutable. Return its size, and the function that saves it."""
         refuse_after_failed_collective()
         frozen = data if isinstance(data, bytes) else bytes(data)
@@ -600,62 +556,6 @@ class CheckpointManager:
                 "steps: give each its own path, or CheckpointManager(..., name=...)"
             )
 
-    def _submit_save(self, step: int, size: int, write: _WriteFunction) -> SafeFuture[None]:
-        written = self._executor.submit(self._write_and_update_statistics, step, size, write)
-        background_saves.remember(self._executor, step, written)
-        return written
-
-    def _submit_save_and_log_failure(
-        self, step: int, size: int, write: _WriteFunction
-    ) -> SafeFuture[None]:
-        written = self._submit_save(step, size, write)
-        written.add_done_callback(partial(_log_save_failure, step))
-        return written
-
-    def _find_blocking_save(self) -> SafeFuture[None] | None:
-        """Return the oldest unfinished save if too many are in flight, and otherwise None."""
-        unfinished = background_saves.find_unfinished(self._executor)
-        if len(unfinished) < _MAX_SAVES_IN_FLIGHT:
-            return None
-        return next(iter(unfinished))
-
-    def _write_and_update_statistics(self, step: int, size: int, write: _WriteFunction) -> None:
-        """Do one save, and add it to the statistics."""
-        started = time.monotonic()
-        try:
-            stored_bytes, expired = write()
-        except Exception:
-            self._add_to_statistics(failed=1)
-            self._failures_in_a_row += 1
-            raise
-        self._failures_in_a_row = 0
-        self._add_to_statistics(
-            saves=1, saved_bytes=size, stored_bytes=stored_bytes, expired=expired
-        )
-        duration_s = time.monotonic() - started
-        self._statistics = replace(self._statistics, last_step=step, last_save_s=duration_s)
-
-    def _raise_if_saves_keep_failing(self) -> None:
-        """Keep a program that ignores its saves' outcomes from training on without checkpoints."""
-        limit = _MAX_LATER_FAILURES if self._statistics.saves else _MAX_FIRST_FAILURES
-        unseen_count = len(background_saves.find_failures(self._executor))
-        if self._failures_in_a_row >= limit and unseen_count >= limit:
-            self._raise_unseen_failures()
-
-    def _raise_unseen_failures(self) -> None:
-        """Raise the first failure that the program has not seen, with the later ones as notes."""
-        failures = background_saves.take_failures(self._executor)
-        if not failures:
-            return
-        first, *later = failures
-        for failure in later:
-            first.add_note(f"and then: {failure}")
-        raise first
-
-    def _add_to_statistics(self, **increments: int) -> None:
-        sums = {name: getattr(self._statistics, name) + more for name, more in increments.items()}
-        self._statistics = replace(self._statistics, **sums)
-
     # Reading
 
     def _load_bytes(self, step: int | None) -> bytes:
@@ -665,7 +565,7 @@ class CheckpointManager:
             self._catalog.warn_of_later_steps()
         data = self._catalog.load(step)
         self._warn_if_rank_is_unknown()
-        self._add_to_statistics(loads=1)
+        self._saves.add_to_statistics(loads=1)
         return data
 
     @advisory
@@ -698,46 +598,6 @@ class CheckpointManager:
         rank = saver.rank if self._rank is None else self._rank
         return rank, saver.world
 
-    # Waiting for the background thread
-
-    async def _run_after_saves(self, function: Callable[..., T], *args: Any) -> T:
-        """Call `function` on the background thread, after the saves so far."""
-        with waits.Wait(self._list_awaited_saves, is_task=True):
-            return await asyncio.wrap_future(self._executor.submit(function, *args))
-
-    def _run_after_saves_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
-        """Do `_run_after_saves` and block. If blocking is refused, suggest `async_name`."""
-        _refuse_on_peer_loop(f"{async_name}_sync", async_name)
-        with waits.Wait(self._list_awaited_saves):
-            return self._executor.submit(function, *args).result()
-
-    def _list_awaited_saves(self) -> list[OpenWait]:
-        """Describe the save that the background thread is at. Any thread may ask."""
-        steps = list(background_saves.find_unfinished(self._executor).values())
-        return [describe_save_wait(steps[0])] if steps else []
-
-    def _block_until_done(self, future: SafeFuture[None], timeout: float | None = None) -> bool:
-        """Block until `future` has succeeded or failed. Return False if the time has run out."""
-        with waits.Wait(self._list_awaited_saves):
-            return wait_for_all([future], timeout)
-
-    async def _wait_until_done(self, future: SafeFuture[None], timeout: float | None) -> None:
-        """Wait until `future` has succeeded or failed. Giving up does not cancel it."""
-        try:
-            with waits.Wait(self._list_awaited_saves, is_task=True):
-                async with asyncio.timeout(timeout):
-                    await signal_first_done(future).wait()
-        except TimeoutError:
-            raise self._make_timeout_error(timeout) from None
-
-    def _make_timeout_error(self, timeout: float | None) -> Timeout:
-        unfinished = background_saves.find_unfinished(self._executor)
-        steps = ", ".join(map(str, unfinished.values())) or "?"
-        return Timeout(
-            f"after {timeout:g} s, step {steps} is still being written to {self._path}",
-            waited_s=timeout or 0.0,
-        )
-
 
 @pickle_by_public_name
 class CheckpointWriter:
@@ -753,24 +613,8 @@ class CheckpointWriter:
         await manager.wait()
 
 
-def _refuse_on_peer_loop(sync_name: str, async_name: str) -> None:
-    node = context.get_installed()
-    if node is not None:
-        peer_loop.refuse_blocking(node.loop, f"{sync_name}()", f"`await manager.{async_name}(...)`")
-
-
 def _describe_copying() -> list[OpenWait]:
     return [OpenWait("checkpoint", "the copy of its state")]
-
-
-def _log_save_failure(step: int, written: Future[None]) -> None:
-    error = written.exception()
-    if error is not None:
-        log.error("checkpoint of step %d failed: %s", step, error)
-
-
-def _do_nothing() -> None:
-    """Return at once. Queued behind the saves, this shows when they are done."""
 
 
 def _check_optional_step(step: int | None) -> int | None:

@@ -111,7 +111,7 @@ def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
 SAVE_TWO = """
 import asyncio, threading
 manager, queued = CheckpointManager(path, keep_last_n=2), threading.Event()
-manager._executor.submit(queued.wait)  # both on one thread: strace counts the calls of each
+manager._saves._executor.submit(queued.wait)  # both on one thread: strace counts the calls of each
 async def save_two():
     for step in (2, 3):
         await manager.save_async(content(step), step)

@@ -167,7 +167,7 @@ class ActorWorker:
 
         async def wait_until_sent() -> None:
             await asyncio.sleep(_POLL_INTERVAL_S)  # Answers may still lie in the mailbox.
-            while endpoint.statistics().unsent_bytes:  # noqa: ASYNC110 - no event tells this
+            while endpoint.count_unsent_bytes():  # noqa: ASYNC110 - no event tells this
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
         if is_final and self._shutdown_hook is not None:

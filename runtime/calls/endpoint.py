@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 from runtime.base import limits
 from runtime.base.concurrency.aio import Service
@@ -54,31 +53,6 @@ from runtime.wire.frames import LIMITS, Buffer
 logger = logging.getLogger(__name__)
 
 _ANSWER_RECORDS = (messages.ResultRecord, messages.ErrorRecord, messages.TakenRecord)
-
-
-class EndpointStatistics(NamedTuple):
-    """An endpoint's totals since its start, and the work that is under way now."""
-
-    calls_out: int
-    """The calls and casts that were made."""
-    calls_in: int
-    """The calls and casts that came in."""
-    outstanding: int
-    """The outgoing calls that have no answer yet."""
-    running: int
-    """The incoming calls that run or are queued."""
-    queued: int
-    """The incoming calls that wait for their turn."""
-    late_answers: int
-    """The answers that were dropped because their call had timed out or was cancelled."""
-    errors_out: int
-    """The outgoing calls that have failed."""
-    errors_in: int
-    """The incoming calls that have failed."""
-    rejected: dict[str, int]
-    """The number of links that were ended for breaking the protocol, by reason."""
-    unsent_bytes: int
-    """The size of the calls and answers that have not left this process yet."""
 
 
 class Endpoint(Service):
@@ -134,7 +108,6 @@ class Endpoint(Service):
         self._sync_runner = runner
         self._prepare_handler_thread = prepare
         self._fence = Fence()
-        self._rejected_link_counts: Counter[str] = Counter()
         self._death_callbacks: list[Callable[[str, str], None]] = []
 
         # These need the running loop, so `_on_start` creates them.
@@ -169,22 +142,9 @@ class Endpoint(Service):
             raise MisuseError(f"{self._name} has not been started")
         return self._caller
 
-    def statistics(self) -> EndpointStatistics:
-        """Return the totals of this endpoint, and the work that is under way."""
-        caller = self.caller
-        callee = self._callee
-        return EndpointStatistics(
-            calls_out=caller.calls_made,
-            calls_in=callee.calls_received,
-            outstanding=caller.count_awaited_calls(),
-            running=callee.count_open_calls(),
-            queued=callee.count_queued_calls(),
-            late_answers=caller.late_answers,
-            errors_out=caller.calls_failed,
-            errors_in=callee.calls_failed,
-            rejected=dict(self._rejected_link_counts),
-            unsent_bytes=caller.routes.count_unsent_bytes() + callee.count_unsent_bytes(),
-        )
+    def count_unsent_bytes(self) -> int:
+        """Count the bytes of calls and answers that have not left this process yet."""
+        return self.caller.routes.count_unsent_bytes() + self._callee.count_unsent_bytes()
 
     # -- starting and closing -------------------------------------------------------------------
 
@@ -273,7 +233,6 @@ class Endpoint(Service):
             self._callee.on_link_lost(link)
 
     def _reject_link(self, link: Link, error: WireError) -> None:
-        self._rejected_link_counts[error.reason] += 1
         logger.warning("the link to %s is ended: %s", link.peer, error)
         link.close()
         self.on_link_lost(link, f"it sent what is not our protocol: {error}")
@@ -297,17 +256,6 @@ class Endpoint(Service):
         payload = self.stage(codec.encode_arguments(args, kwargs, wait_for_gpu=False))
         options = DEFAULT_OPTIONS if timeout is None else CallOptions(timeout)
         return self.caller.call_async(target, method, payload, options)
-
-    def cast(
-        self,
-        target: Target,
-        method: str,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-    ) -> None:
-        """Call `method` of `target` from the peer loop, without an answer or a receipt."""
-        payload = self.stage(codec.encode_arguments(args, kwargs, wait_for_gpu=False))
-        self.caller.cast(target, method, payload)
 
     def stage(self, payload: codec.Encoded, broadcast: bool = False) -> codec.Encoded:
         """Copy `payload` for sending, so that the caller may change the original buffers.

@@ -20,6 +20,7 @@ from typing import Any
 from runtime import DataQueue, RoleGroup, barrier, create_rpc_proxy, current_worker, kv, rpc
 from runtime.calls import context
 from runtime.calls.method import peer_loop_rpc
+from tests.support.endpoints import count_calls
 
 LARGE = 200_000
 """Bytes that go through the arena where there is one."""
@@ -296,7 +297,7 @@ def left() -> dict[str, int]:
     loop; and how many bytes of shared memory the processes of the host use.
     """
     here = context.get_current()
-    found = here.endpoint.statistics()
+    found = count_calls(here.endpoint)
     unix = here.endpoint._transport._unix
     pool = unix._pool if unix is not None else None
     if pool is not None:

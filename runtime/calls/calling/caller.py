@@ -144,7 +144,6 @@ class Caller:
         self._call_ids = count(1)
         self._is_closed = False
         self.calls_made = 0
-        self.calls_failed = 0
         self.late_answers = 0
 
     # -- making calls ---------------------------------------------------------------------------
@@ -389,8 +388,6 @@ class Caller:
             return  # The call was abandoned while its answer was decoded.
         error, value = outcome
         self._mark_call_settled(call)
-        if error is not None:
-            self.calls_failed += 1
         callback(call, value, error)
 
     # -- ending calls without an answer ---------------------------------------------------------
@@ -426,7 +423,6 @@ class Caller:
         timeout = call.options.timeout or 0.0
         reason = f"{call!r} was not answered within {timeout:g} s: {self.explain_delay(call)}"
         self.abandon(call)
-        self.calls_failed += 1
         if callback is not None:
             callback(call, None, Timeout(reason, self._loop.time() - call.started_at))
 
@@ -437,7 +433,6 @@ class Caller:
             self._calls.pop(call.id, None)
             return
         self._remove_call(call)
-        self.calls_failed += 1
         callback(call, None, error)
 
     def _remove_call(self, call: OutgoingCall) -> None:
@@ -625,10 +620,6 @@ class Caller:
     def get_load(self, target: str) -> int:
         """Return the number of calls to `target` that have not finished yet."""
         return self._open_call_count_by_target.get(target, 0)
-
-    def count_awaited_calls(self) -> int:
-        """Count the open calls that expect an answer, which one-way calls do not."""
-        return sum(call.callback is not _log_undelivered_cast for call in self.list_open_calls())
 
     def list_open_calls(self) -> list[OutgoingCall]:
         """Return the calls that are neither answered nor abandoned."""

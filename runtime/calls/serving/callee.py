@@ -87,7 +87,6 @@ class Callee:
         """Calls that are answered but not yet closed. Waking the loop for that would cost time."""
         self._is_closed = False
         self.calls_received = 0
-        self.calls_failed = 0
         methods.add(NEXT_ITEMS_METHOD, self._serve_next_items, raw=True)
         methods.add(PROBE_METHOD, self._serve_deadlock_probe)
         waits.served_call_sources.add(self.list_served_calls)
@@ -237,7 +236,6 @@ class Callee:
 
     def _reply_with_error(self, call: IncomingCall, error: BaseException) -> None:
         """Send the error of a handler to its caller. The error of a cast is logged instead."""
-        self.calls_failed += 1
         top_level.explain_inherited_dtype(error)
         is_refusal = isinstance(error, CallRefused)
         fault = error
@@ -264,7 +262,6 @@ class Callee:
 
     def _refuse_call(self, link: Link, call_id: int, kind: int, error: RuntimeFault) -> None:
         """Answer a call with an error of the runtime's own, instead of its handler's answer."""
-        self.calls_failed += 1
         if kind == messages.CAST:
             logger.warning("one-way call of %s: %s", link.peer, error)
             link.send(messages.encode(messages.TakenRecord(call_id)), ordered=False)
@@ -338,10 +335,6 @@ class Callee:
 
     # -- statistics -----------------------------------------------------------------------------
 
-    def count_open_calls(self) -> int:
-        """Count the calls that still expect an answer."""
-        return sum(map(len, self._calls.copy().values()))
-
     def list_served_calls(self) -> list[ServedCall]:
         """Return the calls whose handlers run, or wait for their turn. Any thread may ask.
 
@@ -362,10 +355,6 @@ class Callee:
         if call.method.on_peer_loop or waits_for_consumer:
             return False
         return call.is_handler_running or call.state == QUEUED or self._executor.is_posted(call)
-
-    def count_queued_calls(self) -> int:
-        """Count the calls that wait for their turn."""
-        return self._executor.count_queued()
 
     def count_unsent_bytes(self) -> int:
         """Count the bytes of answers that have not left this process yet."""

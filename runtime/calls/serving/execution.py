@@ -202,11 +202,6 @@ class HandlerExecutor:
             calls += limit.running.copy()
         return calls
 
-    def count_queued(self) -> int:
-        """Count the calls that wait for a free concurrency slot or for the user loop."""
-        queued_at_limits = len(self.sync_limit) + sum(map(len, self._limit_by_method.values()))
-        return queued_at_limits + len(self._posted_calls)
-
     def name_handler(self, call: IncomingCall) -> str:
         """Return the name by which messages refer to the handler, such as "actor-0.step"."""
         return f"{self._actor_name}.{call.method.name}"

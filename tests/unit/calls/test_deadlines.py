@@ -11,6 +11,7 @@ from runtime.errors import (
     Timeout,
 )
 from tests.sim.network import NetworkSettings
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import SLOW_WIRE, Handlers, InlineRunner, echo, settle, world
 
 pytestmark = pytest.mark.looptime
@@ -28,7 +29,7 @@ async def test_a_call_times_out_saying_what_it_waited_for_and_its_handler_is_can
         assert asyncio.get_running_loop().time() - start == pytest.approx(5, abs=0.01)
         await settle()
         assert handlers.events == ["start hang", "cancelled hang"]
-        assert b.statistics().running == 0
+        assert count_calls(b).running == 0
 
 
 async def test_the_deadline_travels_and_cancels_even_when_no_cancel_arrives() -> None:
@@ -38,7 +39,7 @@ async def test_the_deadline_travels_and_cancels_even_when_no_cancel_arrives() ->
         b = await job.start("b-0", hang=handlers.hang)
         call = a.call("b-0", "hang", timeout=5)
         await asyncio.sleep(1)
-        assert b.statistics().running == 1
+        assert count_calls(b).running == 1
         # The caller's own timer is to find nothing.
         a.caller._timers.forget(call.call)  # type: ignore[attr-defined]
         await asyncio.sleep(4.1)
@@ -62,11 +63,11 @@ async def test_a_late_answer_is_dropped_and_counted() -> None:
         with pytest.raises(Timeout):
             await a.call("b-0", "echo", (1,), timeout=0.7)
         assert await a.call("b-0", "echo", (2,)) == 2
-        assert a.statistics().late_answers == 1
+        assert count_calls(a).late_answers == 1
         with pytest.raises(Timeout):
             await a.call("b-0", "stubborn", timeout=2)
         await asyncio.sleep(5)
-        assert a.statistics().late_answers == 1, "what is cancelled answers nothing"
+        assert count_calls(a).late_answers == 1, "what is cancelled answers nothing"
 
 
 async def test_a_cancelled_caller_cancels_its_handler() -> None:
@@ -79,7 +80,7 @@ async def test_a_cancelled_caller_cancels_its_handler() -> None:
                 await a.call("b-0", "hang")
         await settle()
         assert handlers.events == ["start hang", "cancelled hang"]
-        assert a.statistics().outstanding == b.statistics().running == 0
+        assert count_calls(a).outstanding == count_calls(b).running == 0
 
 
 async def test_a_queued_call_whose_time_runs_out_or_that_is_cancelled_never_starts() -> None:
@@ -93,7 +94,7 @@ async def test_a_queued_call_whose_time_runs_out_or_that_is_cancelled_never_star
         given_up = a.call("b-0", "wait", ("given up",))
         last = a.call("b-0", "wait", ("last",))
         await settle()
-        assert b.statistics().queued == 3
+        assert count_calls(b).queued == 3
         given_up.cancel()
         with pytest.raises(Timeout):
             await late
@@ -185,4 +186,4 @@ async def test_a_plain_call_past_its_deadline_does_not_start_even_if_the_loop_ha
         runner.work[0]()
         await settle()
         assert handlers.events == []
-        assert b.statistics().queued == 0
+        assert count_calls(b).queued == 0

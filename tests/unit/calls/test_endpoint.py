@@ -27,6 +27,7 @@ from runtime.errors import (
 from runtime.transport.base import Record
 from runtime.wire import codec, messages
 from tests.sim.network import MemoryNetwork
+from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import Handlers, InlineRunner, echo, settle, world
 
 pytestmark = pytest.mark.looptime
@@ -252,7 +253,6 @@ async def test_what_a_handler_raises_is_raised_at_the_caller() -> None:
         assert isinstance(error, RemoteError)
         assert (error.type_name, error.peer, error.role, error.rank) == ("KeyError", b.peer, "b", 0)
         assert 'raise KeyError("needle")' in error.remote_traceback
-        assert b.statistics().errors_in == 1
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError])
@@ -281,9 +281,9 @@ async def test_what_cannot_be_sent_fails_at_the_caller_and_nothing_is_sent() -> 
         with pytest.raises(MisuseError, match=r"argument 1.*lock"):
             a.call("b-0", "echo", (1, threading.Lock()))
         with pytest.raises(MisuseError, match=r"argument 'value'.*lock"):
-            a.cast("b-0", "echo", (), {"value": threading.Lock()})
+            send_cast(a, "b-0", "echo", (), {"value": threading.Lock()})
         await settle()
-        assert a.statistics().calls_out == b.statistics().calls_in == 0
+        assert count_calls(a).calls_out == count_calls(b).calls_in == 0
 
 
 async def test_a_result_that_cannot_be_sent_fails_that_call_only() -> None:
@@ -363,16 +363,16 @@ async def test_what_is_staged_is_a_copy_of_all_buffers() -> None:
         assert [bytes(one) for one in staged] == [bytes(100_000), bytes(70_000)]
 
 
-async def test_statistics_count_what_has_not_left_yet() -> None:
+async def test_it_counts_what_has_not_left_yet() -> None:
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")
         _ = await job.start("b-0", echo=echo)
         await a.call("b-0", "echo", (1,))
-        assert a.statistics().unsent_bytes == 0
-        a.cast("b-0", "echo", (bytes(100_000),))
-        assert a.statistics().unsent_bytes > 100_000
+        assert a.count_unsent_bytes() == 0
+        send_cast(a, "b-0", "echo", (bytes(100_000),))
+        assert a.count_unsent_bytes() > 100_000
         await a.call("b-0", "echo", (2,))
-        assert a.statistics().unsent_bytes == 0
+        assert a.count_unsent_bytes() == 0
 
 
 async def test_a_bad_method_name_leaves_no_call_behind() -> None:
@@ -382,7 +382,7 @@ async def test_a_bad_method_name_leaves_no_call_behind() -> None:
         await a.call("b-0", "echo", (1,))
         with pytest.raises(MisuseError, match="method name"):
             a.call("b-0", "x" * 600, timeout=5)
-        assert a.statistics().outstanding == 0
+        assert count_calls(a).outstanding == 0
 
 
 # one way, and to oneself
@@ -394,10 +394,10 @@ async def test_a_cast_is_answered_by_nobody() -> None:
         a = await job.start("a-0")
         b = await job.start("b-0", wait=handlers.wait)
         handlers.gate.set()
-        a.cast("b-0", "wait", ("cast",))
+        send_cast(a, "b-0", "wait", ("cast",))
         await asyncio.sleep(0.1)
         assert handlers.events == ["start cast"]
-        assert a.statistics().outstanding == b.statistics().running == 0
+        assert count_calls(a).outstanding == count_calls(b).running == 0
 
 
 async def test_a_cast_that_fails_is_told_to_the_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -407,9 +407,9 @@ async def test_a_cast_that_fails_is_told_to_the_log(caplog: pytest.LogCaptureFix
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")
         _ = await job.start("b-0", f=f)
-        a.cast("b-0", "f")
-        a.cast("b-0", "nothing")
-        a.cast("c-0", "f")
+        send_cast(a, "b-0", "f")
+        send_cast(a, "b-0", "nothing")
+        send_cast(a, "c-0", "f")
         await asyncio.sleep(0.1)
     text = caplog.text
     assert "one-way call of a-0" in text
@@ -429,7 +429,7 @@ async def test_a_cast_runs_although_its_caller_has_left() -> None:
             done.append("done")
 
         b.export("slowly", slowly)
-        a.cast("b-0", "slowly")
+        send_cast(a, "b-0", "slowly")
         await settle()
         await a.close()
         await asyncio.sleep(2)
@@ -476,7 +476,9 @@ async def test_closing_fails_what_is_outstanding_and_cancels_what_runs() -> None
 @pytest.mark.parametrize(
     "header", [b"", b"\xc1", b"\x90", b"\x93\x01\x02\x03", b"\x91\xcc\xc8", bytes(500)]
 )
-async def test_garbage_ends_the_link_it_came_by_and_nothing_else(header: bytes) -> None:
+async def test_garbage_ends_the_link_it_came_by_and_nothing_else(
+    header: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     async with world(a=2, b=1) as job:
         a = await job.start("a-0")
         other = await job.start("a-1")
@@ -486,7 +488,7 @@ async def test_garbage_ends_the_link_it_came_by_and_nothing_else(header: bytes) 
         await settle()
         call.call.link.send(Record(header))  # type: ignore[attr-defined]
         await asyncio.sleep(10)
-        assert sum(b.statistics().rejected.values()) == 1
+        assert caplog.text.count(f"the link to {a.peer} is ended") == 1
         assert await a.call("b-0", "echo", (1,)) == 1
         assert not theirs.done()
         assert isinstance(call.exception(), PeerLostError)
@@ -508,8 +510,8 @@ async def test_an_answer_to_nobody_and_a_cancel_of_nothing_do_no_harm() -> None:
             messages.encode(messages.CallRecord(1, "hang", None, 0, b""))
         )  # an id that is in use
         await settle()
-        assert a.statistics().late_answers == 2
-        assert b.statistics().running == 1
+        assert count_calls(a).late_answers == 2
+        assert count_calls(b).running == 1
         inbound.send(messages.encode(messages.ResultRecord(1, b"\xc1")))
         with pytest.raises(MisuseError, match=r"result of b-0\.hang\(\) cannot be read here"):
             await call
@@ -544,21 +546,21 @@ async def test_an_endpoint_that_was_not_started_says_so() -> None:
     endpoint.export("echo", echo)
     for use in (
         lambda: endpoint.call("b-0", "echo"),
-        lambda: endpoint.cast("b-0", "echo"),
+        lambda: send_cast(endpoint, "b-0", "echo"),
         lambda: endpoint.mark_dead("b-0.1", "exit 1"),
-        endpoint.statistics,
+        endpoint.count_unsent_bytes,
     ):
         with pytest.raises(MisuseError, match=r"endpoint a-0\.1 has not been started"):
             use()
     await endpoint.close()
 
 
-async def test_statistics_count_what_went_through() -> None:
+async def test_it_counts_what_went_through() -> None:
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")
         b = await job.start("b-0", echo=echo)
         for _ in range(3):
             await a.call("b-0", "echo", (1,))
-        assert a.statistics()[:4] == (3, 0, 0, 0)
-        assert b.statistics()[:4] == (0, 3, 0, 0)
+        assert count_calls(a)[:4] == (3, 0, 0, 0)
+        assert count_calls(b)[:4] == (0, 3, 0, 0)
         assert b.list_exports() == ["echo"]

@@ -20,6 +20,7 @@ from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.loops.mailbox import Mailbox
 from runtime.errors import MisuseError, RemoteError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, settle, until
 from tests.unit.calls.workers import FEW_S, blocking
 
@@ -61,18 +62,18 @@ async def test_giving_up_the_wait_is_not_giving_up_the_call(job: World) -> None:
 async def test_cancelling_a_future_cancels_the_calls(job: World) -> None:
     future = RoleGroup("w").call("hang")
     await settle()
-    assert job._open[1].statistics().running == 1
+    assert count_calls(job._open[1]).running == 1
     assert await blocking(future.cancel)
     assert not future.cancel()
     assert future.cancelled()
-    await until(lambda: not any(endpoint.statistics().running for endpoint in job._open))
+    await until(lambda: not any(count_calls(endpoint).running for endpoint in job._open))
     with pytest.raises(concurrent.futures.CancelledError, match="hang"):
         future.result()
     with pytest.raises(concurrent.futures.CancelledError):
         future.exception()
     with pytest.raises(asyncio.CancelledError):
         await future
-    assert job._open[0].statistics().outstanding == 0
+    assert count_calls(job._open[0]).outstanding == 0
 
 
 async def test_a_cancelled_awaiter_cancels_the_call(job: World) -> None:
@@ -80,7 +81,7 @@ async def test_a_cancelled_awaiter_cancels_the_call(job: World) -> None:
         async with asyncio.timeout(0.05):
             await RoleGroup("w").call("hang")
     await settle()
-    assert not any(endpoint.statistics().running for endpoint in job._open)
+    assert not any(count_calls(endpoint).running for endpoint in job._open)
 
 
 async def test_a_future_can_be_awaited_on_another_loop(job: World) -> None:
@@ -115,12 +116,12 @@ async def test_asyncio_takes_a_future_for_a_coroutine(job: World) -> None:
 async def test_a_cancelled_task_made_of_a_future_cancels_the_call(job: World) -> None:
     future = RoleGroup("w").call("hang")
     task = asyncio.create_task(future)
-    await until(lambda: job._open[1].statistics().running == 1)
+    await until(lambda: count_calls(job._open[1]).running == 1)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     assert future.cancelled()
-    await until(lambda: not any(endpoint.statistics().running for endpoint in job._open))
+    await until(lambda: not any(count_calls(endpoint).running for endpoint in job._open))
 
 
 async def test_callbacks_are_called_once_also_when_they_come_late(
@@ -189,9 +190,9 @@ async def test_a_future_can_be_changed(job: World) -> None:
 async def test_a_cancel_reaches_a_call_that_is_still_to_be_made(job: World) -> None:
     future = await blocking(RoleGroup("w").call, "hang")
     assert future.cancel()
-    await until(lambda: not any(endpoint.statistics().running for endpoint in job._open))
+    await until(lambda: not any(count_calls(endpoint).running for endpoint in job._open))
     await settle()
-    assert job._open[0].statistics().outstanding == 0
+    assert count_calls(job._open[0]).outstanding == 0
 
 
 async def test_an_error_that_nobody_asked_for_is_told(

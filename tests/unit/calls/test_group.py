@@ -15,6 +15,7 @@ from runtime.calls import context
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
 from runtime.errors import CallGroupError, MisuseError, PeerLostError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import SLOW_WIRE, World, settle, until, world
 from tests.unit.calls.workers import FEW_S, blocking, handlers, worker
 
@@ -153,7 +154,7 @@ async def test_what_cannot_be_sent_is_refused_before_anything_is(job: World) -> 
     with pytest.raises(MisuseError, match="lock"):
         group.cast("echo", threading.Lock())
     await settle()
-    assert context.get_current().endpoint.statistics().calls_out == 0
+    assert count_calls(context.get_current().endpoint).calls_out == 0
 
 
 async def test_scattered_lists_give_each_member_its_own_item(job: World) -> None:
@@ -168,7 +169,7 @@ async def test_scattered_lists_give_each_member_its_own_item(job: World) -> None
     with pytest.raises(MisuseError, match="lock"):
         group.call("plain", [1, 2, threading.Lock()], _scatter=True)
     await settle()
-    assert context.get_current().endpoint.statistics().calls_out == 6
+    assert count_calls(context.get_current().endpoint).calls_out == 6
 
 
 async def test_weights_are_broadcast_as_they_are_now(job: World) -> None:
@@ -251,9 +252,9 @@ async def test_an_idempotent_call_reaches_the_next_start_of_its_member(job: Worl
         await once
     assert not call.done()
     again = await job.start("w-1", **handlers(1))
-    await until(lambda: again.statistics().running == 1)
+    await until(lambda: count_calls(again).running == 1)
     call.cancel()
-    await until(lambda: not any(endpoint.statistics().running for endpoint in job._open))
+    await until(lambda: not any(count_calls(endpoint).running for endpoint in job._open))
 
 
 async def test_a_cast_reaches_every_member(job: World) -> None:

@@ -17,6 +17,7 @@ from runtime.calls.outgoing import CallOptions
 from runtime.errors import PeerLostError, RuntimeFault
 from runtime.wire import codec
 from tests.sim.network import NetworkSettings
+from tests.support.endpoints import send_cast
 from tests.unit.calls.support import World, echo, settle, world
 
 # By default the loop idles for 42 turns before each step of its clock, and here are many steps.
@@ -58,7 +59,7 @@ async def test_what_the_broadcast_itself_waits_for_does_not_wait(way: str) -> No
             if way == "call":
                 await a.call("b-0", "note")
             else:
-                a.cast("b-0", "note")
+                send_cast(a, "b-0", "note")
 
         async def note() -> None:
             ready.set()

@@ -6,6 +6,7 @@ import pytest
 
 from runtime.calls.last_casts import wait_for_last_casts
 from runtime.wire import codec
+from tests.support.endpoints import send_cast
 from tests.unit.calls.support import Handlers, world
 
 pytestmark = pytest.mark.looptime
@@ -31,8 +32,8 @@ async def test_a_callee_that_takes_nothing_is_named(caplog):
     async with world(a=1, b=2) as job:
         sender = await job.start("a-0")
         await job.start("b-0", wait=Handlers().wait)
-        sender.cast("b-0", "wait", ("cast",))
-        sender.cast("b-1", "wait", ("cast",))
+        send_cast(sender, "b-0", "wait", ("cast",))
+        send_cast(sender, "b-1", "wait", ("cast",))
         await wait_for_last_casts(sender)
         assert caplog.messages == [
             "the last one-way calls to b-1 may be lost: it has taken nothing for 5 s"

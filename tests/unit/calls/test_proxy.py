@@ -13,6 +13,7 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
 from runtime.calls.proxy import create_rpc_proxy, export_rpc_instance, export_rpc_method
 from runtime.errors import MisuseError, NotExposedError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, echo, settle
 from tests.unit.calls.workers import FEW_S, blocking
 
@@ -74,7 +75,7 @@ async def test_a_blocking_method_on_the_loop_sends_nothing(job: World) -> None:
     with pytest.raises(MisuseError, match=r"await RoleActor\.call\('c\.add', \.\.\.\)"):
         create_rpc_proxy("w", "c", Counter).add(1)
     await settle()
-    assert worker.statistics().calls_in == 0
+    assert count_calls(worker).calls_in == 0
 
 
 async def test_a_proxy_takes_options(job: World) -> None:

@@ -13,6 +13,7 @@ from runtime.calls import sharing
 from runtime.calls.batch import Whole
 from runtime.calls.group import RoleGroup
 from runtime.errors import CallGroupError, MisuseError, PeerLostError, RemoteError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, settle, until, world
 from tests.unit.calls.workers import FEW_S, blocking, worker
 
@@ -232,8 +233,8 @@ async def test_a_cancelled_awaiter_gives_up_every_piece(
         async with asyncio.timeout(0.05):
             await batch
     assert batch.done()
-    await until(lambda: not any(endpoint.statistics().running for endpoint in job._open))
-    assert job._open[0].statistics().outstanding == 0
+    await until(lambda: not any(count_calls(endpoint).running for endpoint in job._open))
+    assert count_calls(job._open[0]).outstanding == 0
 
 
 async def test_a_batch_that_cannot_be_cut_or_sent_sends_nothing(
@@ -245,7 +246,7 @@ async def test_a_batch_that_cannot_be_cut_or_sent_sends_nothing(
     with pytest.raises(MisuseError, match=r"argument 0\[0\].*lock"):
         group.call_batch("double", 3, [1, 2, threading.Lock()])
     await settle()
-    assert job._open[0].statistics().calls_out == 0
+    assert count_calls(job._open[0]).calls_out == 0
 
 
 @pytest.mark.parametrize("wait", ["wait", "as_completed", "index"])
@@ -287,4 +288,4 @@ async def test_a_long_wait_for_any_piece_says_whom_it_waits_for(
     arriving.close()
     assert doublers[2].seen, "to stop looking is not to give up the calls"
     await settle()
-    assert worker(job, 2).statistics().running == 1
+    assert count_calls(worker(job, 2)).running == 1

@@ -22,6 +22,7 @@ from runtime.calls.references import exchange
 from runtime.errors import MisuseError, RemoteError, Timeout, ValueLostError
 from runtime.transport.base import Record
 from runtime.wire import codec, messages
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, settle, until
 from tests.unit.calls.workers import blocking, worker
 
@@ -69,18 +70,18 @@ async def test_a_small_value_comes_with_its_call(job: World) -> None:
     two = sharing.put(2)
     assert await actor.call("plain", two, y=two) == 4
     assert await actor.call("echo", sharing.put(bytes(10_000))) == bytes(10_000)
-    assert owner.statistics().calls_in == 0, "the owner was asked nothing"
+    assert count_calls(owner).calls_in == 0, "the owner was asked nothing"
     assert not owner.futures.is_needed
 
     assert await actor.call("echo", sharing.put(bytes(100_000))) == bytes(100_000)
-    assert owner.statistics().calls_in > 0, "a value that the link has to copy is fetched"
+    assert count_calls(owner).calls_in > 0, "a value that the link has to copy is fetched"
 
 
 async def test_only_the_first_of_several_calls_brings_its_value(job: World) -> None:
     actor = RoleGroup("w")[0]
     hanging = actor.call("hang")
     assert await actor.call("echo", sharing.put(1)) == 1
-    assert job._open[0].statistics().calls_in > 0
+    assert count_calls(job._open[0]).calls_in > 0
     hanging.cancel()
 
 
@@ -256,13 +257,15 @@ async def test_a_value_is_released_with_its_last_holder_whether_that_drops_it_or
         await sharing.borrow(reference)
 
 
-async def test_a_malformed_hand_over_ends_only_its_link(job: World) -> None:
+async def test_a_malformed_hand_over_ends_only_its_link(
+    job: World, caplog: pytest.LogCaptureFixture
+) -> None:
     group = RoleGroup("w")
     await group[0].ping()
     link = job._open[0].caller.routes.get_or_create("w-0").link
     record: Record = messages.encode(messages.HandOverRecord(1, b"no hand-over"))
     link.send(record)
-    await until(lambda: worker(job, 0).statistics().rejected == {"malformed message": 1})
+    await until(lambda: caplog.text.count("is ended: malformed message") == 1)
     assert await group[1].call("echo", sharing.put(1)) == 1
 
 

@@ -14,6 +14,7 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
 from runtime.calls.proxy import create_rpc_proxy
 from runtime.errors import CallGroupError, MisuseError, PeerLostError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, settle, until
 from tests.unit.calls.workers import blocking, worker
 
@@ -78,7 +79,7 @@ async def test_items_come_in_order_to_coroutines_threads_and_other_loops(
     elsewhere = await blocking(lambda: asyncio.run(collect(actor.stream(method, 100))))
     assert elsewhere == list(range(100))
     assert await collect(actor.stream(method, 0)) == []
-    assert job._open[0].statistics().outstanding == 0
+    assert count_calls(job._open[0]).outstanding == 0
 
 
 @pytest.mark.looptime
@@ -128,7 +129,7 @@ async def test_a_stream_given_up_closes_its_generator(
     gc.collect()
     await until(lambda: bool(counting[0].ended))
     assert counting[0].ended[0] in ("CancelledError", "GeneratorExit")
-    await until(lambda: job._open[0].statistics().outstanding == 0)
+    await until(lambda: count_calls(job._open[0]).outstanding == 0)
 
 
 async def test_a_stream_dropped_in_a_thread_closes_a_plain_generator(
@@ -291,8 +292,8 @@ async def test_streams_given_up_at_any_time_leave_nothing(
     for taken in range(40):
         await blocking(give_up, taken)
     gc.collect()
-    await until(lambda: not any(e.statistics().running for e in job._open))
-    assert job._open[0].statistics().outstanding == 0
+    await until(lambda: not any(count_calls(e).running for e in job._open))
+    assert count_calls(job._open[0]).outstanding == 0
     assert await RoleGroup("w").call("who") == [0, 1, 2]
 
 

@@ -14,6 +14,7 @@ from runtime.calls.method import get_rpc_options, rpc
 from runtime.calls.sequence import FutureSequence
 from runtime.calls.stub import remote
 from runtime.errors import CallGroupError, MisuseError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, settle
 from tests.unit.calls.workers import blocking, worker
 
@@ -81,7 +82,7 @@ async def test_a_blocking_stub_on_the_loop_sends_nothing(job: World) -> None:
     with pytest.raises(MisuseError, match=r"use `await plain\.future\(\.\.\.\)`"):
         plain(3)
     await settle()
-    assert job._open[0].statistics().calls_out == 0
+    assert count_calls(job._open[0]).calls_out == 0
 
 
 async def test_arguments_that_do_not_fit_are_refused_here(job: World) -> None:
@@ -92,7 +93,7 @@ async def test_arguments_that_do_not_fit_are_refused_here(job: World) -> None:
     with pytest.raises(MisuseError, match="none can be cut"):
         double.future("text")  # type: ignore[arg-type]
     await settle()
-    assert job._open[0].statistics().calls_out == 0
+    assert count_calls(job._open[0]).calls_out == 0
 
 
 async def test_a_stub_is_a_method_that_groups_can_call(job: World) -> None:
@@ -104,7 +105,7 @@ async def test_stubs_follow_the_node_of_their_process(job: World) -> None:
     assert await who.future() == [0, 1, 2]
     job.install(await job.start("other-0"))
     assert await who.future() == [0, 1, 2]
-    assert job._open[-1].statistics().calls_out == 3
+    assert count_calls(job._open[-1]).calls_out == 3
 
 
 def test_a_provider_takes_the_name_of_its_stub() -> None:

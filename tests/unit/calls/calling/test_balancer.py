@@ -9,6 +9,7 @@ import pytest
 from runtime.calls.calling import failing
 from runtime.calls.group import RoleGroup
 from runtime.errors import MisuseError, PeerLostError, RemoteError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, settle, until
 from tests.unit.calls.workers import blocking, worker
 
@@ -90,21 +91,24 @@ async def test_a_call_that_was_not_sent_passes_by_members_that_are_gone(job: Wor
 
 
 async def test_an_error_of_the_handler_does_not_move_on(job: World) -> None:
+    tries = []
+
     async def lost() -> None:
+        tries.append("lost")
         raise PeerLostError("somebody else")
 
     for rank in range(3):
         worker(job, rank).export("lost", lost)
     with pytest.raises(RemoteError, match="somebody else"):
         await RoleGroup("w").options(idempotent=True).call_any("lost")
-    assert sum(endpoint.statistics().errors_in for endpoint in job._open) == 1
+    assert tries == ["lost"]
 
 
 @pytest.mark.looptime
 async def test_one_deadline_holds_for_all_tries(job: World) -> None:
     call = RoleGroup("w").options(idempotent=True, timeout=0.2).call_any("hang")
     await asyncio.sleep(0.1)
-    (held,) = [e for e in job._open[1:] if e.statistics().running]
+    (held,) = [e for e in job._open[1:] if count_calls(e).running]
     await job.kill(held, "SIGKILL", for_good=True)
     loop = asyncio.get_running_loop()
     begun = loop.time()
@@ -115,13 +119,13 @@ async def test_one_deadline_holds_for_all_tries(job: World) -> None:
 
 async def test_a_cancelled_call_stays_where_it_was(job: World) -> None:
     call = RoleGroup("w").options(idempotent=True).call_any("hang")
-    await until(lambda: any(e.statistics().running for e in job._open))
-    (held,) = [e for e in job._open[1:] if e.statistics().running]
+    await until(lambda: any(count_calls(e).running for e in job._open))
+    (held,) = [e for e in job._open[1:] if count_calls(e).running]
     call.cancel()
     await job.kill(held, "SIGKILL", for_good=True)
     await settle()
-    assert not any(endpoint.statistics().running for endpoint in job._open)
-    assert job._open[0].statistics().outstanding == 0
+    assert not any(count_calls(endpoint).running for endpoint in job._open)
+    assert count_calls(job._open[0]).outstanding == 0
 
 
 async def test_an_empty_group_has_nobody_to_call(job: World) -> None:

@@ -20,6 +20,7 @@ from runtime.wire import codec
 from runtime.wire.frames import FrameLimits, check_record
 from tests.sim import network
 from tests.sim.network import NetworkSettings
+from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
 pytestmark = pytest.mark.looptime
@@ -123,12 +124,12 @@ async def test_one_way_calls_are_never_sent_again() -> None:
         a = await job.start("a-0")
         b = await job.start("b-0", note=note, echo=echo)
         await a.call("b-0", "echo", (0,))
-        a.cast("b-0", "note", (1,))
+        send_cast(a, "b-0", "note", (1,))
         await asyncio.sleep(0.05)
         cut(job, a, b)
         await asyncio.sleep(0.05)
         assert await a.call("b-0", "echo", (2,)) == 2
-        a.cast("b-0", "note", (3,))
+        send_cast(a, "b-0", "note", (3,))
         await a.call("b-0", "echo", (4,))
         assert seen == [3]
 
@@ -225,7 +226,7 @@ async def test_whatever_the_network_does_no_call_runs_twice_and_each_ends_once(s
                 assert callee.ran[number] == 1, f"seed {seed}: {number} was answered unheard"
             assert error is not None or call.result() == number, f"seed {seed}"
         await asyncio.sleep(5)
-        assert a.statistics().outstanding == b.statistics().running == 0, f"seed {seed}"
+        assert count_calls(a).outstanding == count_calls(b).running == 0, f"seed {seed}"
         assert a.caller._calls == {}, f"seed {seed}: something is kept"
         for route in a.caller.routes._routes.values():  # One that has lost its link is dropped.
             assert route.bytes_in_flight == route.bytes_waiting == 0, f"seed {seed}"

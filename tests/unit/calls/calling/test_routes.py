@@ -10,6 +10,7 @@ from runtime.calls.calling.routes import SEND_WINDOW_BYTES
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
 from runtime.errors import Full, PeerLostError, Timeout
+from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
 MIB = 1024**2
@@ -72,7 +73,7 @@ async def test_what_queues_at_a_slow_receiver_stays_within_the_window(cast: bool
                 continue
             while True:
                 try:
-                    a.cast("b-0", "one", (number, data))
+                    send_cast(a, "b-0", "one", (number, data))
                     break
                 except Full:
                     refused += 1
@@ -107,7 +108,7 @@ async def test_a_call_that_runs_for_long_gives_its_credit_back_when_it_starts() 
         b.export("park", slow.hold)
         calls = [a.call("b-0", "park", (n, bytes(MIB))) for n in range(50)]
         await asyncio.sleep(1)
-        assert b.statistics().running == 50, "all run, though none has answered"
+        assert count_calls(b).running == 50, "all run, though none has answered"
         assert on_way(a) == 0
         slow.gate.set()
         assert await asyncio.gather(*calls) == list(range(50))
@@ -165,7 +166,7 @@ async def test_what_a_lost_peer_held_is_free_and_what_waited_goes_to_its_next_st
         assert all(isinstance(one, PeerLostError) for one in found[:3])
         assert [one for one in found if not isinstance(one, PeerLostError)] == slow.seen
         assert slow.seen[-1] == 7
-        assert a.statistics().unsent_bytes == 0
+        assert a.count_unsent_bytes() == 0
 
 
 @pytest.mark.looptime
@@ -202,7 +203,7 @@ async def test_calls_to_and_fro_go_on_although_both_windows_are_full() -> None:
 
 def cast_many(endpoint: Endpoint, count: int) -> None:
     for number in range(count):
-        endpoint.cast("b-0", "one", (number, bytes(MIB)))
+        send_cast(endpoint, "b-0", "one", (number, bytes(MIB)))
 
 
 @pytest.mark.looptime
@@ -214,7 +215,7 @@ async def test_casts_to_a_callee_that_still_starts_are_bounded_too() -> None:
         handlers = Handlers()
         await job.start("b-0", one=handlers.hang)
         await settle()
-        a.cast("b-0", "one")
+        send_cast(a, "b-0", "one")
 
 
 @pytest.mark.looptime
@@ -227,7 +228,7 @@ async def test_windows_by_the_control_lane_have_no_limit() -> None:
         async with agent:
             calls = [a.call(agent.address, "hold", (n, bytes(4 * MIB))) for n in range(10)]
             await settle()
-            assert agent.statistics().running == 10
+            assert count_calls(agent).running == 10
             slow.gate.set()
             await asyncio.gather(*calls)
 

@@ -17,6 +17,7 @@ from runtime.queues.messages import CloseQueue, PutItems, SettleLease
 from runtime.queues.owner import QueueOwner
 from runtime.queues.server import QueueServer
 from runtime.wire import codec
+from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import CONFIRMATION_S, Handlers, World, echo, settle, world
 
 pytestmark = pytest.mark.looptime
@@ -52,7 +53,7 @@ async def test_late_calls_are_refused_on_old_and_new_connections(
     callee.fence(lost.peer)
 
     for _ in range(2):
-        lost.cast("b-0", "note", ("late cast",))
+        send_cast(lost, "b-0", "note", ("late cast",))
         with pytest.raises(MisuseError, match=NOT_HEARD):
             await lost.call("b-0", "note", ("late call",))
         job.network.part([lost.peer], [callee.peer])
@@ -68,8 +69,8 @@ async def test_calls_and_casts_that_wait_or_run_are_dropped(job: World, handlers
     callee.export("wait", handlers.wait, concurrency=1)
     running = other.call("b-0", "wait", ("of another",))
     await settle()
-    lost.cast("b-0", "hang")
-    lost.cast("b-0", "wait", ("queued cast",))
+    send_cast(lost, "b-0", "hang")
+    send_cast(lost, "b-0", "wait", ("queued cast",))
     queued = lost.call("b-0", "wait", ("queued call",))
     await settle()
 
@@ -79,7 +80,7 @@ async def test_calls_and_casts_that_wait_or_run_are_dropped(job: World, handlers
     with pytest.raises(MisuseError, match=NOT_HEARD):
         await queued
     assert handlers.events == ["start of another", "start hang", "cancelled hang"]
-    assert callee.statistics().queued == 0
+    assert count_calls(callee).queued == 0
 
 
 async def test_casts_of_a_process_that_has_only_exited_are_carried_out(
@@ -88,11 +89,11 @@ async def test_casts_of_a_process_that_has_only_exited_are_carried_out(
     sender = await job.start("a-0")
     callee = await job.start("b-0")
     callee.export("wait", handlers.wait, concurrency=1)
-    sender.cast("b-0", "wait", ("running",))
-    sender.cast("b-0", "wait", ("queued",))
+    send_cast(sender, "b-0", "wait", ("running",))
+    send_cast(sender, "b-0", "wait", ("queued",))
     await settle()
     callee.mark_dead(sender.peer, "exit 0")
-    sender.cast("b-0", "wait", ("on its way",))
+    send_cast(sender, "b-0", "wait", ("on its way",))
     handlers.gate.set()
     await asyncio.sleep(1)
     assert handlers.events == ["start running", "start queued", "start on its way"]
@@ -128,7 +129,7 @@ async def test_a_member_refuses_what_a_relay_passes_on_for_a_lost_process() -> N
         member.fence(lost.peer)  # The relay, b-0, has not heard of it.
         with pytest.raises(Exception, match=NOT_HEARD):
             await RoleGroup("b").broadcast({"w": bytes(2 << 20)})
-        assert lost.statistics().calls_out == 1, "it went by the relay"
+        assert count_calls(lost).calls_out == 1, "it went by the relay"
         assert len(loaded) == 1
 
 

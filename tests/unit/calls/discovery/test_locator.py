@@ -16,6 +16,7 @@ from runtime.errors import (
     Timeout,
 )
 from tests.sim.network import MemoryNetwork
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import SLOW_WIRE, Handlers, echo, settle, world
 
 pytestmark = pytest.mark.looptime
@@ -56,7 +57,7 @@ async def test_a_callee_that_is_gone_for_good_or_unknown_fails_at_once() -> None
             await a.call("b-0", "echo")
         with pytest.raises(MisuseError, match="no actor 'z-0'"):
             await a.call("z-0", "echo")
-        assert a.statistics().outstanding == 0
+        assert count_calls(a).outstanding == 0
 
 
 async def test_a_directory_that_breaks_fails_its_calls_and_no_others(
@@ -219,7 +220,7 @@ async def test_a_lost_caller_cancels_its_handlers_and_empties_its_place_in_the_q
             "start theirs",
             "start x",
         ]
-        assert b.statistics().running == 0
+        assert count_calls(b).running == 0
         for call in calls:
             with pytest.raises(Closed):
                 await call
@@ -258,7 +259,7 @@ async def test_whenever_the_callee_dies_the_call_ends_and_the_next_start_answers
         await asyncio.sleep(0.01)  # a call that is made before anybody notices is lost with it
         await job.start("b-0", echo=slow_echo)
         assert await a.call("b-0", "echo", ("back",), timeout=60) == "back"
-        assert a.statistics().outstanding == 0
+        assert count_calls(a).outstanding == 0
 
 
 @pytest.mark.parametrize("after", [0, 0.005, 0.02, 0.04, 0.06, 0.08, 0.11, 0.16])
@@ -275,7 +276,7 @@ async def test_whenever_the_caller_cancels_nothing_is_left(after: float) -> None
         for call in calls:
             call.cancel()
         await asyncio.sleep(1)
-        assert a.statistics().outstanding == b.statistics().running == b.statistics().queued == 0
+        assert count_calls(a).outstanding == count_calls(b).running == count_calls(b).queued == 0
         assert await a.call("b-0", "echo", (1,)) == 1
 
 

@@ -16,6 +16,7 @@ from runtime.calls.group import RoleGroup
 from runtime.errors import CallGroupError, PeerLostError
 from runtime.transport.base import Buffer
 from tests.sim.network import NetworkSettings
+from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import World, settle, until, world
 
 SIZE = 2 * 1024**2
@@ -106,14 +107,14 @@ async def test_each_remote_host_is_sent_the_bytes_once(hosts: Hosts) -> None:
 
 
 async def test_small_payloads_and_calls_go_directly(hosts: Hosts) -> None:
-    calls = hosts.me.statistics().calls_out
+    calls = count_calls(hosts.me).calls_out
     await RoleGroup("w").broadcast({"little": np.zeros(9000)})
-    assert hosts.me.statistics().calls_out - calls == 7
+    assert count_calls(hosts.me).calls_out - calls == 7
 
 
 async def test_calls_start_in_the_order_they_were_made(hosts: Hosts) -> None:
     for endpoint in hosts.workers:
-        endpoint.cast("w-0", "who")  # others call as well
+        send_cast(endpoint, "w-0", "who")  # others call as well
     group = RoleGroup("w")
     hosts.got.clear()
     first = group.broadcast(weights(), version=1)
@@ -184,7 +185,7 @@ async def test_of_a_cancelled_broadcast_no_handler_goes_on(hosts: Hosts) -> None
     call = RoleGroup("w").broadcast(weights())
     await until(lambda: hosts.loads() == [1] * 7)
     call.cancel()
-    await until(lambda: not any(worker.statistics().running for worker in hosts.workers))
+    await until(lambda: not any(count_calls(worker).running for worker in hosts.workers))
     assert await RoleGroup("w").call("who") == list(range(7))
 
 

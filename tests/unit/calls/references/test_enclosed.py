@@ -14,6 +14,7 @@ from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.transport.arena import ArenaTable
 from runtime.transport.host import HostTransport
 from runtime.transport.shared_memory import SharedMemoryPool
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import Directory
 
 MIB = 1024**2
@@ -54,6 +55,6 @@ async def test_an_enclosed_array_is_private_and_outlives_its_future(directory: P
                 await actor.call("keep", future, numpy.full(MIB, 10, "uint8"))
             assert future.result()[0] == number
 
-        assert owner.statistics().calls_in == 0, "the owner was asked nothing"
+        assert count_calls(owner).calls_in == 0, "the owner was asked nothing"
         assert [array[0] for array in kept] == [10, 10, 11, 11, 12, 12]
         assert [array[-1] for array in kept] == [0, 0, 1, 1, 2, 2]

@@ -17,6 +17,7 @@ from runtime.calls.group import RoleActor, RoleGroup
 from runtime.calls.handlers.handler_context import get_current_call
 from runtime.calls.serving.cycles import FIRST_PROBE_DELAY_S
 from runtime.errors import Closed, MisuseError, RemoteError, Timeout
+from tests.support.endpoints import count_calls
 from tests.unit.calls.support import World, echo, settle, until, world
 
 FEW_S = 10.0
@@ -95,7 +96,7 @@ async def test_a_queued_plain_call_that_is_cancelled_or_late_never_starts() -> N
             await late
         await settle()
         await until(lambda: seen == ["first"])
-        assert b.statistics().queued == 1
+        assert count_calls(b).queued == 1
         gate.set()
         assert [await first, await last] == ["first", "last"]
         assert seen == ["first", "last"]
@@ -119,7 +120,7 @@ async def test_a_plain_handler_that_was_given_up_runs_to_its_end_and_answers_nob
         gate.set()
         await asyncio.to_thread(ended.wait, FEW_S)
         assert await a.call("b-0", "echo", (1,)) == 1
-        assert a.statistics().late_answers == b.statistics().running == 0
+        assert count_calls(a).late_answers == count_calls(b).running == 0
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])

@@ -29,6 +29,7 @@ from runtime.errors import (
 )
 from runtime.wire import codec
 from tests.sim.network import NetworkSettings
+from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import InlineRunner, World, echo, settle, until, world
 from tests.unit.calls.workers import worker
 
@@ -145,7 +146,7 @@ async def test_items_arrive_in_order_and_then_the_end(method: str, count: int) -
         assert sink.items == list(range(count))
         assert sink.error is None
         assert source.closed == 1
-        assert a.statistics().outstanding == b.statistics().running == 0
+        assert count_calls(a).outstanding == count_calls(b).running == 0
 
 
 @pytest.mark.looptime
@@ -189,7 +190,7 @@ async def test_a_stream_that_is_given_up_closes_its_generator(method: str) -> No
         await settle()
         assert source.closed == 1
         assert source.made <= MOST
-        assert b.statistics().running == b.statistics().queued == 0
+        assert count_calls(b).running == count_calls(b).queued == 0
 
 
 @pytest.mark.looptime
@@ -214,7 +215,7 @@ async def test_a_stream_ends_when_its_consumer_dies(method: str) -> None:
         await job.kill(a)
         await asyncio.sleep(0.1)
         assert source.closed == 1
-        assert b.statistics().running == 0
+        assert count_calls(b).running == 0
         sink.stream.close()
 
 
@@ -300,7 +301,7 @@ async def test_a_generator_cannot_be_called_like_a_function(
         a, _, source = await start(job)
         with pytest.raises(MisuseError, match=rf"b-0\.{method}\(\) is a generator"):
             await a.call("b-0", method, (3,))
-        a.cast("b-0", method, (3,))
+        send_cast(a, "b-0", method, (3,))
         await settle()
         assert source.made == 0
     assert f"b-0.{method}() is a generator" in caplog.text
@@ -411,7 +412,7 @@ async def test_a_plain_generator_that_is_given_up_while_it_runs_is_closed_after_
         assert await asyncio.to_thread(running.wait, 10)
         sink.stream.close()
         await settle()
-        assert b.statistics().running == 0
+        assert count_calls(b).running == 0
         gate.set()
         assert await asyncio.to_thread(closed.wait, 10)
         assert sink.items == []

@@ -11,10 +11,10 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Any
 
 from runtime.base.messages import Payload, decode, encode
+from runtime.base.wall_clock import read_wall_clock
 from runtime.control.failures import Death, is_rank_missing_in, put_real_error_first
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
@@ -44,11 +44,6 @@ class _FirstError(Payload, omit_defaults=False):
     type: str
     message: str
     frames: list[StackFrame]
-
-
-def read_wall_clock() -> float:
-    """Return the seconds since the epoch, by this host's clock."""
-    return datetime.now(UTC).timestamp()
 
 
 def is_exiting(pid: int) -> bool:

@@ -13,11 +13,11 @@ import socket
 import stat
 import sys
 from collections.abc import Mapping
-from datetime import UTC, datetime
 
 from runtime.agent import probe
 from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.version import VERSION
+from runtime.base.wall_clock import read_wall_clock
 from runtime.errors import WireError
 from runtime.plan.hosts import HostFailure
 from runtime.processes import proctable
@@ -117,11 +117,6 @@ def read_hello(frame: Frame) -> Hello:
         return frame.decode(Hello)
     except WireError as error:
         raise WireError("no greeting", str(error)) from None
-
-
-def read_wall_clock() -> float:
-    """Return the seconds since the epoch, by this host's clock."""
-    return datetime.now(UTC).timestamp()
 
 
 def estimate_clock_offset(remote_time: float, sent: float, received: float) -> float:

@@ -7,26 +7,18 @@ Some are never raised here, such as those about Ray's object store. Programs nam
 from __future__ import annotations
 
 import functools
-import types
 from typing import Any
+
+from runtime.wire.remote import create_without_constructor
 
 
 class RayError(Exception):
     """The base of all errors of `ray`."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The constructors take other arguments than those in `args`.
+        # The constructors take other arguments than those in `args`. Older pickles look for the
+        # function in this module.
         return create_without_constructor, (type(self), self.args), vars(self)
-
-
-def create_without_constructor(kind: type[BaseException], args: tuple[Any, ...]) -> Any:
-    """Create an error of any class, although its constructor's parameters are unknown."""
-    builtin_base: Any = kind
-    while not isinstance(vars(builtin_base).get("__new__"), types.BuiltinMethodType):
-        builtin_base = builtin_base.__base__
-    error = builtin_base.__new__(kind, *args)
-    error.args = args
-    return error
 
 
 # -- errors of the user's own code ---------------------------------------------------------------

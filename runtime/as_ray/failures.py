@@ -19,11 +19,9 @@ from runtime.errors import (
 )
 from runtime.job import format_actor_name
 from runtime.wire import codec
+from runtime.wire.remote import create_without_constructor, pickle_part
 from runtime.wire.value_format import USER_CODE_ERRORS
-from runtime.wire.values import encode_as_pickle
 from runtime.worker.error_report import LOST_WORKER
-
-_Pickled = tuple[bytes, list[bytes]]
 
 _CANCELLED_TYPE_NAMES = (
     "concurrent.futures._base.CancelledError",
@@ -50,9 +48,9 @@ class UserCodeFailure(Exception):
         if isinstance(error, exceptions.RayTaskError):  # It comes from a nested call.
             error = error.cause
         self.original_class = type(error)
-        self.pickled_original = _pickle(error)
-        self.pickled_args = _pickle(error.args)
-        self.pickled_attributes = _pickle(vars(error))
+        self.pickled_original = pickle_part(error)
+        self.pickled_args = pickle_part(error.args)
+        self.pickled_attributes = pickle_part(vars(error))
 
     def get_original_class(self) -> type[BaseException]:
         """Return the class of the user's error, or `RayError` if that has not arrived."""
@@ -69,23 +67,14 @@ class UserCodeFailure(Exception):
         args = _unpickle(self.pickled_args, ())
         rebuilt: BaseException
         try:
-            rebuilt = exceptions.create_without_constructor(self.original_class, args)
+            rebuilt = create_without_constructor(self.original_class, args)
         except USER_CODE_ERRORS:  # A compiled class, such as pydantic's, may need other arguments.
             return exceptions.RayError(self.traceback_text)
         vars(rebuilt).update(_unpickle(self.pickled_attributes, {}))
         return rebuilt
 
 
-def _pickle(value: object) -> _Pickled | None:
-    """Return a pickle of `value`, or None if it has none."""
-    try:
-        body, buffers = encode_as_pickle(value)
-    except USER_CODE_ERRORS:
-        return None
-    return body, [bytes(buffer) for buffer in buffers]
-
-
-def _unpickle(pickled: _Pickled | None, default: Any) -> Any:
+def _unpickle(pickled: list[Any] | None, default: Any) -> Any:
     """Return a new copy of a pickled value, or `default` if it cannot be rebuilt here."""
     if pickled is None:
         return default

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from runtime.as_ray import failures
 from runtime.as_ray.exceptions import RaySystemError
-from runtime.base.concurrency.threads import ElasticThreadPool
+from runtime.base.concurrency.threads import ElasticThreadPool, call_and_settle_future
 from runtime.calls import sharing
 from runtime.calls.future import Future
 from runtime.errors import MisuseError
@@ -60,12 +60,8 @@ class ObjectRef(Waitable, Generic[T]):
         standard_future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
         def settle() -> None:
-            if not standard_future.set_running_or_notify_cancel():
-                return
-            try:
-                standard_future.set_result(self._read())
-            except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
-                standard_future.set_exception(error)
+            if standard_future.set_running_or_notify_cancel():
+                call_and_settle_future(standard_future, self._read, ())
 
         # Decoding and the user's callbacks may block, which the peer loop must not.
         self._future.add_done_callback(lambda _: _decoding_threads.submit(settle))

@@ -76,17 +76,13 @@ def _wait_for_one(reference: ObjectRef[Any], timeout: float | None) -> None:
 def _wait_for_all_or_failure(refs: list[ObjectRef[Any]], timeout: float | None) -> None:
     """Wait until all values are there. As soon as one of them has failed, raise its error."""
     awaited = [reference._future for reference in refs]
-    has_ended = futures.wait_for_all(awaited, timeout, or_until=_has_failed)
+    has_ended = futures.wait_for_all(awaited, timeout, or_until=futures.has_failed)
     for reference in refs:
-        if reference._future.done() and _has_failed(reference._future):
+        if reference._future.done() and futures.has_failed(reference._future):
             reference._read()
     if not has_ended:
         missing = sum(not future.done() for future in awaited)
         raise GetTimeoutError(f"{missing} of {len(refs)} values did not come within {timeout:g} s")
-
-
-def _has_failed(future: futures.SafeFuture[Any]) -> bool:
-    return future.cancelled() or future.exception() is not None
 
 
 def wait(

@@ -73,7 +73,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         """Wait for all results. After `timeout` seconds raise `Timeout`, while the calls go on."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if not self.done():
-            futures.wait_for_all(self.futures, timeout, or_until=_has_failed)
+            futures.wait_for_all(self.futures, timeout, or_until=futures.has_failed)
         is_done = self.done()  # This is read first, since an error may come at any moment.
         if self._list_errors():
             self._wait_after_failure(deadline)
@@ -163,7 +163,7 @@ def signal_all_done_or_failed(calls: list[Future[Any]]) -> futures.SafeFuture[An
     pending = set(calls)
 
     def on_done(call: Future[Any]) -> None:
-        if _has_failed(call):
+        if futures.has_failed(call):
             signal.settle(call)  # A second one does nothing.
         pending.discard(call)
         if not pending:
@@ -174,10 +174,6 @@ def signal_all_done_or_failed(calls: list[Future[Any]]) -> futures.SafeFuture[An
     if not calls:
         signal.settle()
     return signal
-
-
-def _has_failed(future: futures.SafeFuture[Any]) -> bool:
-    return future.cancelled() or future.exception() is not None
 
 
 def _store_result(results: dict[int, Any], key: int, future: Future[Any]) -> None:

@@ -11,12 +11,12 @@ import os
 import shutil
 import sys
 from argparse import Namespace
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 from runtime.base.concurrency import aio
 from runtime.base.version import VERSION
+from runtime.base.wall_clock import read_wall_clock
 from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.launcher.admin import job_client
 from runtime.processes.stdio.lines import BARS_SUFFIX
@@ -71,8 +71,8 @@ def _convert_to_job_status(job: JobRecord, state: job_client.JobState) -> JobSta
 def _format_job_state(job: JobRecord, state: job_client.JobState) -> str:
     width = _measure_terminal_width()
     if isinstance(state, JobStatus):
-        return screens.format_status(state, _read_unix_time(), width, colour=_uses_colour())
-    return screens.format_ended(job, state, _read_unix_time(), width, colour=_uses_colour())
+        return screens.format_status(state, read_wall_clock(), width, colour=_uses_colour())
+    return screens.format_ended(job, state, read_wall_clock(), width, colour=_uses_colour())
 
 
 async def show_logs(arguments: Namespace) -> int:
@@ -203,7 +203,7 @@ async def _print_last_checkpoints(job: JobRecord) -> None:
 
 async def list_jobs(arguments: Namespace) -> int:
     """Print the jobs that run and those that ended lately, and remove the records of old ones."""
-    now = _read_unix_time()
+    now = read_wall_clock()
     records, problems = await job_client.search_records(jobs.list_known)
     states = await job_client.query_states(records)
     entries = []
@@ -316,10 +316,6 @@ def print_notice(text: str) -> None:
 def _write_stdout(data: bytes) -> None:
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()
-
-
-def _read_unix_time() -> float:
-    return datetime.now(UTC).timestamp()
 
 
 def _measure_terminal_width() -> int:

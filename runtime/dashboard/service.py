@@ -12,13 +12,13 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
-from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
 
 from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.concurrency.threads import start_daemon
+from runtime.base.wall_clock import read_wall_clock
 from runtime.dashboard import history, prometheus
 from runtime.dashboard.cache import CachedAnswer
 from runtime.dashboard.overview import build_overview
@@ -99,7 +99,7 @@ class Dashboard:
                 snapshot = await reader.snapshot.read()
                 self._page_read_at = time.monotonic()
                 self._is_end_shown = snapshot.value is not None and snapshot.value.has_ended
-                answered_at = datetime.now(UTC).timestamp() - snapshot.age_s
+                answered_at = read_wall_clock() - snapshot.age_s
                 return encode_answer(snapshot, lambda value: build_overview(value, answered_at))
             case "/end.json":
                 has_ended = self._job_ended.is_set()

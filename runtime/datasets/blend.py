@@ -250,8 +250,8 @@ class Blend(SampleSource):
         return check_int("epoch_size", epoch_size, 1)
 
 
-class _MappedSource(SampleSource):
-    """Applies the `map` stages of one dataset in a blend."""
+class MappedSource(SampleSource):
+    """Applies the `map` stages of a dataset to the samples of its source."""
 
     def __init__(self, source: SampleSource, functions: Sequence[Callable[[Any], Any]]) -> None:
         self.name = source.name
@@ -274,7 +274,7 @@ class _MappedSource(SampleSource):
         self, saved: Mapping[str, Any], place: SavedPlace, min_rest: int = 1
     ) -> tuple[SampleSource, SavedPlace]:
         source, place = self._source.resume(saved, place, min_rest)
-        return _MappedSource(source, self._functions), place
+        return MappedSource(source, self._functions), place
 
     def prepare(self) -> None:
         self._source.prepare()
@@ -337,4 +337,4 @@ def unwrap_dataset(dataset: ShardedDataset, where: str, advice: str) -> SampleSo
             f"drop_last=, rank= and world_size= of {source.name!r} have no effect {where}, which "
             "takes all its samples",
         )
-    return _MappedSource(source, [function for _, function in dataset._stages])
+    return MappedSource(source, [function for _, function in dataset._stages])

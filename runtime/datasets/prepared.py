@@ -14,6 +14,7 @@ from torch.utils.data import ChainDataset, DataLoader, Dataset
 
 from runtime.base import private_names
 from runtime.base.annotations import read_signature
+from runtime.datasets.blend import MappedSource
 from runtime.datasets.callers import list_callers
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.dataset import ShardedDataset
@@ -226,8 +227,8 @@ class _EvaluationSamples(Dataset[Any]):
     """All samples of a dataset that only maps, in the order of epoch 0."""
 
     def __init__(self, dataset: ShardedDataset) -> None:
-        self._source = dataset._progress.source
-        self._functions = [function for kind, function in dataset._stages if kind == "map"]
+        functions = [function for kind, function in dataset._stages if kind == "map"]
+        self._source = MappedSource(dataset._progress.source, functions)
 
     def __len__(self) -> int:
         return len(self._source)
@@ -236,7 +237,4 @@ class _EvaluationSamples(Dataset[Any]):
         return self.__getitems__([position])[0]
 
     def __getitems__(self, positions: list[int]) -> list[Any]:
-        samples = self._source.read(0, positions)
-        for function in self._functions:
-            samples = [function(sample) for sample in samples]
-        return samples
+        return self._source.read(0, positions)

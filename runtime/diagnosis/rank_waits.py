@@ -41,9 +41,8 @@ class WorkerOnHost(NamedTuple):
 class MeasuredStep:
     """What the ranks of one default group have lost in one step, as shares of the step's time."""
 
-    begin: float
-    """When the step began, as the time of day of the agent that has fetched the arrivals."""
     end: float
+    """When the step ended, as the time of day of the agent that has fetched the arrivals."""
     delays: Mapping[WorkerOnHost, float]
     """The delay of each rank that has one which the error of the clocks cannot explain."""
     usual_wait: float
@@ -294,4 +293,4 @@ def _measure_step(
         if delay_s > errors[rank]:
             delays[ranks[rank].name] = min(1.0, delay_s / step_s)
     usual_wait_s = median_high(max(0.0, waits[rank] - errors[rank]) for rank in ranks)
-    return MeasuredStep(begin, end, delays, usual_wait_s / step_s, len(ranks), uses_nccl)
+    return MeasuredStep(end, delays, usual_wait_s / step_s, len(ranks), uses_nccl)

@@ -13,11 +13,11 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from runtime.base.wall_clock import read_wall_clock
 from runtime.config import Config
 from runtime.errors import ConfigError, join_names, suggest_name
 from runtime.job import JobSpec
@@ -148,7 +148,7 @@ def build_record(
     return JobRecord(
         job_id=first.job_id,
         name=first.job.name,
-        started=datetime.now(UTC).timestamp(),
+        started=read_wall_clock(),
         hosts=hosts,
         peer="",
         detached=first.detached,

@@ -19,7 +19,7 @@ from runtime.launcher.command_line.foreign_flags import REASON_BY_IGNORED_FLAG
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.plan import Facts
 from runtime.plan.sources import find_module_files
-from runtime.processes import spawn
+from runtime.processes import proctable, spawn
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ def _warn_of_shell_that_keeps_signals(parent_pid: int) -> None:
         return
     # A script with a trap may pass the signal on.
     numbers = (signal.SIGTERM, *spawn.WARNING_SIGNALS)
-    if all(spawn.has_signal_handler(parent_pid, number) is False for number in numbers):
+    if all(proctable.has_signal_handler(parent_pid, number) is False for number in numbers):
         warn_once(
             log,
             "the shell that has started this job does not pass on the scheduler's signals, so the "

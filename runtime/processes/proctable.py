@@ -150,11 +150,7 @@ def list_descendants(pid: int | None = None) -> list[ProcessInfo]:
 
 def read_command_line(pid: int) -> bytes:
     """Return the arguments of a process, separated by NUL bytes, or nothing if it is gone."""
-    try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            return file.read()
-    except OSError:
-        return b""
+    return _read_bytes(f"/proc/{pid}/cmdline")
 
 
 def read_start_variable(pid: int, name: str) -> str | None:
@@ -216,10 +212,23 @@ def would_handle_signal(pid: int, thread_id: int, number: int) -> bool:
     return bool(handled & (1 << (number - 1)))
 
 
+def has_signal_handler(pid: int, number: int) -> bool | None:
+    """Return whether a process catches a signal, or None if /proc does not tell, as in gVisor."""
+    status = _read_text(f"/proc/{pid}/status")
+    hex_mask = status.partition("\nSigCgt:")[2].partition("\n")[0]
+    if not hex_mask:
+        return None
+    return bool(int(hex_mask, 16) & (1 << (number - 1)))
+
+
 def _read_text(path: str) -> str:
-    """Return the contents of a file in /proc, or "" if its process is gone."""
+    return _read_bytes(path).decode(errors="replace")
+
+
+def _read_bytes(path: str) -> bytes:
+    """Return the contents of a file in /proc, or nothing if its process is gone."""
     try:
         with open(path, "rb") as file:
-            return file.read().decode(errors="replace")
+            return file.read()
     except OSError:
-        return ""
+        return b""

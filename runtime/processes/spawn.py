@@ -305,26 +305,13 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.Proces
     with suppress(OSError):  # The process has exited, or does not let us inspect it.
         if os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELL_NAMES:
             shell_children = proctable.list_children(pid)
-    send_signal(pid, number if has_signal_handler(pid, number) else signal.SIGTERM)
+    send_signal(pid, number if proctable.has_signal_handler(pid, number) else signal.SIGTERM)
     send_signal(pid, signal.SIGCONT)  # A suspended process could not act on the signal.
 
     signalled = [info] if info else []
     for child in shell_children:
         signalled += ask_to_stop(child, number)
     return signalled
-
-
-def has_signal_handler(pid: int, number: int) -> bool | None:
-    """Return whether a process catches a signal, or None if /proc does not tell, as in gVisor."""
-    try:
-        with open(f"/proc/{pid}/status", "rb") as file:
-            status = file.read()
-    except OSError:
-        return None
-    hex_mask = status.partition(b"\nSigCgt:")[2].partition(b"\n")[0]
-    if not hex_mask:
-        return None
-    return bool(int(hex_mask, 16) & (1 << (number - 1)))
 
 
 def reap(pid: int, options: int = 0) -> tuple[int, int]:

@@ -10,10 +10,10 @@ import json
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, fields, replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from runtime.base.text.phrases import format_count
+from runtime.base.wall_clock import read_wall_clock
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
 from runtime.processes.disks import replace_file
 from runtime.processes.spawn import name_signal
@@ -83,7 +83,7 @@ def store_outcome(
     stored = {
         "format": _FILE_FORMAT_VERSION,
         "peer": peer,
-        "at": ended_at or datetime.now(UTC).timestamp(),
+        "at": ended_at or read_wall_clock(),
         **asdict(outcome),
     }
     replace_file(path, json.dumps(stored, indent=1).encode())

@@ -36,24 +36,23 @@ class Outbox:
         self._buffer_count += len(record.buffers)
         self.queued_bytes += size
 
-    def take(self, max_records: int | None = None) -> tuple[list[Record], int]:
+    def take(self) -> tuple[list[Record], int]:
         """Remove the next batch, of at least one record, and return it with its size in bytes."""
         limits = self._limits
         records = self._records
 
         # Usually all that is queued makes one batch.
         all_fit = self.queued_bytes <= self._batch_bytes and self._buffer_count <= limits.buffers
-        if all_fit and len(records) <= limits.records and max_records is None:
+        if all_fit and len(records) <= limits.records:
             batch = list(records)
             size = self.queued_bytes
             self.clear()
             return batch, size
 
-        max_records = min(limits.records, max_records or limits.records)
         batch = []
         size = 0
         buffer_count = 0
-        while records and len(batch) < max_records:
+        while records and len(batch) < limits.records:
             buffer_count += len(records[0].buffers)
             overflows = size + self._sizes[0] > self._batch_bytes or buffer_count > limits.buffers
             if batch and overflows:

@@ -129,14 +129,3 @@ class UnixListener:
             listening.close()
             raise
         return listening
-
-
-async def wait_until_readable(connection: socket.socket) -> None:
-    """Wait until something has arrived or the peer has closed, without reading it."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(connection, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection)

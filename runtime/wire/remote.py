@@ -124,7 +124,7 @@ def _find_origin_class(error: BaseException) -> type[Exception] | None:
 
 def _pickle_error_parts(error: BaseException, origin: type[Exception]) -> list[Any]:
     """Return an error's classes, arguments, attributes, C fields and members, each pickled."""
-    pickled_classes = list(filter(None, map(_pickle_part, _list_classes_up_to_builtin(origin))))
+    pickled_classes = list(filter(None, map(pickle_part, _list_classes_up_to_builtin(origin))))
     args = error.args
     members = []
     if isinstance(error, ExceptionGroup):
@@ -137,12 +137,12 @@ def _pickle_error_parts(error: BaseException, origin: type[Exception]) -> list[A
 
     # An argument that cannot be pickled is replaced by the name of its type.
     pickled_args = [
-        _pickle_part(arg) or _pickle_part(f"<{format_class_name(type(arg))}>") for arg in args
+        pickle_part(arg) or pickle_part(f"<{format_class_name(type(arg))}>") for arg in args
     ]
     pickled_attributes = {
-        name: _pickle_part(value) for name, value in attributes.items() if type(name) is str
+        name: pickle_part(value) for name, value in attributes.items() if type(name) is str
     }
-    pickled_c_fields = {name: _pickle_part(value) for name, value in c_fields.items()}
+    pickled_c_fields = {name: pickle_part(value) for name, value in c_fields.items()}
     return [pickled_classes, pickled_args, pickled_attributes, pickled_c_fields, members]
 
 
@@ -157,7 +157,7 @@ def _list_classes_up_to_builtin(origin: type[Exception]) -> list[type]:
     return candidates
 
 
-def _pickle_part(value: Any) -> list[Any] | None:
+def pickle_part(value: Any) -> list[Any] | None:
     """Return a pickle of `value` as plain data, or None if it cannot be pickled.
 
     Plain data passes a receiver that does not allow pickle, which then leaves the part unopened.
@@ -336,16 +336,22 @@ def _make(
     The pickles of such errors, which users may have stored, call this function by its name.
     """
     combined_class = _make_remote_error_subclass(kind)  # type: ignore[arg-type]  # Classes are hashable.
-    # Use the `__new__` of the nearest builtin base. What others add came with the attributes.
-    base: Any = combined_class
-    while not isinstance(vars(base).get("__new__"), types.BuiltinMethodType):
-        base = base.__base__
-    error: RemoteError = vars(base)["__new__"](combined_class, *args)
+    error: RemoteError = create_without_constructor(combined_class, args)
     for name, value in c_fields.items():
         with suppress(AttributeError, TypeError):  # The field is read-only.
             setattr(error, name, value)
     vars(error).update(attributes)
     vars(error)[_REMOTE_FIELDS_KEY] = remote_fields
+    return error
+
+
+def create_without_constructor(kind: type[BaseException], args: tuple[Any, ...]) -> Any:
+    """Create an error of any class, although its constructor's parameters are unknown."""
+    # Use the `__new__` of the nearest builtin base. What others add comes with the attributes.
+    builtin_base: Any = kind
+    while not isinstance(vars(builtin_base).get("__new__"), types.BuiltinMethodType):
+        builtin_base = builtin_base.__base__
+    error = builtin_base.__new__(kind, *args)
     error.args = args
     return error
 

@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from runtime.agent.exits import read_wall_clock
 from runtime.agent.inspection import look_messages, watcher_client
 from runtime.agent.inspection.child_looks import look_at_children
 from runtime.agent.inspection.connection_looks import look_at_connections
@@ -27,6 +26,7 @@ from runtime.agent.inspection.worker_looks import look_at_worker, look_through_w
 from runtime.agent.inspection.wrapped_pythons import find_watched_python
 from runtime.base.concurrency import aio
 from runtime.base.messages import decode, encode
+from runtime.base.wall_clock import read_wall_clock
 from runtime.calls.endpoint import Endpoint
 from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, AwakeClock, Sample
 from runtime.diagnosis.look_packing import pack_look

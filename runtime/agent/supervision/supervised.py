@@ -75,7 +75,7 @@ class SupervisedProcess:
         number = code - 128
         if number not in spawn.WARNING_SIGNALS:
             number = signal.SIGTERM
-        elif spawn.has_signal_handler(self.exit_watcher.pid, number) is None:
+        elif proctable.has_signal_handler(self.exit_watcher.pid, number) is None:
             _warn_of_unknown_handlers(number)
         self.signalled = spawn.ask_to_stop(self.exit_watcher.pid, number)
 

@@ -33,7 +33,6 @@ from runtime.agent.exits import (
     add_abort_message,
     add_error_file,
     explain_memory_excess,
-    read_wall_clock,
 )
 from runtime.agent.history import HostHistory
 from runtime.agent.inspection import wrapped_pythons
@@ -49,6 +48,7 @@ from runtime.agent.supervision.time_limits import enforce_time_limits
 from runtime.base import limits
 from runtime.base.concurrency import aio
 from runtime.base.messages import decode
+from runtime.base.wall_clock import read_wall_clock
 from runtime.control.client import Ask
 from runtime.control.failures import Death, sort_causes_first
 from runtime.control.membership.messages import (

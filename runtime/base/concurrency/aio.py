@@ -293,3 +293,14 @@ def signal_first_done(*futures: Future[Any]) -> asyncio.Event:
     for future in futures:
         future.add_done_callback(set_done)
     return done
+
+
+async def wait_until_readable(fd: int) -> None:
+    """Wait until something has arrived or the other end has closed, without reading it."""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(fd, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(fd)

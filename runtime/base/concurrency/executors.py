@@ -7,6 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from runtime.base import gpu
+from runtime.base.concurrency.threads import call_and_settle_future
 
 T = TypeVar("T")
 
@@ -27,17 +28,13 @@ class DaemonExecutor(ThreadPoolExecutor):
         """Start `fn(*args, **kwargs)`, and return the future of its result."""
         future: Future[T] = Future()
 
+        def call_on_gpu() -> T:
+            gpu.apply_to_thread()
+            return fn(*args, **kwargs)
+
         def work() -> None:
-            """Call the function on the process's GPU, unless its future was cancelled."""
-            if not future.set_running_or_notify_cancel():
-                return
-            try:
-                gpu.apply_to_thread()
-                result = fn(*args, **kwargs)
-            except BaseException as error:  # noqa: BLE001 - it is the result
-                future.set_exception(error)
-            else:
-                future.set_result(result)
+            if future.set_running_or_notify_cancel():
+                call_and_settle_future(future, call_on_gpu, ())
 
         self._submit_to_threads(work)
         return future

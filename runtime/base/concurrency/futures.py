@@ -370,6 +370,11 @@ class _StandardWaiters:
         self._future._standard_waiters.pop(waiter).end()
 
 
+def has_failed(future: SafeFuture[Any]) -> bool:
+    """Return whether a future that is done has an error, or was cancelled."""
+    return future.cancelled() or future.exception() is not None
+
+
 def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
     """Cancel futures of one loop. Return whether this has cancelled any.
 

@@ -49,7 +49,7 @@ def run_on_thread(name: str, function: Callable[[*Args], T], *args: *Args) -> Fu
     """
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
-    start_daemon(name, _call_and_settle_future, future, function, args)
+    start_daemon(name, call_and_settle_future, future, function, args)
     return future
 
 
@@ -68,7 +68,7 @@ def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], 
         del future  # It holds the error, whose traceback holds this frame.
 
 
-def _call_and_settle_future(
+def call_and_settle_future(
     future: Future[T], function: Callable[[*Args], T], args: tuple[*Args]
 ) -> None:
     """Call `function(*args)`, and put its result or its error into `future`."""

@@ -13,13 +13,13 @@ import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
 
 from runtime.base.concurrency import aio
 from runtime.base.messages import Request
 from runtime.base.version import VERSION
+from runtime.base.wall_clock import read_wall_clock
 from runtime.control.failures import STOPPED
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import JobLook
@@ -249,7 +249,7 @@ async def query_state(
             return await _fetch_job_outcome(job, admin)
         while (answer := await admin.ask_agent(StatusRequest(with_details))) is not None:
             job = await store_learned_hosts(job, jobs.apply_nodes(job, answer.job.nodes))
-            status = build_job_status(job, answer, datetime.now(UTC).timestamp())
+            status = build_job_status(job, answer, read_wall_clock())
             if on_status is None or not on_status(status):
                 return status
             await admin.has_processes(interval_s)  # This pause ends early if the job ends.

@@ -10,6 +10,7 @@ import os
 import re
 import zlib
 from collections.abc import Callable
+from functools import partial
 
 from runtime.base import checks
 from runtime.job.validation import ENV_NAME, IDENTITY_ENV
@@ -28,20 +29,12 @@ _MAX_JOB_ID_LENGTH = 64
 
 def make_int_parser(low: int, high: int | None = None) -> Callable[[str], int]:
     """Return a parser of whole numbers from `low` to `high`, both included."""
-
-    def parse_int(text: str) -> int:
-        return checks.parse_int(text, low, high)
-
-    return parse_int
+    return partial(checks.parse_int, minimum=low, maximum=high)
 
 
 def make_choice_parser(*choices: str) -> Callable[[str], str]:
     """Return a parser that accepts only the given words, in upper or lower case."""
-
-    def parse_choice(text: str) -> str:
-        return checks.parse_choice(text, choices)
-
-    return parse_choice
+    return partial(checks.parse_choice, choices=choices)
 
 
 parse_count = make_int_parser(0)

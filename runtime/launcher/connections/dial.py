@@ -17,6 +17,7 @@ from runtime.agent import handshake
 from runtime.agent.messages import GreetCommand, Hello
 from runtime.base import limits
 from runtime.base.version import VERSION, describe_mismatch
+from runtime.base.wall_clock import read_wall_clock
 from runtime.errors import WireError
 from runtime.launcher.connections import ssh
 from runtime.launcher.connections.link import AgentLink, HostsFailed
@@ -224,13 +225,13 @@ class _DialAttempt:
         self._waiting_for = "its agent"
         settings = self._settings
         greeting = GreetCommand(settings.workdir, settings.pythons, settings.paths)
-        sent_at = handshake.read_wall_clock()
+        sent_at = read_wall_clock()
         self.link.channel.send_message(FrameKind.COMMAND, greeting)
         frame = await self.link.channel.receive()
         if frame is None:
             raise await self._explain_exit()
         hello = handshake.read_hello(frame)
-        received_at = handshake.read_wall_clock()
+        received_at = read_wall_clock()
         self.link.hello = hello
         self.link.clock_ahead_s = handshake.estimate_clock_offset(hello.clock, sent_at, received_at)
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Protocol
 
+from runtime.base.concurrency.aio import wait_until_readable
 from runtime.processes.stdio.lines import BAR_SAMPLE_MARK, LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.stdio.logfile import BufferedLogFile
 from runtime.processes.stdio.probe_lines import ProbeLineFilter
@@ -226,15 +227,9 @@ class StreamCopier:
 
 async def _read_before(fd: int, deadline: float | None) -> bytes | None:
     """Return the next bytes, b"" at the stream's end, or None at the loop time `deadline`."""
-    loop = asyncio.get_running_loop()
-    is_readable = asyncio.Event()
-    loop.add_reader(fd, is_readable.set)
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):
-                await is_readable.wait()
-    finally:
-        loop.remove_reader(fd)
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(deadline):
+            await wait_until_readable(fd)
     return _read_available(fd)
 
 

@@ -16,13 +16,13 @@ import math
 import os
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 from itertools import chain
 
 from msgspec.structs import replace
 
 from runtime.base.concurrency import aio
 from runtime.base.messages import Payload, decode, encode
+from runtime.base.wall_clock import read_wall_clock
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import WireError
 from runtime.job.role_names import generalize_role
@@ -104,7 +104,7 @@ class EventLog(aio.Service):
 
     def read_job_clock(self) -> float:
         """Return the seconds since the epoch, by the clock of the launcher's host."""
-        return datetime.now(UTC).timestamp() - self._clock_ahead_s
+        return read_wall_clock() - self._clock_ahead_s
 
     def set_job_clock(self, job_time: float) -> None:
         """Correct the time of further events, given what the job's clock shows now."""

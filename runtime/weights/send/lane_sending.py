@@ -38,7 +38,6 @@ class LaneSender:
     def __init__(
         self, group: SideGroup, lanes: Mapping[str, bytes], on_progress: Callable[[], None]
     ) -> None:
-        self.receivers = tuple(lanes)
         self.failure: SafeFuture[str] = SafeFuture()
         """Gives, when the transfer has ended, why it has failed, or "" if it has not."""
         self.reading_ended: SafeFuture[None] = SafeFuture()

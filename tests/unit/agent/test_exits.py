@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from runtime.agent.exits import add_error_file, is_exiting, read_wall_clock
+from runtime.agent.exits import add_error_file, is_exiting
+from runtime.base.wall_clock import read_wall_clock
 from runtime.control.failures import Death
 
 DEATH = Death("a-0", "a", 0)

@@ -482,7 +482,7 @@ async def test_garbage_ends_the_link_it_came_by_and_nothing_else(
     async with world(a=2, b=1) as job:
         a = await job.start("a-0")
         other = await job.start("a-1")
-        b = await job.start("b-0", hang=Handlers().hang, echo=echo)
+        await job.start("b-0", hang=Handlers().hang, echo=echo)
         call = a.call("b-0", "hang")
         theirs = other.call("b-0", "hang")
         await settle()

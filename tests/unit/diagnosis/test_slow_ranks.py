@@ -159,7 +159,7 @@ def test_steps_that_no_finding_needs_are_forgotten():
     history = SlowRankHistory()
     first_steps = []
     for _ in range(5):
-        window = [MeasuredStep(0, 1, {}, 0, rank_count=2, uses_nccl=False) for _ in range(20)]
+        window = [MeasuredStep(1, {}, 0, rank_count=2, uses_nccl=False) for _ in range(20)]
         first_steps.append(weakref.ref(window[0]))
         history.add_window({"before a restart": window})
     assert [step() is not None for step in first_steps] == [False, False, False, True, True]

@@ -55,7 +55,7 @@ class Host:
         transport = self.network.transport(f"{me.name}.{incarnation:08x}")
         return Node(
             transport,
-            NodeIdentity(me, incarnation, PeerAddress(AGENT, f"mem://{AGENT}"), self.actors),
+            NodeIdentity(me, PeerAddress(AGENT, f"mem://{AGENT}"), self.actors),
         )
 
     @asynccontextmanager

@@ -38,9 +38,7 @@ class _WholeJob(Node):
     def __init__(self) -> None:
         network = MemoryNetwork()
         control = PeerAddress(AGENT, f"mem://{AGENT}")
-        super().__init__(
-            network.transport("trainer-0.00000000"), NodeIdentity(ME, 0, control, [ME])
-        )
+        super().__init__(network.transport("trainer-0.00000000"), NodeIdentity(ME, control, [ME]))
         self._agent = Endpoint(network.transport(AGENT), role="agent", rank=0)
         self._service = ControlService(self._agent, Master(ControlPlane(build_state_machines())))
 

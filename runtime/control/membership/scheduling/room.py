@@ -85,19 +85,18 @@ class Room:
 
     def subtract(self, needs: Amounts, devices: list[str]) -> None:
         """Count out what somebody holds already."""
-        for device, share in list_device_shares(needs.get(ACCELERATOR, 0.0), devices):
-            self.devices[device] -= share
-        for name, amount in needs.items():
-            if name != ACCELERATOR:
-                self.amounts[name] = self.amounts.get(name, 0.0) - amount
+        self._add(needs, devices, sign=-1)
 
     def give_back(self, needs: Amounts, devices: list[str]) -> None:
         """Undo a `take` that has returned these devices."""
+        self._add(needs, devices, sign=1)
+
+    def _add(self, needs: Amounts, devices: list[str], sign: int) -> None:
         for device, share in list_device_shares(needs.get(ACCELERATOR, 0.0), devices):
-            self.devices[device] += share
+            self.devices[device] += sign * share
         for name, amount in needs.items():
             if name != ACCELERATOR:
-                self.amounts[name] += amount
+                self.amounts[name] = self.amounts.get(name, 0.0) + sign * amount
 
     def sum_up(self) -> Amounts:
         """Return the amounts, including that of devices, without those of which nothing is left."""

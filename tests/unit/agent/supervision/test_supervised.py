@@ -9,7 +9,7 @@ from runtime.agent.supervision import supervised
 from runtime.base.text.phrases import format_size
 from runtime.checkpoint.save.memory import StagingMemory
 from runtime.job import Entry
-from runtime.processes import spawn
+from runtime.processes import proctable, spawn
 from runtime.transport import staging
 from tests.support.worker_process import worker_spec
 
@@ -19,7 +19,7 @@ def test_workers_whose_handlers_are_unknown_get_sigterm_and_one_warning(
 ):
     sent = []
     monkeypatch.setattr(spawn, "send_signal", lambda pid, number: sent.append(number))
-    monkeypatch.setattr(spawn, "has_signal_handler", lambda pid, number: None)  # as in gVisor
+    monkeypatch.setattr(proctable, "has_signal_handler", lambda pid, number: None)  # as in gVisor
     supervised._warn_of_unknown_handlers.cache_clear()
     spec = worker_spec(tmp_path, Entry("script", "train.py"))
     running = SimpleNamespace(pid=os.getpid(), exit=None)

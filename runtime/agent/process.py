@@ -11,7 +11,6 @@ import asyncio
 import gc
 import logging
 import os
-import secrets
 import signal
 import sys
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
@@ -518,7 +517,7 @@ async def _store_outcome(outcome: Outcome, first_peer: str) -> None:
 def _make_endpoint(assignment: Assignment) -> Endpoint:
     """Make the agent's endpoint. It listens in the job's folder, and where other hosts reach it."""
     # No role can be called "@agent", so this name is never a worker's.
-    peer = f"@agent-{assignment.node_rank}.{secrets.token_hex(4)}"
+    peer = f"@agent-{assignment.node_rank}.{os.urandom(4).hex()}"
     return Endpoint(_make_transport(peer, assignment), role="@agent", rank=assignment.node_rank)
 
 

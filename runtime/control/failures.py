@@ -22,15 +22,14 @@ ends exits with `HOST_LOST`: the workers have died with their agent, so their ow
 nothing.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here, or msgspec would compile each of them at every start.
 import re
 import signal
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
-from typing import Any
+from typing import Any, Self
 
 USAGE = 2
 """The exit code of a job whose options or description are wrong."""
@@ -58,7 +57,7 @@ such a death may be the cause of other deaths or their consequence.
 """
 _PEER_DEATH_ERRORS = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
 """The errors that only report the death of another worker."""
-_RANK_MISSING_PATTERN = re.compile(
+_RANK_MISSING_PATTERN = (
     # gloo
     r"Connection closed by peer|gloo.*(Connection reset by peer|Broken pipe|Socket.* closed)"
     r"|Timed out waiting \d+ms for|Application timeout caused pair closure|pass monitoredBarrier"
@@ -70,7 +69,7 @@ _RANK_MISSING_PATTERN = re.compile(
     r"|wait timeout after \d+ms|waiting for clients"
 )
 """How torch says that another rank is gone or has not come. Most are a plain `RuntimeError`."""
-_SERVER_MISSING_PATTERN = re.compile(
+_SERVER_MISSING_PATTERN = (
     r"Connect\w*Error|Disconnected|BrokenPipeError|RemoteProtocolError|IncompleteRead"
     r"|http\w+\.ReadError|ClientPayloadError|StatusCode\.UNAVAILABLE"
 )
@@ -163,7 +162,7 @@ class Death:
     """Whether the process only served calls by then, or a handler has ended it with `os._exit`."""
 
     @classmethod
-    def from_dict(cls, message: Mapping[str, Any]) -> Death:
+    def from_dict(cls, message: Mapping[str, Any]) -> Self:
         """Make a death from a dict that has its fields, and perhaps others."""
         return cls(**{key: message[key] for key in cls.__dataclass_fields__ if key in message})
 
@@ -234,7 +233,7 @@ class Death:
     def misses_server(self) -> bool:
         """Return whether a connection to a server has broken or was refused."""
         headlines = [message.partition("\n")[0] for message in _list_messages(self.exception)]
-        return any(map(_SERVER_MISSING_PATTERN.search, headlines))
+        return any(re.search(_SERVER_MISSING_PATTERN, headline) for headline in headlines)
 
     @cached_property
     def kind(self) -> DeathKind:
@@ -259,7 +258,7 @@ class Death:
 
 def is_rank_missing_in(message: str) -> bool:
     """Return whether a message of torch says that another rank is gone or has not come."""
-    return _RANK_MISSING_PATTERN.search(message) is not None
+    return re.search(_RANK_MISSING_PATTERN, message) is not None
 
 
 def _list_messages(error: Mapping[str, Any]) -> list[str]:

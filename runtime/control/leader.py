@@ -16,8 +16,9 @@ from __future__ import annotations
 import pickle
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import NamedTuple
+
+import msgspec
 
 from runtime.control.events import VotersChanged
 from runtime.control.master import Master
@@ -33,8 +34,7 @@ _MAX_LOG_LENGTH = 20_000
 """How many log entries a backup may lag behind before it is sent a snapshot instead."""
 
 
-@dataclass(slots=True)
-class _Backup:
+class _Backup(msgspec.Struct):
     """An agent that gets the log entries: a voter, or a *learner* that is to become one."""
 
     last_contact_at: float

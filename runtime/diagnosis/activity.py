@@ -7,7 +7,6 @@ which the agent has not run counts for no age, so a suspended job is not hung.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 from statistics import median
 from typing import NamedTuple
 
@@ -42,8 +41,7 @@ _UNUSUAL_STEP_FACTOR = 3.0
 _NO_PULSE = Pulse(at=0.0)
 
 
-@dataclass(frozen=True)
-class Sample:
+class Sample(msgspec.Struct, frozen=True):
     """What an agent has read about a worker at the time `at`."""
 
     at: float

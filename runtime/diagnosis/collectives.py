@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
 from math import prod
+
+import msgspec
 
 from runtime.base.text.phrases import fold_names
 from runtime.diagnosis import stack_clues
@@ -37,21 +38,20 @@ _GroupKey = tuple[str, int]
 """A group's name and first member. Groups with other members may have the same name."""
 
 
-@dataclass(eq=False)
-class Attendance:
+class Attendance(msgspec.Struct, eq=False):
     """Where the members of a process group stand in one of its collectives."""
 
-    inside: dict[ObservedWorker, Collective] = field(default_factory=dict)
+    inside: dict[ObservedWorker, Collective] = msgspec.field(default_factory=dict)
     """The members that have entered the collective and not completed it."""
-    missing: list[ObservedWorker] = field(default_factory=list)
+    missing: list[ObservedWorker] = msgspec.field(default_factory=list)
     """The members that have not entered it, or that cannot go on with it."""
-    unclear: list[ObservedWorker] = field(default_factory=list)
+    unclear: list[ObservedWorker] = msgspec.field(default_factory=list)
     """The members that have no record of it, and that may be waiting in it too."""
-    finished: list[ObservedWorker] = field(default_factory=list)
+    finished: list[ObservedWorker] = msgspec.field(default_factory=list)
     """The members that have completed it."""
-    unknown_ranks: list[int] = field(default_factory=list)
+    unknown_ranks: list[int] = msgspec.field(default_factory=list)
     """The members that cannot be matched with a worker of the job."""
-    states: dict[str, ProcessGroupState] = field(default_factory=dict)
+    states: dict[str, ProcessGroupState] = msgspec.field(default_factory=dict)
     """What each member has said about the group, by its name."""
 
     def add(self, worker: ObservedWorker, state: ProcessGroupState | None, number: int) -> None:
@@ -112,16 +112,15 @@ class Attendance:
         return []
 
 
-@dataclass
-class _World:
+class _World(msgspec.Struct):
     """The ranks of one default group, and what they have said about its subgroups."""
 
-    workers_by_rank: dict[int, ObservedWorker] = field(default_factory=dict)
-    states: dict[tuple[_GroupKey, int], ProcessGroupState] = field(default_factory=dict)
+    workers_by_rank: dict[int, ObservedWorker] = msgspec.field(default_factory=dict)
+    states: dict[tuple[_GroupKey, int], ProcessGroupState] = msgspec.field(default_factory=dict)
     """What each rank has said about each group."""
-    rank_offsets: set[tuple[str, int]] = field(default_factory=set)
+    rank_offsets: set[tuple[str, int]] = msgspec.field(default_factory=set)
     """Each role in the world, with how much its ranks there exceed those in the role."""
-    attendances: dict[tuple[_GroupKey, int], Attendance] = field(default_factory=dict)
+    attendances: dict[tuple[_GroupKey, int], Attendance] = msgspec.field(default_factory=dict)
     """The collectives that have been checked so far, by group and number."""
 
 

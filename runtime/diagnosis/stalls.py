@@ -21,8 +21,9 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
+
+import msgspec
 
 from runtime.base.text.phrases import fold_names, format_duration
 from runtime.base.wait_records import QUEUE_WAITS
@@ -85,8 +86,7 @@ class Stall(NamedTuple):
         return f"{who} has shown no first step, collective or served call in {duration}"
 
 
-@dataclass(frozen=True)
-class _RoleClock:
+class _RoleClock(msgspec.Struct, frozen=True):
     """For how long one role has stood still, and for how long it may."""
 
     situation: _Situation

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import msgspec
 
 from runtime.agent.messages import EndEvent, JobCommand, RefusedEvent
 from runtime.launcher.connections.link import AgentLink
@@ -17,8 +18,7 @@ from runtime.processes.channel import FrameKind
 _MAX_HOSTS_IN_MESSAGE = 3
 
 
-@dataclass(eq=False)
-class AgentState:
+class AgentState(msgspec.Struct, eq=False):
     """The launcher's view of one agent during a session."""
 
     node: int
@@ -39,7 +39,7 @@ class AgentState:
     """Why the link to the agent has ended, or was given up, without a final report."""
     is_detached: bool = False
     """Whether the agent has confirmed that it goes on without the launcher."""
-    done: asyncio.Event = field(default_factory=asyncio.Event)
+    done: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
     """This is set when the agent has sent its final report, or when its link has ended."""
 
     @property

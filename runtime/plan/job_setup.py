@@ -3,8 +3,7 @@
 The control plane never sees a `JobSpec`. It gets only what placement and restarts depend on.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here, or msgspec would compile each of them at every start.
 import sys
 from typing import Any, Literal
 

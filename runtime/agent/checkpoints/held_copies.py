@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from dataclasses import dataclass, field
+
+import msgspec
 
 from runtime.agent.checkpoints.save_messages import SaveOrder
 from runtime.control.commits.messages import BeginSave, HeldStep
@@ -37,13 +38,12 @@ class HeldCopy:
         return HeldStep(order.generation, order.begin.step, token)
 
 
-@dataclass
-class ProcessCopies:
+class ProcessCopies(msgspec.Struct):
     """What one process holds for one path."""
 
     newest: BeginSave
     """Its last save, whether that was held or written."""
-    copies: list[HeldCopy] = field(default_factory=list)
+    copies: list[HeldCopy] = msgspec.field(default_factory=list)
 
     def drop_overwritten_copies(self) -> None:
         """Let go of the copies that are not whole, and of those for another set of ranks."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol
+
+import msgspec
 
 from runtime.plan.worker_spec import WorkerSpec
 
 
-@dataclass
-class ServerHealth:
+class ServerHealth(msgspec.Struct):
     """The findings of a server's health checks, which its `ServerWatch` keeps up to date."""
 
     address: tuple[str, int] | None = None

@@ -14,8 +14,9 @@ import asyncio
 import time
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
-from dataclasses import dataclass
 from typing import NamedTuple
+
+import msgspec
 
 from runtime.agent.inspection.inspected import ServerHealth
 from runtime.agent.supervision.server_probe import AnnounceProbe, ProbeTarget, probe_server
@@ -43,8 +44,7 @@ class ProbeTiming(NamedTuple):
     """When the user first hears that a server is not ready. The pauses double from then on."""
 
 
-@dataclass
-class _AssignedPort:
+class _AssignedPort(msgspec.Struct):
     """The port of one server, which outlasts the server's process."""
 
     number: int

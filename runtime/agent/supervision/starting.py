@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import pickle
-import secrets
 import signal
 import sys
 from collections.abc import Awaitable, Mapping, Sequence
@@ -288,7 +287,7 @@ def make_basic_spec(
         version=layout.version,
         lost=tuple(layout.lost),
         peer=identity.peer,
-        address=f"ipc://{assignment.job_dir}/{info.rank}.{secrets.token_hex(4)}",
+        address=f"ipc://{assignment.job_dir}/{info.rank}.{os.urandom(4).hex()}",
         agent_peer=master.peer,
         agent_address=master.address,
         agent_host=master.host,

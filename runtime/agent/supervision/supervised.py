@@ -10,8 +10,9 @@ import signal
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
+
+import msgspec
 
 from runtime.agent.exits import add_exit_note, is_exiting
 from runtime.agent.inspection.inspected import ServerHealth
@@ -29,8 +30,7 @@ from runtime.processes.watch import ChildWatcher
 logger = logging.getLogger(__name__)
 
 
-@dataclass
-class SupervisedProcess:
+class SupervisedProcess(msgspec.Struct):
     """One worker process that this agent has started."""
 
     spec: WorkerSpec
@@ -39,7 +39,7 @@ class SupervisedProcess:
     tree: ProcessTree
     oom_kills_at_start: int
     """How often the kernel had killed for lack of memory when the process was started."""
-    started_at: float = field(default_factory=time.monotonic)
+    started_at: float = msgspec.field(default_factory=time.monotonic)
     kill_timer: asyncio.TimerHandle | None = None
     """The timer that kills the process if it does not stop in time."""
     signalled: Sequence[proctable.ProcessInfo] = ()

@@ -4,8 +4,7 @@ Those about temporary roles and reservations are in `temporary_role_messages.py`
 `reservation_messages.py`. `accepted_requests.py` lists them all.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here, or msgspec would compile each of them at every start.
 from collections.abc import Hashable
 from typing import Any, Self
 

@@ -19,8 +19,9 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import msgspec
 
 from runtime.base.text.phrases import fold_names
 from runtime.launcher.session import LaunchEvent
@@ -74,14 +75,13 @@ class _Line(NamedTuple):
     has_rank_mark: bool
 
 
-@dataclass
-class _HeldTraceback:
+class _HeldTraceback(msgspec.Struct):
     """The lines that a worker has printed since a heading. A chain of errors is one traceback."""
 
     timer: asyncio.TimerHandle
     begun_at: float
-    lines: list[_Line] = field(default_factory=list)
-    signature: list[bytes] = field(default_factory=list)
+    lines: list[_Line] = msgspec.field(default_factory=list)
+    signature: list[bytes] = msgspec.field(default_factory=list)
     """The frames and the classes of the errors. Tracebacks with the same ones are copies."""
     length: int = 0
     """The number of lines that surely belong to the traceback. Later ones may be other output."""
@@ -105,8 +105,7 @@ class _HeldTraceback:
         self.length = len(self.lines)
 
 
-@dataclass
-class _ShownTraceback:
+class _ShownTraceback(msgspec.Struct):
     """A traceback that is on the screen, and what is known of its copies."""
 
     first_worker: str
@@ -114,7 +113,7 @@ class _ShownTraceback:
     """All that have printed it."""
     shown_texts: set[bytes]
     last_seen_at: float
-    similar_line_counts: Counter[bytes] = field(default_factory=Counter)
+    similar_line_counts: Counter[bytes] = msgspec.field(default_factory=Counter)
     other_message_line_count: int = 0
 
     def select_new_lines(self, copy: _HeldTraceback) -> list[_Line]:
@@ -136,12 +135,11 @@ class _ShownTraceback:
         return selected
 
 
-@dataclass
-class _ShownWarning:
+class _ShownWarning(msgspec.Struct):
     """A warning or a message that is on the screen."""
 
     first_seen_at: float
-    shown_copies: set[str] = field(default_factory=set)
+    shown_copies: set[str] = msgspec.field(default_factory=set)
 
 
 class TracebackFolder:

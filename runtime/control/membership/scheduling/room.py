@@ -15,8 +15,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from math import isfinite
+
+import msgspec
 
 from runtime.control.membership.records import (
     ACCELERATOR,
@@ -35,8 +36,7 @@ _DIGITS = 6
 """Sums are rounded to this many digits, so that three thirds leave nothing."""
 
 
-@dataclass
-class Room:
+class Room(msgspec.Struct):
     """The free devices and amounts of one host, or of one bundle."""
 
     devices: dict[str, float]

@@ -168,7 +168,9 @@ class BottleneckMeter:
             if call.began_at + call.seconds < longest.began_at
             or call.began_at > longest.began_at + longest.seconds
         ]
-        if at_other_times and longest.seconds > _OUTAGE_FACTOR * max(at_other_times):
+        # Early in a run, the few calls that have begun later and ended already are the short ones.
+        are_most_calls = len(at_other_times) > len(self._calls) / 2
+        if are_most_calls and longest.seconds > _OUTAGE_FACTOR * max(at_other_times):
             return at_other_times
         return [call.seconds for call in self._calls]
 

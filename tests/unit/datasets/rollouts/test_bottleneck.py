@@ -3,6 +3,7 @@
 import heapq
 import random
 import re
+from types import SimpleNamespace
 
 import pytest
 
@@ -84,6 +85,16 @@ def test_an_outage_does_not_change_the_advised_settings(draw_seconds, outage_s):
     after_outage = read_settings(run_loop(draw_seconds, outage_s=outage_s))
     assert after_outage == read_settings(run_loop(draw_seconds))
     assert "max_staleness" in after_outage
+
+
+def test_long_calls_are_no_outage_just_because_a_short_one_came_after_them():
+    meter = BottleneckMeter(PromptWindow(WindowLimits(10**6, 16, 1, 1), PromptLedger()))
+    for began_at, ended_at in [(0, 90), (0, 100), (101, 106)]:
+        prompt = SimpleNamespace(
+            called_in_batch=1, called_at=began_at, answered_at=ended_at, calls_ahead=0
+        )
+        meter.record_call(prompt, is_kept=True)
+    assert meter._list_usual_durations() == [90, 100, 5]
 
 
 @pytest.mark.parametrize("settings", [(1, 1), (8, 2), (16, 4)])

@@ -84,6 +84,10 @@ def pytest_configure(config: pytest.Config) -> None:
         use_real_gpus()
 
 
+def pytest_collectstart() -> None:
+    gc.disable()  # The tests' imports make millions of objects, and hardly any garbage.
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     # The many short files of this folder come last, so that all test processes end together.
     items.sort(key=lambda test: find_folder(test) == "integration")
@@ -100,6 +104,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     if uses_standin and shutil.which("g++") and not session.config.option.collectonly:
         gpus.build_library()
     gc.freeze()  # or each full collection would look at torch and at all the tests again
+    gc.enable()
 
 
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:

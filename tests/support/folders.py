@@ -1,5 +1,6 @@
 """What follows for a test from the folder in which it lies."""
 
+import functools
 from pathlib import Path
 
 import pytest
@@ -33,12 +34,17 @@ LONGEST_FILES = (
 
 
 def is_in_long_file(test: pytest.Item) -> bool:
-    return any(test.path == TESTS / name for name in LONGEST_FILES)
+    return str(test.path).endswith(LONGEST_FILES)
 
 
 def find_folder(test: pytest.Item) -> str | None:
     """Return the name of the folder below `tests/` that holds a test."""
-    path = test.path.resolve()
+    return _find_folder_of_file(test.path)
+
+
+@functools.cache
+def _find_folder_of_file(file: Path) -> str | None:
+    path = file.resolve()
     if not path.is_relative_to(TESTS):
         return None
     return path.relative_to(TESTS).parts[0]

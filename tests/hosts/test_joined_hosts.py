@@ -24,11 +24,11 @@ while True:
 ATTACH = "import runtime; runtime.attach('j'); print(runtime.master().host)"
 
 
-def wait_until(condition):
+def wait_until(condition, pause_s=0.1):
     deadline = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.1)
+        time.sleep(pause_s)
 
 
 @pytest.mark.usefixtures("own_homes")
@@ -59,7 +59,7 @@ def test_commands_find_a_job_whose_first_hosts_are_all_gone(hosts, tmp_path):
     joined.append(join("host4", through="host3"))
     wait_for_rank("host4", 4)
     for first_host, size in (("host1", 3), ("host2", 2)):
-        wait_until(lambda: count_voters() == 3)
+        wait_until(lambda: count_voters() == 3, pause_s=3)  # Each look starts a command.
         hosts.kill(first_host)
         wait_for_rank("host4", size)
 

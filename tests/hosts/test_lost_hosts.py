@@ -131,7 +131,7 @@ def test_a_host_joins_a_detached_job_and_commands_know_it(hosts, start, tmp_path
         deadline = time.monotonic() + 120
         while text not in (out := hosts.python("host1", "-m", "runtime", command, env=env).stdout):
             assert time.monotonic() < deadline, out
-            time.sleep(1)
+            time.sleep(3)
         return out
 
     shows("logs", "1 of 2")

@@ -76,7 +76,7 @@ def start_stage(host):
 
 def wait_until(condition):
     while not condition():
-        time.sleep(0.1)
+        time.sleep(1)
 
 
 def count_held_bytes():

@@ -29,6 +29,7 @@ OVERRIDES = [
     "roles.vllm.total=1",
     "roles.rollout.total=1",
     f"roles.trainer.preload={PRELOAD}",
+    f"roles.rollout.preload={PRELOAD}",  # With the same list, the roles share one zygote.
 ]
 
 

@@ -116,7 +116,8 @@ class StruckRun:
         steps_begun = len(self.list_steps()[1]) + _CONFIG["max_staleness"] + 1
         prompts_begun = steps_begun * _CONFIG["prompts_per_step"] + len(self.list_skipped())
         epochs = prompts_begun // _CONFIG["prompts"] + 1
-        self._launch(epochs)
+        # No fault strikes this launch, so it needs neither a spare nor all hosts.
+        self._launch(epochs, hosts=_JOB_HOSTS[:2], spares=0)
         assert self._launcher.wait(_PATIENCE_S) == 0, self.read_screen()[-4000:]
         records, _ = self.list_steps()
         return audit.list_mistakes(records, _CONFIG | {"epochs": epochs}, self.list_skipped())
@@ -133,9 +134,9 @@ class StruckRun:
     def read_screen(self):
         return self._screen_file.read_text()
 
-    def _launch(self, epochs):
+    def _launch(self, epochs, hosts=_JOB_HOSTS, spares=1):
         options = make_audited_options(_CONFIG | {"epochs": epochs}, self._trainers)
-        options += ["--hosts", ",".join(_JOB_HOSTS), "--spares", "1", "--log-dir", "logs"]
+        options += ["--hosts", ",".join(hosts), "--spares", str(spares), "--log-dir", "logs"]
         if self._trainers == 2:  # Three would not find a host each after two losses.
             options += ["--set=roles.trainer.nproc_per_node=1"]
         command = [sys.executable, "-m", "runtime.launch", *options]

@@ -7,7 +7,7 @@ JOB_FILE = ROOT / "examples" / "grpo" / "job.toml"
 SMALL = {
     "prompts": 43,  # a prime, so that batches reach across the ends of epochs
     "prompts_per_step": 4,
-    "group_size": 3,
+    "group_size": 2,
     "held_out_prompts": 4,
     "write_every": 7,
 }

@@ -60,7 +60,7 @@ def pause(seconds):
     """Sleep between two operations, and up to five times as long while the file "calm" exists.
 
     The job runs at its full pace from a second before each fault until it has recovered. At
-    other times, that would only take the CPU from the hosts that start or join.
+    other times, that would only waste the CPU.
     """
     for _ in range(5):
         time.sleep(seconds)

@@ -254,10 +254,10 @@ class _Soak:
         """Bring lost hosts back, and return whether the job goes on."""
         # The job may go on without the lost hosts, or it may need them.
         self._wait_for_progress(self._setup.heartbeat_timeout + 8)
-        self._calm_file.touch()
         self._join_lost_hosts()
         if not self._require_progress():
             return False
+        self._calm_file.touch()
         if self._stop_file.exists():
             return True
 

@@ -35,7 +35,7 @@ class Worker:
 
 @ray.remote
 class Relay:
-    """Hands references to another actor and back, again and again."""
+    """Hands references to another actor and back, without a pause."""
 
     def __init__(self, partner):
         self.partner = partner
@@ -49,7 +49,7 @@ class Relay:
         while not self.is_stopped:
             self.references = ray.get(self.partner.add_one.remote(self.references))
             self.rounds += 1
-            time.sleep(0.05)
+            time.sleep(0.01)
 
     def stop(self):
         assert self.thread.is_alive(), "a hand-over has failed"

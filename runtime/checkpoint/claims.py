@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 import time
+from collections import defaultdict
 from contextlib import suppress
 from hashlib import sha256
 
@@ -32,6 +34,8 @@ from runtime.storage.store import Store, put
 from runtime.worker.watcher.hidden_threads import HiddenThread
 
 _CLAIM_FILE = ".job"
+_CLAIM_BYTES = 1024
+"""Shorter claims are padded to this size, so that one can be written over another."""
 _HEARTBEAT_S = 1.5
 _POLL_INTERVAL_S = 0.2
 _WATCHED_HEARTBEATS = 5
@@ -56,6 +60,8 @@ _renewed: dict[tuple[str, str], Store] = {}
 """By job and path, the folders whose claims this process renews, with the last used at the end."""
 _heartbeat_threads: dict[int, HiddenThread] = {}
 """By pid, since a forked child has none."""
+_renewal_locks = defaultdict[int, threading.Lock](threading.Lock)
+"""By pid, the lock that is held while a claim is read and written anew."""
 _sightings: dict[str, tuple[Claim, float]] = {}
 """By path, the claim that this process has read last, and when it first read that."""
 _found_steps: dict[str, int] = {}
@@ -182,6 +188,15 @@ def _is_owner_running(store: Store, claim: Claim) -> bool:
     return _read_claim(store) not in (claim, None)
 
 
+def remove_claim(folder: str | os.PathLike[str]) -> None:
+    """Remove a folder's claim, so that no renewal writes into the folder while that is deleted.
+
+    On NFS even a renewal in place would be in the way, since an open file cannot vanish there.
+    """
+    with _renewal_locks[os.getpid()], suppress(FileNotFoundError):
+        os.unlink(os.path.join(folder, _CLAIM_FILE))
+
+
 def _keep_renewing() -> None:
     while True:
         time.sleep(_HEARTBEAT_S)
@@ -191,7 +206,7 @@ def _keep_renewing() -> None:
 def _renew_claims() -> None:
     """Renew this process's claims. If one is gone, the next save takes the folder anew."""
     for (job, path), store in list(_renewed.items()):
-        with suppress(OSError):
+        with _renewal_locks[os.getpid()], suppress(OSError):
             claim = _read_claim(store) if job == identify_job() else None
             if claim is not None and claim.job == job:
                 _write_claim(store, job, claim)
@@ -212,9 +227,8 @@ def _write_claim(store: Store, job: str, last_claim: Claim | None) -> None:
         is_stopping=os.path.islink(locate_stop_note(spec.address)),
         heartbeat=secrets.token_hex(4),
     )
-    content = msgspec.json.encode(claim)
-    # The program may be deleting the folder, which fails if a new file appears there. A reader
-    # that meets half a renewal sees only other digits in the heartbeat.
+    content = msgspec.json.encode(claim).ljust(_CLAIM_BYTES)
+    # The program may be deleting the folder, which fails if a new file appears there.
     is_renewal = last_claim is not None and last_claim.job == job
     if is_renewal and isinstance(store, FolderStore) and store.overwrite(_CLAIM_FILE, content):
         return

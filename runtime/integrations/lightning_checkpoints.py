@@ -20,6 +20,7 @@ from lightning.pytorch.strategies import (
     Strategy,
 )
 
+from runtime.checkpoint import claims
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import MisuseError
 from runtime.integrations.training import find_caller
@@ -145,6 +146,7 @@ def _remove_after_save(save: Future[None], path: _Path) -> None:
 
 def _remove(path: _Path) -> None:
     if os.path.isdir(path) and not os.path.islink(path):
+        claims.remove_claim(path)
         shutil.rmtree(path)
     else:
         Path(path).unlink(missing_ok=True)

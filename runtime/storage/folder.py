@@ -162,19 +162,19 @@ class FolderStore:
                 self._files.rename(staged.handle, path)
         self.sync()
 
-    def overwrite(self, name: str, text: bytes) -> bool:
-        """Write a short text over a file, padded with spaces. That is neither atomic nor durable.
+    def overwrite(self, name: str, content: bytes) -> bool:
+        """Change a small file in place, with one write that is not durable.
 
-        Return False if the file cannot be changed in place. Raise if it does not exist.
+        Return False if that cannot be done, or would change its size. Raise if the file is missing.
         """
         lease.wait_until_held(self._lease_path)
-        path = refresh(self._join_path(name))
-        status = os.stat(path)
-        if status.st_nlink > 1:
-            return False  # A copy that `cp -l` has made would change, too.
         try:
-            with open(path, "r+b") as file:
-                file.write(text.ljust(status.st_size))
+            with open(refresh(self._join_path(name)), "r+b") as file:
+                status = os.fstat(file.fileno())
+                # With several links, a copy that `cp -l` has made would change, too.
+                if status.st_size != len(content) or status.st_nlink > 1:
+                    return False
+                file.write(content)
         except FileNotFoundError:
             raise
         except OSError:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -206,6 +207,24 @@ def test_a_cleared_folder_is_claimed_anew_and_a_sweep_renews_only_its_last_ones(
     assert len(claims._renewed) == claims._MAX_RENEWED_CLAIMS
 
 
+def test_a_claim_that_is_removed_amid_its_renewal_stays_away(store, become, monkeypatch):
+    become("first")
+    claims.claim_folder(store)
+    remover = threading.Thread(target=claims.remove_claim, args=[store.path])
+    write_claim = claims._write_claim
+
+    def write_late(*arguments):
+        remover.start()
+        remover.join(0.1)
+        write_claim(*arguments)
+
+    monkeypatch.setattr(claims, "_write_claim", write_late)
+    claims._renew_claims()
+    remover.join()
+    claims._renew_claims()
+    assert os.listdir(store.path) == []
+
+
 def test_a_renewal_puts_nothing_into_a_folder_that_is_being_deleted(store, become, monkeypatch):
     become("first")
     claims.claim_folder(store)
@@ -223,7 +242,7 @@ def test_a_renewal_puts_nothing_into_a_folder_that_is_being_deleted(store, becom
 def test_a_renewal_that_is_shorter_than_the_claim_can_be_read(store, become):
     become("first")
     claims.claim_folder(store)
-    edit_claim(store, heartbeat="long" * 100)
+    edit_claim(store, heartbeat="long" * 1000)
     claims._renew_claims()
     assert len(read_claim(store)["heartbeat"]) == 8
 
@@ -235,3 +254,14 @@ def test_a_copy_by_hard_links_shows_no_heartbeat(store, become, tmp_path):
     os.link(f"{store.path}/.job", tmp_path / ".job")
     claims._renew_claims()
     assert read_claim(FolderStore(tmp_path)) == claim != read_claim(store)
+
+
+def test_ranks_of_different_hosts_renew_in_place_and_keep_the_size(store, become, monkeypatch):
+    become("first")
+    claims.claim_folder(store)
+    before = os.stat(f"{store.path}/.job")
+    monkeypatch.setattr(claims, "_describe_place", lambda store: "another host")
+    claims._renew_claims()
+    after = os.stat(f"{store.path}/.job")
+    assert (after.st_ino, after.st_size) == (before.st_ino, before.st_size)
+    assert read_claim(store)["place"] == "another host"

@@ -12,7 +12,7 @@ Commands go down to the agent, and events come up. Both travel in the frames of
 A rank under torchrun that starts an agent takes the launcher's part (`worker/embedded.py`).
 """
 
-# Annotations are not postponed here, or msgspec would compile each of them at every start.
+# With `from __future__ import annotations`, msgspec would compile each one at every start.
 from typing import Any
 
 import msgspec

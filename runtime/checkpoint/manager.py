@@ -471,14 +471,14 @@ class CheckpointManager:
 
     async def load(self, step: int | None = None) -> bytes:
         """Return the bytes of `step`. Without a step, do as `load_latest` does."""
-        return await self._saves.run_after(self._load_bytes, _check_optional_step(step))
+        return await self._saves.run_after_saves(self._load_bytes, _check_optional_step(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
         return self._saves.run_after_sync("load", self._load_bytes, _check_optional_step(step))
 
     async def load_latest(self) -> bytes:
         """Return the bytes of the newest step that is whole. Log and skip damaged steps."""
-        return await self._saves.run_after(self._load_bytes, None)
+        return await self._saves.run_after_saves(self._load_bytes, None)
 
     def load_latest_sync(self) -> bytes:
         return self._saves.run_after_sync("load_latest", self._load_bytes, None)
@@ -491,14 +491,14 @@ class CheckpointManager:
 
     async def list_checkpoints(self) -> list[int]:
         """Return the complete steps in ascending order, including those of earlier processes."""
-        return await self._saves.run_after(self._list_steps)
+        return await self._saves.run_after_saves(self._list_steps)
 
     def list_checkpoints_sync(self) -> list[int]:
         return self._saves.run_after_sync("list_checkpoints", self._list_steps)
 
     async def delete(self, step: int) -> None:
         """Remove `step`. If it holds bytes, a rank other than 0 removes only its own file."""
-        await self._saves.run_after(self._catalog.delete, check_int("step", step, 0))
+        await self._saves.run_after_saves(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
         self._saves.run_after_sync("delete", self._catalog.delete, check_int("step", step, 0))
@@ -507,7 +507,7 @@ class CheckpointManager:
         """Compare all files of `step` with their digests, and raise `CheckpointCorrupt` if one
         differs. Return False if a file was put there by hand and has no digest, and else True.
         """
-        return await self._saves.run_after(self._catalog.verify, check_int("step", step, 0))
+        return await self._saves.run_after_saves(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
         return self._saves.run_after_sync(

@@ -22,7 +22,7 @@ ends exits with `HOST_LOST`: the workers have died with their agent, so their ow
 nothing.
 """
 
-# Annotations are not postponed here, or msgspec would compile each of them at every start.
+# With `from __future__ import annotations`, msgspec would compile each one at every start.
 import re
 import signal
 from collections.abc import Collection, Mapping, Sequence

@@ -3,7 +3,7 @@
 The control plane never sees a `JobSpec`. It gets only what placement and restarts depend on.
 """
 
-# Annotations are not postponed here, or msgspec would compile each of them at every start.
+# With `from __future__ import annotations`, msgspec would compile each one at every start.
 import sys
 from typing import Any, Literal
 

@@ -147,13 +147,13 @@ class SaveQueue:
             raise self._make_timeout_error(timeout)
         self._raise_unseen_failures()
 
-    async def run_after(self, function: Callable[..., T], *args: Any) -> T:
+    async def run_after_saves(self, function: Callable[..., T], *args: Any) -> T:
         """Call `function` on the background thread, after the saves so far."""
         with waits.Wait(self._list_awaited_saves, is_task=True):
             return await asyncio.wrap_future(self._executor.submit(function, *args))
 
     def run_after_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
-        """Do `run_after` and block. If blocking is refused, suggest `async_name`."""
+        """Do `run_after_saves` and block. If blocking is refused, suggest `async_name`."""
         refuse_on_peer_loop(f"{async_name}_sync", async_name)
         with waits.Wait(self._list_awaited_saves):
             return self._executor.submit(function, *args).result()

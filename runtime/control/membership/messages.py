@@ -4,7 +4,7 @@ Those about temporary roles and reservations are in `temporary_role_messages.py`
 `reservation_messages.py`. `accepted_requests.py` lists them all.
 """
 
-# Annotations are not postponed here, or msgspec would compile each of them at every start.
+# With `from __future__ import annotations`, msgspec would compile each one at every start.
 from collections.abc import Hashable
 from typing import Any, Self
 

@@ -178,3 +178,23 @@ MUTANTS = {
         "return",
     ),
 }
+
+PROMISING_SEEDS = {
+    "barrier waits for who is removed": 165,
+    "kv tells nobody of an expiry": 520,
+    "master gives no host up": 28,
+    "master wakes one question only": 21,
+    "a dump forgets requests": 176,
+    "the budget is forgotten": 42,
+    "never is restarted": 33,
+    "a worker starts on a lost host": 90,
+    "spares are not used": 65,
+    "a role takes reserved devices": 36,
+    "a group gives its devices up with its cluster": 21,
+    "a group waits for a host": 90,
+    "a move splits a group": 644,
+    "who serves waits out the time": 77,
+    "requests are not tried again": 159,
+}
+"""The schedule to try first, for mutants that few schedules find. An outdated one only costs time.
+"""

@@ -14,7 +14,7 @@ from runtime.control import failures
 from runtime.control.membership import queries
 from runtime.status.outcome import list_failures
 from tests.sim.job import play
-from tests.sim.mutants import MUTANTS, mutated
+from tests.sim.mutants import MUTANTS, PROMISING_SEEDS, mutated
 from tests.sim.referee import Violation, demand
 
 
@@ -94,5 +94,6 @@ def test_a_machine_that_compares_wall_clocks_is_found(monkeypatch: pytest.Monkey
 def test_a_wrong_machine_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """By a rule: a mutant that only crashes does not count."""
     monkeypatch.setattr(MUTANTS[name][0], "__code__", mutated(*MUTANTS[name]))
+    seeds = sorted(range(2000), key=lambda seed: seed != PROMISING_SEEDS.get(name))
     with pytest.raises(Violation):
-        all(map(play, range(2000)))
+        all(map(play, seeds))

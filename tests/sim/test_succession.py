@@ -35,15 +35,21 @@ def _name_agents_by_number(event):
     return event
 
 
-def test_every_machine_goes_on_under_the_next_masters():
-    seen = sum((ReplicatedJob(seed).play().seen for seed in SEEDS), Counter())
+@pytest.fixture(scope="module")
+def played_jobs():
+    """Provide the job of each seed at its end. Tests only read them."""
+    return {seed: ReplicatedJob(seed).play() for seed in SEEDS}
+
+
+def test_every_machine_goes_on_under_the_next_masters(played_jobs):
+    seen = sum((job.seen for job in played_jobs.values()), Counter())
     assert seen.keys() >= {"committed", "latest", "ack", "lookup", "add", "exited"}
     assert seen.keys() >= {"a host joins", "a voter departs", "a host that joined is master"}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_last_master_records_the_living_hosts(seed):
-    job = ReplicatedJob(seed).play()
+def test_the_last_master_records_the_living_hosts(seed, played_jobs):
+    job = played_jobs[seed]
     first_hosts = tuple(JobHost(host, "/logs") for host in FIRST_HOSTS)
     launched = JobRecord("job-1", "train", 0.0, first_hosts, "")
     changes = [event for event in job.events[job.master_host] if event["event"] == "hosts"]
@@ -55,8 +61,10 @@ def test_the_last_master_records_the_living_hosts(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_reports(seed):
-    job = ReplicatedJob(seed).play()
+async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_reports(
+    seed, played_jobs
+):
+    job = played_jobs[seed]
     host = job.master_host
     assert host not in FIRST_HOSTS
     agent = FakeAgent(Host(host, 1, local=True))

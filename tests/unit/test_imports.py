@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from functools import cache
 from pathlib import Path
@@ -28,14 +29,19 @@ def test_a_name_that_is_not_public_is_an_attribute_error() -> None:
 
 _LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
 _CODE = re.compile(r"```.*?```|`[^`\n]*`", re.S)
-PAGES = sorted(
-    path
-    for path in ROOT.rglob("*.md")
-    if not any(
-        part.startswith(".") or part in ("node_modules", "build")
-        for part in path.relative_to(ROOT).parts
-    )
-)
+
+
+def find_pages() -> list[Path]:
+    """Return the project's Markdown files, without entering the large folders that tools make."""
+    pages = []
+    for parent, folders, files in os.walk(ROOT):
+        visible = [name for name in folders if not name.startswith(".")]
+        folders[:] = [name for name in visible if name not in ("node_modules", "build")]
+        pages += [Path(parent, name) for name in files if name.endswith(".md")]
+    return sorted(pages)
+
+
+PAGES = find_pages()
 
 
 @cache

@@ -4,6 +4,9 @@ import io
 import sys
 from pathlib import Path
 
+import tests.support.without_torchao  # noqa: F401
+
+# isort: split
 import accelerate
 import lightning
 import omegaconf

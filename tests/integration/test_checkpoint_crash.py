@@ -81,7 +81,7 @@ def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
             if kill % 2:
                 # However busy the machine is, every other child gets past its first save.
                 select.select([told], [], [])
-            time.sleep(chance.random() * 0.1)
+            time.sleep(chance.random() * 0.04)
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
             with os.fdopen(told) as lines:

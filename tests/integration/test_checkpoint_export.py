@@ -58,7 +58,7 @@ dist.destroy_process_group()
 def test_from_pretrained_loads_a_tied_llama_and_a_mixtral(write, launch, tmp_path, monkeypatch):
     write("train.py", TRAIN)
     shared = "torch.distributed.fsdp,transformers.models.llama.modeling_llama"
-    job = launch("-n", "2", "--preload", shared, "train.py")
+    job = launch("-n", "2", "--preload", f"tests.support.without_torchao,{shared}", "train.py")
     # Imported here, while the job does the same. A progress bar would leave a thread behind.
     from transformers import AutoModelForCausalLM
 

@@ -9,7 +9,7 @@ import pytest
 
 from runtime import CheckpointError, CheckpointManager
 from tests.support.job import ROOT
-from tests.support.programs import SHARE_TORCH
+from tests.support.programs import FORKING_TORCHRUN, SHARE_TORCH
 
 HEAD = """
 import os, signal, subprocess, time, psutil, runtime
@@ -31,7 +31,7 @@ def save_held(step):
             if (p.info["cmdline"] or [])[-2:] == [path, str(os.getpid())]
         ]
     ):
-        pass
+        time.sleep(0.02)
     found[0].suspend()
     os.close(lock)
     return found[0]
@@ -221,9 +221,10 @@ def test_the_state_may_change_and_grow_at_once(tmp_path):
 
 def test_fsdp_resumes_on_other_ranks_also_under_torchrun(shell):
     train = ROOT / "examples/fsdp/train.py"
+    preload = " ".join(SHARE_TORCH)
     out = shell(
-        f"torchrun --standalone --nproc-per-node 2 {train} --steps 2; "
-        f"peer-runtime launch -n 3 {' '.join(SHARE_TORCH)} {train} --steps 3"
+        f"{FORKING_TORCHRUN} {preload} --standalone --nproc-per-node 2 {train} --steps 2; "
+        f"peer-runtime launch -n 3 {preload} {train} --steps 3"
     )
     assert re.search(
         r"(?s)saved step 2 on 2 ranks: (\w+)\n.*resumed step 2 on 3 ranks: \1\n.*saved step 3", out

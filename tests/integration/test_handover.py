@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.job import Job
+from tests.support.job import ROOT, Job
 
 LONG = "RUNTIME_TEST_HANDOVERS"
 PROGRAM = "tests.support.handover_program"
@@ -31,10 +31,16 @@ def test_every_value_arrives_as_it_was(tmp_path: Path, options: list[str], progr
         f"restart = {{ policy = 'never' }}\n"
         f"[roles.far]\nentry = '{PROGRAM}:Far'\nkind = 'simple'\ntotal = 2\ndriver = false\n"
     )
-    env = {"PRETENDED_HOSTS": "h1:1,h2:2"}
+    # Without its cache, hypothesis would parse the package anew in each job.
+    env = {"PRETENDED_HOSTS": "h1:1,h2:2", "HYPOTHESIS_STORAGE_DIRECTORY": f"{ROOT}/.hypothesis"}
     if LONG in os.environ:
         env[LONG] = os.environ[LONG]
-    job = Job(["--job", "job.toml", *options], cwd=tmp_path, env=env, program=program)
+    job = Job(
+        [*options, "--preload", "numpy,hypothesis", "--job", "job.toml"],
+        cwd=tmp_path,
+        env=env,
+        program=program,
+    )
     try:
         assert job.wait(150 + 2 * int(env.get(LONG, 0))) == 0, job.describe()
         assert "every value arrived as it was" in job.out

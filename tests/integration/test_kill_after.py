@@ -69,6 +69,7 @@ def main():
     hung = tools[1].call("step", True)
     while not hung.done():  # Calls that end in time do not move the limit of the one that hangs.
         tools[1].call("step", False).exception()
+        time.sleep(0.01)
     child = tools[2].call("run_child")
     debugged = tools[3].call("debug")
     queued = tools[3].call("add", 1, 2)  # It waits for longer than its limit.

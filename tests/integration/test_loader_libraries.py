@@ -6,6 +6,9 @@ import pytest
 
 PROGRAMS = Path(__file__).parent / "loader_programs"
 OURS = "peer-runtime launch -n 2"
+LIBRARIES = (
+    "tests.support.without_torchao,transformers.trainer,torchdata.stateful_dataloader,pytest"
+)
 
 
 @pytest.mark.timeout(300)
@@ -13,7 +16,7 @@ OURS = "peer-runtime launch -n 2"
     ("launcher", "program"),
     [
         (OURS, "with_ranks"),
-        (OURS, "with_accelerate"),
+        (f"{OURS} --preload {LIBRARIES}", "with_accelerate"),
         ("python", "with_lightning"),
     ],
     ids=["ranks", "accelerate", "lightning"],

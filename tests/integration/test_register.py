@@ -5,6 +5,7 @@ import re
 import pytest
 
 from runtime import DatasetError, DatasetRegistry, ShardedDataset
+from tests.support.programs import FORKING_TORCHRUN
 
 
 def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
@@ -32,9 +33,10 @@ def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
                 break
         """,
     )
+    torchrun = f"{FORKING_TORCHRUN} --standalone --local-addr 127.0.0.1"
     outputs = [
         shell("peer-runtime launch -n 3 --preload torch train.py begin"),
-        shell("torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 train.py resume"),
+        shell(f"{torchrun} --nproc-per-node 2 train.py resume"),
     ]
     for output in outputs:
         assert output.count("dataset 'all': its files are of several splits") == 1, output

@@ -5,6 +5,8 @@ from textwrap import dedent
 
 import pytest
 
+from tests.support.programs import FORKING_TORCHRUN
+
 pytestmark = pytest.mark.timeout(180)
 
 HEAD = """
@@ -483,7 +485,7 @@ def test_under_torchrun_the_workers_are_all_ranks_or_some(write, shell):
     print("ok", flush=True)
     """
     write("program.py", make_program(program))
-    output = shell("python -m torch.distributed.run --standalone --nproc-per-node 3 program.py")
+    output = shell(f"{FORKING_TORCHRUN} --standalone --nproc-per-node 3 program.py")
     assert output.count("ok") == 3
 
 

@@ -20,6 +20,8 @@ Launch = Callable[..., Job]
 Results = dict[str, dict[str, Any]]
 
 _PROGRAM = Path(__file__).parents[1] / "support" / "rpc_program.py"
+WITHOUT_TORCH = ("--preload", "none")
+"""Only the entry `tensors` of that program needs torch."""
 AT_ONCE_S = 5.0
 """Much less than any wait that would have to run out, and enough for a busy machine."""
 
@@ -47,7 +49,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Results]:
         role("leaver", "leave_at_once"),
     ]
     (cwd / "job.toml").write_text("".join(roles))
-    job = Job(["--timeout", "90", "--job", "job.toml"], cwd=cwd)
+    job = Job([*WITHOUT_TORCH, "--timeout", "90", "--job", "job.toml"], cwd=cwd)
     try:
         code = job.wait(100)
         assert code == 0, job.describe()
@@ -185,7 +187,7 @@ def test_10000_interleaved_calls_of_8_callers_each_get_their_own_answer(
     shutil.copy(_PROGRAM, tmp_path)
     text = role("caller", "many_calls", total=8, driver=True) + role("server", "Server")
     (tmp_path / "job.toml").write_text(text)
-    job = launch("--job", "job.toml")
+    job = launch(*WITHOUT_TORCH, "--job", "job.toml")
     assert job.wait(60) == 0, job.describe()
     assert job.out.count("all mine") == 8
     assert_no_noise(job)

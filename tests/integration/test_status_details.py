@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -69,6 +70,7 @@ def wait_for_workers(job, condition):
     statuses = []
 
     def holds():
+        time.sleep(1)  # Each look starts a process.
         statuses[:] = [json.loads(run_status(job, "--json"))]
         roles = statuses[0]["roles"]
         return condition(roles["trainer"][0], roles["reward"][0])

@@ -321,7 +321,7 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
         restart = { max = 0 }
         """,
     )
-    job = launch("--job", "job.toml")
+    job = launch("--preload", "torch", "--job", "job.toml")
     assert job.wait(timeout=170) == 0, job.describe()
     (delivery,) = [line for line in job.out.splitlines() if "delivery" in line]
     assert "rollout-0" in delivery

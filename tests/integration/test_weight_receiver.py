@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.job import ROOT
+from tests.support.programs import FORKING_TORCHRUN
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -71,8 +72,8 @@ def test_overlapping_requests_each_begin_with_an_update(tmp_path):
     assert "all checks have passed" in output
 
 
-def test_ranks_of_torchrun_are_one_replica(write, tmp_path):
-    script = write("both.py", UNDER_TORCHRUN)
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
-    output = run_python(*torchrun, "--nproc-per-node", 2, script, cwd=tmp_path)
+def test_ranks_of_torchrun_are_one_replica(write, shell):
+    write("both.py", UNDER_TORCHRUN)
+    options = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+    output = shell(f"{FORKING_TORCHRUN} {options} both.py", timeout=500)
     assert output.count("is done") == 2

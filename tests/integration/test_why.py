@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -143,6 +144,7 @@ def test_a_hang_is_explained_while_it_lasts_and_after_the_job_was_stopped(
     terminal = Terminal(job)
 
     def list_kinds() -> list[str]:
+        time.sleep(1)  # Each look starts a process.
         return [event["kind"] for event in terminal.json("why")["events"]]
 
     job.wait_for_text("load_batch")

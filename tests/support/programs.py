@@ -8,6 +8,9 @@ SHARE_TORCH = ("--preload", "torch._dynamo,torch.distributed.fsdp")
 Those cost as much as torch itself, and often more than the rest of a test.
 """
 
+FORKING_TORCHRUN = "python -m tests.support.forking_torchrun"
+"""The command for a real torchrun whose ranks do not import torch again."""
+
 WRITE_PID = """
 import os, pathlib
 rank = int(os.environ["RANK"])

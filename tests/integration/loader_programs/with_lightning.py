@@ -2,6 +2,9 @@
 
 from itertools import chain
 
+import tests.support.without_torchao  # noqa: F401
+
+# isort: split
 import lightning
 import torch
 import torch.distributed as dist

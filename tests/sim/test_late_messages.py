@@ -27,7 +27,7 @@ from tests.sim.referee import Violation, demand
 from tests.unit.calls.support import Directory, InlineRunner
 from tests.unit.control.rig import KILLED, Rig, role
 
-pytestmark = [pytest.mark.looptime, pytest.mark.may_block, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.looptime(noop_cycles=0), pytest.mark.may_block, pytest.mark.timeout(300)]
 
 SEEDS = range(10)
 ROLLOUTS = ["rollout-0", "rollout-1"]

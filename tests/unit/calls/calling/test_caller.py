@@ -23,7 +23,7 @@ from tests.sim.network import NetworkSettings
 from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
-pytestmark = pytest.mark.looptime
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 
 def idempotent(

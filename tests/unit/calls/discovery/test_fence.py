@@ -20,7 +20,7 @@ from runtime.wire import codec
 from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import CONFIRMATION_S, Handlers, World, echo, settle, world
 
-pytestmark = pytest.mark.looptime
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 NOT_HEARD = "was declared lost; it is not heard"
 

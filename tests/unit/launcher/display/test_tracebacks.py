@@ -10,7 +10,7 @@ from runtime.launcher.display.tracebacks import TracebackFolder
 from runtime.launcher.session import LaunchEvent
 from runtime.status.report import Outcome, format_failure_box
 
-pytestmark = pytest.mark.looptime
+pytestmark = pytest.mark.looptime(noop_cycles=0)
 
 
 class PlayedConsole:

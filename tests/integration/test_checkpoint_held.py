@@ -14,6 +14,7 @@ import pytest
 from runtime import CheckpointManager
 from runtime.processes.ports import PortChooser
 from tests.integration.test_cli import Terminal
+from tests.support.programs import FORKING_TORCHRUN
 
 HEAD = """
 import os, signal, time, pytest, runtime
@@ -199,7 +200,7 @@ def test_the_command_stop_waits_for_the_write_beyond_its_time_limit(write, launc
 
 def test_under_torchrun_only_the_steps_at_the_interval_are_written(write, shell, tmp_path):
     write("t.py", "import runtime\nruntime.init()\n" + HEAD + "train(3, durable=False)")
-    torchrun = "torchrun --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
+    torchrun = f"{FORKING_TORCHRUN} --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
     output = shell(f"RUNTIME_CHECKPOINT_INTERVAL_STEPS=2 {torchrun}")
     assert output.count("saves with durable=False are skipped") == 1
     assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [2]

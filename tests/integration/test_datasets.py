@@ -232,19 +232,8 @@ def test_ranks_of_a_job_lease_each_sample_once_across_a_kill(write, shell):
                 data.state_dict()
     """,
     )
-    assert (
-        sorted(
-            flat(
-                map(
-                    str.split,
-                    re.findall(
-                        "1 saw(.*)", shell("peer-runtime launch -n 3 --max-restarts 1 t.py")
-                    ),
-                )
-            )
-        )
-        == ALL
-    )
+    output = shell("peer-runtime launch -n 3 --max-restarts 1 --preload torch t.py")
+    assert sorted(flat(map(str.split, re.findall("1 saw(.*)", output)))) == ALL
 
 
 async def test_workers_come_and_go_at_a_coordinator(tmp_path, monkeypatch, numbers, write, shell):

@@ -251,7 +251,7 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
 JOB = """
 if __name__ == "__main__":
     job = runtime.JobBuilder().role("trainer").run(train).total(int(sys.argv[1]))
-    sys.exit(job.role("agent").run(Agent).total(2).not_driver().build().submit())
+    sys.exit(job.role("agent").run(Agent).total(2).not_driver().build().submit(preload="torch,pytest"))
 """
 
 
@@ -286,7 +286,7 @@ def test_a_gang(write, shell):
         if rank == 1:
             command = [sys.executable, "-m", "runtime", "status", worker.job_info.job_id]
             watcher = subprocess.Popen(["bash", "-c", '''
-                until "$@" > status.txt && grep -q 'held.*: 1 in' status.txt; do sleep 0.2; done
+                until "$@" > status.txt && grep -q 'held.*: 1 in' status.txt; do sleep 1; done
                 touch go
             ''', "-", *command])
         assert list(rollouts(range(4), agents, "held", global_batch_size=3)) == [[1, 2, 3]]
@@ -505,6 +505,6 @@ def test_a_first_rank_that_restarts_alone_fails_the_others(write, launch):
     write("program.py", HEAD + dedent(program))
     roles = '[roles.trainer]\nentry = "program:train"\ntotal = 2\n'
     roles += '[roles.agent]\nentry = "program:Agent"\ndriver = false\n'
-    job = launch("--job", write("job.toml", roles))
+    job = launch("--preload", "torch,pytest", "--job", write("job.toml", roles))
     assert job.wait(120) != 0
     assert "the loop over rollouts of agent.echo()" in " ".join(job.err.split()), job.describe()

@@ -24,7 +24,7 @@ SOURCES = Path(__file__).resolve().parent / "standin"
 ROOT = SOURCES.parents[2]
 # Inside the checkout, because test hosts see that, and each of them has a /tmp of its own.
 BUILDS = ROOT / "build" / "standin"
-COMPILER = ["g++", "-std=c++20", "-O0", "-w", "-shared", "-fPIC", "-DUSE_DISTRIBUTED"]
+COMPILER = ["g++", "-std=c++20", "-O1", "-w", "-shared", "-fPIC", "-DUSE_DISTRIBUTED"]
 
 # With `--real-gpus` this holds the UUIDs of the GPUs, for pytest and for all that it starts.
 REAL_GPUS_VARIABLE = "TEST_REAL_GPUS"

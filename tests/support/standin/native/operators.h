@@ -52,11 +52,24 @@ void copy_now(const Tensor& target, const Tensor& source) {
   alias_on_cpu(target).copy_(alias_on_cpu(source));
 }
 
+// The fallback copies several tiny operands for each operator, so torch's copy would be most of
+// a training's time. Nearly all of them can be copied as plain bytes.
+void copy_operand(const Tensor& target, const Tensor& source) {
+  bool has_same_layout = target.sizes() == source.sizes() && target.strides() == source.strides();
+  bool has_same_encoding = target.dtype() == source.dtype() &&
+      target.is_conj() == source.is_conj() && target.is_neg() == source.is_neg();
+  if (has_same_layout && has_same_encoding && source.is_non_overlapping_and_dense()) {
+    device_allocator.copy_data(target.data_ptr(), source.const_data_ptr(), source.nbytes());
+  } else {
+    copy_now(target, source);
+  }
+}
+
 void copy_to_host(const Tensor& target, const Tensor& source, bool non_blocking) {
   Stream stream = get_current_stream(source.get_device());
   note_access(source, stream, /*writes=*/false);
   if (fallback_depth > 0) {
-    copy_now(target, source);
+    copy_operand(target, source);
     return;
   }
 
@@ -80,7 +93,7 @@ void copy_from_host(const Tensor& target, const Tensor& source, bool non_blockin
   Stream stream = get_current_stream(target.get_device());
   note_access(target, stream, /*writes=*/true);
   if (fallback_depth > 0) {
-    copy_now(target, source);
+    copy_operand(target, source);
     return;
   }
 

@@ -9,8 +9,12 @@ from tests.libraries.test_trainers import LAUNCH_TIMEOUT_S, run
 from tests.support.gpus import export_standin
 from tests.support.large_trainers import install_large_trainers
 
+# The first engine of each process would import this, and with it torch's inductor.
+SHARED_MODULE = "deepspeed.runtime.zero.muon.muon_optimizer"
+
 
 @pytest.mark.timeout(LAUNCH_TIMEOUT_S + 400)
 def test_zero_goes_on_from_held_steps_bit_for_bit_in_a_loop_and_in_trl(shell):
     add_deepspeed = f"PYTHONPATH+=:{shlex.quote(str(install_large_trainers()))}\n"
-    run(shell, export_standin(2) + add_deepspeed + RESTARTING_LAUNCHER, "zero_holds.check_on_gpus")
+    launcher = f"{RESTARTING_LAUNCHER} --preload={SHARED_MODULE}"
+    run(shell, export_standin(2) + add_deepspeed + launcher, "zero_holds.check_on_gpus")

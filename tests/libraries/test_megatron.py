@@ -14,11 +14,10 @@ from tests.support.quiet import assert_quiet
 
 EXAMPLE = ROOT / "examples" / "megatron_gpt"
 PROGRAMS = Path(__file__).with_name("programs")
-# Megatron itself cannot be preloaded, since importing it starts CUDA.
 PRELOAD = [
     "tests.support.without_torchao",
-    "torch.distributed.checkpoint",
-    "torch.distributed._tensor",
+    "megatron.core.models.gpt.gpt_layer_specs",
+    "runtime.checkpoint.manager",
     "transformers.models.llama.modeling_llama",
 ]
 
@@ -32,6 +31,8 @@ def launch(shell):
     env["PYTHONPATH"] = os.pathsep.join(map(str, [env["PYTHONPATH"], ROOT, EXAMPLE, PROGRAMS]))
     # Megatron would compile its fused operators, which the stand-in cannot run.
     env["TORCHDYNAMO_DISABLE"] = "1"
+    # Its import asks whether there is a GPU. Without this, that starts CUDA and forbids a fork.
+    env["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     variables = [f"{name}={value}" for name, value in env.items()]
 
     def launch(*options):

@@ -24,7 +24,7 @@ SETTINGS = {
 }
 EXPORT_SETTINGS = "".join(f"export {name}={value}\n" for name, value in SETTINGS.items())
 TORCHRUN_OPTIONS = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2"
-SHARE_IMPORTS = "--preload=tests.support.without_torchao,transformers.trainer"
+SHARE_IMPORTS = "--preload=tests.libraries.shared_imports"
 LAUNCH_TIMEOUT_S = 800
 
 EACH_LIBRARY = "unchanged.train_with_each"
@@ -108,7 +108,9 @@ def preempt_last_task(launch, shell, folder, tasks, step, saved_step):
 
 
 def run(shell, launcher, *tasks):
-    shell(f"{EXPORT_SETTINGS}{launcher} {MAIN} {' '.join(tasks)}", timeout=LAUNCH_TIMEOUT_S)
+    command = f"{EXPORT_SETTINGS}{launcher} {MAIN} {' '.join(tasks)}"
+    output = shell(command, timeout=LAUNCH_TIMEOUT_S)
+    assert "before the workers are forked" not in output, output
 
 
 @pytest.mark.parametrize("task", [EACH_LIBRARY])

@@ -6,6 +6,7 @@ from pathlib import Path
 from tests.libraries.test_trainer_holds import RESTARTING_LAUNCHER
 from tests.libraries.test_trainers import (
     EXPORT_SETTINGS,
+    FORKING_TORCHRUN,
     LAUNCH_TIMEOUT_S,
     MAIN,
     SHARE_IMPORTS,
@@ -16,10 +17,11 @@ from tests.support.gpus import export_standin
 
 
 def test_trainer_stops_and_resumes_with_fsdp_on_gpus(shell):
-    launcher = f"{export_standin(2)}torchrun {TORCHRUN_OPTIONS}"
+    # With this variable, asking whether there is a GPU does not start CUDA before the fork.
+    torchrun = f"PYTORCH_NVML_BASED_CUDA_CHECK=1 python {FORKING_TORCHRUN} {TORCHRUN_OPTIONS}"
     run(
         shell,
-        launcher,
+        export_standin(2) + torchrun,
         "trainer_stops.check_stops_with_fsdp",
         "trainer_stops.check_experts_with_fsdp",
     )

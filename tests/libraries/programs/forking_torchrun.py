@@ -6,10 +6,8 @@ import os
 import signal
 import sys
 
-import tests.support.without_torchao  # noqa: F401
-
-# Lightning is not among these, since it reads the rank when it is imported.
-SHARED_MODULES = ("transformers.trainer", "trl.trainer.sft_trainer", "trl.trainer.grpo_trainer")
+# Lightning reads the rank when it is imported, so only torchmetrics below it can be shared.
+SHARED_MODULES = ("tests.libraries.shared_imports", "torchmetrics")
 TORCHRUN_PID = os.getpid()
 HANDLERS_AT_START = {
     number: signal.getsignal(number)

@@ -85,22 +85,24 @@ def crash_and_resume(crash_steps, **options):
 
 
 def check_exact(crash_steps, resumed_step, **options):
-    expected = crash_and_resume([], **options)
-    with TestCase().assertNoLogs(tiny.LOGGER):
-        resumed = crash_and_resume(crash_steps, **options)
-    assert resumed == expected[resumed_step:], (options, resumed, expected)
+    """Check a run that ends with its last epoch, and one that also has `max_steps`."""
+    undisturbed = crash_and_resume([], **options)
+    for limit in ({}, {"max_steps": 15}):
+        with TestCase().assertNoLogs(tiny.LOGGER):
+            resumed = crash_and_resume(crash_steps, **options | limit)
+        expected = undisturbed[resumed_step : limit.get("max_steps")]
+        assert resumed == expected, (options | limit, resumed, expected)
 
 
 def check_crashes():
-    for limit in ({}, {"max_steps": 15}):
-        check_exact([5, 9], 8, **limit)
-        check_exact([5, 9], 8, limit_val_batches=0, **limit)
-        check_exact([5, 9], 8, limit_val_batches=0, every=4, **limit)
-        check_exact([5, 11], 10, val_check_interval=2, **limit)
-        check_exact([3, 7], 6, limit_train_batches=2, **limit)
-        check_exact([3, 5], 4, limit_train_batches=3, **limit)
-        check_exact([9], 8, make_loader=make_plain_loader, **limit)
-        check_exact([7], 6, make_loader=make_stateful_loader, val_check_interval=2, **limit)
+    check_exact([5, 9], 8)
+    check_exact([5, 9], 8, limit_val_batches=0)
+    check_exact([5, 9], 8, limit_val_batches=0, every=4)
+    check_exact([5, 11], 10, val_check_interval=2)
+    check_exact([3, 7], 6, limit_train_batches=2)
+    check_exact([3, 5], 4, limit_train_batches=3)
+    check_exact([9], 8, make_loader=make_plain_loader)
+    check_exact([7], 6, make_loader=make_stateful_loader, val_check_interval=2)
 
     # A finished run gets more steps.
     fit("extended", max_steps=6, limit_val_batches=0)

@@ -35,6 +35,9 @@ PLATEAU = {
     "greater_is_better": True,
 }
 
+# Checks that stop the same training at different moments share its result.
+undisturbed_weights = {}
+
 
 class SignalAt(TrainerCallback):
     """Signals the last rank in one event of one step."""
@@ -81,9 +84,11 @@ def stop(trainer, event, step):
 
 
 def check_resume(name, event, step, saved_step, make=make_trainer, **settings):
-    expected = train(make(f"{name}-whole", **settings))
+    training = (make, repr(settings))
+    if training not in undisturbed_weights:
+        undisturbed_weights[training] = train(make(f"{name}-whole", **settings))
     assert stop(make(name, **settings), event, step) == f"checkpoint-{saved_step}", name
-    assert train(make(name, **settings)) == expected, name
+    assert train(make(name, **settings)) == undisturbed_weights[training], name
 
 
 def make_trainer_with_two_evaluations(folder, **settings):

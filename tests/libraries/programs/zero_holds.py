@@ -28,6 +28,8 @@ torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = lambda *_: 0
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 # torch has a product with a wider result only for real GPUs.
 chunked_logprob._MM_OUT_DTYPE = False
+# ZeRO-3 formats all parameters for a message that it never prints.
+torch.set_printoptions(threshold=1, edgeitems=1)
 
 SEED = os.environ.get("RUNTIME_TEST_SEED", "0")
 STEPS = SETTINGS["max_steps"]

@@ -5,56 +5,42 @@ from pathlib import Path
 import pytest
 
 from tests.support.gpus import standin_env
-from tests.support.programs import SHARE_TORCH
 
 PROGRAMS = Path(__file__).parent / "values_programs"
+RANKS_BY_PROGRAM = {
+    "wrapped": 2,  # Whatever holds GPU tensors arrives on the CPU.
+    "sharded": 2,  # Shards are refused, and replicas arrive whole.
+    "pinned_limit": 1,  # A value pins no more than its limit.
+    "busy": 2,  # A busy GPU does not stall the loop.
+    "threads": 1,  # Generators, callbacks and services run on the rank's GPU.
+    "pinning": 1,  # Batches are pinned ahead on the rank's GPU.
+    "straight": 1,  # A broadcast goes from the GPU straight into shared memory.
+    "futures": 2,  # `put` takes GPU tensors as they are at that moment.
+}
+ROLE = """
+[roles.{name}]
+entry = "{folder}/{name}.py"
+kind = "elastic"
+total = {ranks}
+preload = ["torch._dynamo", "tensordict", "pytest"]
+restart = {{ max = 0 }}
+"""
 
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest.fixture
-def run(launch):
-    def run(program, ranks, options=()):
-        job = launch(
-            *options, "--nproc-per-node", str(ranks), PROGRAMS / program, env=standin_env(2)
-        )
-        assert job.wait(280) == 0, job.describe()
-
-    return run
-
-
-def test_whatever_holds_gpu_tensors_arrives_on_the_cpu(run):
-    run("wrapped.py", ranks=2, options=SHARE_TORCH)
+def test_gpu_tensors_travel_in_calls_queues_broadcasts_and_batches(write, launch):
+    """Run each program as a role of one job, since the imports cost more than the checks."""
+    roles = [
+        ROLE.format(name=name, folder=PROGRAMS, ranks=ranks)
+        for name, ranks in RANKS_BY_PROGRAM.items()
+    ]
+    job = launch("--job", write("job.toml", "".join(roles)), env=standin_env(2))
+    assert job.wait(280) == 0, job.describe()
+    assert job.out.count("passed") == sum(RANKS_BY_PROGRAM.values()), job.describe()
 
 
 def test_in_a_ray_program_gpu_tensors_arrive_on_the_gpu(launch):
-    job = launch("--as-ray", PROGRAMS / "through_ray.py", env=standin_env(2))
+    # The default preloads would be in vain: transformers imports torchao, which starts CUDA.
+    job = launch("--as-ray", "--preload=none", PROGRAMS / "through_ray.py", env=standin_env(2))
     assert job.wait(280) == 0, job.describe()
-
-
-def test_shards_are_refused_and_replicas_arrive_whole(run):
-    run("sharded.py", ranks=2, options=SHARE_TORCH)
-
-
-def test_a_value_pins_no_more_than_its_limit(run):
-    run("pinned_limit.py", ranks=1)
-
-
-def test_a_busy_gpu_does_not_stall_the_loop(run):
-    run("busy.py", ranks=2)
-
-
-def test_generators_callbacks_and_services_run_on_the_ranks_gpu(run):
-    run("threads.py", ranks=1)
-
-
-def test_batches_are_pinned_ahead_on_the_ranks_gpu(run):
-    run("pinning.py", ranks=1)
-
-
-def test_a_broadcast_goes_from_the_gpu_straight_into_shared_memory(run):
-    run("straight.py", ranks=1)
-
-
-def test_put_takes_gpu_tensors_as_they_are_at_that_moment(run):
-    run("futures.py", ranks=2)

@@ -146,10 +146,11 @@ async def check_all(group):
 
 
 if runtime.current_worker().actor_info.rank == 0:
-    group = runtime.RoleGroup("default")
+    group = runtime.RoleGroup("busy")
     group[0].call("check_all", group).result()
     assert_copied(to_pageable=0)
     assert waiting_devices == {1}
 else:
     runtime.DataQueue("samples", is_master=True)
 runtime.barrier("done")
+print("passed")

@@ -15,7 +15,7 @@ def describe(value):
 async def put_in_async_code(tensor):
     future = runtime.put({"tensor": tensor})
     tensor.zero_()
-    return await runtime.RoleGroup("default").call("describe", future)
+    return await runtime.RoleGroup("futures").call("describe", future)
 
 
 for size in (4, 100_000):
@@ -23,6 +23,7 @@ for size in (4, 100_000):
     future = runtime.put({"tensor": on_gpu})
     on_gpu += 1
     future.result()["tensor"].zero_()
-    assert runtime.RoleGroup("default").call("describe", future).result() == [("cpu", size)] * 2
+    assert runtime.RoleGroup("futures").call("describe", future).result() == [("cpu", size)] * 2
     assert asyncio.run(put_in_async_code(on_gpu)) == [("cpu", 2 * size)] * 2
 runtime.barrier("all have read")
+print("passed")

@@ -16,6 +16,7 @@ async def give():
 
 
 standin.reset()
-got = runtime.RoleGroup("default")[0].call("give").result()
+got = runtime.RoleGroup("pinned_limit")[0].call("give").result()
 assert [set(one.tolist()) for one in got] == [{0}, {1}, {2}]
 assert_copied(to_pinned=2048, to_pageable=1024)
+print("passed")

@@ -44,3 +44,4 @@ loader = DataLoader(range(4), pin_memory=True, num_workers=2, persistent_workers
 again = DataLoaderIter(loader, num_actors=2)
 next(iter(again))
 assert [batch.item() for batch in again] == [0, 1, 2, 3]
+print("passed")

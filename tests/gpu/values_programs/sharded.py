@@ -64,7 +64,7 @@ def check_holders():
 
 
 def check_ways():
-    group = runtime.RoleGroup("default")
+    group = runtime.RoleGroup("sharded")
     with refused(r"argument 0\['weight'\] .* cannot be sent.*full_tensor.*full_state_dict"):
         group.broadcast({"weight": sharded})
     with refused():
@@ -72,7 +72,7 @@ def check_ways():
     with refused():
         list(group[1 - rank].stream("yield_shard"))
     with refused():
-        runtime.DataQueue("samples").put(sharded)
+        runtime.DataQueue("shards").put(sharded)
     with refused():
         runtime.kv.put("weight", sharded)
     with refused():
@@ -112,3 +112,4 @@ check_ways()
 check_whole_tensors()
 runtime.barrier("done")
 dist.destroy_process_group()
+print("passed")

@@ -36,7 +36,7 @@ def give():
     return Pair(tensor, tensor[::2])  # a pickle, with a tensor that has gaps
 
 
-group = runtime.RoleGroup("default")
+group = runtime.RoleGroup("straight")
 # The second and third go into memory that was used before.
 for version in range(3):
     weights = {"a": make(version).cuda(), "b": make(version).cuda()}
@@ -54,3 +54,4 @@ with open("/proc/self/clear_refs", "w") as file:
 before = read_peak()
 group.broadcast(weights, "ignore").result()
 assert read_peak() - before < 64 * MIB, "a quarter of the weights"
+print("passed")

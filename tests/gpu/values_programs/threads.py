@@ -73,7 +73,8 @@ def check_services():
     assert [found.get(), found.get()] == [GPU, GPU]
 
 
-me = runtime.RoleGroup("default")[0]
+me = runtime.RoleGroup("threads")[0]
 check_callbacks(me)
 check_generators(me)
 check_services()
+print("passed")

@@ -14,13 +14,13 @@ class Mirror:
     async def reflect(self, value):
         return describe(value), value
 
-    async def read(self, references):
-        return await references[0]
-
 
 @ray.remote
 class Receiver:
     """Starts quickly, since it needs none of the libraries of `holders`."""
+
+    async def read(self, references):
+        return await references[0]
 
 
 class ForeignArray:
@@ -74,9 +74,9 @@ def check_leaf_and_its_view(mirror):
 
 
 def check_receiver_without_that_gpu():
-    mirror = Mirror.options(num_gpus=1).remote()
+    receiver = Receiver.options(num_gpus=1).remote()
     with pytest.raises(ray.exceptions.RaySystemError):
-        ray.get(mirror.read.remote([ray.put(torch.ones(2, device=GPU))]))
+        ray.get(receiver.read.remote([ray.put(torch.ones(2, device=GPU))]))
 
 
 ray.init()

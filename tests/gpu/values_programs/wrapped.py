@@ -45,5 +45,6 @@ def send_all(receiver):
 
 
 if runtime.current_worker().actor_info.rank == 0:
-    send_all(runtime.RoleGroup("default")[1])
+    send_all(runtime.RoleGroup("wrapped")[1])
 runtime.barrier("done")
+print("passed")

@@ -5,6 +5,8 @@ files `unsupported.py`, `beyond_ray.py`, `collectives.py` and `own_ranks.py` are
 alone. The others hold for Ray, too.
 """
 
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,10 +18,15 @@ HELPERS = {"kit", "plugin"}
 NAMES = sorted({path.stem for path in CASES.glob("*.py")} - HELPERS)
 
 
+@pytest.fixture(scope="module")
+def ray_folder() -> str:
+    return subprocess.check_output([sys.executable, "-m", "runtime", "ray-path"], text=True).strip()
+
+
 @pytest.mark.parametrize("name", NAMES)
-def test_the_cases_pass(name: str, shell: Callable[..., str]) -> None:
+def test_the_cases_pass(name: str, ray_folder: str, shell: Callable[..., str]) -> None:
     output = shell(f"""
-        export PYTHONPATH=$(peer-runtime ray-path):{CASES}:$PYTHONPATH
+        export PYTHONPATH={ray_folder}:{CASES}:$PYTHONPATH
         export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
         python -m pytest {PYTEST_OPTIONS} {CASES}/{name}.py
     """)

@@ -7,7 +7,6 @@ holds that task, and the plug-in that lets verl run without GPUs and vLLM.
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -111,14 +110,19 @@ def list_actor_classes(job: HostsJob) -> list[str]:
 
 
 @pytest.mark.timeout(1800)
-def test_grpo_raises_the_reward(hosts: Hosts, tmp_path: Path) -> None:
+def test_grpo_raises_the_reward(
+    hosts: Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Only here, so that `install_verl` can be imported without transformers.
+    from tests.as_ray.verl_on_cpu.make_task import write_task
+
     import_path = [PLUGIN_FOLDER, install_verl(), ROOT]
     variables = VARIABLES | {
         "PYTHONPATH": os.pathsep.join(map(str, import_path)),
         "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "inductor"),  # torch would leave it in TMPDIR.
     }
-    make_task = [sys.executable, PLUGIN_FOLDER / "make_task.py"]
-    subprocess.run(make_task, cwd=tmp_path, env=os.environ | variables, check=True)
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # A progress bar would leave a thread.
+    write_task(tmp_path)
 
     runtime_env = {"working_dir": ".", "env_vars": variables}
     (tmp_path / "env.json").write_text(json.dumps(runtime_env))

@@ -1,11 +1,19 @@
 """Generate with a transformers model in a named async actor, where verl would use vLLM's server."""
 
+import gc
+
 import ray
 import torch
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from transformers import AutoModelForCausalLM
 from verl.workers.rollout.base import BaseRollout
 from verl.workers.rollout.replica import RolloutReplica, TokenOutput
+
+# verl asks for a prompt's responses one by one, but a batch costs no more than one of them.
+RESPONSES_PER_BATCH = 8
+
+# verl's trainers collect garbage several times in each step, and would look through all imports.
+gc.freeze()
 
 
 def make_server_name(replica_rank):
@@ -20,18 +28,18 @@ class RolloutServer:
         self.model = AutoModelForCausalLM.from_pretrained(model_path, dtype=torch.float32)
         self.response_length = response_length
         self.step_of_weights = 0
+        self.unused_responses = {}
 
     async def load_weights(self, weights, step):
         self.model.load_state_dict(weights)
         self.step_of_weights = step
+        self.unused_responses.clear()
 
     async def generate(self, request_id, prompt_ids, sampling_params, **unused):
-        response_ids = []
-        log_probs = []
-        for _ in range(self.response_length):
-            token_id, log_prob = self._sample_token([*prompt_ids, *response_ids])
-            response_ids.append(token_id)
-            log_probs.append(log_prob)
+        prompt = tuple(prompt_ids)
+        if not self.unused_responses.get(prompt):
+            self.unused_responses[prompt] = self._sample_responses(prompt)
+        response_ids, log_probs = self.unused_responses[prompt].pop()
         return TokenOutput(
             token_ids=response_ids,
             log_probs=log_probs,
@@ -40,11 +48,17 @@ class RolloutServer:
         )
 
     @torch.no_grad()
-    def _sample_token(self, token_ids):
-        logits = self.model(torch.tensor([token_ids])).logits[0, -1]
-        log_probs = logits.log_softmax(dim=-1)
-        token_id = log_probs.exp().multinomial(1).item()
-        return token_id, log_probs[token_id].item()
+    def _sample_responses(self, prompt):
+        """Return a batch of responses, each as its tokens and their log-probabilities."""
+        tokens = torch.tensor([prompt] * RESPONSES_PER_BATCH)
+        log_probs = []
+        for _ in range(self.response_length):
+            choices = torch.distributions.Categorical(logits=self.model(tokens).logits[:, -1])
+            chosen = choices.sample()
+            tokens = torch.column_stack([tokens, chosen])
+            log_probs.append(choices.log_prob(chosen))
+        responses = tokens[:, len(prompt) :].tolist()
+        return list(zip(responses, torch.column_stack(log_probs).tolist(), strict=True))
 
     async def sleep(self):
         """Do nothing, since there is no GPU memory to free for the trainer."""

@@ -53,8 +53,8 @@ def make_row(index):
     }
 
 
-if __name__ == "__main__":
-    make_tokenizer().save_pretrained("model")
-    make_model().save_pretrained("model")
+def write_task(folder):
+    make_tokenizer().save_pretrained(folder / "model")
+    make_model().save_pretrained(folder / "model")
     rows = [make_row(index) for index in range(PROMPT_COUNT)]
-    pandas.DataFrame(rows).to_parquet("prompts.parquet")
+    pandas.DataFrame(rows).to_parquet(folder / "prompts.parquet")

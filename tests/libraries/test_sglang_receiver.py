@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import load_file
-from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
+from transformers import Qwen3MoeConfig
 
 from runtime import MisuseError, RuntimeFault, Timeout
 from runtime.integrations.sglang import SglangWeightReceiver
@@ -103,6 +103,9 @@ def publish(job):
     sender = job.open_sender("near-0", tensors, ranks=[0])
 
     def publish(version, changes=None):
+        # Only here, or each test process would spend seconds on it while it collects.
+        from transformers import Qwen3MoeForCausalLM
+
         model = Qwen3MoeForCausalLM(CONFIG)
         changed = model.state_dict() | (changes or {})
         tensors.clear()

@@ -24,6 +24,7 @@ from runtime.errors import RuntimeFault
 from tests.sim.mutants import mutated
 from tests.sim.network import MemoryNetwork, NetworkSettings
 from tests.sim.referee import Violation, demand
+from tests.support.endpoints import send_cast
 from tests.unit.calls.support import Directory, InlineRunner
 from tests.unit.control.rig import KILLED, Rig, role
 
@@ -136,7 +137,7 @@ class Schedule:
         for step in count():
             for name in ROLLOUTS:
                 with suppress(RuntimeFault):
-                    trainer.cast(name, "load", (attempt, step))
+                    send_cast(trainer, name, "load", (attempt, step))
             sent.append((attempt, step))
             await asyncio.sleep(STEP_S)
 

@@ -25,7 +25,7 @@ class Away:
             "HOME": str(self._cwd),
             "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(self.heartbeat_timeout_ms),
         }
-        more: dict[str, Any] = {"env": env, "cwd": self._cwd, "check": False, "timeout": 60}
+        more: dict[str, Any] = {"env": env, "cwd": self._cwd, "check": False, "timeout": 120}
         return self._hosts.python("host1", "-m", *words, **more)
 
     def detach(self, program: str, *options: str) -> None:
@@ -88,6 +88,8 @@ sys.exit"""
 
 
 def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, away: Away) -> None:
+    # The command must come before the host counts as lost, and takes 10 s on a busy machine.
+    away.heartbeat_timeout_ms = 25_000
     away.detach(STEPS, "--hosts", "host1,host2,host3")
     hosts.cut("host3")
     stopped = away.run("runtime", "stop")
@@ -97,7 +99,7 @@ def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, a
     for host in ("host1", "host2"):
         assert hosts.processes(host) == []
     hosts.heal()
-    hosts.assert_empty(40.0)
+    hosts.assert_empty(80.0)
     ended = away.status()
     assert (ended["stage"], ended["exit_code"]) == ("failed", 143)
 

@@ -474,14 +474,16 @@ class CheckpointManager:
         return await self._saves.run_after_saves(self._load_bytes, _check_optional_step(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
-        return self._saves.run_after_sync("load", self._load_bytes, _check_optional_step(step))
+        return self._saves.run_after_saves_sync(
+            "load", self._load_bytes, _check_optional_step(step)
+        )
 
     async def load_latest(self) -> bytes:
         """Return the bytes of the newest step that is whole. Log and skip damaged steps."""
         return await self._saves.run_after_saves(self._load_bytes, None)
 
     def load_latest_sync(self) -> bytes:
-        return self._saves.run_after_sync("load_latest", self._load_bytes, None)
+        return self._saves.run_after_saves_sync("load_latest", self._load_bytes, None)
 
     async def load_checkpoint(self, name: str, step: int | None = None) -> bytes:
         """Return the bytes of a step, as `load` does, from the series of checkpoints `name`."""
@@ -494,14 +496,14 @@ class CheckpointManager:
         return await self._saves.run_after_saves(self._list_steps)
 
     def list_checkpoints_sync(self) -> list[int]:
-        return self._saves.run_after_sync("list_checkpoints", self._list_steps)
+        return self._saves.run_after_saves_sync("list_checkpoints", self._list_steps)
 
     async def delete(self, step: int) -> None:
         """Remove `step`. If it holds bytes, a rank other than 0 removes only its own file."""
         await self._saves.run_after_saves(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
-        self._saves.run_after_sync("delete", self._catalog.delete, check_int("step", step, 0))
+        self._saves.run_after_saves_sync("delete", self._catalog.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Compare all files of `step` with their digests, and raise `CheckpointCorrupt` if one
@@ -510,7 +512,7 @@ class CheckpointManager:
         return await self._saves.run_after_saves(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
-        return self._saves.run_after_sync(
+        return self._saves.run_after_saves_sync(
             "verify", self._catalog.verify, check_int("step", step, 0)
         )
 

@@ -24,9 +24,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls import context
 from runtime.calls.loops import peer_loop
 from runtime.checkpoint.save import background_saves
-from runtime.checkpoint.save.staging import (
-    SaveResult,
-)
+from runtime.checkpoint.save.staging import SaveResult
 from runtime.control.commits.messages import describe_save_wait
 from runtime.errors import Timeout
 
@@ -152,7 +150,7 @@ class SaveQueue:
         with waits.Wait(self._list_awaited_saves, is_task=True):
             return await asyncio.wrap_future(self._executor.submit(function, *args))
 
-    def run_after_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
+    def run_after_saves_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
         """Do `run_after_saves` and block. If blocking is refused, suggest `async_name`."""
         refuse_on_peer_loop(f"{async_name}_sync", async_name)
         with waits.Wait(self._list_awaited_saves):

@@ -20,6 +20,7 @@ the clients of inference servers.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import signal
 from collections.abc import Callable
@@ -27,6 +28,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from threading import get_ident
+from types import CoroutineType
 from typing import Any, NamedTuple, Protocol
 
 from runtime.base import gpu, limits
@@ -313,7 +315,10 @@ class HandlerExecutor:
             )
             return self._stage(payload) if payload.buffers else payload
         except MisuseError as error:
-            raise self._build_unsendable_result_error(call, error) from error
+            problem = error
+            if inspect.iscoroutine(value):
+                problem = _discard_coroutine(value, call.method)
+            raise self._build_unsendable_result_error(call, problem) from error
 
     async def _encode_result_async(self, call: IncomingCall, value: Any) -> codec.Encoded:
         """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
@@ -670,6 +675,21 @@ class HandlerExecutor:
             call.stream.context.run(call.stream.generator.close)
         except Exception:  # The user's code has failed, and no caller is left to be told.
             logger.exception("closing the generator of %s failed", self.name_handler(call))
+
+
+def _discard_coroutine(
+    coroutine: CoroutineType[Any, Any, Any], method: ExportedMethod
+) -> MisuseError:
+    """Close a coroutine that a handler has returned, and return the error that explains it."""
+    coroutine.close()
+    problem = f"it returned the coroutine {coroutine.__qualname__}() instead of a result"
+    if method.is_async:
+        return MisuseError(f"{problem}; is an `await` missing?")
+    # Awaiting it would not help: a decorator such as no_grad() has already left its block.
+    return MisuseError(
+        f"{problem}. If a decorator such as @torch.no_grad() hides an `async def`, use a `with` "
+        "block in the handler instead. Otherwise make the handler an `async def`, and await it"
+    )
 
 
 def _get_limit_name(method: ExportedMethod) -> str:

@@ -302,6 +302,22 @@ async def test_a_result_that_cannot_be_sent_fails_that_call_only() -> None:
         assert await a.call("b-0", "echo", (1,)) == 1
 
 
+async def test_a_handler_that_returns_a_coroutine_is_told_why() -> None:
+    def decorated(value: int) -> Any:
+        return echo(value)
+
+    async def forgetful(value: int) -> Any:
+        return echo(value)
+
+    async with world(a=1, b=1) as job:
+        a = await job.start("a-0")
+        await job.start("b-0", runner=InlineRunner(), decorated=decorated, forgetful=forgetful)
+        with pytest.raises(MisuseError, match=r"coroutine echo\(\).*decorator.*`async def`"):
+            await a.call("b-0", "decorated", (1,))
+        with pytest.raises(MisuseError, match="is an `await` missing"):
+            await a.call("b-0", "forgetful", (1,))
+
+
 async def test_a_method_may_refuse_pickled_arguments() -> None:
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")

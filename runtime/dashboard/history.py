@@ -13,6 +13,7 @@ from runtime.status.history.curves import Curve, JobCurves
 from runtime.status.history.event_log import JobEvent
 from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
 from runtime.status.report import describe_cause
+from runtime.status.rollout_metrics import is_rollout_metric
 
 _MAX_EVENT_ROWS = 300
 _MAX_NAME_RANGES = 8
@@ -58,20 +59,29 @@ def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
 
 
 def build_charts(job_curves: JobCurves) -> dict[str, Any]:
-    """Return the document `curves.json`, which has a chart for each metric of each role."""
+    """Return the document `curves.json`, which has a chart for each metric of each role.
+
+    The user's metrics come first. The runtime's own are left out while they are always zero.
+    """
     curves_by_chart: dict[tuple[str, str, str], list[Curve]] = defaultdict(list)
     for curve in sorted(job_curves.curves, key=lambda curve: (curve.role, curve.rank)):
         if curve.values:
             curves_by_chart[curve.role, curve.metric, curve.axis].append(curve)
-    charts = [
-        {"role": role, "metric": metric, "axis": axis, "lines": list(map(_build_line, curves))}
-        for (role, metric, axis), curves in curves_by_chart.items()
-    ]
+
+    user_charts = []
+    runtime_charts = []
+    for (role, metric, axis), curves in curves_by_chart.items():
+        lines = list(map(_build_line, curves))
+        chart = {"role": role, "metric": metric, "axis": axis, "lines": lines}
+        if not is_rollout_metric(metric):
+            user_charts.append(chart)
+        elif any(any(curve.values) for curve in curves):
+            runtime_charts.append(chart)
 
     notes = list(job_curves.problems)
     if job_curves.omitted:
         notes.append("Only the lowest ranks of each role are drawn.")
-    return {"charts": charts, "notes": notes}
+    return {"charts": user_charts + runtime_charts, "notes": notes}
 
 
 def _build_line(curve: Curve) -> dict[str, Any]:

@@ -26,7 +26,8 @@ function buildHighlights({ weights, rollouts, call, checkpoint }) {
     ...(weights.length > 0 ? buildSubject("weights", weights) : []),
     ...(rollouts.length > 0 ? buildSubject("rollouts", rollouts) : []),
     ...buildSubject("checkpoint", checkpoint, "none reported"),
-    ...buildSubject("oldest calls", call, "none seen"),
+    // A worker that holds the GIL cannot tell of its calls, so an empty list proves nothing.
+    ...(call.length > 0 ? buildSubject("oldest calls", call) : []),
   ];
 }
 

@@ -184,4 +184,5 @@ class BottleneckMeter:
 
 
 def _compare(call_s: float, step_s: float) -> str:
-    return f"{format_duration(call_s)}, or {call_s / step_s:,.1f} steps"
+    duration = f"{call_s:.2g} s" if call_s < 10 else format_duration(call_s)
+    return f"{duration}, or {call_s / step_s:,.1f} steps"

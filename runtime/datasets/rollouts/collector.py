@@ -134,12 +134,15 @@ class RolloutCollector:
         # There may be no call, or it may just be ending.
         with suppress(StopIteration, RuntimeError, KeyError):
             awaited += next(iter(self._calls.values()))._list_awaited()
+        if not awaited:
+            # The first wait names the loop's time in `why`, so it must always have the same name.
+            awaited.append(OpenWait("other", self._name))
         with suppress(RuntimeError, KeyError):
             bad_prompts = self._window.retries.list_bad_prompts()
             if bad_prompts and self._window.is_waiting_for_repeats():
                 what = f"{REPEATS} {self._name} for {self._name_positions(bad_prompts)}"
                 awaited.append(OpenWait("other", what))
-        return awaited or [OpenWait("other", f"the next tries of {self._name}")]
+        return awaited
 
     # -- calls and their answers ------------------------------------------------------------------
 

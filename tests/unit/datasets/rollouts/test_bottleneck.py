@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from runtime.datasets.rollouts.bottleneck import BottleneckMeter
+from runtime.datasets.rollouts.bottleneck import BottleneckMeter, _compare
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.window import PromptWindow, WindowLimits
 
@@ -102,6 +102,11 @@ def test_full_engines_are_not_given_more_prompts(settings):
     bottleneck = run_loop(lambda rng: rng.uniform(4, 6), *settings, slots=4)
     assert bottleneck.cause == "engines"
     assert bottleneck.advice.endswith("Use 2.0 times as many engines")
+
+
+def test_short_calls_are_not_rounded_to_nothing():
+    assert _compare(0.0281, 0.02) == "0.028 s, or 1.4 steps"
+    assert _compare(90, 10) == "1 min 30 s, or 9.0 steps"
 
 
 def test_the_start_of_the_engines_does_not_change_the_advice():

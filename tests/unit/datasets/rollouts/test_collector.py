@@ -133,6 +133,14 @@ def test_a_second_try_avoids_the_workers_that_keep_failing(monkeypatch):
     assert set(failures.values()) == {1}
 
 
+def test_a_wait_without_an_open_call_is_named_like_the_calls(job):
+    serve(job, lambda prompt: prompt)
+    batches = make_rollouts()
+    loop_over_batches = iter(batches)
+    next(loop_over_batches)
+    assert [wait.what for wait in batches._collector.list_awaited()] == ["engine.generate()"]
+
+
 def test_a_loop_that_waits_for_repeats_names_the_prompt(job, monkeypatch):
     calls = Counter()
     may_succeed = Future()

@@ -25,7 +25,6 @@ from runtime.status import jobs, logfiles, report, screens
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 
-_STOP_REASON = "stopped by `python -m runtime stop`"
 _LONG_WRITE_NOTICE = (
     "an in-memory checkpoint is still being written: waiting while it progresses; "
     "`stop --force` gives it up"
@@ -138,7 +137,7 @@ async def stop_job(arguments: Namespace) -> int:
     async with aio.background(_report_remaining_workers(job), "remaining workers"):
         leftovers = await job_client.stop(
             job,
-            _STOP_REASON,
+            f"stopped by `{report.get_own_command()} stop`",
             force=force,
             is_unresponsive=is_unresponsive,
             on_long_write=partial(print_notice, _LONG_WRITE_NOTICE),

@@ -136,7 +136,8 @@ def describe_ambiguity(id_or_name: str | None, matches: list[JobRecord]) -> str:
     """Return the error message for an id or name that could mean any of several jobs."""
     problem = f"{id_or_name!r} means several jobs" if id_or_name else "several jobs run"
     lines = [f"  {job.job_id}  {job.name}  {job.command}".rstrip() for job in matches]
-    return "\n".join([f"{problem}; which of them?", *lines])
+    advice = "name one by its id (for `restart`, write --job ID)"
+    return "\n".join([f"{problem}; {advice}:", *lines])
 
 
 def find_folder(job_id: str) -> str:

@@ -158,14 +158,15 @@ def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") ->
         return ""
     width = max(_MIN_BOX_WIDTH, width)
     lines = [_format_title(f" job {_format_job_id_and_name(outcome)} {outcome.summary} ", width)]
-    if outcome.detail:
-        lines += wrap(outcome.detail, width)
-    lines += format_checkpoint_lines(outcome)
 
+    # The cause comes first. After a failure, the detail says what followed from it.
     log_dir = outcome.log_dir
     if outcome.failures:
         lines += _format_first_failure(outcome.failures[0], width)
         log_dir = outcome.failures[0].log_dir or log_dir
+    if outcome.detail:
+        lines += wrap(outcome.detail, width)
+    lines += format_checkpoint_lines(outcome)
     if log_dir:
         lines.append(_prefix_with_label("logs", sanitize(log_dir)))
     lines += _format_later_failures(outcome.failures[1:], outcome.unlisted_failures, width)

@@ -217,5 +217,6 @@ def test_several_jobs_of_a_beginning_are_listed(
     assert main(["status", "j-"]) == 1
     err = capsys.readouterr().err
     assert "means several jobs" in err
+    assert "--job" in err
     assert "j-1" in err
     assert "j-2" in err

@@ -214,7 +214,7 @@ def find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
 _ADVICE_BY_NAMES = {
     "--nprocs --ntasks": "write -n N, the workers of all hosts",
     "-N": "write --nnodes N",
-    "--npernode -npernode --map-by": "write --nproc-per-node N",
+    "--npernode -npernode --map-by --gpus --gpus-per-node": "write --nproc-per-node N",
     "--machinefile -machinefile -hostfile --mpirun-hostfile": "write --hostfile",
     "--allow-run-as-root --oversubscribe --no-ssh-check": "leave it out: it is not needed",
     "--save-pid": "leave it out: `peer-runtime stop` finds the job",

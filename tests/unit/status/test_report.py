@@ -66,6 +66,11 @@ def body(outcome: Outcome, width: int = 80) -> str:
     return "\n".join(format_failure_box(outcome, width).splitlines()[1:-1])
 
 
+def test_the_cause_comes_before_the_reason_not_to_restart() -> None:
+    text = body(Outcome(1, "failed", "j1", failures=(RAISED,), detail="it is not restarted"))
+    assert text.index("the loss is nan") < text.index("it is not restarted")
+
+
 def test_the_box_tells_the_first_failure_in_full_and_what_followed_in_one_line_each() -> None:
     follow_on = died("evaluator", 0, when="12:03:46", code=3)
     outcome = Outcome(

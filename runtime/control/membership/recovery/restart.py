@@ -387,8 +387,8 @@ def _find_reason_not_to_restart(
 
     if not _is_cause_restarted(role, failures):
         return (
-            f"{name} is not restarted, since it was not killed; "
-            "restart = { max = 3 } in its role restarts after errors, too"
+            f"{name} is not restarted, since it was not killed; to restart it after errors too, "
+            "give its role restart = { max = 3 }"
         )
 
     error = first_failure.error

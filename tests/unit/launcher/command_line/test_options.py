@@ -425,6 +425,7 @@ def test_a_home_is_found_where_the_shell_leaves_it(monkeypatch: pytest.MonkeyPat
         ("run.sh", "--no-python, with ./"),
         ("job.toml", "--job"),
         ("pkg.mod:run", "--entry"),
+        ("--gpus 2 t.py", "write --nproc-per-node N"),
         ("--ntasks 2 -N 2 t.py", "(?s)-n N.*--nnodes N"),
         ("--num_processes 2 -n 2 t.py", "one of them, not both"),
         ("--config_file a.yaml --job job.toml", "give its settings to Accelerator"),

@@ -23,6 +23,13 @@ CODE_TO_RUN = r"```(python|bash)\n(?!.*-m venv)"
 RUNNABLE = [name for name, text in PAGES.items() if re.search(CODE_TO_RUN, text)]
 # What starts the Python of a page, where that is not `python`.
 STARTERS = {"from-torchrun.md": "torchrun --standalone --nproc-per-node 2"}
+# What the Python of a page must print. It runs last, so no `text` block can say that.
+PRINTED_BY_PYTHON = {
+    "README.md": "[default 0] [4, 9]\n[trainer 0] 3 [{'prompt': 8, 'version': …}]",
+    "from-torchrun.md": "losses: [1.0, 0.5]",
+}
+# Blocks that are only shown: `py` is a fragment, and a block without a kind is a sample of output.
+NOT_RUN = ("console", "text", "py", "")
 NAMES_GPUS = r"(?i)gpu|cuda|accelerator|VirtualCluster"
 REFUSAL = r"not enough devices for role|ResourceInsufficientError: .*GPU"
 
@@ -52,7 +59,7 @@ def list_machines():
     """
     machines = []
     for page in RUNNABLE:
-        code = "".join(text for kind, text in list_blocks(page) if kind not in ("console", "text"))
+        code = "".join(text for kind, text in list_blocks(page) if kind not in NOT_RUN)
         without_comments = re.sub("#.*", "", code)
         if re.search(NAMES_GPUS, without_comments):
             counts = [0, max(2, count_needed_gpus(code))]
@@ -82,6 +89,8 @@ def walk_page(page, write):
         program = "import logging\nlogging.basicConfig()\n" + program
         command = f"{STARTERS.get(page, 'python')} {write('page.py', program)}"
         yield Step("python", command, count_needed_gpus(program))
+        if page in PRINTED_BY_PYTHON:
+            yield Step("text", PRINTED_BY_PYTHON[page], 0)
 
 
 def make_prelude(gpus):
@@ -120,6 +129,11 @@ def test_code_that_needs_more_gpus_is_refused(page, write, shell):
     assert outputs
     for output in outputs:
         assert re.search(REFUSAL, output), output
+
+
+def test_the_readme_has_no_python_that_is_only_shown():
+    assert "README.md" in RUNNABLE
+    assert "py" not in [kind for kind, _ in list_blocks("README.md")]
 
 
 def test_commands_for_other_hosts_have_options_that_exist():

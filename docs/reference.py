@@ -1,87 +1,312 @@
-"""Add the full entries below each list of names in `docs/api/`. `zensical.toml` names this.
+"""Generate the reference in `docs/api/` from the source. Run `python -m docs.reference`.
 
-In the repository, a name's anchor is its row in such a list. On the site it is the entry that
-mkdocstrings makes from the docstrings, so the same links work in both.
+A page lists its names in tables, one row for each. This fills in the rows' summaries, and writes
+the names' signatures and docstrings below the page's `MARKER`.
 """
 
+import argparse
+import ast
+import dataclasses
 import json
 import re
-from itertools import groupby
+from collections.abc import Iterator
+from pathlib import Path
 
-from markdown import Extension, Markdown
-from markdown.preprocessors import Preprocessor
+from docs.definitions import ROOT, Definition, Function, find_definition
+from runtime import cli
+from runtime.config import Config
+from runtime.launcher.command_line.help import format_full_help
 
-ANCHORED_NAME = re.compile(r'<a id="(?P<path>runtime\.[\w.]+)"></a>\[(?P<label>.+?)\]\(\S+\)')
+PAGES = sorted(ROOT.glob("docs/api/*.md"))
+MARKER = "<!-- `python -m docs.reference` generates the rest of this page from the source. -->"
+ROW = re.compile(r"(?m)^\| \[[^\]]*\]\(#(runtime\.[\w.]+)\).*$")
+
+MAX_SUMMARY_LENGTH = 100  # Of a longer first paragraph, only the first sentence is taken.
+MAX_SIGNATURE_LENGTH = 88
+SECTION = re.compile(r"(?m)^(Args|Raises):\n((?: {4}.*\n?)+)")
+SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 
 # Users get these objects from the runtime, and never construct them.
-NO_CONSTRUCTOR = {"merge_init_into_class": False}
-FUTURE = NO_CONSTRUCTOR | {
-    "filters": ["!^_", "!^(close|send|settle|set_running_or_notify_cancel|throw)$"]
+WITHOUT_CONSTRUCTOR = {
+    "Dispatcher",
+    "Future",
+    "FutureSequence",
+    "Leased",
+    "MultiWorkerFuture",
+    "Node",
+    "RoleActor",
+    "Run",
+    "SaveHandle",
+    "Stream",
+    "TaskContext",
+    "UserRpcProxy",
+    "Worker",
 }
-ONLY_DOCUMENTED = {"show_if_no_docstring": False}
-OPTIONS_BY_NAME = {
-    "Dispatcher": ONLY_DOCUMENTED,
-    "Environment": ONLY_DOCUMENTED,
-    "Future": FUTURE,
-    "FutureSequence": FUTURE,
-    "Leased": NO_CONSTRUCTOR,
-    "LocalEnvironment": ONLY_DOCUMENTED,
-    "MultiWorkerFuture": NO_CONSTRUCTOR,
-    "Node": NO_CONSTRUCTOR | {"members": False},
-    "RoleActor": NO_CONSTRUCTOR,
-    "Run": NO_CONSTRUCTOR,
-    "SglangWeightReceiver": {"heading_level": 3},
-    "TaskContext": ONLY_DOCUMENTED,
-    "UserRpcProxy": NO_CONSTRUCTOR,
-    "VllmWeightReceiver": {"heading_level": 3},
-    "Worker": NO_CONSTRUCTOR,
-    "kv": {"separate_signature": False, "show_attribute_values": False},
+# Only the runtime, an event loop or another library calls these methods.
+FUTURE_INTERNALS = "close|send|settle|set_running_or_notify_cancel|throw"
+HIDDEN_MEMBERS_BY_CLASS = {
+    "CallGroupError": "derive",
+    "CoordinatorService": "serve|spawn",
+    "DeepSpeedState": ".*",
+    "Future": FUTURE_INTERNALS,
+    "FutureSequence": FUTURE_INTERNALS,
+    "MegatronModelState": ".*",
+    "MegatronOptimizerState": ".*",
+    "MegatronRandomState": ".*",
+    "MultiWorkerFuture": FUTURE_INTERNALS,
+    "Node": ".*",
+    "RuntimeCheckpointIO": ".*",
 }
 
 
-def choose_options(path: str, label: str) -> dict:
-    """Return the options of mkdocstrings for one entry."""
+def generate_page(page: Path) -> str:
+    """Return the text that a page must have, given its rows and the source."""
+    head = page.read_text().partition(MARKER)[0].rstrip()
+    if page.name == "options.md":
+        blocks = list(format_commands())
+    elif page.name == "settings.md":
+        blocks = list(format_settings())
+    else:
+        blocks = [block for path in ROW.findall(head) for block in format_entry(path)]
+    head = ROW.sub(lambda row: format_row(row[1]), head)
+    if not blocks:
+        return f"{head}\n"
+    return "\n\n".join([head, MARKER, *blocks]) + "\n"
+
+
+# -- names ---------------------------------------------------------------------------------------
+
+
+def format_row(path: str) -> str:
     name = path.rpartition(".")[2]
-    if name in OPTIONS_BY_NAME:
-        return OPTIONS_BY_NAME[name]
-    if path.startswith("runtime.integrations."):
-        # The methods are hooks, which the other library or a checkpoint calls.
-        return {"heading_level": 3, "members": False}
-    if path.startswith("runtime.config."):
-        section = label.strip("`")
-        return NO_CONSTRUCTOR | {
-            "heading": section,
-            "toc_label": section,
-            "show_labels": False,
-            "filters": ["!^_", "!^is_interval_set$"],
-        }
-    return {}
+    docstring = describe_name(name, find_definition(path))
+    summary = join_lines(docstring.split("\n\n")[0])
+    if len(summary) > MAX_SUMMARY_LENGTH:
+        summary = re.split(r"(?<=\.) ", summary)[0]
+    return f"| [`{name}`](#{path}) | {summary} |"
 
 
-def expand_table(table: str) -> str:
-    """Return the table with links to its names' entries, followed by those entries."""
-    label_by_path = dict(ANCHORED_NAME.findall(table))
-    blocks = [ANCHORED_NAME.sub(r"[\g<label>](#\g<path>)", table)]
-    for path, label in label_by_path.items():
-        is_member = path.rpartition(".")[0] in label_by_path
-        if not is_member:  # A member is in the entry of its class.
-            options = json.dumps(choose_options(path, label))
-            blocks.append(f"::: {path}\n    options: {options}")
-    return "\n\n".join(blocks)
+def describe_name(name: str, definition: Definition) -> str:
+    if definition.name != name and not definition.is_instance:
+        return f"Another name for `{definition.name}`."
+    assert definition.docstring, f"{name} needs a docstring"
+    return definition.docstring
 
 
-class TableExpander(Preprocessor):
-    def run(self, lines: list[str]) -> list[str]:
-        expanded = []
-        for is_table, group in groupby(lines, key=lambda line: line.startswith("|")):
-            if is_table:
-                expanded += expand_table("\n".join(group)).split("\n")
-            else:
-                expanded += group
-        return expanded
+def format_entry(path: str) -> Iterator[str]:
+    """Yield the Markdown blocks that describe a name and its members."""
+    name = path.rpartition(".")[2]
+    definition = find_definition(path)
+    is_alias = definition.name != name and not definition.is_instance
+    yield f'<a id="{path}"></a>'
+    yield f"## `{name}`"
+    if definition.name == name:
+        yield from format_signature(definition)
+    yield format_docstring(describe_name(name, definition))
+    yield f"[Source](../../{definition.file.relative_to(ROOT)})"
+    if is_alias:
+        return
+
+    for member in list_shown_members(definition):
+        yield f'<a id="{path}.{member.name}"></a>'
+        yield f"### `{name}.{member.name}`"
+        yield from format_signature(member)
+        yield format_docstring(member.docstring)
 
 
-class ReferenceExtension(Extension):
-    def extendMarkdown(self, md: Markdown) -> None:
-        # This priority comes before the step that sets raw HTML aside.
-        md.preprocessors.register(TableExpander(md), "reference", priority=21)
+def list_shown_members(definition: Definition) -> list[Definition]:
+    hidden = HIDDEN_MEMBERS_BY_CLASS.get(definition.name, "")
+    if definition.file.name == "errors.py":
+        hidden += "|reason"  # All errors have it, and their base class says so.
+    return [
+        member
+        for name, member in definition.find_members().items()
+        if member.docstring and not name.startswith("_") and not re.fullmatch(hidden, name)
+    ]
+
+
+def format_docstring(docstring: str) -> str:
+    """Turn a docstring's sections `Args:` and `Raises:` into lists. The rest is Markdown."""
+
+    def format_section(section: re.Match[str]) -> str:
+        items = re.sub(r"(?m)^ {4}([\w*]+):", r"- `\1`:", section[2])
+        items = re.sub(r"(?m)^ {8}", "  ", items)
+        return f"**{section[1]}:**\n\n{items}"
+
+    return SECTION.sub(format_section, docstring)
+
+
+def join_lines(text: str) -> str:
+    return " ".join(text.split())
+
+
+# -- signatures ----------------------------------------------------------------------------------
+
+
+def format_signature(definition: Definition) -> Iterator[str]:
+    """Yield a block of code with the definition's signature, if users need one."""
+    node = definition.node
+    if isinstance(node, ast.ClassDef):
+        code = format_constructor(definition)
+    elif isinstance(node, Function):
+        code = format_function(definition)
+    else:
+        code = format_field(definition)
+    if code:
+        # The manual's tests run the blocks that are marked `python`.
+        yield f"```py\n{code}\n```"
+
+
+def format_constructor(definition: Definition) -> str:
+    if definition.name in WITHOUT_CONSTRUCTOR:
+        return ""
+    members = definition.find_members()
+    if definition.file.name == "errors.py" and "reason" in members:
+        bases = ", ".join(map(ast.unparse, definition.node.bases))
+        return f"class {definition.name}({bases})"
+    if "__init__" in members:
+        return wrap_call(definition.name, list_parameters(members["__init__"])[1:])
+    fields = [
+        format_field(member)
+        for name, member in members.items()
+        if isinstance(member.node, ast.AnnAssign) and not name.startswith("_")
+    ]
+    return wrap_call(definition.name, fields) if fields else ""
+
+
+def format_function(definition: Definition) -> str:
+    node = definition.node
+    decorators = [ast.unparse(decorator) for decorator in node.decorator_list]
+    result = format_code(node.returns) if node.returns else ""
+    if "property" in decorators or "cached_property" in decorators:
+        return f"{node.name}: {result}"
+
+    parameters = list_parameters(definition)
+    if parameters[:1] in (["self"], ["cls"]):
+        del parameters[0]
+    if parameters[:1] == ["/"]:
+        del parameters[0]
+    keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
+    lines = [f"@{decorator}" for decorator in decorators if decorator in SHOWN_DECORATORS]
+    lines.append(wrap_call(f"{keyword} {node.name}", parameters, result and f" -> {result}"))
+    return "\n".join(lines)
+
+
+def format_field(definition: Definition) -> str:
+    node = definition.node
+    if not isinstance(node, ast.AnnAssign):
+        return ""
+    default = node.value
+    if isinstance(default, ast.Call) and ast.unparse(default.func).endswith("field"):
+        options = {keyword.arg: keyword.value for keyword in default.keywords}
+        factory = options.get("default_factory")
+        if isinstance(factory, ast.Lambda):
+            default = factory.body
+        else:
+            default = ast.Call(factory, [], []) if factory else options.get("default")
+    return format_parameter(definition, ast.arg(definition.name, node.annotation), default)
+
+
+def list_parameters(function: Definition) -> list[str]:
+    arguments = function.node.args
+    positional = [*arguments.posonlyargs, *arguments.args]
+    defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
+    parameters = [
+        format_parameter(function, argument, default)
+        for argument, default in zip(positional, defaults, strict=True)
+    ]
+    if arguments.posonlyargs:
+        parameters.insert(len(arguments.posonlyargs), "/")
+    if arguments.vararg:
+        parameters.append(f"*{format_code(arguments.vararg)}")
+    elif arguments.kwonlyargs:
+        parameters.append("*")
+    for argument, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
+        parameters.append(format_parameter(function, argument, default))
+    if arguments.kwarg:
+        parameters.append(f"**{format_code(arguments.kwarg)}")
+    return parameters
+
+
+def format_parameter(owner: Definition, argument: ast.arg, default: ast.expr | None) -> str:
+    if default is None:
+        return format_code(argument)
+    return f"{format_code(argument)} = {format_code(owner.resolve_constant(default))}"
+
+
+def format_code(node: ast.AST) -> str:
+    return ast.unparse(node).replace("'", '"')
+
+
+def wrap_call(start: str, parameters: list[str], end: str = "") -> str:
+    line = f"{start}({', '.join(parameters)}){end}"
+    if len(line) <= MAX_SIGNATURE_LENGTH:
+        return line
+    return "\n".join([f"{start}(", *(f"    {each}," for each in parameters), f"){end}"])
+
+
+# -- settings and commands -----------------------------------------------------------------------
+
+
+def format_settings() -> Iterator[str]:
+    """Yield a heading, a sentence and a table for each section of `runtime.toml`."""
+    for section in dataclasses.fields(Config):
+        if section.name in ("log", "source"):
+            continue
+        defaults = section.default_factory()
+        definition = find_definition(f"runtime.config.{type(defaults).__name__}")
+        members = definition.find_members()
+        rows = ["| key and default | meaning |", "| --- | --- |"]
+        for field in dataclasses.fields(defaults):
+            if field.repr:
+                default = json.dumps(getattr(defaults, field.name))
+                meaning = join_lines(members[field.name].docstring)
+                rows.append(f"| `{field.name} = {default}` | {meaning} |")
+        yield f"## `[{section.name}]`"
+        yield definition.docstring
+        yield "\n".join(rows)
+
+
+def format_commands() -> Iterator[str]:
+    """Yield the help of all commands. argparse's own layout depends on the version of Python."""
+    yield "## peer-runtime launch"
+    yield f"```text\n{format_full_help('peer-runtime launch', 90)}```"
+    for command, parser in walk_commands("peer-runtime", cli._build_parser()):
+        if not parser.description:
+            continue  # `launch` has a parser of its own, and `ckpt` only has subcommands.
+        yield f"## {command}"
+        description = f"{parser.description.removesuffix('.')}. {parser.epilog or ''}".strip()
+        yield description[0].upper() + description[1:]
+        rows = [format_option(action) for action in parser._actions if is_listed(action)]
+        if rows:
+            yield "\n".join(["| argument | meaning |", "| --- | --- |", *rows])
+
+
+def walk_commands(
+    command: str, parser: argparse.ArgumentParser
+) -> Iterator[tuple[str, argparse.ArgumentParser]]:
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, subparser in action.choices.items():
+                yield f"{command} {name}", subparser
+                yield from walk_commands(f"{command} {name}", subparser)
+
+
+def is_listed(action: argparse.Action) -> bool:
+    return action.dest != "help" and action.help != argparse.SUPPRESS
+
+
+def format_option(action: argparse.Action) -> str:
+    value = action.metavar or "|".join(action.choices or [action.dest.upper()])
+    usage = ", ".join(action.option_strings)
+    if action.nargs != 0:
+        usage = f"{usage} {value}".strip()
+    # A bar would end the table's cell, even in backticks.
+    usage = f"`{usage}`".replace("|", "` or `")
+    meaning = (action.help or "").replace("%%", "%").replace("*", r"\*")
+    return f"| {usage} | {meaning} |"
+
+
+if __name__ == "__main__":
+    for page in PAGES:
+        page.write_text(generate_page(page))

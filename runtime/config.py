@@ -29,7 +29,7 @@ _HEARTBEAT_TIMEOUT_WITH_SPARES_MS = 10_000
 
 @dataclass(frozen=True)
 class CoordinatorConfig:
-    """The section `[coordinator]`: the heartbeats, by which a silent host is found lost."""
+    """The heartbeats, which detect a lost host."""
 
     heartbeat_interval_ms: int = 1000
     """How often a host sends a heartbeat."""
@@ -44,7 +44,7 @@ class CoordinatorConfig:
 
 @dataclass(frozen=True)
 class CheckpointConfig:
-    """The section `[checkpoint]`: the defaults of a `CheckpointManager`."""
+    """The defaults of a `CheckpointManager`."""
 
     interval_steps: int = 1000
     """If this is set, `save(..., durable=False)` writes each step that reaches or passes a multiple
@@ -60,7 +60,7 @@ class CheckpointConfig:
 
 @dataclass(frozen=True)
 class StorageConfig:
-    """The section `[storage]`: where checkpoints go unless the program names a place."""
+    """Where checkpoints go unless the program names a place."""
 
     backend: str = "local"
     """Either "local" or "s3". With "s3", plain paths are prefixes in the bucket."""
@@ -83,7 +83,7 @@ class StorageConfig:
 
 @dataclass(frozen=True)
 class DatasetConfig:
-    """The section `[dataset]`: how datasets are cut into shards, fetched from S3, and cached."""
+    """How datasets are cut into shards, fetched from S3, and cached."""
 
     default_shard_size: int = 10_000
     """The samples in a shard, where `register()` names no `shard_size`."""
@@ -97,7 +97,7 @@ class DatasetConfig:
 
 @dataclass(frozen=True)
 class ProcessGroupConfig:
-    """The section `[process_group]`: how long ranks may take to meet and to connect."""
+    """How long ranks may take to meet and to connect."""
 
     start_timeout_s: int = 600
     """The limit for the ranks of one role or worker group."""
@@ -105,7 +105,7 @@ class ProcessGroupConfig:
 
 @dataclass(frozen=True)
 class WeightsConfig:
-    """The section `[weights]`: how tensors travel between workers, and how long they may stall."""
+    """How tensors are sent between workers, and how long they may stall."""
 
     stall_timeout_s: int = 30
     """A transfer that makes no progress for so long is given up."""

@@ -1,16 +1,17 @@
 """The reference leaves nothing out, and the package points to no file that only a clone has."""
 
 import ast
-import dataclasses
-import os
 import re
+from operator import attrgetter
 from pathlib import Path
 
+import pytest
+
 import runtime
+from docs import reference
 from runtime import job_toml
-from runtime.config import Config
+from runtime.base.annotations import read_signature
 from runtime.job.validation import IDENTITY_ENV
-from tests.unit.api_lists import ROW, SECTION_BY_CLASS, refresh_rows
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -37,39 +38,30 @@ def read_pages(folder):
     return "".join(page.read_text() for page in folder.glob("*.md"))
 
 
-def list_rows():
-    return ROW.findall(read_pages(DOCS / "api"))
-
-
-def list_entries():
-    """Return the listed names without the members of classes."""
-    paths = list_rows()
-    return [path for path in paths if path.rpartition(".")[0] not in paths]
-
-
-def test_the_lists_have_the_summary_and_the_file_of_each_name():
-    for page in sorted(DOCS.glob("api/*.md")):
-        expected = refresh_rows(page.read_text())
-        if os.environ.get("REWRITE"):
-            page.write_text(expected)
-        assert page.read_text() == expected, "run `REWRITE=1 pytest tests/unit/test_reference.py`"
+@pytest.mark.parametrize("page", reference.PAGES, ids=lambda page: page.name)
+def test_the_pages_agree_with_the_source(page):
+    is_current = page.read_text() == reference.generate_page(page)
+    assert is_current, "run `python -m docs.reference`"
 
 
 def test_every_public_name_has_one_entry():
-    names = [entry.rpartition(".")[2] for entry in list_entries()]
+    paths = reference.ROW.findall(read_pages(DOCS / "api"))
+    names = [path.rpartition(".")[2] for path in paths]
     assert len(set(names)) == len(names)
     public = {*runtime.__all__, *runtime.cluster.__all__, *runtime.data.__all__}
     assert public - set(names) == {"__version__"}
 
 
-def test_every_setting_is_listed():
-    expected = set()
-    for class_name, section in SECTION_BY_CLASS.items():
-        path = f"runtime.config.{class_name}"
-        fields = dataclasses.fields(getattr(Config(), section))
-        expected.add(path)
-        expected.update(f"{path}.{field.name}" for field in fields if field.repr)
-    assert expected - set(list_rows()) == set()
+@pytest.mark.parametrize(
+    "path", ["DataQueue", "DataQueue.get", "RoleGroup.call", "RoleSpec", "WorkerGroup", "start"]
+)
+def test_a_printed_signature_has_the_parameters_of_the_real_object(path):
+    heading = re.escape(f"# `{path}`")
+    code = re.search(rf"(?s){heading}\n\n```py\n(?:def )?(.*?)\n```", read_pages(DOCS / "api"))[1]
+    arguments = ast.parse(f"def {code}: ...").body[0].args
+    printed = {node.arg for node in ast.walk(arguments) if isinstance(node, ast.arg)}
+    real = read_signature(attrgetter(path)(runtime)).parameters
+    assert printed == set(real) - {"self"}
 
 
 def test_the_manual_names_every_key_of_a_job_file():

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
+from runtime.base.version import VERSION
 from runtime.launcher.command_line.options import parse_options
 from tests.support.gpus import export_standin
 from tests.support.job import ROOT
@@ -134,6 +135,10 @@ def test_code_that_needs_more_gpus_is_refused(page, write, shell):
 def test_the_readme_has_no_python_that_is_only_shown():
     assert "README.md" in RUNNABLE
     assert "py" not in [kind for kind, _ in list_blocks("README.md")]
+
+
+def test_the_page_on_upgrading_names_the_current_version():
+    assert f"The current version is **{VERSION}**" in PAGES["upgrading.md"]
 
 
 def test_commands_for_other_hosts_have_options_that_exist():

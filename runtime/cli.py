@@ -118,7 +118,7 @@ def _add_job_arguments(
         f"(default: the {default_job} one that runs)",
     )
     parser.add_argument(
-        "--host", help="a host of the job to ask by ssh, if this machine knows none that runs"
+        "--host", help="a host of the job to ask by ssh, if the job was launched elsewhere"
     )
     if has_json:
         _add_json_switch(parser)
@@ -164,7 +164,9 @@ def _add_logs_command(subparsers: _Subparsers) -> None:
         metavar="LINES",
         help="print the last LINES lines of each worker's streams, or `all` (default: 10)",
     )
-    parser.add_argument("--role", help="show only this role, or the actors of this name or class")
+    parser.add_argument(
+        "--role", help="show only this role, or the Ray actors of this name or class"
+    )
     parser.add_argument("--rank", type=int, help="show only this rank of each role")
     stream_switches = parser.add_mutually_exclusive_group()
     for stream in logfiles.STREAMS:
@@ -201,7 +203,7 @@ def _add_stack_command(subparsers: _Subparsers) -> None:
         dest="workers",
         action="append",
         metavar="NAME",
-        help="show only this worker (such as trainer-3), role, actor or class; may be repeated",
+        help="show only this worker (such as trainer-3), role, Ray actor or class; may be repeated",
     )
     parser.add_argument(
         "--full", action="store_true", help="show all threads and all library frames"
@@ -258,7 +260,7 @@ async def _run_restart_command(arguments: argparse.Namespace) -> int:
 
 
 def _add_stop_command(subparsers: _Subparsers) -> None:
-    summary = "end a job, and check that nothing of it is left"
+    summary = "stop a job, and check that none of its processes is left"
     parser = _add_command(subparsers, "stop", commands.stop_job, summary)
     _add_job_arguments(parser, default_job="only")
     parser.add_argument(
@@ -278,7 +280,7 @@ def _add_list_command(subparsers: _Subparsers) -> None:
 
 
 def _add_ray_path_command(subparsers: _Subparsers) -> None:
-    summary = "print the folder of our `ray`, for PYTHONPATH"
+    summary = "print the folder of the `ray` shim, for PYTHONPATH"
     _add_command(subparsers, "ray-path", _print_ray_path, summary)
 
 
@@ -288,7 +290,7 @@ def _print_ray_path(arguments: argparse.Namespace) -> int:
 
 
 def _add_torchrun_path_command(subparsers: _Subparsers) -> None:
-    summary = "print the folder of our `torchrun`, for PATH"
+    summary = "print the folder of the `torchrun` shim, for PATH"
     _add_command(subparsers, "torchrun-path", _print_torchrun_path, summary)
 
 
@@ -336,7 +338,7 @@ def _add_join_command(subparsers: _Subparsers) -> None:
         "--host",
         dest="hosts",
         metavar="HOST",
-        help="a host of the job, which is asked by ssh (needless with a shared home directory)",
+        help="a host of the job, which is asked by ssh (not needed with a shared home directory)",
     )
     location.add_argument(
         "--rdzv-endpoint",
@@ -378,7 +380,7 @@ def _add_ckpt_command(subparsers: _Subparsers) -> None:
     _add_json_switch(ls)
 
     verify = _add_ckpt_subcommand(verbs, "verify", "read all bytes and check them")
-    verify.add_argument("steps", nargs="*", type=int, metavar="STEP", help="default: all")
+    verify.add_argument("steps", nargs="*", type=int, metavar="STEP", help="default: all steps")
 
     summary = "write one step with whole tensors, as for from_pretrained"
     export = _add_ckpt_subcommand(verbs, "export", summary)
@@ -404,7 +406,7 @@ def _add_ckpt_command(subparsers: _Subparsers) -> None:
     )
 
     rm = _add_ckpt_subcommand(verbs, "rm", "remove steps")
-    rm.add_argument("steps", nargs="+", type=int, metavar="STEP")
+    rm.add_argument("steps", nargs="+", type=int, metavar="STEP", help="the steps to remove")
 
 
 def _add_ckpt_subcommand(verbs: _Subparsers, name: str, summary: str) -> argparse.ArgumentParser:
@@ -446,7 +448,7 @@ def _add_coordinator_command(subparsers: _Subparsers) -> None:
     parser.add_argument(
         "--address",
         metavar="HOST:PORT",
-        help="where to listen (127.0.0.1:50051); 0.0.0.0 for other hosts",
+        help="where to listen (default: 127.0.0.1:50051); 0.0.0.0 for other hosts",
     )
     parser.add_argument(
         "--config", metavar="FILE", help="read the settings from FILE, not from runtime.toml"

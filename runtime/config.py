@@ -39,7 +39,7 @@ class CoordinatorConfig:
     In a job with spares the default is 10000, unless you set the interval.
     """
     address: str = "127.0.0.1:50051"
-    """Where a standing coordinator listens."""
+    """Where a standalone coordinator listens."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class DatasetConfig:
     cache_dir: str = ""
     """Where indexes and converted files are kept. If empty, in the user's cache folder."""
     cache_limit_gib: int = 50
-    """Above this size, or above half of the disk's room, the cache's old entries are deleted."""
+    """Above this size, or above half of the disk's space, the cache's old entries are deleted."""
 
 
 @dataclass(frozen=True)

@@ -222,7 +222,7 @@ class CallGroupError(RuntimeFault, ExceptionGroup[Exception]):
 
 
 class BarrierBroken(RuntimeFault):
-    """The barrier `.name` is broken, since the actors in `.missing` can no longer arrive."""
+    """The barrier `.name` is broken, since the workers in `.missing` can no longer arrive."""
 
     def __init__(self, reason: str, name: str = "", missing: Sequence[str] = ()) -> None:
         super().__init__(reason)
@@ -250,7 +250,7 @@ class Closed(RuntimeFault):
 
 
 class Full(RuntimeFault):
-    """`put_nowait` has found no room in the queue. `.taken` counts the items that got in."""
+    """`put_nowait` has found the queue full. `.taken` counts the items that got in."""
 
     def __init__(self, reason: str, taken: int = 0) -> None:
         super().__init__(reason)
@@ -328,7 +328,7 @@ class DataflowError(RuntimeFault):
 
 
 class WireError(RuntimeFault, ValueError):
-    """A peer has sent something that is not our protocol.
+    """A peer has sent something that violates the protocol.
 
     Bytes that cannot be read end their connection, and no other. For those, `.reason` is one of a
     few fixed phrases, such as "truncated" or "version", and `.detail` says what was found.

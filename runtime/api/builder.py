@@ -42,7 +42,7 @@ class JobBuilder:
     workers.
 
     A method that sets something of a role applies to the role named last in the chain. A method
-    that sets something of the job may stand anywhere.
+    that sets something of the job may appear anywhere.
     """
 
     def __init__(self) -> None:
@@ -171,7 +171,7 @@ class JobBuilder:
         return self._switch_to_role(str(role))
 
     def run(self, entrypoint: Runnable) -> Self:
-        """Make this a simple role, whose workers run `entrypoint` and are restarted singly."""
+        """Make this a simple role, whose workers run `entrypoint` and restart individually."""
         return self._find_role_without_entry()._set_role_options(kind="simple", entry=entrypoint)
 
     def train(self, entrypoint: Runnable) -> Self:
@@ -250,7 +250,7 @@ class JobBuilder:
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 
     def memory_limit(self, limit: str | int) -> Self:
-        """Have a worker killed that uses more of the host's memory than `limit`, such as "8GB"."""
+        """Kill a worker that uses more of the host's memory than `limit`, such as "8GB"."""
         return self._set_role_options(memory_limit=limit)
 
     def restart(
@@ -262,8 +262,9 @@ class JobBuilder:
     ) -> Self:
         """Allow `max` restarts. The `policy` is "gang" (the whole role), "one" or "never".
 
-        Without `max` there are 3, which a role that is no driver earns back by answering calls.
-        This role and those in `together_with` restart together, whichever of them fails.
+        `max` defaults to 3, and in a role that is not a driver the count then resets with each
+        answered call. This role and those in `together_with` restart together, whichever of them
+        fails.
         """
         given = {"max": max, "policy": policy or None, "together_with": together_with}
         restart = {key: value for key, value in given.items() if value is not None}

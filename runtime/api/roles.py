@@ -59,9 +59,9 @@ def add_roles(
     """Start more roles in this job, all or none, and return the group of their workers.
 
     Calls to these workers wait until they run. If the roles do not fit, this raises
-    `ResourceInsufficientError`. With `wait` it waits for room instead, and raises `Timeout` after
-    `timeout` seconds. A name that is taken raises `MisuseError`, unless `exist_ok` is set: that
-    role then stays as it is.
+    `ResourceInsufficientError`. With `wait` it waits for free resources instead, and raises
+    `Timeout` after `timeout` seconds. A name that is taken raises `MisuseError`, unless `exist_ok`
+    is set: that role then stays as it is.
 
     The roles outlive the caller, and have the job's config unless they bring one. Only roles of the
     same call can be collocated. A role holds its devices until it is removed, even after it has

@@ -73,7 +73,7 @@ def start(
         scores = run.group("reward").call("score", "text").result()
     ```
 
-    The program becomes the actor `driver-0`. The call returns when the workers are being started.
+    The program becomes the worker `driver-0`. The call returns when the workers are being started.
     The job lasts until it fails, until `wait()` or `stop()`, or until the end of the `with` block
     or of the program.
 
@@ -98,10 +98,10 @@ def start(
     "restarting", "message", "verdict", "stdout" or "stderr". The next event waits for `on_event`,
     so that must not wait for the job.
 
-    **Calls.** Export the program's own methods right after this call. Calls to them are held only
-    until its first `group()` or `wait()`, and for a second at most. Queues and `kv` end with the
-    job, so read them before `wait()`. At the end, the program's open calls get the shutdown
-    timeout, and it exits with code 1 if one is cut off.
+    **Calls.** Export the program's own methods right after this call. Calls to them wait only until
+    its first `group()` or `wait()`, and for a second at most. Queues and `kv` end with the job, so
+    read them before `wait()`. At the end, the program's open calls get the shutdown timeout, and it
+    exits with code 1 if one is cut off.
 
     **Pauses.** On a host of the job, the program may pause for any time, as in a debugger.
     Elsewhere a pause as long as the heartbeat timeout ends the job, so use `submit(detach=True)`
@@ -238,7 +238,7 @@ class Run:
     ) -> Iterator[str]:
         """Yield the lines that workers have printed, each with its prefix.
 
-        With `follow`, go on until the job ends. If a host cannot be asked, raise `RuntimeFault`
+        With `follow`, continue until the job ends. If a host cannot be asked, raise `RuntimeFault`
         after the lines of the other hosts.
         """
         _run_blocking(self._check_role(role))
@@ -266,7 +266,7 @@ class Run:
         """Wait until the job has ended, and return its exit code.
 
         Meanwhile this program does not keep the job alive. A job without driver roles runs until it
-        fails or is stopped. After `Timeout`, and after Ctrl-C, the job goes on.
+        fails or is stopped. After `Timeout`, and after Ctrl-C, the job continues.
         """
         return _run_blocking(self.wait_async(timeout))
 

@@ -77,22 +77,22 @@ def add_temporary_role(
     soft_host: bool = False,
     deferred: bool = False,
 ) -> TemporaryRole:
-    """Add one simple role without waiting for room. Calls to its workers wait until they run.
+    """Add one simple role without waiting for resources. Calls to its workers wait until they run.
 
-    The role is removed when its workers are gone for good and, if it is `owned`, when this process
-    ends. Its name gets a number, as in "judge.7", and is never used again.
+    The role is removed when its workers are permanently gone and, if it is `owned`, when this
+    process ends. Its name gets a number, as in "judge.7", and is never used again.
 
     - `alias` is any text by which `find_role` finds it in `namespace`. One that is taken raises
       `NameTakenError` or, with `exist_ok`, returns the role that has it. `note` is kept with it.
     - `needs` are the amounts of each worker, as `{"accelerator": 0.5, "licence": 1}`.
     - `reservation` is the key of a reservation to run in, and `bundle` the index of its bundle.
-    - `host` names the host to run on. With `soft_host`, another will do if it has no room.
+    - `host` names the host to run on. With `soft_host`, another will do if it is full.
     - `always_restart` lets exit code 0 count as a failure, to which the restart policy applies.
-    - `deferred` keeps it pending, without taking room, until `admit_role` is called.
+    - `deferred` keeps it pending, without taking resources, until `admit_role` is called.
 
     The job never waits for the role and never fails with it. While it is pending it holds nothing,
-    so small roles can keep a large one waiting. If a host is lost, its workers wait for room on
-    another, unless their policy is "never" or they are bound to that host.
+    so small roles can keep a large one waiting. If a host is lost, its workers wait for resources
+    on another, unless their policy is "never" or they are bound to that host.
     """
     check_alias(alias, namespace)
     _check_place(reservation, bundle, host)
@@ -121,7 +121,7 @@ def add_temporary_role(
 
 
 def admit_role(name: str) -> None:
-    """Let a temporary role that was added as `deferred` start, as soon as there is room."""
+    """Let a temporary role that was added as `deferred` start, as soon as it fits."""
     ask_sync(AdmitRole(name))
 
 

@@ -33,7 +33,7 @@ def raise_missing_attribute(self: object, name: str) -> NoReturn:
 
 @pickle_by_public_name
 class RoleActor:
-    """One member of a role, with its `name` ("actor-3"), `role`, `rank` and planned `info`."""
+    """One member of a role, with its `name` ("reward-3"), `role`, `rank` and planned `info`."""
 
     def __init__(
         self, info: ActorInfo, endpoint: Endpoint, options: CallOptions = DEFAULT_OPTIONS

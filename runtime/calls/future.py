@@ -136,10 +136,10 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise what the call failed with.
 
-        `timeout` in seconds bounds the wait, not the call: after `Timeout` the call goes on and may
-        be asked again. In async code, `await` the future: this wait would stop that code's loop,
-        and on the peer loop it raises `MisuseError`. Raises `concurrent.futures.CancelledError`
-        when it was cancelled.
+        `timeout` in seconds bounds the wait, not the call: after `Timeout` the call continues, and
+        you may wait again. In async code, `await` the future: this wait would stop that code's
+        loop, and on the peer loop it raises `MisuseError`. Raises
+        `concurrent.futures.CancelledError` when it was cancelled.
         """
         try:
             value = super().result(timeout)

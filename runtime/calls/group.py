@@ -74,10 +74,10 @@ class RoleGroup(Sequence[RoleActor]):
 
     **GPU tensors.** A GPU tensor is read on the current CUDA stream, and a CPU tensor at once. So
     synchronize after `.to("cpu", non_blocking=True)`, or send the GPU tensor itself. In async code,
-    only the first GiB of a value leaves the GPU without blocking. Send whole models from a plain
+    only the first GiB of a value leaves the GPU without blocking. Send whole models from a sync
     handler, or with `asyncio.to_thread`.
 
-    **Late calls.** Once a host is declared lost, its late calls are refused. But what a killed
+    **Late calls.** Once a host is declared lost, its late calls are rejected. But what a killed
     process on a healthy host had sent still arrives, perhaps after the first calls of its
     replacement.
     """
@@ -119,14 +119,14 @@ class RoleGroup(Sequence[RoleActor]):
 
         `timeout` is a deadline in seconds. If a member dies before it answers, an `idempotent` call
         is sent again to its next process, up to `retry` times. With `return_exceptions`, failures
-        stand among the results instead of being raised together. These four replace all that the
-        group had.
+        are returned among the results instead of being raised together. These four options replace
+        all earlier ones.
 
         With an `affinity`, `call_any` keeps to one member for as long as its process lives. The key
         is a string, an integer, bytes, a UUID or a tuple of those, and a new key goes to the least
         busy member. Each calling process has keys of its own. It remembers those of the groups that
-        it still holds, and the last 100,000. An affinity alone leaves the other options as they
-        are, and those leave the affinity.
+        it still holds, and the last 100,000. Setting only `affinity` keeps the other options, and
+        setting only those keeps the affinity.
         """
         group = self.__copy__()
         if affinity is not None and self._actors:
@@ -204,8 +204,8 @@ class RoleGroup(Sequence[RoleActor]):
         """Call `method` of every member with the same arguments. The results come in order.
 
         With `_scatter`, each argument is a list that has one item for each member. Failures are
-        raised when all members have answered or failed, as one `CallGroupError` that names each
-        (or stand in the list, see `options`). An empty group gives [].
+        raised when all members have answered or failed, as one `CallGroupError` that names each (or
+        are returned in the list, see `options`). An empty group gives [].
         """
         if _scatter:
             scattered = batch.scatter_arguments(len(self), args, kwargs)
@@ -246,8 +246,9 @@ class RoleGroup(Sequence[RoleActor]):
         the program restores the weights in another way.
 
         Each host holds one copy in shared memory, and two while workers keep the previous version.
-        Broadcasts are quicker if `--arena` has room for both. Each worker gets a copy of its own
-        with `--arena 0` or `--transport zmq`, and may get one while earlier calls are unanswered.
+        Broadcasts are quicker if `--arena` is large enough for both. Each worker gets a copy of its
+        own with `--arena 0` or `--transport zmq`, and may get one while earlier calls are
+        unanswered.
         """
         if not isinstance(state_dict, Mapping):
             raise MisuseError(
@@ -322,9 +323,10 @@ class RoleGroup(Sequence[RoleActor]):
         `options(affinity=key)` keeps related calls on one member. To spread the very first calls
         over all members, call `wait_ready()` before them.
 
-        Members with equally many calls take turns. An `idempotent` call (see `options`) moves to
-        another member when its own is lost. A member that has failed this method three times in a
-        row is avoided for a second, and for twice as long after each further failure, up to 30 s.
+        Members with equally many calls are used round-robin. An `idempotent` call (see `options`)
+        moves to another member when its own is lost. A member that has failed this method three
+        times in a row is avoided for a second, and for twice as long after each further failure, up
+        to 30 s.
         """
         self._refuse_if_empty("call_any", method)
         endpoint = self._endpoint

@@ -107,9 +107,9 @@ def rpc(
             return len(text)
     ```
 
-    Write it above other decorators. `def` handlers run one at a time, in arrival order, and
-    `async def` handlers run side by side on the user loop. Generators of both kinds are called with
-    `stream`.
+    Write it above other decorators, and do not hide an `async def` behind a sync one such as
+    `torch.no_grad()`. `def` handlers run one at a time, in arrival order, and `async def` handlers
+    run side by side on the user loop. Generators of both kinds are called with `stream`.
 
     Args:
         name: The name that callers use, or a stub that has it. The default is the function's own.
@@ -117,7 +117,7 @@ def rpc(
             entry class, and functions of the entry module, are exported by themselves.
         concurrency: How many calls may run at once. A `def` handler gets so many threads of its
             own.
-        pickle: If False, arguments that only pickle can carry are refused.
+        pickle: If False, arguments that need pickle raise an error.
         thread: If False, a `def` handler runs on the user loop. It must be quick, and never wait.
         kill_after: The seconds after which a call's worker is killed. It is for a `def` handler
             that may hang, and is no generator.
@@ -137,7 +137,7 @@ def rpc(
     `PeerLostError` that names the method and its line, and the worker is restarted as after any
     kill. Time in the queue does not count. A direct call of the function has no limit, nor has a
     call that is in pdb when its time is up. A program that has started its job or attached to it
-    refuses to serve such a handler.
+    cannot serve such a handler.
 
     **asyncio.** A `def` handler may call asyncio's `Event.set`, `Queue.put_nowait`,
     `Queue.get_nowait`, `Future.set_result` and `Task.cancel`. For anything else, use

@@ -88,7 +88,7 @@ class UserRpcProxy:
 def create_rpc_proxy(owner: str | RoleActor | ActorInfo, name: str | None, cls: type[C]) -> C:
     """Return a proxy of the instance that `owner` has exported as `name`.
 
-    `owner` is a `RoleActor`, an `ActorInfo`, or an actor's name such as "actor-3". A role's name
+    `owner` is a `RoleActor`, an `ActorInfo`, or a worker's name such as "reward-3". A role's name
     means its rank 0. Pass None or "" as `name` for an instance that was exported without one, as
     the entry class is. The result is a `UserRpcProxy`, but is typed as `cls`, whose methods it has.
 

@@ -98,7 +98,7 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
     def wait(self, timeout: float | None = None) -> list[T]:
         """Wait for all pieces, and return the list of all items.
 
-        Raises `Timeout` after `timeout` seconds. That ends only the wait, and the calls go on.
+        Raises `Timeout` after `timeout` seconds. That ends only the wait, and the calls continue.
         """
         return self._wait_for_items(range(len(self)), timeout)
 

@@ -43,7 +43,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         default=_DEFAULT_STEP_TIMEOUT_S,
         metavar="SECONDS",
         help=(
-            f"a step that takes longer has failed ({_DEFAULT_STEP_TIMEOUT_S:g}); "
+            f"time limit for each step of the check (default: {_DEFAULT_STEP_TIMEOUT_S:g}); "
             "a process group has three times as long to form"
         ),
     )

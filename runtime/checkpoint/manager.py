@@ -193,11 +193,12 @@ class CheckpointManager:
         copies the state, and returns, while another process writes the copy. A failure there is
         logged, and raised once, by the handle or by `wait`. `metadata` is JSON; rank 0's is kept.
 
-        With `durable=False` the copy is only held in memory, and this waits for no other save. When
-        the ranks have ended, for any reason, the newest step that all of them hold is written. If
-        `[checkpoint] interval_steps` is set, a save whose step reaches or passes a multiple of it
-        is durable all the same. All ranks must pass the same `durable`. Holding needs workers of
-        `peer-runtime launch` that restart together, and host memory for two copies of the state.
+        With `durable=False` the copy is an in-memory checkpoint, and `save` waits for no other
+        save. When the ranks have ended, for any reason, the newest step that all of them have is
+        written. If `[checkpoint] interval_steps` is set, a save whose step reaches or passes a
+        multiple of it is durable anyway. All ranks must pass the same `durable`. In-memory
+        checkpoints need workers of `peer-runtime launch` that restart together, and host memory for
+        two copies of the state.
 
         Pipeline stages and groups of experts need distinct names for their tensors: for an export,
         those of the whole model. On another number of ranks, each stage must keep its layers.
@@ -210,7 +211,7 @@ class CheckpointManager:
         stop` waits for that write, while `stop --force` gives the step up. A job that has finished
         exits with 1 if the write fails.
 
-        This and `restore` wait only for the current CUDA stream, so finish work on other streams
+        `save` and `restore` wait only for the current CUDA stream, so finish work on other streams
         first.
         """
         from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
@@ -292,7 +293,7 @@ class CheckpointManager:
         return step // interval > last_step // interval
 
     def drop_held_steps(self) -> None:
-        """Keep the steps that are held so far from being written when the ranks end.
+        """Discard the in-memory checkpoints, so that none is written when the ranks end.
 
         Every rank calls this, once a later step has been saved by other means.
         """
@@ -308,11 +309,12 @@ class CheckpointManager:
 
         Optimizers and schedulers get their saved settings, and a warning says how to apply an edit.
         Values are converted to the dtype of their target, with a warning if they are rounded.
-        Subclasses of containers come back as plain ones. A checkpoint that does not fit is refused
-        before anything changes. Only damaged bytes, or an error in an object's own
-        `load_state_dict()`, can leave the state half restored.
+        Subclasses of containers come back as plain ones. A checkpoint that does not fit raises an
+        error before anything changes. An error can leave the state half restored if bytes are
+        damaged, if an object's own `load_state_dict()` raises, or if the read fails midway, as when
+        a writer's `keep_last_n` deletes the step.
 
-        The GPU needs room for the state and its largest tensor. To that end, a large object gets
+        The GPU needs memory for the state and its largest tensor. To that end, a large object gets
         its own tensors back, already filled, so whatever shares their memory changes too. A tensor
         needs a second copy if its shape or dtype differs, or if it is a view of a larger one.
 
@@ -474,6 +476,7 @@ class CheckpointManager:
         return await self._saves.run_after_saves(self._load_bytes, _check_optional_step(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
+        """Do `load` in sync code."""
         return self._saves.run_after_saves_sync(
             "load", self._load_bytes, _check_optional_step(step)
         )
@@ -483,6 +486,7 @@ class CheckpointManager:
         return await self._saves.run_after_saves(self._load_bytes, None)
 
     def load_latest_sync(self) -> bytes:
+        """Do `load_latest` in sync code."""
         return self._saves.run_after_saves_sync("load_latest", self._load_bytes, None)
 
     async def load_checkpoint(self, name: str, step: int | None = None) -> bytes:
@@ -496,6 +500,7 @@ class CheckpointManager:
         return await self._saves.run_after_saves(self._list_steps)
 
     def list_checkpoints_sync(self) -> list[int]:
+        """Do `list_checkpoints` in sync code."""
         return self._saves.run_after_saves_sync("list_checkpoints", self._list_steps)
 
     async def delete(self, step: int) -> None:
@@ -503,15 +508,17 @@ class CheckpointManager:
         await self._saves.run_after_saves(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
+        """Do `delete` in sync code."""
         self._saves.run_after_saves_sync("delete", self._catalog.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Compare all files of `step` with their digests, and raise `CheckpointCorrupt` if one
-        differs. Return False if a file was put there by hand and has no digest, and else True.
+        differs. Return False if a file was added manually and has no digest, and else True.
         """
         return await self._saves.run_after_saves(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
+        """Do `verify` in sync code."""
         return self._saves.run_after_saves_sync(
             "verify", self._catalog.verify, check_int("step", step, 0)
         )
@@ -524,6 +531,7 @@ class CheckpointManager:
         await self._saves.wait(timeout)
 
     def wait_sync(self, timeout: float | None = None) -> None:
+        """Do `wait` in sync code."""
         refuse_on_peer_loop("wait_sync", "wait")
         self._saves.wait_sync(timeout)
 

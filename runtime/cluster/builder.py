@@ -21,7 +21,7 @@ class WorkerBuilder:
     The class may be given as "pkg.mod:Class", so that this program need not import it.
 
     A class of the script or notebook is pickled with the globals that it uses, up to 64 MiB. A
-    global that it reaches only through `globals()` or `eval` stays behind. Code in a call's
+    global that it reaches only through `globals()` or `eval` is not sent. Code in a call's
     arguments brings a global again if its content has changed, so a second `CACHE = {}` empties no
     worker's cache. Values that share an object, such as a model and its optimizer, are replaced
     together when they are sent together. Overlapping calls see the newest class attributes, and the

@@ -77,6 +77,12 @@ class ResourceUsage(NamedTuple):
 class WorkerGroup:
     """A group of workers that each hold one object of a class, and are called together.
 
+    ```python
+    with runtime.VirtualCluster([2]) as cluster:  # one node with two workers
+        group = runtime.WorkerGroup(cluster, Reward)
+        scores = group.run_all_workers_single_data("score", "text")
+    ```
+
     It starts a worker on each free bundle of the cluster, or `workers_per_node` of them, and
     returns when all are constructed. A worker that raises or dies gives a `WorkerFailureError`.
     Until a dead worker is restarted, further calls run only in the other ranks, and raise too.
@@ -84,7 +90,7 @@ class WorkerGroup:
     - `bundle_indices_list`, as `[(node, [bundle, ...]), ...]`, makes *tied* workers, which get the
       same data.
     - `sharding_annotations` gives names to the axes of the ranks.
-    - `memory_limit`, such as "8GB", has a worker killed that uses more of the host's memory.
+    - `memory_limit`, such as "8GB", kills a worker that uses more of the host's memory.
     - `enable_gradient_compression` is True (bf16), "fp16" or "powersgd", for `runtime.cluster.ddp`.
     - `async_communication` makes the `run_…` methods return futures, as their `…_async` forms do.
     - `rank_based_gpu_selection` lets a worker see all the group's GPUs on its node, with its own as
@@ -101,8 +107,8 @@ class WorkerGroup:
     init_kwargs, runtime_env)`, where `resources` has no effect and `runtime_env` may hold only
     `env_vars`.
 
-    If one rank fails while the others have begun a collective, the group refuses calls until it is
-    restarted. Ctrl-C does not interrupt a plain method, but `shutdown(force=True)` does.
+    If one rank fails while the others have begun a collective, calls to the group raise until it is
+    restarted. Ctrl-C does not interrupt a sync method, but `shutdown(force=True)` does.
 
     A group also ends when nothing refers to it any more, and then waits for its open calls without
     limit. If the program has raised an error, open calls get no time. If work is cut off and the
@@ -357,7 +363,7 @@ class WorkerGroup:
         }
 
     def restart_failed_workers(self) -> list[int]:
-        """Construct dead workers anew, and return their ranks.
+        """Restart dead workers, and return their ranks.
 
         Workers that share a process group all restart, also if they are only out of step.
 

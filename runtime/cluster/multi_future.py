@@ -70,7 +70,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return futures.cancel_all(self.futures)
 
     def result(self, timeout: float | None = None) -> list[Any]:
-        """Wait for all results. After `timeout` seconds raise `Timeout`, while the calls go on."""
+        """Wait for all results. After `timeout` seconds raise `Timeout`; the calls continue."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if not self.done():
             futures.wait_for_all(self.futures, timeout, or_until=futures.has_failed)

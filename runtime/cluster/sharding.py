@@ -59,7 +59,7 @@ class NamedSharding:
         return dict(zip(self.names, self._coords[worker_id], strict=True))
 
     def get_ranks_by_coord(self, /, **coords: int) -> list[int]:
-        """Return the sorted ranks at these coordinates, or none if they lie outside the grid."""
+        """Return the sorted ranks at these coordinates, or none if they are outside the grid."""
         if not self._contains_coords(coords):
             return []
         return sorted(map(int, self._select_by_coords(coords).flat))

@@ -32,15 +32,15 @@ _ANY_PORT_RANGE = (0, 1)
 
 
 class VirtualCluster:
-    """A number of bundles on each of some nodes. A bundle is the room for one worker.
+    """A set of bundles on one or more nodes. A bundle reserves the resources of one worker.
 
-    Nothing starts before it is needed, and `with` shuts the cluster down. Its nodes lie on `hosts`,
+    Nothing starts before it is needed, and `with` shuts the cluster down. Its nodes are on `hosts`,
     else on those of the Slurm allocation or of the program's job, else on this host.
 
     - A bundle is one GPU if there are any, unless `use_gpus=False`. With `gpus_per_bundle=0.5` it
       is half of one. `gpu_ids` is "auto", a list, or a list for each node.
-    - `wait` makes a cluster that does not fit wait for room, and raise `Timeout` after `timeout`
-      seconds.
+    - `wait` makes a cluster that does not fit wait for free resources, and raise `Timeout` after
+      `timeout` seconds.
     - `enable_colocation` lets several groups share the bundles.
     - `communication_backend` gives each group a process group.
     - `monitor_memory` shows the workers' memory in `peer-runtime status`.

@@ -40,7 +40,7 @@ async def restart_roles(arguments: Namespace) -> int:
         await job_client.restart(job, arguments.role, is_for_edit=True)
     await _fetch_running_status(job)
     follow_command = f"{get_own_command()} logs -f {job.job_id}"
-    commands.print_line(f"restarted {names}; `{follow_command}` shows how it goes on")
+    commands.print_line(f"restarted {names}; `{follow_command}` shows the new output")
     return 0
 
 

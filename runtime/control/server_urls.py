@@ -16,7 +16,7 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
 
     The URL has no path, as in "http://10.0.0.2:20417". A server that is being restarted is waited
     for. Raise `Timeout` after `timeout` seconds (None: no limit), `PeerLostError` if the server is
-    gone for good, and `MisuseError` for a role without `ready`.
+    permanently gone, and `MisuseError` for a role without `ready`.
     """
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(ask_sync(query, timeout, async_name="server_url_async"))

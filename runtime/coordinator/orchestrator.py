@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class TrainingOrchestrator:
-    """One worker at a standing coordinator. Creating it opens no connection yet.
+    """One worker at a standalone coordinator. Creating it opens no connection yet.
 
     Arguments that are left out come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`.
     Without any URL it uses the job that this process belongs to, or else `[coordinator] address`.

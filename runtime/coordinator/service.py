@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 
 class CoordinatorService(Service):
-    """A standing coordinator, which serves for as long as its `async with` block lasts.
+    """A standalone coordinator, which serves for as long as its `async with` block lasts.
 
     It listens at `address`, or else at `[coordinator] address`. Port 0 means any free port. Once it
     has started, `.address` is its URL. It has a thread of its own, so the program may block.
@@ -41,7 +41,7 @@ class CoordinatorService(Service):
 
     A worker is gone when it exits, or after the heartbeat timeout. Its leased shards then become
     free, and it gets no share of the epochs that nobody has begun. A worker that registers with the
-    same id takes its place. If the replaced process is still alive, its requests are refused.
+    same id takes its place. If the replaced process is still alive, its requests are rejected.
 
     A coordinator does not commit checkpoints. Let one rank call `save(..., alone=True)`, or let all
     ranks save with `dcp_writer` or as bytes. Then tell the others with `notify_checkpoint`.

@@ -108,15 +108,15 @@ class BaseRuntimeContext:
     ) -> Any:
         """Call a method of the service `name`, and return its result or raise its error.
 
-        Raises `Timeout` after `timeout` seconds, which include the wait for the call's turn.
+        Raises `Timeout` after `timeout` seconds, which include the time in the service's queue.
         """
         return self.proxy.call_sync(name, *args, method=method, timeout=timeout, **kwargs)
 
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Begin a call like that of `call_service`, and return a `concurrent.futures.Future`.
 
-        The wait for a turn does not count towards `timeout` while the service answers others.
-        This method blocks while 64 calls of the replica are open.
+        The time in the service's queue does not count towards `timeout` while the service answers
+        others. This method blocks while 64 calls of the replica are open.
         """
         route = self.current.route
         packet = self.current.packet

@@ -59,7 +59,7 @@ class LocalEnvironment:
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
         """Add a source for the items of a list, a file or a generator, or a table's rows as dicts.
 
-        This program reads the items, as fast as the pipeline has room for them.
+        This program reads the items, as fast as the pipeline accepts them.
         """
         check_collection(items)
         return self.graph.add("collection", items, (), {"name": name})
@@ -72,9 +72,9 @@ class LocalEnvironment:
         It serves `concurrency` calls at a time. It is opened before the first operator and closed
         after the last, and it may call the other services.
 
-        Its plain methods may run on another thread each time, so put `torch.no_grad()` and the like
+        Its sync methods may run on another thread each time, so put `torch.no_grad()` and the like
         inside them. One whose call has timed out keeps running beside the next call. `signal.alarm`
-        works only in an `Environment`, in a plain method with `concurrency=1`.
+        works only in an `Environment`, in a sync method with `concurrency=1`.
         """
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")

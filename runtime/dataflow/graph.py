@@ -164,7 +164,8 @@ class Stream(NodeHandle):
     `execute`. Items from one replica to another stay in order. An object with `__call__` but
     without `open`, `flush` and `close` counts as a function, which threads share.
 
-    Replicas take items in turns, except after `key_by`. A full queue makes earlier operators wait.
+    Replicas get items round-robin, except after `key_by`. A full queue makes earlier operators
+    wait.
     """
 
     def map(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
@@ -183,7 +184,7 @@ class Stream(NodeHandle):
         """Give each item the key that `operator` returns, and send equal keys to one replica.
 
         With `strategy="broadcast"`, all replicas of the next operator get each item. With
-        "round_robin", they take turns.
+        "round_robin", they alternate.
         """
         strategy_is_positional = any(isinstance(arg, str) and arg in STRATEGIES for arg in args)
         if strategy not in STRATEGIES or strategy_is_positional:

@@ -51,9 +51,9 @@ def blend(
     from its share. That holds for all ranks together, so with small batches one rank may always get
     the same dataset.
 
-    A resume is refused if any argument has changed. With `allow_changes=True`, `loader` and
+    A resume raises an error if any argument has changed. With `allow_changes=True`, `loader` and
     `rollouts` resume with other weights, another `epoch_size`, and datasets that were added at the
-    end. Each dataset goes on where it stood, and what it has given counts towards the current
+    end. Each dataset continues where it stopped, and what it has yielded counts towards the current
     epoch. To drop a dataset, give it the weight 0. The datasets themselves must stay the same, also
     one that is a blend.
     """

@@ -25,8 +25,8 @@ log = logging.getLogger(__name__)
 
 @pickle_by_public_name
 class ShardedDataset(IterableDataset[Any]):
-    """This rank's samples of registered files, given by their id, or of a map-style dataset.
-    A loop goes on where the last one stopped, to the end of the epoch.
+    """This rank's samples of registered files, given by their id, or of a map-style dataset. A loop
+    continues where the last one stopped, to the end of the epoch.
 
     "ordered": each step takes the next `batch_size` samples for all ranks together, in an order
     that does not depend on their number. Its options are `drop_last`, and `rank` and `world_size`
@@ -83,7 +83,7 @@ class ShardedDataset(IterableDataset[Any]):
         return self._add_stage("batch", (check_int("size", size, 1), drop_last))
 
     def prefetch(self, count: int) -> ShardedDataset:
-        """Have a thread keep `count` items ready."""
+        """Keep `count` items ready, on a thread."""
         return self._add_stage("prefetch", check_int("count", count, 1))
 
     @property
@@ -102,14 +102,14 @@ class ShardedDataset(IterableDataset[Any]):
 
         Without `loader`, it is valid only for the same rank and world size if it is taken within a
         step or after a filter, or if `batch_size` is no multiple of the number of ranks. Under a
-        plain `DataLoader` with workers it is refused. `torch.save` on rank 0, `dcp.save` and
+        plain `DataLoader` with workers it raises an error. `torch.save` on rank 0, `dcp.save` and
         accelerate keep only one rank's position, so they cannot notice that the ranks' differ.
         """
         return self._progress.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from a saved position, also in a loop that is under way. In dynamic mode all ranks
-        call it.
+        """Continue from a saved position, also in a loop that is under way. In dynamic mode all
+        ranks call it.
         """
         self._progress.load(state)
 

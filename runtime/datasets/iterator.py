@@ -201,7 +201,7 @@ class ShardIterator:
         return self._cursor.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from a saved state. In dynamic mode all ranks call it, which voids old leases."""
+        """Resume from a saved state. In dynamic mode all ranks call it, which voids old leases."""
         self._cursor.load(state)
         self._discard_iteration_state()
 

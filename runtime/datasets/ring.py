@@ -23,6 +23,12 @@ def check_weight(weight: float) -> float:
 class ConsistentHash:
     """Each node has `vnodes` × its weight points on a ring, and a key belongs to the next point.
 
+    ```python
+    ring = runtime.ConsistentHash(["worker-0", "worker-1"])
+    owner = ring.get_node_for_shard("corpus", 7)
+    ring.add_node("worker-2")  # takes about a third of the keys
+    ```
+
     A node that comes or goes moves only its own keys. With 128 points, loads differ by about a
     tenth; `ShardManager` balances exactly.
     """

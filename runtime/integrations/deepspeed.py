@@ -33,7 +33,9 @@ _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 class DeepSpeedState:
     """An entry of a state that resumes an engine with ZeRO 1, 2 or 3.
 
-        state = {"engine": DeepSpeedState(engine), "random": runtime.RandomState()}
+    ```python
+    state = {"engine": DeepSpeedState(engine), "random": runtime.RandomState()}
+    ```
 
     It has the weights, the buffers, the optimizer, the engine's scheduler, the loss scale and the
     counts of steps. All ranks save it after an optimizer step, and all restore it together. The

@@ -86,9 +86,9 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     `ckpt_path="last"`. This also works under plain python and torchrun.
 
     Lightning saves no random generators. With `save_generators=True`, each checkpoint gets those of
-    all ranks, and a resume goes on from them. It then draws other numbers than an uninterrupted run
-    only if a loader other than the runtime's draws a seed at another time, as when it resumes, when
-    its persistent workers start, or when its validation is left out.
+    all ranks, and a resume continues from them. It then draws other numbers than an uninterrupted
+    run only if a loader other than the runtime's draws a seed at another time, as when it resumes,
+    when its persistent workers start, or when its validation is left out.
 
     Lightning's own handler for SIGTERM is replaced during `fit`, but one of yours is still called.
     Checkpoints hold no metrics. So `EarlyStopping` needs `strict=False` if a resumed epoch can end

@@ -59,18 +59,20 @@ class SglangWeightReceiver(WeightReceiver):
     `async_generate`, since an engine stays on the event loop of its first call. Only an engine that
     lacks the newest version is paused, and loses its radix cache.
 
-    A version is fetched into this worker's host memory, which needs room for it, and is then loaded
-    layer by layer through `/dev/shm`. An update that raises leaves the old weights whole. If SGLang
-    fails while it loads, or one of its processes dies, the worker is restarted.
+    A version is fetched into this worker's host memory, which must be large enough, and is then
+    loaded layer by layer through `/dev/shm`. An update that raises leaves the old weights whole. If
+    SGLang fails while it loads, or one of its processes dies, the worker is restarted.
 
     `pause_mode` says what becomes of running requests. With "wait" they finish first. With "keep"
-    they are prefilled again and go on, and `update` returns the oldest version that a request uses.
+    they are prefilled again and continue, and `update` returns the oldest version that a request
+    uses.
 
     - The senders publish all tensors of the class that the config's `architectures` names, as
       transformers has them in memory or in its files. For LoRA, they need `merge_lora=True`.
-    - Refused are a server's URL, a model that transformers cannot build, several nodes or tokenizer
-      workers, data and pipeline parallelism, disaggregation, quantization, speculative decoding,
-      `enable_lora`, `enable_eplb`, `enable_memory_saver`, and hierarchical or external caches.
+    - These are not supported: a server's URL, a model that transformers cannot build, several nodes
+      or tokenizer workers, data and pipeline parallelism, disaggregation, quantization, speculative
+      decoding, `enable_lora`, `enable_eplb`, `enable_memory_saver`, and hierarchical or external
+      caches.
     - An engine that you have paused stays so. In mode "in_place", its requests fail the update.
     """
 

@@ -92,8 +92,8 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     must resume from `find_last_checkpoint(trainer)`. An in-memory checkpoint has the trainable
     parameters, the buffers, the optimizer, the schedule, the random generators and the state of
     Trainer and its callbacks. Each full checkpoint of Trainer drops those before it. FSDP1,
-    Megatron and a few options are refused, such as `auto_find_batch_size`, GaLore, DeepSpeed's
-    offloading to NVMe and TRL's `sync_ref_model`.
+    Megatron and a few options are not supported, such as `auto_find_batch_size`, GaLore,
+    DeepSpeed's offloading to NVMe and TRL's `sync_ref_model`.
 
     - A stop saves `checkpoint-N` even with `save_strategy="no"`. If only one rank gets SIGTERM, all
       ranks save and exit, and that counts as a failure, which `--max-restarts` restarts.

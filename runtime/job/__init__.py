@@ -66,7 +66,9 @@ class Resource:
     accelerator: float = 0
     extra: Mapping[str, float] = field(default_factory=dict)
     implied: bool = field(default=False, compare=False, repr=False)
-    """True if `accelerator` only follows from a collocation. The job is not refused for it."""
+    """True if `accelerator` only follows from a collocation. The launch does not fail for lack of
+    it.
+    """
     no_device: bool = field(default=False, compare=False, repr=False)
     """True if the job says `accelerator = 0`, which hides all GPUs. By default all are visible."""
 
@@ -108,24 +110,24 @@ class Restart:
     imported, and the same exception, or a hang in the same line, at the same reported step three
     times in a row.
 
-    **Long jobs.** A worker that has run for an hour has all of `max` again when the job commits a
-    higher step than ever before. A role that has saved earns this only by its own checkpoints.
-    Temporary roles and the actors of `ray` never do. The checkpoint must come from
-    `CheckpointManager.save`, `notify_checkpoint` or a trainer's callback.
+    **Long jobs.** The restart count of a worker that has run for an hour resets when the job
+    commits a higher step than ever before. In a role that has saved, only its own checkpoints
+    count. This does not apply to temporary roles and the actors of the `ray` shim. The checkpoint
+    must come from `CheckpointManager.save`, `notify_checkpoint` or a trainer's callback.
 
-    **Services.** In a role that is not a driver and has no `max`, a worker earns its restarts back
-    whenever a handler returns a result, and a gang does so through any rank. Any method counts, so
-    a worker that answers a `ping` and crashes on all real work is restarted for ever, unless `max`
-    is set. Requests to a server's own port do not count, and temporary roles and the actors of
-    `ray` earn nothing. Without any `restart`, such a worker is restarted if it is killed, or if a
-    handler ends the process with an error code. An exception in its constructor or its `run` ends
-    the job, and after exit code 0 it stays down.
+    **Services.** In a role that is not a driver and has no `max`, a worker's restart count resets
+    whenever a handler returns a result, and a gang's when that happens in any rank. Any method
+    counts, so a worker that answers a `ping` and crashes on all real work is restarted forever,
+    unless `max` is set. Requests to a server's own port do not count, and the counts of temporary
+    roles and of the `ray` shim's actors never reset. Without any `restart`, such a worker is
+    restarted if it is killed, or if a handler ends the process with an error code. An exception in
+    its constructor or its `run` ends the job, and after exit code 0 it stays down.
 
     **Linked roles.** Roles restart together if `together_with` links them, also through a third
     role. Each of them is restarted after errors too, but only the one that has failed first uses up
     a restart. A role that has finished is not run again. A role without a `max` takes the largest
-    that one of the others sets, or else 3. They earn restarts by answering calls only if none of
-    them is a driver or sets a `max`. The policy "never" is refused there. With `max = 0`, a role
+    that one of the others sets, or else 3. Answered calls reset their counts only if none of them
+    is a driver or sets a `max`. The policy "never" is not allowed there. With `max = 0`, a role
     restarts with the others, and its own failure ends the job. If a driver restarts without a
     failure, the roles that only serve it stay until it has ended.
     """
@@ -138,8 +140,9 @@ class Restart:
     together_with: tuple[str, ...] = ()
     """The roles that restart as a whole whenever this one does, and the other way round."""
     has_default_max: bool = field(default=False, compare=False)
-    """True if the job sets no `max`. Then a worker of a role that is no driver earns its restarts
-    back by answering a call."""
+    """True if the job sets no `max`. In a role that is not a driver, each answered call then resets
+    the worker's restart count.
+    """
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         # Pickles of earlier releases lack `has_default_max`.
@@ -233,7 +236,8 @@ class RoleSpec:
       variable such as `RANK`. That holds for Lightning, and for transformers on a GPU host that has
       torchao.
 
-    If the file of a preloaded module has changed, `peer-runtime restart` imports the preloads anew.
+    If the file of a preloaded module has changed, `peer-runtime restart` imports the preloads
+    again.
     """
     start_method: Literal["fork", "spawn"] = "fork"
     """With "spawn", each worker is a fresh interpreter."""
@@ -255,7 +259,8 @@ class RoleSpec:
     """The seconds after which a server that is not ready has failed. None means no limit."""
     wait_for: tuple[str, ...] | None = None
     """The server roles that must be ready before a worker starts. None means all of them or, for a
-    server, those whose URLs stand in its arguments or its `env`."""
+    server, those whose URLs appear in its arguments or its `env`.
+    """
     rank_variables: bool = True
     """False if the workers get none of torchrun's variables. `env` may then set those."""
     is_explicit_driver: bool = False
@@ -329,7 +334,8 @@ class JobSpec:
     device_per_node: int | None = None
     device_type: Literal["CPU", "GPU"] | None = None
     """What the workers compute on. None lets each worker find out. With "CPU" they get no GPU, and
-    with "GPU" the job is refused if no host has GPUs or slots."""
+    with "GPU" the launch fails if no host has GPUs or slots.
+    """
     dl_type: Literal["PRE", "SFT", "RL", "MULTIMODAL"] = "SFT"
     stream_type: Literal["task", "data"] | None = None
 
@@ -407,9 +413,9 @@ class OpenJob(JobSpec):
 @pickle_by_public_name
 @dataclass(frozen=True)
 class ActorInfo:
-    """The identity of one actor, which is one rank of a role. `name` is `<role>-<rank>`.
+    """The identity of one worker, which is one rank of a role. `name` is `<role>-<rank>`.
 
-    `restart_count` is 0 in the actor's first process, and grows with each restart.
+    `restart_count` is 0 in the worker's first process, and grows with each restart.
     """
 
     name: str

@@ -55,7 +55,7 @@ class Leased(Generic[T]):
         self._call_id, self._place = lease
 
     def ack(self, timeout: float | None = None) -> None:
-        """Acknowledge the item. It is gone for good when this returns.
+        """Acknowledge the item. It is removed permanently when this returns.
 
         Raise `LeaseLost` if the lease has expired, or the queue has lost its owner.
         """
@@ -86,8 +86,23 @@ class Leased(Generic[T]):
 class DataQueue(Generic[T]):
     """A queue that the processes of a job share by name.
 
-    One process owns it (`is_master=True`) and holds its items. Any number of others put and get.
-    They may be created before the owner, and then wait for it.
+    ```python
+    queue = runtime.DataQueue("samples", is_master=True, size=64)  # in one worker, the owner
+    batch = queue.get(8, min_size=8)  # waits for 8 items
+
+    queue = runtime.DataQueue("samples")  # in any other worker
+    queue.put(sample)  # waits while the queue is full
+    ```
+
+    Args:
+        name: The name by which all processes find the queue.
+        is_master: True in the one process that owns the queue and holds its items. Any number of
+            others put and get. They may be created before the owner, and then wait for it.
+        size: The most items that the queue holds.
+        max_bytes: The limit on the items' encoded size. None means no limit.
+        lease_s: How many seconds a lease lasts. None means as long as its consumer lives.
+
+    **Delivery.**
 
     - Items leave in the order in which they came. Those of one `DataQueue` object come in the order
       in which it put them.
@@ -97,23 +112,22 @@ class DataQueue(Generic[T]):
       process died before it had them, come back first and in order.
     - A leased item is given again, first and in order, until somebody has acknowledged it.
     - When the owner dies its items are lost, and another process may own the name. Waiting puts and
-      gets go on there. What was on its way to the old owner is put again, so an item may come twice
-      if the old owner had just given it away.
+      gets continue there. What was on its way to the old owner is put again, so an item may come
+      twice if the old owner had just given it away.
     - If only the connection to the owner breaks, a `put` raises `PeerLostError`. Nobody knows then
       whether its items went in.
 
-    After a resume, items that came from undone weights are dropped if their producer has the
-    `WeightReceiver`, and the consumer has the `WeightSender` and passes `min_version`. Otherwise
-    that consumer warns of items that are ahead of it. The versions of `broadcast` are not checked.
+    **Limits.** Only the owner's `size`, `max_bytes` and `lease_s` count. The limits are exceeded by
+    items that come back, and by those that a get needs to reach its `min_size`.
 
-    Only the owner's `size`, `max_bytes` and `lease_s` count. `size` bounds the number of items, and
-    `max_bytes` (None: no bound) their encoded size. The bounds are exceeded by items that come
-    back, and by those that a get needs to reach its `min_size`. A lease lasts `lease_s` seconds
-    (None: as long as its consumer lives).
+    **Blocking.** Every blocking method takes a `timeout` in seconds (None: no limit) and raises
+    `Timeout`. In async code use the `_async` variants: a blocking method would stop that code's
+    loop, and on the peer loop it raises `MisuseError`.
 
-    Every blocking method takes a `timeout` in seconds (None: no limit) and raises `Timeout`. In
-    async code use the `_async` variants: a blocking method would stop that code's loop, and on the
-    peer loop it raises `MisuseError`.
+    **Resumes.** Items that were generated with weights newer than the restored ones are dropped if
+    their producer has the `WeightReceiver`, and the consumer has the `WeightSender` and passes
+    `min_version`. Otherwise the consumer warns of such items. The versions of `broadcast` are not
+    checked.
     """
 
     _is_users = True
@@ -171,7 +185,7 @@ class DataQueue(Generic[T]):
         version: int | None = None,
         group: object = None,
     ) -> None:
-        """Put items, one after the other as there is room, and return when all are in.
+        """Put items, one after the other as space becomes free, and return when all are in.
 
         `version` is compared with the `min_version` of `get`. If `group` is not None, the items go
         in all at once or not at all, and come out together.
@@ -202,7 +216,7 @@ class DataQueue(Generic[T]):
         return self._start_put(objs, timeout, version, group).then(check_reply)
 
     def put_nowait(self, *objs: T, version: int | None = None, group: object = None) -> None:
-        """Put what there is room for now. Raise `Full`, with `.taken`, if that was not all."""
+        """Put the items that fit now. Raise `Full`, with `.taken`, if that was not all."""
         self.put(*objs, timeout=0, version=version, group=group)
 
     def _start_put(

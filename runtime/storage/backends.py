@@ -59,7 +59,7 @@ class StorageBackend:
     async def write_if_absent(self, name: str, data: bytes) -> bool:
         """Write bytes unless the name is taken, and return whether they were written.
 
-        Of several callers one wins. On S3 this needs a server that heeds `If-None-Match`.
+        Of several callers one wins. On S3 this needs a server that supports `If-None-Match`.
         """
         write = partial(_write_file, data=_view_as_bytes(data), replace=False)
         return await self._run_on_file(name, write)
@@ -120,6 +120,11 @@ class LocalBackend(StorageBackend):
 @pickle_by_public_name
 class S3Backend(StorageBackend):
     """A backend for the objects in a bucket, or below "bucket/prefix".
+
+    ```python
+    backend = runtime.S3Backend("bucket/runs/sft", region="us-east-1")
+    checkpoints = runtime.CheckpointManager(backend)
+    ```
 
     Arguments that are left out come from the settings in `[storage]`, and then from boto3.
 

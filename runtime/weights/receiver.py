@@ -50,7 +50,7 @@ class WeightReceiver:
             each rank receives only its own slices.
         load: In place of `tensors`, an engine's own loader, such as vLLM's `load_weights`. It is
             called with one list of `(name, whole tensor)` after the other, and may keep the
-            tensors. They lie on the current GPU if CUDA is in use, else on the CPU. If it returns
+            tensors. They are on the current GPU if CUDA is in use, else on the CPU. If it returns
             False or another failure, such as `(False, reason)`, the update raises.
         replica: The workers that hold one model together, as ranks of this role or by name. The
             default is the whole role if that is elastic, as under torchrun. Else it is the ranks of
@@ -61,22 +61,22 @@ class WeightReceiver:
         share: Whether replicas of the same layout may fetch a version from this one. That keeps the
             tensors' memory in use, so pass `share=False` if you offload the model.
         pause_mode: What becomes of running `@rpc` handlers when new weights come. With "wait" they
-            finish first. With "keep" their event loop is paused during the transfer, and they go on
-            with the new weights after their current `await`.
+            finish first. With "keep" their event loop is paused during the transfer, and they
+            continue with the new weights after their current `await`.
 
     **In-flight updates.** If a transfer breaks off, the paused handlers' calls fail with
     `PeerLostError`. Their forward passes must stay whole, so "keep" still waits:
 
-    - while a plain `def` handler or `asyncio.to_thread` runs, or the program has its own threads;
+    - while a sync handler or `asyncio.to_thread` runs, or the program has its own threads;
     - in a replica of several ranks, which would be paused at different tokens;
     - if `load` is not a method of a module, since the engine may then be another process;
     - if the senders have gone back to a lower version.
 
     **LoRA.** If the senders have `adapter_only`, `tensors` is a model of peft with their
     `LoraConfig` and their base model, which may be quantized. Only its active adapter is written. A
-    few values of the base model are compared with the trainer's, and another one is refused. `load`
-    gets the adapter's tensors under the names of peft's files, and must know the configuration
-    itself.
+    few values of the base model are compared with the trainer's, and a mismatch raises an error.
+    `load` gets the adapter's tensors under the names of peft's files, and must know the
+    configuration itself.
 
     **Names and dtypes.** The names are those of the senders' `state_dict()`, without the prefixes
     of DDP and `torch.compile`. The receiver may need fewer names than are offered. float64,
@@ -177,12 +177,12 @@ class WeightReceiver:
         if the newest version is out of reach, or is below `min_version`. If a source fails, it
         tries again. Other code must not use the model meanwhile.
 
-        Calls may overlap. Those that come during an update share the next one, or take turns if the
-        replica has several ranks. New weights are written only when each `@rpc` handler that has
-        called this has returned, or has called it again. The same holds for each of its tasks.
-        They do not wait for a plain generator between its items. And until two calls have
-        overlapped, they wait up to 5 s for a handler that may be stuck at a lock of your own, or
-        that another method has paused by clearing an `asyncio.Event` of their object. A warning
+        Calls may overlap. Those that come during an update share the next one, or run one after the
+        other if the replica has several ranks. New weights are written only when each `@rpc`
+        handler that has called this has returned, or has called it again. The same holds for each
+        of its tasks. They do not wait for a sync generator between its items. And until two calls
+        have overlapped, they wait up to 5 s for a handler that may be stuck at a lock of your own,
+        or that another method has paused by clearing an `asyncio.Event` of their object. A warning
         says when either happens. A task outside any handler keeps its version until its next
         `await`, and a thread outside any handler needs a lock of your own.
 
@@ -192,7 +192,7 @@ class WeightReceiver:
         `timeout` limits the wait for a version, for those handlers and for the other ranks, and
         raises `Timeout`. It does not cut off a moving transfer. Raises `MisuseError` on all ranks,
         before a byte moves, if the tensors do not fit those of the senders. Raises `Closed` if the
-        senders have ended without such a version, and `PeerLostError` if they are gone for good.
+        senders have ended without such a version, and `PeerLostError` if they are permanently gone.
         After any error, `version` tells whether the old weights are still whole.
         """
         refuse_blocking(self._context.loop, "update()", "`await update_async()`")
@@ -204,7 +204,7 @@ class WeightReceiver:
     ) -> int:
         """Do what `update` does on another thread, which also runs `load`.
 
-        If the task is cancelled, the update goes on for the other calls. Without any, it is
+        If the task is cancelled, the update continues for the other calls. Without any, it is
         interrupted, and this ends only when nothing writes to the model any more.
         """
         self._refuse_inside_update("update_async")

@@ -62,12 +62,12 @@ class WeightSender:
     ```
 
     The sender keeps one copy of its shard in the host's shared memory. Receivers fetch from that
-    while the program goes on, and also after it has returned. A receiver that fails never makes a
+    while the program continues, and also after it has returned. A receiver that fails never makes a
     sender fail.
 
     Args:
         name: The name by which receivers find these weights.
-        tensors: A module, or a dict of tensors, DTensors and `TensorShard`s. It is read anew at
+        tensors: A module, or a dict of tensors, DTensors and `TensorShard`s. It is read again at
             each `publish`.
         dtype: Floating-point tensors of 16 bits or more are cast to `dtype`, if given, except for a
             module's buffers and what transformers keeps in float32. Leave `dtype` out if others
@@ -79,10 +79,11 @@ class WeightSender:
             that has the same base model.
 
     **LoRA.** With `adapter_only` or `merge_lora`, `tensors` is a model of peft, which is not
-    changed. `adapter_only` refuses what would stay behind: `modules_to_save`, trained embeddings or
-    biases, DoRA, and adapters on experts. `merge_lora` refuses DoRA, `lora_bias`, trainable tokens
-    and a quantized base model. While it publishes, the merged shard takes host memory a second
-    time, and one adapter's product takes as much GPU memory as its whole weight.
+    changed. `adapter_only` raises an error for what it would not send: `modules_to_save`, trained
+    embeddings or biases, DoRA, and adapters on experts. `merge_lora` does not support DoRA,
+    `lora_bias`, trainable tokens or a quantized base model. While it publishes, the merged shard
+    takes host memory a second time, and one adapter's product takes as much GPU memory as its whole
+    weight.
 
     **What is sent.** Parameters that several senders hold must be equal, since a receiver takes
     each piece from any one of them. Extra state and non-persistent buffers are not sent.
@@ -165,7 +166,7 @@ class WeightSender:
 
         Raise `Timeout` if these waits take more than `timeout` seconds, and
         `ResourceInsufficientError` if the host has no memory for the copy. If one of several
-        senders has failed before its copy was made, it must go on with another version.
+        senders has failed before its copy was made, it must continue with another version.
         """
         delivery = self._copy_and_announce(version, wait, timeout, tensors)
         with waits.Wait(delivery.list_awaited):

@@ -89,7 +89,7 @@ def init(
     All ranks must call it, before or after `init_process_group`. It returns when the agents of all
     hosts are there. A second call returns the same worker, and so does a call in a worker that
     `runtime.launch` has started. Under `python train.py`, the process becomes the only worker of a
-    job of its own, which has no verdicts and no in-memory checkpoints.
+    job of its own, which has no hang reports and no in-memory checkpoints.
 
     Args:
         config: For tests of a role's code. The process becomes a job of its own, whose

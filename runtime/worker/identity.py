@@ -146,8 +146,8 @@ class Worker:
         """Report this worker's `step` and any other numbers. It is cheap enough for every step.
 
         `peer-runtime status` shows the step and up to 128 metrics, and `members()` the step. The
-        dashboard draws their curves. The first step at which one becomes NaN or infinite is shown
-        on the screen and by `peer-runtime why`. A metric that is a tensor makes the call wait for
+        dashboard draws their curves. The first step at which one becomes NaN or infinite is printed
+        by the launcher and by `peer-runtime why`. A metric that is a tensor makes the call wait for
         its GPU. Raises `MisuseError` for a step that is negative, or not a whole number.
 
         Metrics that a call does not name keep their last values, so training and evaluation can
@@ -226,7 +226,7 @@ def current_worker() -> Worker:
     ```
 
     Raises:
-        MisuseError: Our launcher has not started the process, and it has not called `init`.
+        MisuseError: The launcher has not started the process, and it has not called `init`.
     """
     if _current_worker is None:
         raise MisuseError(

@@ -63,15 +63,15 @@ def rollouts(
         global_batch_size: The results in each batch but the last.
         max_staleness: How many batches old a result may be. 0 is on-policy.
         prefetch: How many batches are begun ahead. The default is `max_staleness`, with which the
-            results come in the prompts' order. With a smaller `prefetch`, quick results overtake
-            slow ones. A slow one is waited for when it is due, and never dropped.
+            results come in the prompts' order. With a smaller `prefetch`, results may complete out
+            of order. A slow call is waited for when it is due, and never dropped.
         epochs: How many passes over the prompts the one loop makes.
         shuffle: Whether each epoch of a map-style dataset has another order, as in `loader`.
         seed: The seed of that order.
 
     **Filters.** A handler that returns None filters its prompt, and the next one fills the place.
     So the number of batches is not known, and there is no `len()`. Nor is there an `async for`:
-    loop in a plain `def`.
+    loop in a sync function.
 
     **Staleness.** Calls begin only while the loop asks for a batch. So publish the weights before
     you ask for the next, and let the workers update before they generate. Then no result is more
@@ -84,13 +84,13 @@ def rollouts(
     it. If filters still leave a rank's slice empty, taking that slice logs a warning.
 
     **Failures.** A prompt whose call fails is repeated, so a handler may run more than once for it.
-    With a `prefetch` below `max_staleness`, the batches go on without it meanwhile. It is skipped,
-    with a warning that names it, only if it fails at least seven times while other prompts succeed
-    in between. To find that out, another prompt may be called once more, and that result is thrown
-    away. The loop waits and skips nothing while all calls fail, and while a prompt cannot reach a
-    role or a server that it needs. It raises the error after half an hour or more, or within half a
-    minute if all calls fail from the start and the error is no `OSError`. A wrong method raises at
-    once. All ranks get the error.
+    With a `prefetch` below `max_staleness`, the batches continue without it meanwhile. It is
+    skipped, with a warning that names it, only if it fails at least seven times while other prompts
+    succeed in between. To find that out, another prompt may be called once more, and that result is
+    thrown away. The loop waits and skips nothing while all calls fail, and while a prompt cannot
+    reach a role or a server that it needs. It raises the error after half an hour or more, or
+    within half a minute if all calls fail from the start and the error is no `OSError`. A wrong
+    method raises at once. All ranks get the error.
 
     These errors show that something was unreachable:
 
@@ -115,7 +115,7 @@ def rollouts(
     that, and a resume repeats the prompt.
 
     **Position.** `state_dict()` is the position after the last batch that the loop has got, and
-    holds no results. `break` cancels the calls in flight, and the next `for` goes on at that
+    holds no results. `break` cancels the calls in flight, and the next `for` continues at that
     position.
 
     **Metrics.** `peer-runtime status` and the dashboard show the loop, if the launcher has started

@@ -51,7 +51,7 @@ _NO_VERSION_LABEL = "invalid"
 
 
 class VllmWeightReceiver:
-    """Has a vLLM engine fetch the weights that `WeightSender(name, ...)` publishes.
+    """Makes a vLLM engine fetch the weights that `WeightSender(name, ...)` publishes.
 
     `engine` is an `LLM`, an `AsyncLLM`, or the URL of a `vllm serve`. It must have been started
     with `weight_transfer_config={"backend": "peer_runtime"}`. Its workers fetch the tensors
@@ -62,7 +62,7 @@ class VllmWeightReceiver:
     the worker ends.
 
     `pause_mode` says what becomes of the requests that run when an update begins. With "wait" they
-    finish first. With "keep" they go on under the new weights, and with "abort" they end early.
+    finish first. With "keep" they continue under the new weights, and with "abort" they end early.
     With "keep" they are prefilled again, and `update` returns the oldest version that a request
     uses. The engine's first update waits even with "keep".
 
@@ -78,15 +78,16 @@ class VllmWeightReceiver:
     - vLLM's processes attach to the job as `driver-N`, and `memory_limit` does not count them.
       Under torchrun they cannot attach, so use `distributed_executor_backend="external_launcher"`.
     - A KV connector must be able to reset its cache, or it keeps what old weights have computed.
-    - `data_parallel_size` above 1 and `enable_eplb` are refused, and so are quantized files. For
+    - `data_parallel_size` above 1 and `enable_eplb` are not supported, nor are quantized files. For
       FP8, start from the trainer's files with `quantization="fp8"`.
     - `VLLM_PLUGINS`, if it is set, must include `peer_runtime`.
     - Sleep mode works, at both levels.
     - A handler that returns a `RequestOutput` makes its caller import vLLM.
-    - A request that names another adapter runs with that one alone, and needs room in `max_loras`.
+    - A request that names another adapter runs with that one alone, and needs a slot in
+      `max_loras`.
     - An update fails if vLLM would not apply the senders' adapter to some layer.
     - A draft model for speculative decoding is not updated.
-    - A rank needs room for two copies of a layer's fused experts.
+    - A rank needs memory for two copies of a layer's fused experts.
     - gpt-oss needs direct reloading, which is the default from vLLM 0.35 on. From that version on,
       the CPU backend needs `VLLM_RELOAD_MODE=layerwise`.
     - vLLM's "RotaryEmbedding: Failed to load weights" is harmless. So is "Invalid process group
@@ -140,7 +141,7 @@ class VllmWeightReceiver:
     async def update_async(
         self, min_version: int | None = None, timeout: float | None = None
     ) -> int:
-        """Do what `update` does on another thread. If the task is cancelled, the update goes on.
+        """Do what `update` does on another thread. If the task is cancelled, the update continues.
 
         Calls may overlap. Those that come during an update share the next one.
         """

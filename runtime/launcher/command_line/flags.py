@@ -138,34 +138,34 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             many=True,
         ),
         Flag("--no-python", "the program is an executable, not a Python script"),
-        Flag("--run-path", "as torchrun's: the program is a script, despite -m or --no-python"),
+        Flag("--run-path", "as in torchrun: the program is a script, despite -m or --no-python"),
         Flag("--as-torchrun", "read the line as torchrun does, and start only this node"),
         Flag(
             "--as-deepspeed",
             "as deepspeed: use all GPUs, pass --local_rank, set its variables",
         ),
-        Flag("--as-ray", "the program is written for Ray: run it once, with our `ray`"),
-        Flag("--python", "the interpreter of the workers (this one)", "PATH", parse_path),
-        Flag("--workdir", "the directory that workers start in (this one)", "DIR", parse_path),
+        Flag("--as-ray", "the program is written for Ray: run it once, with the `ray` shim"),
+        Flag("--python", "the interpreter of the workers (default: this one)", "PATH", parse_path),
+        Flag("--workdir", "the workers' working directory (default: this one)", "DIR", parse_path),
     ),
     "How many": (
         Flag(
             "--nproc-per-node --num-gpus",
-            "workers on a host (its slots, else 1)",
+            "workers on each host (default: its slots, or else 1)",
             "N|gpu|cpu|auto",
             parse_nproc,
         ),
-        Flag("--nnodes --num-nodes", "hosts, or the fewest and most", "N|MIN:MAX", parse_nnodes),
+        Flag("--nnodes --num-nodes", "number of hosts, or a range", "N|MIN:MAX", parse_nnodes),
         Flag(
             "-n -np --np",
-            "workers in all, instead of --nproc-per-node",
+            "total number of workers, instead of --nproc-per-node",
             "N",
             parse_positive_int,
             dest="total",
         ),
-        Flag("--role", "name of the role (default)", "NAME", parse_text),
+        Flag("--role", "name of the role (default: `default`)", "NAME", parse_text),
         Flag("--standalone", "one host, with a rendezvous of its own"),
-        Flag("--node-rank", "this node's place, when each is started by hand", "N", parse_count),
+        Flag("--node-rank", "this node's rank, if nodes are started separately", "N", parse_count),
     ),
     "Where": (
         Flag("--hosts", "hosts with their slots; gpu[01-04]:8 is four", "H1:8,H2:8", parse_text),
@@ -174,34 +174,35 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("-e --exclude", "leave out these hosts or slots", "H1@H2:0,2", parse_text),
         Flag(
             "--launcher",
-            "local: only this machine; ssh: each by ssh; "
-            "slurm: by srun, and where there is no allocation submit",
+            "local: only this machine; ssh: each host by ssh; "
+            "slurm: by srun, or by sbatch outside an allocation",
             "local|ssh|slurm",
             make_choice_parser("local", "ssh", "slurm"),
         ),
         Flag(
             "--iface --local-addr",
-            "interfaces, networks or addresses that hosts talk by (found by trying)",
+            "interfaces, networks or addresses to use between hosts (default: detected)",
             "NAME|CIDR|ADDR,…",
             parse_interfaces,
             dest="iface",
         ),
         Flag(
             "--witness",
-            "a third host, without workers, so that a job of two outlives the first",
+            "a third host, without workers, so that a job on two survives the loss of the first",
             "HOST",
             parse_text,
         ),
         Flag("--spares", "keep the last N hosts free, to replace lost ones", "N", parse_count),
         Flag(
             "--join-timeout",
-            "let hosts join, and wait so long for one that is needed (by hand: 600)",
+            "let hosts join, and wait this long for a missing one "
+            "(default: 600 if nodes are started separately)",
             "SECONDS",
             parse_seconds,
         ),
         Flag(
             "--connect-timeout",
-            "how long each host has to answer at the start (30)",
+            "how long each host has to answer at the start (default: 30)",
             "SECONDS",
             parse_seconds,
         ),
@@ -222,25 +223,41 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
     ),
     "Rendezvous": (
-        Flag("--rdzv-id --job-id", "id of the job (a new one)", "ID", parse_job_id, dest="job_id"),
+        Flag(
+            "--rdzv-id --job-id",
+            "id of the job (default: a new one)",
+            "ID",
+            parse_job_id,
+            dest="job_id",
+        ),
         Flag("--master-addr", "address that rank 0 of a role listens on", "ADDR", parse_text),
-        Flag("--master-port", "port of rank 0 (a free one)", "PORT", make_int_parser(0, MAX_PORT)),
-        Flag("--port-range", "free ports are looked for here", "LOW:HIGH", parse_port_range),
+        Flag(
+            "--master-port",
+            "port of rank 0 (default: a free one)",
+            "PORT",
+            make_int_parser(0, MAX_PORT),
+        ),
+        Flag(
+            "--port-range",
+            "the range from which free ports are chosen",
+            "LOW:HIGH",
+            parse_port_range,
+        ),
         Flag(
             "--rdzv-backend",
-            "as torchrun's; with c10d, --node-rank is ignored",
+            "as in torchrun; with c10d, --node-rank is ignored",
             "NAME",
             make_choice_parser("c10d", "static", "etcd", "etcd-v2"),
         ),
         Flag(
             "--rdzv-endpoint",
-            "where nodes that are started by hand meet (port 29400)",
+            "where separately started nodes meet (default port: 29400)",
             "HOST:PORT",
             parse_endpoint,
         ),
         Flag(
             "--rdzv-conf",
-            "as torchrun's: join_timeout, last_call_timeout, is_host",
+            "as in torchrun: join_timeout, last_call_timeout, is_host",
             "K=V,…",
             parse_rdzv_conf,
         ),
@@ -248,7 +265,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "Environment of the workers": (
         Flag(
             "-x --env",
-            "set a variable, or pass this shell's on; repeatable",
+            "set a variable, or forward it from this shell; repeatable",
             "NAME[=VALUE]",
             parse_env_assignment,
             many=True,
@@ -263,7 +280,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--config-file",
-            "accelerate's config, with its sizes; accelerate's options may be given too",
+            "a YAML config of accelerate (not runtime.toml); accelerate's options work too",
             "FILE",
             parse_path,
             dest="accelerate_config",
@@ -291,7 +308,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--start-method",
-            "how workers start (fork)",
+            "how workers start (default: fork)",
             "fork|spawn",
             parse_start_method,
         ),
@@ -305,13 +322,14 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "Between processes": (
         Flag(
             "--transport",
-            "calls within a host: by the quickest way (auto), or all by ZeroMQ",
+            "RPC within a host: by unix sockets and shared memory, or by ZeroMQ (default: auto)",
             "auto|zmq",
             make_choice_parser("auto", "zmq"),
         ),
         Flag(
             "--arena",
-            "memory for large arguments and results within a host (a quarter); 0: none",
+            "shared memory for large arguments and results; 0 turns it off "
+            "(default: a quarter of the host's memory)",
             "8GiB|512MiB|…",
             parse_size,
         ),
@@ -348,17 +366,17 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "-v --verbose",
-            "say more of what the launcher does",
+            "print more of what the launcher does",
             dest="verbosity",
             switch_value=1,
             many=True,
         ),
-        Flag("-q --quiet", "say less", dest="verbosity", switch_value=-1, many=True),
+        Flag("-q --quiet", "print less", dest="verbosity", switch_value=-1, many=True),
     ),
     "Failures and the end": (
         Flag(
             "--max-restarts",
-            "how often all workers start anew when one fails (0)",
+            "how often all workers are restarted when one fails (default: 0)",
             "N",
             parse_count,
         ),
@@ -370,45 +388,52 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--shutdown-timeout",
-            f"grace between the request to stop and the kill ({WorkerOptions.shutdown_timeout:g})",
+            "time between the request to stop and the kill "
+            f"(default: {WorkerOptions.shutdown_timeout:g})",
             "SECONDS",
             parse_seconds,
         ),
         Flag(
-            "--timeout", "end the job after so long, with exit code 124", "SECONDS", parse_seconds
+            "--timeout", "end the job after this time, with exit code 124", "SECONDS", parse_seconds
         ),
         Flag(
             "--hang-timeout",
-            "a role hangs when it makes no progress for so long; 0: never (learned, at least 60)",
+            "report a hang after this time without progress; 0 turns that off "
+            "(default: adapts to the step time, at least 60)",
             "SECONDS",
             parse_seconds,
         ),
         Flag(
             "--on-hang",
-            "say who is waited for (report); with --hang-timeout, also restart that worker, "
-            "or end the job with exit code 124",
+            "print a hang report (report, the default); with --hang-timeout, also restart the "
+            "hung worker, or end the job with exit code 124",
             "|".join(get_args(HangAction)),
             make_choice_parser(*get_args(HangAction)),
         ),
         Flag(
             "--drain-timeout",
             "time to save after SIGTERM or SIGUSR1, and to finish writing at the job's end "
-            f"({WorkerOptions.drain_timeout:g})",
+            f"(default: {WorkerOptions.drain_timeout:g})",
             "SECONDS",
             parse_seconds,
         ),
     ),
     "The launcher itself": (
-        Flag("--name", "the job's name in other commands (the program's)", "NAME", parse_text),
+        Flag(
+            "--name",
+            "the job's name in other commands (default: the program's)",
+            "NAME",
+            parse_text,
+        ),
         Flag(
             "--stdin",
-            "the worker that reads the launcher's input (rank 0)",
+            "the worker that reads the launcher's input (default: rank 0)",
             "ROLE-RANK|none",
             parse_text,
         ),
         Flag(
             "--config",
-            "settings (./runtime.toml, if there)",
+            "the runtime's own settings (default: ./runtime.toml, if it exists)",
             "FILE",
             parse_path,
             dest="config_file",

@@ -13,7 +13,7 @@ _DESCRIPTION_COLUMN = 30
 _SHORT_HELP = """\
 usage: {command} [options] script.py [its arguments]
 
-Starts the workers of a job, watches them, and exits as they did.
+Starts the workers of a job, monitors them, and returns their exit code.
 
 Examples:
   {command} --nproc-per-node gpu train.py --lr 3e-4
@@ -41,9 +41,9 @@ usage: {command} [options] script.py [its arguments]
        {command} [options] --entry pkg.mod:function_or_class
        {command} [options] --job job.toml
 
-Starts the workers of a job, watches them, and exits as they did. Options end
-where the program begins. Each option is also read from RUNTIME_<OPTION>, then
-from PET_<OPTION>; - and _ are alike. Defaults are in parentheses.
+Starts the workers of a job, monitors them, and returns their exit code.
+Options end where the program begins. Each option is also read from
+RUNTIME_<OPTION>, then from PET_<OPTION>; - and _ are interchangeable.
 """
 
 

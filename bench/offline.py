@@ -1,7 +1,7 @@
 """Run a command where there is no network but loopback: `python -m bench.offline COMMAND...`.
 
-Start real Ray in no other way. Even with its statistics off, Ray asks the metadata addresses of
-clouds when it starts, and it looks for a route to a public address.
+Start real Ray only so, or on test hosts. Even with its statistics off, Ray asks the metadata
+addresses of clouds when it starts, and it looks for a route to a public address.
 """
 
 from __future__ import annotations
@@ -48,13 +48,28 @@ def require_isolation() -> None:
         sys.exit("this must run without a network: start it by `python -m bench.offline`")
 
 
+def require_test_host() -> None:
+    """Exit unless this process is on a test host, whose only route leads to the other ones."""
+    # Only the programs for test hosts need this, and `wrap` runs this file without the clone.
+    from tests.support.testbed.rack import NETWORK
+
+    routes = subprocess.check_output(["ip", "-4", "route"], text=True).splitlines()
+    destinations = [route.split()[0] for route in routes]
+    if destinations != [f"{NETWORK}.0/24"]:
+        sys.exit("this must run on a test host: start it by `python -m bench hosts`")
+
+
+def prepare_home(home: Path) -> None:
+    """Write the file that keeps Ray from finding out in which cloud it runs."""
+    (home / "ray_bootstrap_config.yaml").write_text("{}\n")
+
+
 def _run_inside(command: Sequence[str]) -> int:
     require_isolation()
     with socket.socket() as any_socket:
         fcntl.ioctl(any_socket, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
     with tempfile.TemporaryDirectory(prefix="offline-") as home:
-        # Where this file exists, Ray does not try to find out in which cloud it runs.
-        Path(home, "ray_bootstrap_config.yaml").write_text("{}\n")
+        prepare_home(Path(home))
         return subprocess.call(command, env={**os.environ, **SETTINGS, "HOME": home})
 
 

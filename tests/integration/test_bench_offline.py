@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from bench import offline, workers, workers_ray
 from tests.support.job import ROOT
 from tests.support.needs import need_root
@@ -27,17 +29,20 @@ def test_a_command_has_loopback_and_no_route():
     assert done.stdout.splitlines() == ["[]", "True"], done.stderr
 
 
-def test_ray_is_not_started_where_there_is_a_network():
+@pytest.mark.parametrize(
+    ("program", "command"), [("workers_ray", "bench.offline"), ("hosts_ray", "bench hosts")]
+)
+def test_ray_is_not_started_where_there_is_a_network(program, command):
     need_root()
     # The network of this test is a cable whose both ends lie in the namespace.
     script = f"""
         ip link add left up type veth peer name right
-        ip address add 10.88.0.1/24 dev left
-        {sys.executable} -m bench.workers_ray
+        ip address add 10.99.0.1/24 dev left
+        {sys.executable} -m bench.{program}
     """
     done = run_offline("sh", "-ec", script)
     assert done.returncode == 1
-    assert "start it by `python -m bench.offline`" in done.stderr
+    assert f"start it by `python -m {command}`" in done.stderr
 
 
 def test_the_program_for_ray_is_measured_on_our_side(monkeypatch):

@@ -1,7 +1,8 @@
 """Measure the figures of `RESULTS.md`, and write them into it.
 
 Each part runs in a process of its own. Its table is printed and saved when it ends, and a part that
-fails does not end the others. With `--turns` or `--scale`, the tables are only printed.
+fails does not end the others. A table is only printed if one of its runs failed, or with `--turns`
+or `--scale`.
 """
 
 from __future__ import annotations
@@ -20,20 +21,22 @@ PARTS = {
     "start": "bench.launch",
     "restart": "bench.recovery",
     "calls": "bench.calls",
+    "hosts": "bench.hosts",
     "rollouts": "bench.rollouts",
     "busy": "bench.busy",
     "workers": "bench.workers",
     "saves": "bench.saves",
     "weights": "bench.weights",
+    "weight-options": "bench.weights_options",
     "data": "bench.data",
     "size": "bench.scale",
     "history": "bench.history",
 }
-"""The module of each part. Its `measure_rows(turns)` has the usual turns as its default."""
+"""The module of each part. Its `measure_rows(turns)` has the usual runs as its default."""
 
 
 def run_part(part: str, options: argparse.Namespace) -> int:
-    """Measure a part, and print and save its table. Return 1 if a turn failed."""
+    """Measure a part, and print and save its table. Return 1 if a run failed."""
     os.environ["BENCH_SCALE"] = str(options.scale)
     if options.peers:
         os.environ["BENCH_PEERS"] = os.path.abspath(options.peers)
@@ -45,20 +48,21 @@ def run_part(part: str, options: argparse.Namespace) -> int:
     rows = measure_rows(options.turns) if options.turns else measure_rows()
     print(f"  {part} took {time.monotonic() - began:.0f} s", file=sys.stderr)
 
-    table = results.format_table(rows, f"Commit {commit}, on {results.describe_processor()}.")
-    print(f"{table}\n", flush=True)
+    table = results.format_table(part, rows)
+    print(table, *results.list_problems(rows), "", sep="\n", flush=True)
+    if any(row.figures.errors for row in rows):
+        return 1
     if not options.turns and options.scale == 1:
-        results.save_block("machine", results.describe_machine())
-        results.save_block(part, table)
-    return int(any(row.figures.errors for row in rows))
+        results.save_table(part, table, commit)
+    return 0
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--turns", type=int, default=0, help="the turns of every side")
+    parser.add_argument("--turns", type=int, default=0, help="the runs of every system")
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for sizes and counts")
-    parser.add_argument("--peers", default="", help="the folder of the peers' environments")
+    parser.add_argument("--peers", default="", help="the folder of the baselines' environments")
     options = parser.parse_args()
     for part in options.parts:
         if part not in PARTS:
@@ -69,7 +73,7 @@ def main() -> int:
     if len(options.parts) == 1:
         return run_part(options.parts[0], options)
 
-    print(f"{results.describe_machine()}\n", flush=True)
+    print(f"The machine has {results.describe_machine()}.\n", flush=True)
     settings = [f"--turns={options.turns}", f"--scale={options.scale}", f"--peers={options.peers}"]
     failed = []
     for part in options.parts or PARTS:

@@ -35,7 +35,7 @@ _UNTUNED_CASES = {
         "agent", max_staleness=1, prefetch=1, pause_mode="wait", steps=14
     ),
 }
-_MAX_AGE_BY_RULE = {"AReaL's rule, modelled": math.inf, "prime-rl's rule, modelled": 8}
+_MAX_AGE_BY_RULE = {"our model of AReaL's rule": math.inf, "our model of prime-rl's rule": 8}
 
 
 def measure_job(case: Case, speedup: float = SPEEDUP) -> float:

@@ -57,7 +57,7 @@ class Figures:
         lines = [
             f"### {self.title}",
             "",
-            "| side | what | median | min | max |",
+            "| system | what | median | min | max |",
             "| --- | --- | ---: | ---: | ---: |",
         ]
         for side, metrics in self.turns.items():
@@ -67,7 +67,7 @@ class Figures:
         for side, errors in self.errors.items():
             lines += [f"- {side} failed: {error}" for error in errors]
         if self.disturbed:
-            lines.append(f"- {self.disturbed} turns began while the machine was busy")
+            lines.append(f"- {self.disturbed} runs began while the machine was busy")
         return "\n".join(lines)
 
 
@@ -89,7 +89,7 @@ def take_turns(title: str, sides: Sequence[Side], turns: int) -> Figures:
         shift = turn % len(sides)
         for side in [*sides[shift:], *sides[:shift]]:
             figures.disturbed += not wait_until_quiet()
-            print(f"  {title}: turn {turn + 1}/{turns}, {side.name}", file=sys.stderr)
+            print(f"  {title}: run {turn + 1}/{turns}, {side.name}", file=sys.stderr)
             try:
                 metrics = side.run()
             except Exception as error:
@@ -243,8 +243,8 @@ def parse_options(
     which are all of them if none was named.
     """
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--quick", action="store_true", help=f"{quick} turns instead of {turns}")
-    parser.add_argument("--turns", type=int, default=None, help="turns of every side")
+    parser.add_argument("--quick", action="store_true", help=f"{quick} runs instead of {turns}")
+    parser.add_argument("--turns", type=int, default=None, help="the runs of every system")
     parser.add_argument("--scale", type=float, default=1.0, help="repeat so many times as often")
     if parts:
         parser.add_argument("parts", nargs="*", help=f"of {', '.join(parts)}; default: all")

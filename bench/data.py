@@ -276,8 +276,9 @@ def measure_rows(turns: int = 5) -> list[Row]:
         "documents-1GB": "rows of 30 KB, from the page cache",
         "cold-1GB": "rows of 1 KB, from a cold disk",
     }
+    baseline = {"peers": ["map-style"], "label": "Hugging Face `datasets`"}
     return [
-        Row(title, compare_epochs(name, turns), "samples/s", "samples/s", ["map-style"], "ours")
+        Row(title, compare_epochs(name, turns), "samples/s", "samples/s", ours="ours", **baseline)
         for name, title in titles.items()
     ]
 

@@ -48,7 +48,6 @@ _ROLES = {
 _SAMPLES = 400
 _STALL_LIMIT_S = 300
 _HEADINGS = (
-    "process",
     "memory, MB",
     "growth, bytes a step",
     "threads",
@@ -134,16 +133,17 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for the steps")
     options = parser.parse_args()
     common.exit_on_sigterm()
-    caption = f"Commit {results.describe_commit()}, on {results.describe_processor()}."
+    commit = results.describe_commit()
 
     for job in [options.only] if options.only else STEPS:
         steps = round(STEPS[job] * options.scale)
         rows = [describe_process(samples) for samples in sample_job(job, steps)]
-        table = "\n".join(results.format_cells(_HEADINGS, rows))
-        block = f"{table}\n\n{job.upper()}, {steps:,} steps. {caption}"
-        print(f"{block}\n", flush=True)
+        part = f"endurance-{job}"
+        headings = [f"`{part}`, {steps:,} steps", *_HEADINGS]
+        table = "\n".join(results.format_cells(headings, rows))
+        print(f"{table}\n", flush=True)
         if options.scale == 1:
-            results.save_block(f"endurance-{job}", block)
+            results.save_table(part, table, commit)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import os
 import platform
 import re
 import subprocess
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import metadata
@@ -17,6 +18,8 @@ from bench.common import ROOT, Figures, format_number
 
 RESULTS = ROOT / "bench" / "RESULTS.md"
 LIBRARIES = ("torch", "transformers", "datasets", "torchdata")
+_ORIGINS = "origins"
+_END = "<!-- end -->"
 
 
 @dataclass(frozen=True)
@@ -30,9 +33,11 @@ class Row:
     peers: Sequence[str] = ()
     ours: str = "runtime"
     has_ratio: bool = True
+    label: str = "{}"
+    """What the table calls each baseline, whose name in `figures` replaces the braces."""
 
     def format_figure(self, side: str) -> str:
-        """Return the median of a side, with the least and the most of its turns."""
+        """Return the median of a side, with the minimum and maximum of its runs."""
         median = self.figures.median(side, self.metric)
         if median is None:
             return "failed"
@@ -42,14 +47,17 @@ class Row:
             text += f" ({format_number(min(values))} to {format_number(max(values))})"
         return text
 
-    def format_speed(self, peer: str) -> str:
-        """Return how many times as fast as `peer` we are, and say so if that is slower."""
+    def format_baseline(self, peer: str) -> str:
+        return f"{self.label.format(peer)}: {self.format_figure(peer)}"
+
+    def format_ratio(self, peer: str) -> str:
+        """Return how many times as good as `peer` we are, in bold if that is below 1."""
         ours = self.figures.median(self.ours, self.metric)
         theirs = self.figures.median(peer, self.metric)
         if not self.has_ratio or not ours or not theirs:
             return ""
-        speed = round(ours / theirs if self.unit.endswith(("/s", "busy")) else theirs / ours, 2)
-        return f"**{speed:.2f}, slower**" if speed < 1 else format_number(speed)
+        ratio = round(ours / theirs if self.unit.endswith(("/s", "busy")) else theirs / ours, 2)
+        return f"**{ratio:.2f}**" if ratio < 1 else format_number(ratio)
 
 
 def format_cells(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -58,39 +66,70 @@ def format_cells(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list
     return [f"| {' | '.join(cells)} |" for cells in table]
 
 
-def format_table(rows: Sequence[Row], caption: str) -> str:
-    """Return the rows as a Markdown table, followed by `caption` and by what went wrong."""
+def format_table(part: str, rows: Sequence[Row]) -> str:
+    """Return the rows of a part as a Markdown table."""
     has_peers = any(row.peers for row in rows)
-    headings = ["what", "runtime", "peer", "times as fast"] if has_peers else ["what", "runtime"]
+    headings = [f"`{part}`", "runtime"]
+    if has_peers:
+        headings += ["baseline", "ratio"]
     table = []
     for row in rows:
         cells = [row.what, row.format_figure(row.ours)]
         if has_peers:
-            cells.append("<br>".join(f"{peer}: {row.format_figure(peer)}" for peer in row.peers))
-            cells.append("<br>".join(row.format_speed(peer) for peer in row.peers))
+            cells.append("<br>".join(map(row.format_baseline, row.peers)))
+            cells.append("<br>".join(map(row.format_ratio, row.peers)))
         table.append(cells)
-    lines = format_cells(headings, table)
+    return "\n".join(format_cells(headings, table))
 
-    notes = [caption]
+
+def list_problems(rows: Sequence[Row]) -> list[str]:
+    """Return a sentence for each system whose runs failed, and one on runs that were disturbed."""
+    problems = []
     comparisons = {row.figures.title: row.figures for row in rows}.values()
     for figures in comparisons:
         for side, errors in figures.errors.items():
-            notes.append(f"**Failed turns of {side} in {figures.title}: {len(errors)}.**")
+            problems.append(f"Failed runs of {side} in {figures.title}: {len(errors)}.")
     disturbed = sum(figures.disturbed for figures in comparisons)
     if disturbed:
-        notes.append(f"Turns that began on a busy machine: {disturbed}.")
-    return "\n".join([*lines, "", " ".join(notes)])
+        problems.append(f"Runs that began on a busy machine: {disturbed}.")
+    return problems
 
 
-def save_block(name: str, block: str, path: Path = RESULTS) -> None:
-    """Replace what stands between `<!-- name -->` and the next `<!-- end -->`."""
-    start = f"<!-- {name} -->"
-    end = "<!-- end -->"
-    before, found, rest = path.read_text().partition(start)
-    if not found:
-        raise LookupError(f"{path} has no line {start}")
-    _, after = rest.split(end, maxsplit=1)
-    path.write_text(f"{before}{start}\n\n{block}\n\n{end}{after}")
+def save_table(part: str, table: str, commit: str, path: Path = RESULTS) -> None:
+    """Put a part's table into the page, and list it at the top under its commit and machine."""
+    page = _replace_block(path.read_text(), part, table)
+    _, origins, _ = _split_at_block(page, _ORIGINS)
+    origins = _move_part(origins, part, f"commit {commit}, on {describe_machine()}")
+    path.write_text(_replace_block(page, _ORIGINS, origins))
+
+
+def _move_part(origins: str, part: str, new_origin: str) -> str:
+    """Return a list of lines "- `part`, `part`: origin", with `part` in that of `new_origin`."""
+    origin_by_part = {}
+    for line in origins.strip().splitlines():
+        parts, _, origin = line.removeprefix("- ").partition(": ")
+        origin_by_part |= dict.fromkeys(parts.split(", "), origin)
+    origin_by_part[f"`{part}`"] = new_origin
+
+    parts_by_origin = defaultdict(list)
+    for name, origin in origin_by_part.items():
+        parts_by_origin[origin].append(name)
+    lines = [f"- {', '.join(names)}: {origin}" for origin, names in parts_by_origin.items()]
+    return "\n".join(lines)
+
+
+def _split_at_block(page: str, name: str) -> tuple[str, str, str]:
+    """Split the page behind `<!-- name -->`, and before the next `<!-- end -->`."""
+    before, start, rest = page.partition(f"<!-- {name} -->")
+    if not start:
+        raise LookupError(f"the page has no line <!-- {name} -->")
+    block, end, after = rest.partition(_END)
+    return before + start, block, end + after
+
+
+def _replace_block(page: str, name: str, block: str) -> str:
+    before, _, after = _split_at_block(page, name)
+    return f"{before}\n\n{block}\n\n{after}"
 
 
 def describe_commit() -> str:
@@ -114,10 +153,10 @@ def describe_processor() -> str:
 
 
 def describe_machine() -> str:
-    """Return a sentence with the hardware and the versions of this environment."""
+    """Return the hardware and the versions of this environment."""
     kernel = platform.release().partition("-")[0]
     versions = [f"Linux {kernel}", f"Python {platform.python_version()}"]
     for name in LIBRARIES:
         versions += [f"{name} {found.version}" for found in metadata.distributions(name=name)][:1]
     memory = f"{psutil.virtual_memory().total / 2**30:.0f} GiB of memory"
-    return f"The machine has {describe_processor()} and {memory}, with {', '.join(versions)}."
+    return f"{describe_processor()} and {memory}, with {', '.join(versions)}"

@@ -36,7 +36,7 @@ def measure_rows(turns: int = 3) -> list[Row]:
     ray_python = peers.prepare_python("ray")
     counts = (256, work.IN_FLIGHT, 16_384)
     in_order = {f"{count:,} in flight": partial(measure_loop, count) for count in counts}
-    overtaking = {f"{count:,} overtaking": partial(measure_loop, count, True) for count in counts}
+    overtaking = {f"{count:,} out of order": partial(measure_loop, count, True) for count in counts}
     affinities = {f"{keys:,} keys": partial(measure_affinity, keys) for keys in (100, 300_000)}
     ray = {peers.RAY: partial(measure_ray, ray_python)}
     sides = [Side(name, run) for name, run in (in_order | ray | overtaking | affinities).items()]
@@ -45,9 +45,10 @@ def measure_rows(turns: int = 3) -> list[Row]:
     ours = f"{work.IN_FLIGHT:,} in flight"
     rows = [Row(f"turns with {ours}", figures, work.TURNS, "turns/s", [peers.RAY], ours)]
     for *fewer, most in (in_order, overtaking):
-        rows.append(Row(f"turns with {most}", figures, work.TURNS, "turns/s", fewer, most))
+        beside_itself = partial(Row, peers=fewer, ours=most, label="runtime, {}")
+        rows.append(beside_itself(f"turns with {most}", figures, work.TURNS, "turns/s"))
         what = "the trainer's CPU time for one of these episodes"
-        rows.append(Row(what, figures, work.TRAINER_CPU, "µs", fewer, most))
+        rows.append(beside_itself(what, figures, work.TRAINER_CPU, "µs"))
     for name in affinities:
         what = f"speed of `call_any` with an affinity and {name}, relative to none"
         rows.append(Row(what, figures, work.AFFINITY_SPEED, "", ours=name))

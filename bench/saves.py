@@ -16,11 +16,12 @@ TENSORS = 128
 DCP = "DCP"
 FIRST_WAIT = "the trainer's wait at the first save"
 IN_ONE_JOB = {
-    "later_wait": "its wait at a later save",
-    "durable": "save until it is durable",
-    "restore": "restore from the page cache",
+    "later_wait": ("its wait at a later save", "`dcp.async_save` with a stager"),
+    "durable": ("save until it is durable", "`dcp.save`"),
+    "restore": ("restore from the page cache", "`dcp.load`"),
 }
-"""The title of each row, by its name in `checkpoint.MEASUREMENTS`."""
+"""The title and the baseline of each row, by its name in `checkpoint.MEASUREMENTS`."""
+DEEPSPEED_SAVE = "DeepSpeed's save to disk"
 _JOB_LIMIT_S = 600
 
 
@@ -58,9 +59,11 @@ def measure_rows(turns: int = 5) -> list[Row]:
     ]
     first = common.take_turns("the first save", sides, turns)
     later = compare_in_one_job(mib, turns)
-    rows = [Row(FIRST_WAIT, first, FIRST_WAIT, "s", [DCP])]
-    rows += [Row(title, later, name, "s", [DCP]) for name, title in IN_ONE_JOB.items()]
+    rows = [Row(FIRST_WAIT, first, FIRST_WAIT, "s", [DCP], label="`dcp.async_save`")]
+    for name, (title, baseline) in IN_ONE_JOB.items():
+        rows.append(Row(title, later, name, "s", [DCP], label=baseline))
     zero = compare_with_deepspeed(mib, turns)
     for name in ("ZeRO-2", "ZeRO-3"):
-        rows.append(Row(f"an in-memory checkpoint of {name}", zero, name, "s", ["DeepSpeed"]))
+        title = f"an in-memory checkpoint of {name}"
+        rows.append(Row(title, zero, name, "s", ["DeepSpeed"], label=DEEPSPEED_SAVE))
     return rows

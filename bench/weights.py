@@ -2,15 +2,16 @@
 
 `gloo` compares one sender and one receiver on two test hosts with bare gloo. `reshard` moves the
 weights from two FSDP2 ranks to two tensor-parallel ranks of another test host, and compares that
-with `full_tensor()` and `broadcast`. Both need root. `same` does both kinds of transfer within one
-host, beside `broadcast`. `lora` sends the adapter of a model of peft to another test host, alone
-and merged. `slices` updates four tensor-parallel ranks of another test host through the plug-in for
-vLLM, with and without `sharded`. These two need root too, and always run on the CPU.
+with `full_tensor()` and `dist.broadcast`. Both need root. `same` does both kinds of transfer within
+one host. `lora` sends the adapter of a model of peft to another test host, alone and merged.
+`slices` updates four tensor-parallel ranks of another test host through the plug-in for vLLM, with
+and without `sharded`. These two need root too, and always run on the CPU.
 
 Where there are GPUs, the other parts put the weights on them, and each title names them. Then
 `gloo` compares with bare NCCL, two agents of this machine pose as the hosts, so no root is needed.
 A comparison stays on the CPU if it has too few GPUs: `gloo` needs two, and the others one for each
-trainer. With fewer GPUs than workers, the replica shares the trainers'.
+trainer. With fewer GPUs than workers, the replica shares the trainers'. One group of NCCL cannot
+have two ranks on a GPU, so there `reshard` and `same` compare with our own `RoleGroup.broadcast`.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ from bench import common
 from bench.common import Figures, Side
 from bench.gpus import list_gpus
 from bench.results import Row
-from bench.timing import RECEIVED, TRANSFER, UPDATE, WHOLE_STEP
+from bench.timing import WHOLE_STEP
 from tests.support.hosts import Hosts, make_testbed
 
 OURS = "WeightSender"
 GLOO = "bare gloo"
 NCCL = "bare NCCL"
-BROADCAST = "broadcast"
+COLLECTIVE = "`dist.broadcast`"
+BROADCAST = "runtime, by `RoleGroup.broadcast`"
 ADAPTER_ONLY = "adapter_only"
 MERGE_LORA = "merge_lora"
 SLICED = "sliced"
@@ -89,6 +91,12 @@ def choose_gpus(ranks: int, least: int) -> list[str]:
     return gpus[: 2 * ranks] if len(gpus) >= least else []
 
 
+def choose_ways(gpus: Sequence[str]) -> dict[str, str]:
+    """Return weight sync and the broadcast that it is compared with, by their names in a table."""
+    baseline = {BROADCAST: "broadcast"} if gpus else {COLLECTIVE: "collective"}
+    return {OURS: "sender"} | baseline
+
+
 def take_turns_on(gpus: Sequence[str], title: str, sides: list[Side], turns: int) -> Figures:
     """Run a comparison under a title that names its devices."""
     devices = f"GPU {' and '.join(gpus)}" if gpus else "the CPU"
@@ -144,8 +152,7 @@ def compare_with_gloo(turns: int) -> list[Figures]:
 def compare_resharding(turns: int) -> list[Figures]:
     """Compare FSDP2 to tensor parallelism with gathering and broadcasting."""
     gpus = choose_gpus(ranks=2, least=2)
-    ways = {OURS: "sender", BROADCAST: "broadcast"}
-    return compare_between_hosts("FSDP2 to TP, two hosts", ways, 2, turns, gpus)
+    return compare_between_hosts("FSDP2 to TP, two hosts", choose_ways(gpus), 2, turns, gpus)
 
 
 def compare_lora(turns: int) -> list[Figures]:
@@ -164,8 +171,8 @@ def compare_within_host(title: str, ranks: int, turns: int) -> Figures:
     """Compare a transfer within one host with broadcasting and loading."""
     gpus = choose_gpus(ranks, least=ranks)
     sides = [
-        Side(OURS, functools.partial(run_within_host, "sender", ranks, gpus)),
-        Side(BROADCAST, functools.partial(run_within_host, "broadcast", ranks, gpus)),
+        Side(name, functools.partial(run_within_host, way, ranks, gpus))
+        for name, way in choose_ways(gpus).items()
     ]
     return take_turns_on(gpus, title, sides, turns)
 
@@ -177,26 +184,14 @@ def compare_layouts_within_host(turns: int) -> list[Figures]:
     ]
 
 
-def measure_rows(turns: int = 5) -> list[Row]:
-    # The turns on test hosts take several times as long.
-    comparisons = compare_resharding(min(turns, 3))
+def measure_rows(turns: int = 3) -> list[Row]:
+    comparisons = compare_resharding(turns)
     comparisons.append(compare_within_host("one to one, one host", 1, turns))
-    rows = [
-        Row(figures.title, figures, WHOLE_STEP, "GB/s", [BROADCAST], ours=OURS)
-        for figures in comparisons
-    ]
-    [slices] = compare_slices(min(turns, 3))
-    rows.append(Row(slices.title, slices, TRANSFER, "GB/s", [WHOLE], ours=SLICED))
-    return [*rows, *measure_lora_rows(min(turns, 2))]
-
-
-def measure_lora_rows(turns: int) -> list[Row]:
-    [figures] = compare_lora(turns)
-    peers = [MERGE_LORA]
-    return [
-        Row(figures.title, figures, UPDATE, "ms", peers, ours=ADAPTER_ONLY),
-        Row("its bytes", figures, RECEIVED, "MB", peers, ours=ADAPTER_ONLY, has_ratio=False),
-    ]
+    rows = []
+    for figures in comparisons:
+        baselines = [name for name in figures.turns if name != OURS]
+        rows.append(Row(figures.title, figures, WHOLE_STEP, "GB/s", baselines, ours=OURS))
+    return rows
 
 
 PARTS = {

@@ -8,6 +8,7 @@ GPUs unless the job's `device_type` is the CPU.
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -50,9 +51,18 @@ def measure_bare_nccl() -> None:
         timing.write_figures({timing.TRANSFER: rate, timing.WHOLE_STEP: rate})
 
 
-def make_bare_group(rank: int) -> Any:
-    """Join the gloo group of the one trainer and the one replica."""
-    return dist.ProcessGroupGloo(dist.FileStore("store", 2), rank, 2, timedelta(seconds=60))
+def make_bare_group(rank: int, size: int = 2) -> Any:
+    """Join the gloo group of the first trainer, which is its rank 0, and the replica's ranks."""
+    # The runs on test hosts share a folder, and a store's file may outlive its job.
+    job_id = runtime.current_worker().job_info.job_id
+    store = dist.FileStore(f"store-{job_id}", size)
+    return dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=60))
+
+
+def load_own_part(parameter: Any, whole: torch.Tensor) -> None:
+    """Copy this rank's part of a weight into a tensor-parallel parameter."""
+    parts = whole.chunk(dist.get_world_size(), parameter.placements[0].dim)
+    parameter.to_local().copy_(parts[dist.get_rank()])
 
 
 def shard_for_training(model: nn.Sequential) -> None:
@@ -104,13 +114,25 @@ class Replica:
         return read_corners(self._model)
 
     @rpc
+    def receive_by_collective(self) -> set[float]:
+        ranks = dist.get_world_size()
+        self._bare_group = self._bare_group or make_bare_group(1 + dist.get_rank(), 1 + ranks)
+        for parameter in self._model.state_dict().values():
+            if ranks == 1:
+                self._bare_group.broadcast(parameter, 0).wait()
+                continue
+            whole = torch.empty(parameter.shape, dtype=parameter.dtype)
+            self._bare_group.broadcast(whole, 0).wait()
+            load_own_part(parameter, whole)
+        return read_corners(self._model)
+
+    @rpc
     def load_weights(self, weights: dict[str, torch.Tensor]) -> set[float]:
         if dist.get_world_size() == 1:
             self._model.load_state_dict(weights)
             return read_corners(self._model)
         for name, parameter in self._model.state_dict().items():
-            parts = weights[name].chunk(dist.get_world_size(), parameter.placements[0].dim)
-            parameter.to_local().copy_(parts[dist.get_rank()])
+            load_own_part(parameter, weights[name])
         return read_corners(self._model)
 
 
@@ -171,6 +193,21 @@ class Trainer:
 
         rate = measure_rate(self._train, send)
         return {timing.TRANSFER: rate, timing.WHOLE_STEP: rate}
+
+    def measure_collective(self) -> dict[str, float]:
+        """Gather and broadcast one weight after the other, with nothing but torch.distributed."""
+        # The replica joins the group in its first call, so that call must begin first.
+        join_group = cache(partial(make_bare_group, 0, 1 + len(self._replica)))
+
+        def broadcast(_version: int) -> list[set[float]]:
+            answers = self._replica.call("receive_by_collective") if self._is_first else None
+            for weight in self._model.state_dict().values():
+                whole = weight.full_tensor() if self._is_sharded else weight
+                if self._is_first:
+                    join_group().broadcast(whole, 0).wait()
+            return [] if answers is None else list(answers.result())
+
+        return {timing.WHOLE_STEP: measure_rate(self._train, broadcast)}
 
     def measure_broadcast(self) -> dict[str, float]:
         def broadcast(_version: int) -> list[set[float]]:

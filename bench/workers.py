@@ -1,6 +1,6 @@
 """Measure 8 workers that a program creates, beside 8 actors of Ray and of Monarch.
 
-`workers_ray.py` runs on Ray and on our package `ray`, and `workers_group.py` uses a `WorkerGroup`.
+`workers_ray.py` runs on Ray and on the `ray` shim, and `workers_group.py` uses a `WorkerGroup`.
 Ray must not see a network, and our sides are measured under the same conditions.
 """
 
@@ -16,7 +16,7 @@ from bench.workers_ray import CREATE, PUT
 from runtime.base import ray_path
 
 GROUP = "WorkerGroup"
-OUR_RAY = "our package ray"
+OUR_RAY = "the ray shim"
 
 
 def measure_group() -> common.Metrics:
@@ -40,5 +40,5 @@ def measure_rows(turns: int = 5) -> list[Row]:
     all_peers = [peers.RAY, peers.MONARCH]
     return [
         Row("create 8 workers and call them", figures, CREATE, "s", all_peers, ours=GROUP),
-        Row("64 MiB by `put` to 8 readers", figures, PUT, "ms", [peers.RAY], ours=OUR_RAY),
+        Row("64 MiB by `ray.put` to 8 readers", figures, PUT, "ms", [peers.RAY], ours=OUR_RAY),
     ]

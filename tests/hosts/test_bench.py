@@ -1,10 +1,11 @@
-"""The turns of the benchmark that needs hosts: that they work, not what they find."""
+"""The runs of the benchmarks that need hosts: that they work, not what they find."""
 
 from __future__ import annotations
 
 import pytest
 
-from bench import timing, weights
+from bench import hosts as between_hosts
+from bench import hosts_work, timing, weights
 
 
 @pytest.mark.timeout(600)
@@ -12,9 +13,21 @@ def test_weights_arrive_in_each_way_that_is_measured(hosts, tmp_path, monkeypatc
     monkeypatch.setenv("BENCH_SCALE", "0.01")
     assert weights.run_on_test_hosts(hosts, tmp_path, "sender", 2)[timing.WHOLE_STEP] > 0
     # The program of a way is the same on one host, where its ranks share the import of torch.
-    for way, ranks in [("gloo", 1), ("broadcast", 2)]:
+    for way, ranks in [("gloo", 1), ("collective", 2), ("broadcast", 2)]:
         assert weights.run_within_host(way, ranks, gpus=[])[timing.WHOLE_STEP] > 0
     assert weights.run_within_host(weights.SLICED, 1, gpus=[])[timing.TRANSFER] > 0
     # One layer has 366,592 parameters of the adapter, in bfloat16.
     figures = weights.run_within_host(weights.ADAPTER_ONLY, 1, gpus=[])
     assert figures[timing.RECEIVED] == 2 * 366_592 / 1e6
+
+
+@pytest.mark.timeout(600)
+def test_each_row_between_hosts_gets_a_figure(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    commands = between_hosts.prepare_our_job(tmp_path)
+    with between_hosts.start_system(between_hosts.OURS, commands, hosts, tmp_path) as system:
+        figures = {**system.measure_cases(), **system.measure_after_pause()}
+    counted = {between_hosts.AFTER_PAUSE, between_hosts.BUSIEST_THREAD, between_hosts.PUT_TRAFFIC}
+    assert set(figures) == set(hosts_work.CASES) | counted
+    assert all(value > 0 for value in figures.values())
+    hosts.assert_empty()

@@ -36,9 +36,12 @@ from runtime.calls.loopback import Loopback
 from runtime.calls.loops import user_loop
 from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.method import find_rpc_methods, get_rpc_options
+from runtime.calls.neighbours import messages as sharing
+from runtime.calls.neighbours.copies import HostCopies
+from runtime.calls.neighbours.receiving import ArgumentReceiver, OrderedRecord
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions
 from runtime.calls.references.exchange import FutureExchange
-from runtime.calls.references.messages import OWNER_METHOD
+from runtime.calls.references.messages import OWNER_METHOD, find_wrapped_header
 from runtime.calls.references.owner import FutureOwner
 from runtime.calls.serving.callee import Callee
 from runtime.calls.serving.execution import ExecutionSettings
@@ -87,6 +90,11 @@ class Endpoint(Service):
 
         Async handlers then run on the user loop, and answers are unpickled on threads.
         """
+        self.shares_memory = False
+        """True if the transport has shared memory. Set it before `start`.
+
+        Large values from other hosts are then shared with the neighbours of this process.
+        """
         self._transport = transport
         self._stager = PayloadStager(transport.stage)
 
@@ -114,6 +122,8 @@ class Endpoint(Service):
         self._mailbox: Mailbox | None = None
         self._caller: Caller
         self._callee: Callee
+        self._shared_arguments: ArgumentReceiver
+        self.copies: HostCopies
         self.balancer: CallBalancer
         self.futures: FutureExchange
         """Passes futures to other processes, and borrows theirs."""
@@ -172,7 +182,12 @@ class Endpoint(Service):
         self._callee = Callee(
             self._methods, self._mailbox, self._caller, settings, self._hand_over, self._fence
         )
+        self.copies = HostCopies(
+            self._caller.call_async, self._find_borrowed_value, is_enabled=self.shares_memory
+        )
+        self._shared_arguments = ArgumentReceiver(self.copies, self._pass_to_callee, self.spawn)
         self.futures = FutureExchange(self, self.peer, self.spawn)
+        self._methods.add(sharing.KEEPER_METHOD, self.copies.handle_request, raw=True)
         self._methods.add(OWNER_METHOD, FutureOwner(self.futures).handle_request, raw=True)
         self._methods.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
         self._loopback = Loopback(self.peer, loop, self.on_record, self.on_link_lost)
@@ -191,6 +206,7 @@ class Endpoint(Service):
                 self._own_runner.stop()
             self._stager.close()
             self.futures.close()
+            self.copies.close()
             try:
                 await self._transport.close()
             finally:  # A slow link can outlast the time that this service has to close.
@@ -208,21 +224,69 @@ class Endpoint(Service):
             self._reject_link(link, error)
             return
         if isinstance(message, messages.CallRecord):
-            self._callee.on_call(link, message)
+            if link in self._shared_arguments.held_links:
+                self._shared_arguments.hold(link, message)
+            else:
+                self._callee.on_call(link, message)
         elif isinstance(message, _ANSWER_RECORDS):
             self._caller.on_answer(link, message)
         elif isinstance(message, messages.CancelRecord):
-            self._callee.on_cancel(link, message)
+            if link in self._shared_arguments.held_links:
+                self._shared_arguments.hold(link, message)
+            else:
+                self._callee.on_cancel(link, message)
         elif isinstance(message, messages.LostRecord):
             self.fence(message.peer)
         elif isinstance(message, messages.ReceiptRecord):
             self.futures.on_receipt(link, message.id)
+        elif isinstance(message, messages.SharingRecord):
+            self._on_sharing_record(link, message)
         else:
             self._reject_link(link, WireError("malformed message", "a hand-over of a hand-over"))
 
+    def _on_sharing_record(self, link: Link, record: messages.SharingRecord) -> None:
+        """Pass a message about a shared value to the part that it concerns."""
+        try:
+            message, payloads = sharing.decode_message(record)
+        except WireError as error:
+            self._reject_link(link, error)
+            return
+        match message, payloads:
+            case sharing.AnnounceArguments(key), []:
+                self._shared_arguments.on_announcement(link, key)
+            case sharing.KeepArguments() as request, [arguments]:
+                self._shared_arguments.on_arguments_to_keep(link, request, arguments)
+            case sharing.ReferToKeeper() as referral, []:
+                self._shared_arguments.on_referral(link, referral)
+            case sharing.SupplyArguments(call_id), [arguments]:
+                self._shared_arguments.on_arguments(link, call_id, arguments)
+            case sharing.ReportFetch() as report, []:
+                self._caller.shared_arguments.on_report(link, report)
+            case sharing.DropCopy(key), []:
+                self.copies.drop(key)
+            case _:
+                self._reject_link(link, WireError("malformed message", f"{len(payloads)} payloads"))
+
+    def _pass_to_callee(self, link: Link, record: OrderedRecord) -> None:
+        if isinstance(record, messages.CallRecord):
+            self._callee.on_call(link, record)
+        else:
+            self._callee.on_cancel(link, record)
+
+    def _find_borrowed_value(self, future_id: str) -> codec.Encoded | None:
+        """Return the value of a borrowed future. The exchange is made after the copies."""
+        return self.futures.find_borrowed_value(future_id)
+
     def is_relayed(self, header: bytes) -> bool:
-        """Return whether `header` begins a broadcast that this process forwards within its host."""
-        return messages.is_call_of(header, RELAY)
+        """Return whether `header` begins a record whose buffers this process's neighbours read."""
+        message = messages.peek(header)
+        if isinstance(message, messages.HandOverRecord):
+            message = messages.peek(find_wrapped_header(message))
+        if isinstance(message, messages.ResultRecord):
+            return self._caller.find_method(message.id) == OWNER_METHOD
+        if isinstance(message, messages.CallRecord):
+            return message.method == RELAY
+        return isinstance(message, messages.SharingRecord)
 
     def on_link_lost(self, link: Link, reason: str) -> None:
         """End the calls that were made on `link`, in either direction."""
@@ -230,6 +294,7 @@ class Endpoint(Service):
         if link.outbound:
             self._caller.on_link_lost(link, reason)
         else:
+            self._shared_arguments.on_link_lost(link)
             self._callee.on_link_lost(link)
 
     def _reject_link(self, link: Link, error: WireError) -> None:

@@ -23,6 +23,8 @@ from runtime.calls.future import Future
 from runtime.calls.gpu_staging import is_in_event_loop
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.method import StubBase, get_rpc_name
+from runtime.calls.neighbours.hosts import MIN_SHARED_VALUE_BYTES
+from runtime.calls.neighbours.sending import mark_as_shared
 from runtime.calls.outgoing import AnswerCallback, CallOptions, OutgoingCall, measure_size
 from runtime.calls.references import enclosed
 from runtime.calls.references.arguments import list_direct_futures, when_ready
@@ -73,11 +75,15 @@ def prepare_call(
     payload = None if kwargs else encode_scalar_arguments(args)
     if payload is None:
         payload = _encode_any_arguments(args, kwargs)
+    size = measure_size(*payload)
     if options.blocks:
-        endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
+        endpoint.wait_for_window(targets, size, options.timeout)
     if payload.buffers:
         _note_future_arguments(endpoint, payload, args, kwargs)
         payload = endpoint.stage(payload, broadcast=options.is_broadcast)
+    # A broadcast reaches other hosts through its relays.
+    if size >= MIN_SHARED_VALUE_BYTES and len(targets) > 1 and not options.is_broadcast:
+        payload = mark_as_shared(payload, targets)
 
     # Only this thread knows which handler it runs, so the peer loop has to be told.
     handler = current_handler.get()

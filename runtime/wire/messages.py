@@ -35,6 +35,7 @@ FOLLOW_UP_ID = 0
 
 _CALL_TAG = 1
 _RESULT_TAG = 2
+_SHARING_TAG = 9
 
 _Id = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
@@ -123,6 +124,13 @@ class ReceiptRecord(_ProtocolRecord, tag=8):
     id: _Id
 
 
+class SharingRecord(_ProtocolRecord, tag=_SHARING_TAG):
+    """Carries a message about a value that processes of one host share. See `calls.neighbours`."""
+
+    body: _Body
+    buffers: _Buffers = ()
+
+
 DecodedRecord = (
     CallRecord
     | ResultRecord
@@ -132,9 +140,10 @@ DecodedRecord = (
     | LostRecord
     | HandOverRecord
     | ReceiptRecord
+    | SharingRecord
 )
 
-_RECORDS_WITH_BODY = (CallRecord, ResultRecord, ErrorRecord, HandOverRecord)
+_RECORDS_WITH_BODY = (CallRecord, ResultRecord, ErrorRecord, HandOverRecord, SharingRecord)
 
 _decode_header = msgspec.msgpack.Decoder(DecodedRecord).decode
 # Threads can share this packer, because it runs no Python code while it packs.
@@ -151,6 +160,8 @@ def encode(message: DecodedRecord) -> Record:
     if isinstance(message, ResultRecord | ErrorRecord | HandOverRecord):
         tag = message.__struct_config__.tag
         return _encode_with_body(tag, message.id, message.body, message.buffers)
+    if isinstance(message, SharingRecord):
+        return Record(_pack((_SHARING_TAG, None)), (message.body, *message.buffers))
     return Record(msgspec.msgpack.encode(message))
 
 
@@ -208,13 +219,13 @@ def decode(record: Record) -> DecodedRecord:
     return message
 
 
-def is_call_of(header: bytes, method: str) -> bool:
-    """Return whether a record is a call of `method`, judging from its header alone."""
+def peek(header: bytes) -> DecodedRecord | None:
+    """Decode the header of a record whose buffers have not arrived. Return None if malformed."""
     try:
-        message = _decode_header(header)
+        message: DecodedRecord = _decode_header(header)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return False
-    return isinstance(message, CallRecord) and message.method == method
+        return None
+    return message
 
 
 def check_method_name(method: str) -> None:

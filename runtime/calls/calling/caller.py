@@ -41,6 +41,7 @@ from runtime.calls.handlers.incoming import IncomingCall
 from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.loops.timers import Timers
 from runtime.calls.method import is_internal
+from runtime.calls.neighbours.sending import ArgumentSender, SharedArguments
 from runtime.calls.outgoing import (
     DEFAULT_OPTIONS,
     AnswerCallback,
@@ -133,6 +134,7 @@ class Caller:
             self._fail_call,
             control_only=links.control_only,
         )
+        self.shared_arguments = ArgumentSender(self.routes.find_address)
         self._calls: dict[int, OutgoingCall] = {}
         """The calls that are not sent yet, or that the callee may still answer, by id."""
         self._calls_being_decoded: dict[OutgoingCall, None] = {}
@@ -299,6 +301,8 @@ class Caller:
             if call.staging is not None:
                 # This blocks only for the casts that `close` sends. All others are staged by now.
                 payload = gpu_staging.complete_payload(payload)
+            if type(call.payload) is SharedArguments:
+                payload = self.shared_arguments.send_ahead(call, payload, link)
             record = messages.encode_call(
                 call.id, call.method, seconds_left, options.kind, options.origin, payload
             )
@@ -465,6 +469,7 @@ class Caller:
                 for cast in route.list_waiting_casts():
                     route.withdraw(cast)
                     self._transmit_call(cast, route.link)
+        self.shared_arguments.close()
         self._is_closed = True
         self._timers.close()
 
@@ -481,6 +486,7 @@ class Caller:
 
     def on_link_lost(self, link: Link, reason: str) -> None:
         """Close the routes of an outbound link that has ended, and start to settle its calls."""
+        self.shared_arguments.on_link_lost(link)
         routes = [route for route in self.routes.list_all() if route.link is link]
         if self._is_closed or not routes:
             return
@@ -612,6 +618,11 @@ class Caller:
         return (
             f"it was made {age_s:.1f} s ago; {call.target} runs it, or has it queued behind others"
         )
+
+    def find_method(self, call_id: int) -> str | None:
+        """Return the method of the call `call_id`, if its callee may still answer it."""
+        call = self._calls.get(call_id)
+        return None if call is None else call.method
 
     def is_dead(self, peer: str) -> bool:
         """Return whether the process `peer` is known to be dead."""

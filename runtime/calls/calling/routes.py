@@ -456,6 +456,11 @@ class RouteTable:
         """Return the route to the actor `name`, if there is one. Any thread may ask."""
         return self._routes.get(name)
 
+    def find_address(self, name: str) -> PeerAddress | None:
+        """Return the address of the actor `name`, if this process has a link to it."""
+        route = self._routes.get(name)
+        return None if route is None or route.link is None else route.address
+
     def list_all(self) -> list[Route]:
         """Return all routes."""
         return list(self._routes.values())

@@ -16,10 +16,12 @@ from runtime.calls.calling.caller import Caller
 from runtime.calls.calling.routes import SpawnFunction
 from runtime.calls.discovery.directory import CAUSE_LEFT, PeerAddress, get_actor_name
 from runtime.calls.future import Future, shield
-from runtime.calls.outgoing import CallOptions
+from runtime.calls.neighbours.copies import HostCopies
+from runtime.calls.neighbours.hosts import MIN_SHARED_VALUE_BYTES, find_host
+from runtime.calls.outgoing import CallOptions, measure_size
 from runtime.calls.references.counting import Reference
 from runtime.calls.references.encoded_future import EncodedFuture, Sender
-from runtime.calls.references.messages import OWNER_METHOD, FetchOutcome, WaitUntilDone
+from runtime.calls.references.messages import OWNER_METHOD, FetchOutcome, Outcome, WaitUntilDone
 from runtime.errors import Closed, PeerLostError, RuntimeFault, ValueLostError
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
@@ -38,8 +40,16 @@ _REQUEST_OPTIONS = CallOptions(raw=True, parent="a borrowed future", awaits_deat
 class OwnerClient:
     """Sends this process's requests to the owners of futures. It is used on the peer loop."""
 
-    def __init__(self, caller: Caller, spawn: SpawnFunction) -> None:
+    def __init__(
+        self,
+        caller: Caller,
+        spawn: SpawnFunction,
+        copies: HostCopies,
+        get_own_address: Callable[[], PeerAddress],
+    ) -> None:
         self._caller = caller
+        self._copies = copies
+        self._get_own_address = get_own_address
         self._spawn_task = spawn
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -71,6 +81,49 @@ class OwnerClient:
             else:
                 head, payloads = codec.split_payloads(answer)
                 return decode_answer(request, head), payloads
+
+    async def fetch_outcome(
+        self, owner: PeerAddress, future_id: str
+    ) -> tuple[Outcome, list[Encoded]]:
+        """Return how a future has ended, with its value or error. Raise what `ask` raises."""
+        copies = self._copies
+        kept_value = copies.find(future_id)
+        if kept_value is not None:
+            return "value", [kept_value]
+        reader = self._find_address_as_reader(owner)
+        failed_keepers: tuple[str, ...] = ()
+        while True:
+            answer, payloads = await self._ask_as_keeper(
+                owner, FetchOutcome(future_id, reader, failed_keepers)
+            )
+            if not isinstance(answer, PeerAddress):
+                return answer, payloads
+            value = await copies.fetch(answer, future_id)
+            if value is not None:
+                return "value", [value]
+            failed_keepers += (answer.peer,)
+
+    def _find_address_as_reader(self, owner: PeerAddress) -> PeerAddress | None:
+        """Return this process's address, if it shares the values of `owner` with its neighbours."""
+        if not self._copies.is_enabled:
+            return None
+        address = self._get_own_address()
+        return None if find_host(address.address) == find_host(owner.address) else address
+
+    async def _ask_as_keeper(
+        self, owner: PeerAddress, request: FetchOutcome
+    ) -> tuple[Outcome | PeerAddress, list[Encoded]]:
+        """Ask the owner. If it sends a large value, keep that for the neighbours that it refers."""
+        if request.reader is None:
+            return await self.ask(owner, request)
+        self._copies.begin_arrival(request.future_id)
+        try:
+            answer, payloads = await self.ask(owner, request)
+            if answer == "value" and measure_size(*payloads[0]) >= MIN_SHARED_VALUE_BYTES:
+                self._copies.keep(request.future_id, payloads[0])
+            return answer, payloads
+        finally:
+            self._copies.end_arrival(request.future_id)
 
     async def tell(self, owner: PeerAddress, request: Request[AnswerT]) -> AnswerT | None:
         """Return the owner's answer, or None if there is none. A later read will tell why."""
@@ -111,6 +164,12 @@ class BorrowedFuture(EncodedFuture[T]):
         """Set the value, which has come together with the future."""
         self._has_begun_fetch = True
         self.settle(payload)
+
+    def find_fetched_value(self) -> Encoded | None:
+        """Return the value if it is here, without beginning to fetch it."""
+        if not SafeFuture.done(self) or self.cancelled() or SafeFuture.exception(self) is not None:
+            return None
+        return self.get_payload()
 
     def cancel(self) -> bool:
         """Return False, unless the owner has cancelled the future."""
@@ -167,7 +226,7 @@ class BorrowedFuture(EncodedFuture[T]):
     async def _fetch(self) -> None:
         """Fetch the outcome from the owner, and settle this future with it."""
         try:
-            outcome, payloads = await self._client.ask(self.owner, FetchOutcome(self.id))
+            outcome, payloads = await self._client.fetch_outcome(self.owner, self.id)
         except RuntimeFault as error:
             # The traceback and the context hold this frame, and with it the future, in a cycle.
             error.__context__ = None

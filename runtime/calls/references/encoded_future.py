@@ -11,6 +11,7 @@ from runtime.base import held_values, waits
 from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.concurrency.threads import ThreadRunner
 from runtime.calls import gpu_staging
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
 from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
@@ -41,6 +42,9 @@ class EncodedFuture(Future[T]):
 
     `done`, `exception` and callbacks decode nothing.
     """
+
+    keepers: dict[str, PeerAddress] | None = None
+    """For each other host, the process to which a large value was sent last. See `neighbours`."""
 
     def __init__(
         self,

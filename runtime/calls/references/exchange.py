@@ -25,6 +25,7 @@ from runtime.calls.calling.caller import Caller
 from runtime.calls.calling.routes import SpawnFunction
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
+from runtime.calls.neighbours.copies import HostCopies
 from runtime.calls.references import counting, enclosed
 from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
 from runtime.calls.references.counting import Effect, Holder, Reference, ReferenceCounter
@@ -65,6 +66,11 @@ class ExchangeEndpoint(Sender, Protocol):
         ...
 
     @property
+    def copies(self) -> HostCopies:
+        """Return the values that this process shares with its neighbours."""
+        ...
+
+    @property
     def running(self) -> bool:
         """Return whether the endpoint has not begun to close."""
         ...
@@ -78,7 +84,9 @@ class FutureExchange:
         self._peer = peer
         self._loop = endpoint.mailbox.loop
         self._counter = ReferenceCounter(peer)
-        self._client = OwnerClient(endpoint.caller, spawn)
+        self._client = OwnerClient(
+            endpoint.caller, spawn, endpoint.copies, lambda: endpoint.address
+        )
         self._encoding_threads = ThreadRunner("runtime-encode", threads=_ENCODING_THREADS)
         self._kept: dict[str, Future[Any]] = {}
         """The futures that the counter wants kept, by id."""
@@ -191,6 +199,11 @@ class FutureExchange:
         future = self._find_or_create(reference)
         self._apply(self._counter.borrow([reference]))
         return future
+
+    def find_borrowed_value(self, future_id: str) -> Encoded | None:
+        """Return the value of a future that this process has fetched, and still refers to."""
+        future = self.table.find(future_id)
+        return future.find_fetched_value() if isinstance(future, BorrowedFuture) else None
 
     def _find_or_create(self, reference: Reference) -> Future[Any]:
         """Return this process's one object for the future that `reference` names."""

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import Literal
 
+import msgspec
+
 from runtime.base.messages import Payload, Request
 from runtime.base.wait_records import OpenWait
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.references.counting import Reference
+from runtime.wire.messages import HandOverRecord
 
 OWNER_METHOD = RESERVED_PREFIX + "futures"
 """The method by which an owner answers each `OwnerRequest`."""
@@ -34,6 +38,14 @@ class HandOver(Payload):
     """The futures that are not borrowed. Their buffers precede those of the record, in order."""
 
 
+def find_wrapped_header(record: HandOverRecord) -> bytes:
+    """Return the header of the call or result in a hand-over, or b"" if its body is not here."""
+    try:
+        return msgspec.msgpack.decode(record.body or b"", type=HandOver).header
+    except msgspec.DecodeError:
+        return b""
+
+
 class AddHolder(Request[dict[str, list[OpenWait]]], tag="add holder"):
     """Makes the caller a holder of futures. The answer says what the pending ones wait for."""
 
@@ -57,10 +69,17 @@ Outcome = Literal["value", "error", "cancelled"]
 """How a future has ended. The value or the error follows as a payload."""
 
 
-class FetchOutcome(Request[Outcome], tag="fetch"):
-    """Is answered when a future is done, with its value or its error."""
+class FetchOutcome(Request[Outcome | PeerAddress], tag="fetch"):
+    """Is answered when a future is done, with its value or its error.
+
+    For a large value, the answer may instead be a neighbour of `reader` that keeps it.
+    """
 
     future_id: str
+    reader: PeerAddress | None = None
+    """Who asks, if it is on another host than the owner and shares values with its neighbours."""
+    failed_keepers: tuple[str, ...] = ()
+    """The processes to which the reader has been referred in vain."""
 
 
 OwnerRequest = AddHolder | RemoveHolder | WaitUntilDone | FetchOutcome

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 from runtime.base.messages import decode, encode
 from runtime.base.wait_records import OpenWait
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future, shield
 from runtime.calls.handlers.handler_context import get_current_call
+from runtime.calls.neighbours.hosts import MIN_SHARED_VALUE_BYTES, find_host
+from runtime.calls.neighbours.messages import DropCopy, send_message
+from runtime.calls.outgoing import measure_size
 from runtime.calls.references.counting import Holder
 from runtime.calls.references.encoded_future import EncodedFuture, get_encoded
 from runtime.calls.references.exchange import FutureExchange
@@ -45,9 +50,32 @@ class FutureOwner:
                 self._exchange.remove_holder(peer, registrations)
             case WaitUntilDone(future_id):
                 await self._wait_until_done(future_id)
-            case FetchOutcome(future_id):
-                answer, payloads = _encode_outcome(await self._wait_until_done(future_id))
+            case FetchOutcome() as request:
+                answer, payloads = await self._answer_fetch(request)
         return codec.join_payloads(encode(answer), payloads)
+
+    async def _answer_fetch(
+        self, request: FetchOutcome
+    ) -> tuple[Outcome | PeerAddress, list[Encoded]]:
+        """Return the outcome of a future, or the keeper of its value on the reader's host."""
+        future = await self._wait_until_done(request.future_id)
+        outcome, payloads = _encode_outcome(future)
+        reader = request.reader
+        is_large = outcome == "value" and measure_size(*payloads[0]) >= MIN_SHARED_VALUE_BYTES
+        if reader is None or not is_large:
+            return outcome, payloads
+
+        if future.keepers is None:
+            future.keepers = {}
+        host = find_host(reader.address)
+        keeper = future.keepers.get(host)
+        if keeper is not None and keeper.peer not in (reader.peer, *request.failed_keepers):
+            return keeper, []
+        future.keepers[host] = reader
+        link = get_current_call().link
+        drop_copy = partial(send_message, link, DropCopy(request.future_id), ordered=False)
+        self._exchange.table.watch(future, drop_copy)
+        return outcome, payloads
 
     async def _wait_until_done(self, future_id: str) -> EncodedFuture[Any]:
         """Return the encoded form of a future, once that is done."""

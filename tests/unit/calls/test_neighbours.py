@@ -1,0 +1,434 @@
+"""A large value crosses the network once for each host, whatever becomes of its keeper.
+
+The endpoints have real transports. A host is a folder of unix sockets, and hosts talk over TCP.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+from runtime.calls import context, sharing
+from runtime.calls.calling import routes
+from runtime.calls.discovery.locator import PING
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.gpu_staging import PendingBuffer, Staging
+from runtime.calls.group import RoleGroup
+from runtime.calls.neighbours import copies, sending
+from runtime.calls.neighbours.messages import KEEPER_METHOD, AnnounceArguments, send_message
+from runtime.errors import PeerLostError, Timeout
+from runtime.transport.arena import ArenaTable
+from runtime.transport.host import HostTransport
+from runtime.transport.segments import find_segment_use
+from runtime.transport.settings import SocketSettings
+from runtime.transport.shared_memory import SharedMemoryPool
+from runtime.wire import codec, messages
+from runtime.wire.codec import Encoded
+from tests.unit.calls.support import Directory, until
+
+SIZE = 2 * 1024**2
+READER_COUNT = 4
+SUMS = [SIZE] * READER_COUNT
+
+
+def make_array(value: int = 1) -> Any:
+    return numpy.full(SIZE, value, "uint8")
+
+
+class Job:
+    """`source-0` is this process, and calls the readers `w-0` to `w-3`."""
+
+    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
+        self.directory = Directory({"source": 1, "w": READER_COUNT})
+        self.readers: dict[int, Endpoint] = {}
+        self.events: dict[int, list[Any]] = {rank: [] for rank in range(READER_COUNT)}
+        self.may_answer = asyncio.Event()
+        """Lets a frozen keeper go on."""
+        self._folder = folder
+        self._stack = stack
+        self._arena = ArenaTable(64 * SIZE, worker_count=8)
+        self._start_count = 0
+        self._counted_bytes = 0
+
+    async def start(self, hosts: str = "bbbb", *, shares_memory: bool = True) -> RoleGroup:
+        """Start the source on host a, and a reader on each of `hosts`."""
+        self.source = await self._start_endpoint("source", 0, "a", shares_memory)
+        loop = asyncio.get_running_loop()
+        context.install(context.Context(loop, self.source, self.directory))
+        for rank, host in enumerate(hosts):
+            await self.start_reader(rank, host, shares_memory)
+        group = RoleGroup("w")
+        await group[: len(hosts)].wait_ready_async()
+        return group
+
+    async def start_reader(self, rank: int, host: str, shares_memory: bool = True) -> None:
+        async def add_up(value: Any, *others: Any) -> int:
+            if isinstance(value, dict):
+                value = await value["future"]
+            arrays = value if isinstance(value, list) else [value]
+            total = sum(int(array.sum()) for array in [*arrays, *others])
+            for array in arrays:
+                array[:] = 99  # No other reader may see this.
+            self.events[rank].append(total)
+            return total
+
+        async def note(label: str) -> None:
+            self.events[rank].append(label)
+
+        reader = await self._start_endpoint("w", rank, host, shares_memory)
+        reader.export("add_up", add_up)
+        reader.export("note", note)
+        self.readers[rank] = reader
+
+    async def _start_endpoint(
+        self, role: str, rank: int, host: str, shares_memory: bool
+    ) -> Endpoint:
+        self._start_count += 1
+        (self._folder / host).mkdir(exist_ok=True)
+        transport = HostTransport(
+            f"{role}-{rank}.{self._start_count}",
+            f"ipc://{self._folder}/{host}/{self._start_count} tcp://127.0.0.1:0",
+            pool=SharedMemoryPool.from_spec(self._arena.claim_slot()) if shares_memory else None,
+            settings=SocketSettings(insecure=True),
+        )
+        endpoint = Endpoint(transport, directory=self.directory, role=role, rank=rank)
+        endpoint.shares_memory = shares_memory
+        await self._stack.enter_async_context(endpoint)
+        self.directory.started(endpoint)
+        return endpoint
+
+    def count_transfers(self) -> int:
+        """Return how many arrays the source has sent since this was last asked."""
+        before = self._counted_bytes
+        self._counted_bytes = self.source._transport.statistics().bytes_out
+        return round((self._counted_bytes - before) / SIZE)
+
+    def freeze(self, rank: int) -> list[str]:
+        """Have a reader leave its neighbours without an answer. Return what they ask of it."""
+        asked: list[str] = []
+        reader = self.readers[rank]
+
+        async def answer_late(method: str, request: Encoded) -> Encoded:
+            asked.append(method)
+            await self.may_answer.wait()
+            if method == PING:
+                return codec.encode(None)
+            return await reader.copies.handle_request(request)
+
+        for method in (KEEPER_METHOD, PING):
+            reader.unexport(method)
+            reader.export(method, partial(answer_late, method), raw=True)
+        return asked
+
+    def hang(self, rank: int) -> None:
+        """Have a reader begin its next `add_up`, and never answer it."""
+
+        async def add_up(value: Any) -> None:
+            self.events[rank].append("begun")
+            await asyncio.Event().wait()
+
+        self.readers[rank].unexport("add_up")
+        self.readers[rank].export("add_up", add_up)
+
+    async def kill(self, rank: int) -> None:
+        self.directory.stopped(f"w-{rank}", "SIGKILL")
+        await self.readers.pop(rank).close()
+
+    def holds_nothing(self) -> bool:
+        """Return whether no process holds a value or a record for the sake of sharing."""
+        return not any(self.source.caller.shared_arguments._referred.values()) and not any(
+            reader.copies._kept or reader.copies._arriving or reader._shared_arguments.held_links
+            for reader in self.readers.values()
+        )
+
+
+@pytest.fixture
+async def job(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> AsyncIterator[Job]:
+    # No limit of time is reached, however busy the machine is, unless a test lowers it.
+    monkeypatch.setattr(copies, "_SILENCE_LIMIT_S", 600)
+    monkeypatch.setattr(copies, "_ANSWER_WITHIN_S", 300)
+    monkeypatch.setattr(copies, "KEEP_S", 600)
+    monkeypatch.setattr(sending, "KEEP_S", 600)
+    async with AsyncExitStack() as stack:
+        stack.callback(context.install, None)
+        yield Job(directory, stack)
+    assert not [r for r in caplog.get_records("call") if r.levelno >= logging.WARNING]
+
+
+# -- the same arguments ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("hosts", "transfers"), [("bbbb", 1), ("bcbc", 2), ("bcdd", 3)])
+async def test_arguments_go_once_to_each_host(job: Job, hosts: str, transfers: int) -> None:
+    group = await job.start(hosts)
+    assert await group.call("add_up", make_array()) == SUMS
+    assert job.count_transfers() == transfers
+    await until(job.holds_nothing)
+
+
+async def test_a_member_that_starts_late_is_referred_too(job: Job) -> None:
+    group = await job.start("bb")
+    sums = group.call("add_up", make_array())
+    await until(lambda: bool(job.events[1]))
+    await job.start_reader(2, "b")
+    await job.start_reader(3, "b")
+    assert await sums == SUMS
+    assert job.count_transfers() == 1
+
+
+async def test_streams_casts_and_many_small_arrays_go_once(job: Job) -> None:
+    group = await job.start()
+    assert sorted([item async for item in group.stream("add_up", make_array())]) == list(
+        enumerate(SUMS)
+    )
+    assert job.count_transfers() == 1
+
+    group.cast("add_up", make_array(2))
+    assert await group.call("add_up", numpy.split(make_array(), 128)) == SUMS
+    assert job.count_transfers() == 2
+    assert list(job.events.values()) == [[SIZE, 2 * SIZE, SIZE]] * READER_COUNT
+
+
+async def test_futures_travel_beside_shared_arguments(job: Job) -> None:
+    group = await job.start()
+    large = sharing.put(make_array())
+    small = sharing.put(numpy.ones(5))
+    assert await group.call("add_up", make_array(), large, small) == [2 * SIZE + 5] * READER_COUNT
+    assert job.count_transfers() == 2
+
+
+async def test_tensors_that_still_wait_for_the_gpu_go_once(job: Job) -> None:
+    await job.start()
+    body, [buffer] = codec.encode_arguments([make_array()])
+    staging = Staging()
+    names = [f"w-{rank}" for rank in range(READER_COUNT)]
+    payload = sending.mark_as_shared(Encoded(body, [PendingBuffer(staging, 0, SIZE)]), names)
+    answers = [job.source.caller.call_async(name, "add_up", payload) for name in names]
+    staging.set_result([buffer])
+    assert await asyncio.gather(*answers) == SUMS
+    assert job.count_transfers() == 1
+
+
+async def test_without_shared_memory_each_reader_is_sent_its_own(job: Job) -> None:
+    group = await job.start(shares_memory=False)
+    assert await group.call("add_up", make_array()) == SUMS
+    assert await group.call("add_up", sharing.put(make_array())) == SUMS
+    assert job.count_transfers() == 2 * READER_COUNT
+    await until(job.holds_nothing)
+
+
+async def test_a_call_that_waits_for_its_keeper_keeps_its_place_and_its_window(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routes, "SEND_WINDOW_BYTES", 3 * SIZE // 2)
+    group = await job.start()
+    asked = job.freeze(0)
+    answers = [
+        group.call("add_up", make_array()),
+        group.call("note", "between"),
+        group.call("add_up", make_array(2)),
+    ]
+    await until(lambda: len(asked) == 6)
+    assert job.source.caller.routes.list_full(["w-1"]) == ["w-1"]
+    assert job.events[1] == []
+
+    job.may_answer.set()
+    await asyncio.gather(*answers)
+    assert list(job.events.values()) == [[SIZE, "between", 2 * SIZE]] * READER_COUNT
+    assert job.source.caller.routes.find("w-1").bytes_in_flight == 0
+
+
+async def test_a_call_may_time_out_or_be_cancelled_while_it_waits_for_its_keeper(job: Job) -> None:
+    group = await job.start()
+    asked = job.freeze(0)
+    cancelled = group.call("add_up", make_array())
+    await until(lambda: len(asked) == 3)
+    cancelled.cancel()
+    hasty = group.options(timeout=0.05, return_exceptions=True)
+    _, *errors = await hasty.call("add_up", make_array())
+    assert [type(error) for error in errors] == [Timeout] * 3
+
+    job.may_answer.set()
+    assert await group.call("add_up", make_array()) == SUMS
+    await until(job.holds_nothing)
+    await until(lambda: job.source.caller.routes.find("w-1").bytes_in_flight == 0)
+
+
+async def test_the_death_of_a_keeper_costs_only_its_own_call(job: Job) -> None:
+    group = await job.start()
+    asked = job.freeze(0)
+    job.hang(0)
+    sums = group.options(return_exceptions=True).call("add_up", make_array())
+    await until(lambda: len(asked) == 3)
+    await job.kill(0)
+    lost, *others = await sums
+    assert isinstance(lost, PeerLostError)
+    assert others == SUMS[1:]
+    assert [job.events[rank] for rank in (1, 2, 3)] == [[SIZE]] * 3
+
+
+async def test_a_retry_brings_its_own_arguments(job: Job) -> None:
+    group = await job.start()
+    job.hang(3)
+    sums = group.options(retry=1, idempotent=True).call("add_up", make_array())
+    await until(lambda: all(job.events.values()))
+    await job.kill(3)
+    await job.start_reader(3, "b")
+    assert await sums == SUMS
+    assert job.count_transfers() == 2
+
+
+async def test_a_silent_keeper_is_avoided_until_it_answers(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = await job.start()
+    asked = job.freeze(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(copies, "_SILENCE_LIMIT_S", 0.05)
+        assert await group.call("add_up", make_array()) == SUMS
+    assert await group.call("add_up", make_array()) == SUMS
+    assert job.count_transfers() == 2 * READER_COUNT
+    assert asked.count(KEEPER_METHOD) <= 3
+
+    job.may_answer.set()
+    await until(lambda: not any(reader.copies._silent_peers for reader in job.readers.values()))
+    assert await group.call("add_up", make_array()) == SUMS
+    assert job.count_transfers() == 1
+
+
+async def test_the_last_casts_of_a_process_need_no_keeper(job: Job) -> None:
+    group = await job.start()
+    asked = job.freeze(0)
+    group.cast("add_up", make_array())
+    group.cast("note", "last")
+    await until(lambda: len(asked) == 3)
+    await job.source.close()
+    await until(lambda: list(job.events.values()) == [[SIZE, "last"]] * READER_COUNT)
+
+
+async def test_a_lost_link_drops_the_calls_that_wait_on_it(job: Job) -> None:
+    group = await job.start("bb")
+    asked = job.freeze(0)
+    sums = group[:2].options(return_exceptions=True).call("add_up", make_array())
+    await until(lambda: bool(asked and job.events[0]))
+    job.source.mark_dead(job.readers[1].peer, "a test")
+    assert isinstance((await sums)[1], PeerLostError)
+    await until(lambda: not job.readers[1]._shared_arguments.held_links)
+    assert job.events[1] == []
+    assert not job.source.caller.shared_arguments._referred
+
+
+async def test_a_malformed_message_ends_its_link(
+    job: Job, caplog: pytest.LogCaptureFixture
+) -> None:
+    await job.start("b")
+    route = job.source.caller.routes.find("w-0")
+    send_message(route.link, AnnounceArguments("key"), [codec.encode(1)], ordered=True)
+    await until(lambda: route.link is None)
+    assert "malformed message" in caplog.text
+    assert messages.peek(b"\xc1") is None
+    caplog.clear()
+
+
+# -- futures --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("hosts", "transfers"), [("bbbb", 1), ("bcbc", 2)])
+async def test_a_future_goes_once_to_each_host(job: Job, hosts: str, transfers: int) -> None:
+    group = await job.start(hosts)
+    assert await group.call("add_up", sharing.put(make_array())) == SUMS
+    assert job.count_transfers() == transfers
+    assert await group.call("add_up", {"future": sharing.put(make_array())}) == SUMS
+    assert job.count_transfers() == transfers
+
+
+async def test_a_copy_serves_readers_in_turn_and_ends_with_its_future(job: Job) -> None:
+    group = await job.start()
+    future = sharing.put(make_array())
+    assert [await member.call("add_up", future) for member in [*group, group[0]]] == [*SUMS, SIZE]
+    assert job.count_transfers() == 1
+    [buffer] = job.readers[0].copies.find(future.id).buffers
+    assert find_segment_use(buffer) is not None, "it has arrived in shared memory"
+
+    del future
+    gc.collect()
+    await until(job.holds_nothing)
+
+
+async def test_a_keeper_that_still_refers_to_a_future_gives_its_value(job: Job) -> None:
+    group = await job.start()
+    held = []
+
+    async def hold(futures: list[Any]) -> None:
+        held.append(futures[0])
+        await futures[0]
+
+    job.readers[0].export("hold", hold)
+    future = sharing.put(make_array())
+    await group[0].call("hold", [future])
+    job.readers[0].copies.drop(future.id)
+    assert await group[1].call("add_up", future) == SIZE
+    assert job.count_transfers() == 1
+
+
+@pytest.mark.parametrize("fault", ["dead", "frozen", "dropped"])
+async def test_another_reader_takes_the_place_of_a_failed_keeper(
+    job: Job, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = await job.start()
+    future = sharing.put(make_array())
+    await group[0].call("add_up", future)
+    with monkeypatch.context() as patch:
+        if fault == "dead":
+            await job.kill(0)
+        elif fault == "frozen":
+            job.freeze(0)
+            patch.setattr(copies, "_SILENCE_LIMIT_S", 0.05)
+        else:
+            job.readers[0].copies.drop(future.id)
+            await until(lambda: job.readers[0].copies.find(future.id) is None)
+        assert await group[1].call("add_up", future) == SIZE
+    assert await group[2:].call("add_up", future) == SUMS[2:]
+    assert job.count_transfers() == 2
+
+
+# -- the keeper -----------------------------------------------------------------------------------
+
+
+async def test_a_neighbour_waits_for_a_value_for_as_long_as_its_link_lasts(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copies, "_ANSWER_WITHIN_S", 0.01)
+    await job.start("bb")
+    keeper, reader = job.readers.values()
+    link = job.source.caller.routes.find("w-0").link
+    send_message(link, AnnounceArguments("key"), ordered=False)
+    await until(lambda: bool(keeper.copies._arriving))
+    fetch = asyncio.create_task(reader.copies.fetch(keeper.address, "key"))
+    await until(lambda: reader.caller.calls_made >= 3)
+    assert not fetch.done()
+    link.close()
+    assert await fetch is None
+
+
+async def test_copies_are_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copies, "_MAX_KEPT_BYTES", 2600)
+    monkeypatch.setattr(copies, "KEEP_S", 0.01)
+    kept = copies.HostCopies(None, lambda _: None, is_enabled=True)
+    for key in "abc":
+        kept.keep(key, Encoded(bytes(1000), []))
+    assert [key for key in "abc" if kept.find(key)] == ["b", "c"]
+    kept.keep("d", Encoded(bytes(9000), []))
+    assert [key for key in "abcd" if kept.find(key)] == ["d"]
+    await until(lambda: kept.find("d") is None)

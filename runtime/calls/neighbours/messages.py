@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
+from typing import Literal, cast
 
 from runtime.base.messages import Message, Request, decode, encode
 from runtime.calls.discovery.directory import PeerAddress
@@ -86,5 +86,6 @@ def send_message(
 
 def decode_message(record: messages.SharingRecord) -> tuple[SharingMessage, list[Encoded]]:
     """Return the message in `record`, and its payloads. Raise `WireError` if it is malformed."""
-    head, payloads = codec.split_payloads(Encoded(record.body, list(record.buffers)))
+    body = cast("bytes", record.body)  # Any buffer is decoded in place.
+    head, payloads = codec.split_payloads(Encoded(body, list(record.buffers)))
     return decode(head, SharingMessage), payloads

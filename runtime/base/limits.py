@@ -71,6 +71,15 @@ def check_descriptors(count: int) -> None:
             opened.callback(os.close, os.eventfd(0))
 
 
+def read_descriptor_budget() -> int:
+    """Return half of the limit on open files. What only saves time keeps its descriptors below.
+
+    The system hands out the lowest free number, so a higher one means that half are in use.
+    """
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return soft_limit // 2
+
+
 class ThreadLimitError(RuntimeError):
     """A thread could not be started."""
 

@@ -1,9 +1,9 @@
-"""Sends large buffers over ZeroMQ in pieces, and puts them together again.
+"""Sends large records over ZeroMQ in pieces, and puts them together again.
 
-A record with large buffers leaves as a SPLIT message, which lists the buffers that were cut out and
-holds the rest of the record. The buffers follow in PIECE messages. Messages with other records go
-between the pieces, so that they wait for one piece and not for gigabytes. An ordered record that is
-not complete yet holds back the ordered records behind it.
+A large record leaves as a SPLIT message, which has its header and the sizes of its buffers. The
+buffers follow in PIECE messages, until the link's stripes take over the rest (see `stripes`).
+Messages with other records go between the pieces, so that they wait for one piece and not for
+gigabytes. An ordered record that is not complete yet holds back the ordered records behind it.
 """
 
 from __future__ import annotations
@@ -14,18 +14,24 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from runtime.errors import WireError
-from runtime.transport.memory import allocate
 from runtime.transport.outbox import Outbox
 from runtime.transport.segments import SegmentWriter
 from runtime.transport.settings import SocketSettings
+from runtime.transport.transfers import IncomingBufferTransfer, OutgoingBufferTransfer
 from runtime.wire import frames
-from runtime.wire.frames import Buffer, FrameLimits, Record, RecordBatch
+from runtime.wire.frames import Buffer, Record, RecordBatch
 
-_SPLIT_ENTRY = struct.Struct("<IQ")
-"""The layout in which a SPLIT message announces a large buffer: its index and its size."""
+_BUFFER_SIZE = struct.Struct("<Q")
+"""The layout in which a SPLIT message announces a buffer."""
 
 ReserveSharedMemory = Callable[[bytes, list[int]], SegmentWriter | None]
-"""Given a record's header and the sizes of its large buffers, returns shared memory for them."""
+"""Given a record's header and the sizes of its buffers, returns shared memory for them."""
+
+StripeTransfer = Callable[[OutgoingBufferTransfer], bytes | None]
+"""Gives the rest of a transfer to the stripes, and returns the STRIPES message that says so.
+
+It returns None if they are not ready.
+"""
 
 
 class OutgoingMessage(NamedTuple):
@@ -36,26 +42,9 @@ class OutgoingMessage(NamedTuple):
     size: int
 
 
-class SplitRecord(NamedTuple):
-    """A record without its large buffers, and those buffers with their indexes in the record."""
-
-    rest: Record
-    large: list[tuple[int, memoryview]]
-
-
-def split(record: Record, min_bytes: int) -> SplitRecord | None:
-    """Cut the buffers of at least `min_bytes` out of `record`. Return None if it has none."""
-    small = []
-    large = []
-    for index, buffer in enumerate(record.buffers):
-        view = memoryview(buffer)
-        if view.nbytes >= min_bytes:
-            large.append((index, view.cast("B")))
-        else:
-            small.append(buffer)
-    if not large:
-        return None
-    return SplitRecord(Record(record.header, small), large)
+def is_large(record: Record, size: int, settings: SocketSettings) -> bool:
+    """Return whether a record of `size` bytes travels in pieces."""
+    return size - len(record.header) >= settings.split_bytes
 
 
 class SendQueue:
@@ -66,30 +55,27 @@ class SendQueue:
 
     def __init__(self, settings: SocketSettings) -> None:
         self.queued_bytes = 0
+        self.stripe: StripeTransfer | None = None
         self._settings = settings
         self._entries: deque[tuple[int, Any]] = deque()
         """Pairs of a message kind and its content.
 
-        The content of a SPLIT is a `SplitRecord` and whether it is ordered. For the other kinds it
-        is an `Outbox` of consecutive records.
+        The content of a SPLIT is a record and whether it is ordered. For the other kinds it is an
+        `Outbox` of consecutive records.
         """
-        self._large_buffers: deque[memoryview] = deque()
-        """The buffers whose SPLIT has left, and whose pieces are still to follow."""
-        self._piece_offset = 0
-        """Where the next piece begins in the first of `_large_buffers`."""
+        self._transfers: deque[OutgoingBufferTransfer] = deque()
+        """The buffers of the records whose SPLIT has left, and whose pieces are still to follow."""
         self._sends_piece_next = False
 
-    def put(self, record: Record, size: int, ordered: bool) -> None:
-        """Queue a record of `size` bytes."""
+    def put(self, record: Record, size: int, kind: int) -> None:
+        """Queue a record of `size` bytes for a message of the kind DATA, UNORDERED or STRIPES."""
         settings = self._settings
         entries = self._entries
         self.queued_bytes += size
-        if size >= settings.split_bytes:
-            split_record = split(record, settings.split_bytes)
-            if split_record is not None:
-                entries.append((frames.SPLIT, (split_record, ordered)))
-                return
-        kind = frames.DATA if ordered else frames.UNORDERED
+        # The test in line spares a small record a function call.
+        if size >= settings.split_bytes and is_large(record, size, settings):
+            entries.append((frames.SPLIT, (record, kind == frames.DATA)))
+            return
         if not entries or entries[-1][0] != kind:
             entries.append((kind, Outbox(settings.batch_bytes, settings.limits)))
         _, outbox = entries[-1]
@@ -98,88 +84,86 @@ class SendQueue:
     def take_message(self) -> OutgoingMessage:
         """Remove and return the next message. There is one as long as `queued_bytes` is not 0."""
         entries = self._entries
-        if self._large_buffers and (self._sends_piece_next or not entries):
-            return self._take_piece()
+        if self._transfers and (self._sends_piece_next or not entries):
+            return self._continue_transfer()
         self._sends_piece_next = True
         kind, content = entries[0]
         if kind == frames.SPLIT:
             entries.popleft()
-            return self._begin_split_record(*content)
+            return self._begin_transfer(*content)
         batch, size = content.take()
         if not len(content):
             entries.popleft()
         self.queued_bytes -= size
         return OutgoingMessage(frames.encode_batch(batch, kind), len(batch), size)
 
-    def _begin_split_record(self, split_record: SplitRecord, ordered: bool) -> OutgoingMessage:
-        """Return the SPLIT message, which holds a record without its large buffers.
+    def _begin_transfer(self, record: Record, ordered: bool) -> OutgoingMessage:
+        """Return the SPLIT message of a record, and queue its buffers."""
+        transfer = OutgoingBufferTransfer(record.buffers, self._settings.piece_bytes)
+        self._transfers.append(transfer)
+        self.queued_bytes -= len(record.header)
 
-        Those buffers are queued, and follow in pieces.
-        """
-        rest, large = split_record
-        self._large_buffers.extend(view for _, view in large)
-        size = len(rest.header) + sum(map(len, rest.buffers))
-        self.queued_bytes -= size
-
-        cuts = b"".join(_SPLIT_ENTRY.pack(index, len(view)) for index, view in large)
-        cut_list = bytes([ordered]) + cuts
+        size_list = bytes([ordered]) + b"".join(map(_BUFFER_SIZE.pack, transfer.sizes))
         # For the weights of a mixture of experts, the list can be too long for a header.
-        if len(cut_list) <= self._settings.limits.header_bytes:
-            list_record = Record(cut_list)
+        if len(size_list) <= self._settings.limits.header_bytes:
+            list_record = Record(size_list)
         else:
-            list_record = Record(b"", [cut_list])
-        return OutgoingMessage(frames.encode_batch([list_record, rest], frames.SPLIT), 1, size)
+            list_record = Record(b"", [size_list])
+        parts = frames.encode_batch([list_record, Record(record.header)], frames.SPLIT)
+        return OutgoingMessage(parts, 1, len(record.header))
 
-    def _take_piece(self) -> OutgoingMessage:
-        """Return the PIECE message with the next bytes of the oldest large buffer."""
-        buffer = self._large_buffers[0]
-        piece = buffer[self._piece_offset : self._piece_offset + self._settings.piece_bytes]
-        self._piece_offset += len(piece)
-        if self._piece_offset == len(buffer):
-            self._large_buffers.popleft()
-            self._piece_offset = 0
-        self.queued_bytes -= len(piece)
+    def _continue_transfer(self) -> OutgoingMessage:
+        """Give the rest of the oldest transfer to the stripes, or else return its next piece."""
+        transfer = self._transfers[0]
         self._sends_piece_next = False
-        parts = frames.encode_batch([Record(b"", [piece])], frames.PIECE)
-        return OutgoingMessage(parts, 0, len(piece))
+        size = transfer.remaining_bytes
+        announcement = self.stripe(transfer) if self.stripe is not None else None
+        if announcement is None:
+            slices = transfer.get_views(transfer.take_piece())
+            size -= transfer.remaining_bytes
+            parts = frames.encode_batch([Record(b"", slices)], frames.PIECE)
+        else:
+            parts = frames.encode_batch([Record(announcement)], frames.STRIPES)
+        if announcement is not None or not transfer.remaining_bytes:
+            self._transfers.popleft()
+        self.queued_bytes -= size
+        return OutgoingMessage(parts, 0, size)
 
     def clear(self) -> None:
         self._entries.clear()
-        self._large_buffers.clear()
+        self._transfers.clear()
         self.queued_bytes = 0
-        self._piece_offset = 0
 
 
-class _IncompleteRecord:
-    """A record that waits for its large buffers."""
+class _SplitRecord:
+    """A record that has arrived without its buffers."""
 
-    def __init__(
-        self, rest: Record, cuts: list[tuple[int, int]], ordered: bool, writer: SegmentWriter | None
-    ) -> None:
-        self.record = rest
-        self.missing = deque(cuts)
-        """The index and the size of each buffer that has not arrived yet."""
+    def __init__(self, header: bytes, ordered: bool, transfer: IncomingBufferTransfer) -> None:
+        self.header = header
         self.ordered = ordered
-        self.writer = writer
-        """Writes the buffers into shared memory. If None, they go into private memory."""
+        self.transfer = transfer
+        self.whole: Record | None = None
+        """The record with its buffers, once they and those of all earlier records are here."""
 
 
 class Reassembler:
-    """Rebuilds the records of one link whose large buffers arrive in pieces.
+    """Rebuilds the large records of one link, in the order in which they were sent.
 
-    Records that were sent as ordered are delivered in that order.
+    Records that were sent as ordered are delivered in that order, whatever their sizes.
     """
 
-    def __init__(self, limits: FrameLimits, reserve: ReserveSharedMemory | None = None) -> None:
-        self._limits = limits
+    def __init__(
+        self, settings: SocketSettings, reserve: ReserveSharedMemory | None = None
+    ) -> None:
+        self._settings = settings
         self._reserve_shared_memory = reserve
-        self._incomplete_records: deque[_IncompleteRecord] = deque()
-        self._held_back_records: deque[Record | _IncompleteRecord] = deque()
+        self._incomplete_records: deque[_SplitRecord] = deque()
+        self._transfers_on_link: deque[IncomingBufferTransfer] = deque()
+        """The transfers of those records that the stripes have not taken over."""
+        self._finished_transfers: set[IncomingBufferTransfer] = set()
+        """The transfers that have ended before an earlier one."""
+        self._held_back_records: deque[Record | _SplitRecord] = deque()
         """The ordered records, from the first one that is incomplete."""
-        self._buffer = memoryview(b"")
-        """The large buffer whose pieces are arriving."""
-        self._received_bytes = 0
-        """How much of that buffer has arrived."""
 
     def accept(self, batch: RecordBatch) -> list[Record]:
         """Take a message, and return the records that can be delivered now. Raises `WireError`."""
@@ -193,108 +177,84 @@ class Reassembler:
             self._held_back_records.extend(batch.records)
         return []
 
+    def take_transfer(self) -> IncomingBufferTransfer:
+        """Return the transfer that the next piece would belong to, for the stripes to fill.
+
+        Raises `WireError` if there is none.
+        """
+        if not self._transfers_on_link:
+            raise WireError("malformed piece", "no record lacks its buffers")
+        return self._transfers_on_link.popleft()
+
+    def finish_transfer(self, transfer: IncomingBufferTransfer) -> list[Record]:
+        """Note that all of `transfer` is here, and return the records that can be delivered now."""
+        self._finished_transfers.add(transfer)
+        incomplete = self._incomplete_records
+        deliverable = []
+        while incomplete and incomplete[0].transfer in self._finished_transfers:
+            record = incomplete.popleft()
+            self._finished_transfers.remove(record.transfer)
+            record.whole = Record(record.header, record.transfer.list_buffers())
+            deliverable += self._release_held_back_records() if record.ordered else [record.whole]
+        return deliverable
+
     def _accept_split(self, records: list[Record]) -> None:
-        """Begin a record whose large buffers follow in pieces."""
-        if len(records) != 2:
+        """Begin a record whose buffers follow in pieces."""
+        if len(records) != 2 or records[1].buffers:
             raise WireError("malformed split", f"{len(records)} records")
-        list_record, rest = records
+        list_record, (header, _) = records
         # The list is either the header or the only buffer of the first record.
         expected_buffers = 0 if list_record.header else 1
         if len(list_record.buffers) != expected_buffers:
             raise WireError("malformed split", f"{len(records)} records")
-        cut_list = list_record.header or bytes(list_record.buffers[0])
-        cuts = self._decode_large_buffer_list(cut_list, len(rest.buffers))
-        ordered = bool(cut_list[0])
+        size_list = list_record.header or bytes(list_record.buffers[0])
+        sizes = self._decode_sizes(size_list)
 
         writer = None
         if self._reserve_shared_memory is not None:
-            writer = self._reserve_shared_memory(rest.header, [size for _, size in cuts])
-        record = Record(rest.header, list(rest.buffers))
-        incomplete = _IncompleteRecord(record, cuts, ordered, writer)
-        self._incomplete_records.append(incomplete)
-        if ordered:
-            self._held_back_records.append(incomplete)
+            writer = self._reserve_shared_memory(header, sizes)
+        transfer = IncomingBufferTransfer(sizes, self._settings.piece_bytes, writer)
+        record = _SplitRecord(header, bool(size_list[0]), transfer)
+        self._incomplete_records.append(record)
+        self._transfers_on_link.append(transfer)
+        if record.ordered:
+            self._held_back_records.append(record)
 
-    def _decode_large_buffer_list(
-        self, cut_list: bytes, small_buffer_count: int
-    ) -> list[tuple[int, int]]:
-        """Return the index and the size of each large buffer that a SPLIT message announces.
+    def _decode_sizes(self, size_list: bytes) -> list[int]:
+        """Return the size of each buffer that a SPLIT message announces.
 
         Raises `WireError` if the list is malformed, or a buffer is too large.
         """
-        count, stray_bytes = divmod(len(cut_list) - 1, _SPLIT_ENTRY.size)
-        if stray_bytes or not 0 < count <= self._limits.record_buffers:
-            raise WireError("malformed split", f"{len(cut_list)} bytes")
-        cuts = list(_SPLIT_ENTRY.iter_unpack(cut_list[1:]))
-        indexes = [index for index, _ in cuts]
-        if indexes != sorted(set(indexes)) or indexes[-1] >= small_buffer_count + len(cuts):
-            raise WireError("malformed split", f"buffers {indexes[:9]}")
-        max_bytes = self._limits.buffer_bytes
-        for _, size in cuts:
-            if not 0 < size <= max_bytes:
-                raise WireError("oversized buffer", f"{size} bytes, at most {max_bytes}")
-        return cuts
+        limits = self._settings.limits
+        count, stray_bytes = divmod(len(size_list) - 1, _BUFFER_SIZE.size)
+        if stray_bytes or not 0 < count <= limits.record_buffers:
+            raise WireError("malformed split", f"{len(size_list)} bytes")
+        sizes = [size for (size,) in _BUFFER_SIZE.iter_unpack(size_list[1:])]
+        largest = max(sizes)
+        if largest == 0:
+            raise WireError("malformed split", "only empty buffers")
+        if largest > limits.buffer_bytes:
+            raise WireError("oversized buffer", f"{largest} bytes, at most {limits.buffer_bytes}")
+        return sizes
 
     def _accept_piece(self, records: list[Record]) -> list[Record]:
-        """Add a piece to the oldest incomplete record. Return the records now ready to deliver."""
-        if len(records) != 1 or len(records[0].buffers) != 1 or not self._incomplete_records:
+        """Add a piece to its transfer. Return the records that can be delivered now."""
+        if len(records) != 1 or not self._transfers_on_link:
             raise WireError("malformed piece", f"{len(records)} records")
-        incomplete = self._incomplete_records[0]
-        piece = records[0].buffers[0]
-        index, size = incomplete.missing[0]
-        start = self._received_bytes
-        end = start + len(piece)
-        if not start < end <= size:
-            raise WireError("malformed piece", f"{len(piece)} bytes at {start} of {size}")
-
-        if incomplete.writer is not None:
-            self._write_piece_to_shared_memory(incomplete, incomplete.writer, piece, size)
-        elif len(piece) == size:  # A buffer of one piece needs no copy.
-            self._buffer = memoryview(piece)
-        else:
-            if start == 0:
-                self._buffer = allocate(size)
-            self._buffer[start:end] = piece
-        self._received_bytes = end
-        if end < size:
+        transfer = self._transfers_on_link[0]
+        transfer.store_next_piece(records[0].buffers)
+        if transfer.remaining_bytes:
             return []
+        return self.finish_transfer(self._transfers_on_link.popleft())
 
-        # `_accept_split` has made `buffers` a list.
-        incomplete.record.buffers.insert(index, self._buffer)  # type: ignore[attr-defined]
-        incomplete.missing.popleft()
-        self._buffer = memoryview(b"")
-        self._received_bytes = 0
-        if incomplete.missing:
-            return []
-        return self._take_deliverable_records(self._incomplete_records.popleft())
-
-    def _write_piece_to_shared_memory(
-        self, incomplete: _IncompleteRecord, writer: SegmentWriter, piece: Buffer, size: int
-    ) -> None:
-        """Write a piece of a buffer of `size` bytes to shared memory, or else to private memory."""
-        start = self._received_bytes
-        if start == 0:
-            self._buffer = writer.begin_buffer(size)
-        if writer.write(piece):
-            return
-        incomplete.writer = None
-        private = allocate(size)
-        private[:start] = self._buffer[:start]
-        private[start : start + len(piece)] = piece
-        self._buffer = private
-
-    def _take_deliverable_records(self, completed: _IncompleteRecord) -> list[Record]:
-        """Return a record that is now complete, and the later records that had to wait for it."""
-        if not completed.ordered:
-            return [completed.record]
+    def _release_held_back_records(self) -> list[Record]:
+        """Remove and return the ordered records, up to the first one that is incomplete."""
         released = []
         while self._held_back_records:
             first = self._held_back_records[0]
-            if not isinstance(first, _IncompleteRecord):
-                released.append(first)
-            elif first.missing:
+            whole = first.whole if isinstance(first, _SplitRecord) else first
+            if whole is None:
                 break
-            else:
-                released.append(first.record)
+            released.append(whole)
             self._held_back_records.popleft()
         return released

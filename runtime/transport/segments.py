@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable
 
 from runtime.base import syscalls
-from runtime.transport.memory import HUGE_PAGE_BYTES
+from runtime.transport.memory import HUGE_PAGE_BYTES, make_no_memory_error
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes
 
@@ -171,6 +171,26 @@ class SegmentWriter:
         """Return a view of the next buffer, which the following writes fill."""
         self._offset = align_size(self._offset)
         return self._view[self._offset : self._offset + size]
+
+    def skip_buffer(self, size: int) -> memoryview:
+        """Return a view of the next buffer, which the caller fills after `allocate_pages`."""
+        view = self.begin_buffer(size)
+        self._offset += size
+        return view
+
+    def allocate_pages(self, first: memoryview, last: memoryview) -> None:
+        """Get the memory for the skipped bytes from `first` to `last`. Any thread may do so.
+
+        Raises `WireError` if the system has none, where a write would raise a signal.
+        """
+        use = find_segment_use(first)
+        assert use is not None
+        start = compute_offset(first, use)
+        end = compute_offset(last, use) + len(last)
+        try:
+            os.posix_fallocate(self._segment.fd, start, end - start)
+        except OSError as error:
+            raise make_no_memory_error(end - start, error) from None
 
     def write(self, data: Buffer | GpuBytes) -> bool:
         """Append `data`. Return False if the system has no memory for it."""

@@ -8,6 +8,9 @@ from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.wire import frames
 
+KEEPALIVE_S = 10
+"""The time between TCP's probes of an idle connection."""
+
 _PAUSED_PEER_S = 25.0
 """With `connect_s`, this must stay below `_OUTAGE_GAP_S` of `control/requester.py`."""
 
@@ -31,9 +34,15 @@ class SocketSettings:
     zero_copy_bytes: int = 64 * 1024
     """Buffers of at least this size are sent and received without a copy."""
     split_bytes: int = 1024 * 1024
-    """Buffers of at least this size travel in pieces, so that other records can go in between."""
+    """A record with this many bytes of buffers travels in pieces, so that others can go between."""
     piece_bytes: int = 1024 * 1024
-    """The size of the pieces in which a buffer of at least `split_bytes` travels."""
+    """The most bytes in one of those pieces. Both ends of a link must have the same value."""
+    stripes: int = 4
+    """How many TCP connections beside a link carry its pieces, in each direction."""
+    stripe_idle_s: float = 15.0
+    """Stripes are closed when they were idle for once to twice this time."""
+    stripe_retry_s: float = 60.0
+    """How long a link does without stripes that did not come up. Each failure doubles this."""
     turn_s: float = 0.002
     """How long one socket may keep the loop busy before other callbacks get their turn."""
     unsent_messages: int = 4
@@ -54,6 +63,12 @@ class SocketSettings:
     """
     insecure: bool = False
     """Whether tcp:// is allowed without keys. This is for measurements."""
+
+    @property
+    def keepalive_probes(self) -> int:
+        """Return how many unanswered probes end a TCP connection."""
+        # One more probe lets the master declare the host lost first. Linux allows 127.
+        return min(int(self.outage_s / KEEPALIVE_S) + 1, 127)
 
 
 def plan_listening(

@@ -20,7 +20,6 @@ import errno
 import logging
 import mmap
 import os
-import resource
 import threading
 import time
 import weakref
@@ -172,7 +171,7 @@ class SharedMemoryPool:
                 if not self._account.charge(size):
                     return None
         try:
-            return self._create_segment(size, _read_descriptor_budget())
+            return self._create_segment(size, limits.read_descriptor_budget())
         except OSError:  # No descriptor or no memory is left.
             self._account.refund(size)
             return None
@@ -183,7 +182,7 @@ class SharedMemoryPool:
         That always takes less memory than a copy in each receiver. Return None if it fails.
         """
         try:
-            segment = self._create_segment(size, 2 * _read_descriptor_budget())
+            segment = self._create_segment(size, 2 * limits.read_descriptor_budget())
         except OSError as error:
             warn_once(
                 logger,
@@ -296,15 +295,6 @@ def _round_up_segment_size(size: int) -> int:
     return -(-size // step) * step
 
 
-def _read_descriptor_budget() -> int:
-    """Return half of the limit on open files. Segments keep only descriptors below that number.
-
-    The system hands out the lowest free number, so a higher one means that half are in use.
-    """
-    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return soft_limit // 2
-
-
 # -- receiving --------------------------------------------------------------------------------
 
 
@@ -329,7 +319,7 @@ def map_received(fd: int, on_released: Callable[[bool], object]) -> memoryview:
         segment = SharedSegment(fd, size, mmap.MAP_PRIVATE, on_unused)
     except OSError as error:
         raise make_no_memory_error(size, error) from None
-    if fd >= _read_descriptor_budget():
+    if fd >= limits.read_descriptor_budget():
         # The mapping is enough for reading. If the bytes are sent on, they are copied.
         os.close(fd)
         segment.fd = -1

@@ -19,22 +19,26 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections import Counter
+from functools import partial
 
 from runtime.base import limits
 from runtime.errors import WireError
-from runtime.transport.base import Receiver, Record
+from runtime.transport.base import CONNECTION_LOST, Receiver, Record
 from runtime.transport.failures import report_failure
 from runtime.transport.pieces import Reassembler
 from runtime.transport.segments import SegmentWriter
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool
+from runtime.transport.stripes.link_stripes import LinkAccess, LinkStripes, StripeHub
 from runtime.transport.zmq_link import ZmqLink
 from runtime.transport.zmq_socket import RouterSocket
 from runtime.wire import frames
 
 logger = logging.getLogger(__name__)
 
-_MESSAGE_KINDS_WITH_RECORDS = frozenset({frames.DATA, frames.UNORDERED, frames.SPLIT, frames.PIECE})
+_MESSAGE_KINDS_WITH_RECORDS = frozenset(
+    {frames.DATA, frames.UNORDERED, frames.SPLIT, frames.PIECE, frames.STRIPES}
+)
 """The kinds of messages that carry records. The others make or end a link."""
 _SEND_RECHECK_INTERVAL_S = 0.002
 """How often the engine checks whether ZeroMQ has let go of large buffers, or has room again."""
@@ -55,6 +59,7 @@ class ZmqHub:
         self.settings = settings
         self.on_record = receiver.on_record
         self.on_link_lost = receiver.on_link_lost
+        self.stripes = StripeHub(settings)
         self.counts: Counter[str] = Counter()
         self.rejected: Counter[str] = Counter()
         self.link_ended = asyncio.Event()
@@ -69,7 +74,7 @@ class ZmqHub:
         """How many connections were counted for their key, and have not been seen to end yet."""
 
     def reserve(self, header: bytes, sizes: list[int]) -> SegmentWriter | None:
-        """Return shared memory for the large buffers of a record, if the receiver relays it."""
+        """Return shared memory for the buffers of a large record, if the receiver relays it."""
         if self._pool is None or not self._receiver.is_relayed(header):
             return None
         return self._pool.reserve(sizes, broadcast=True)
@@ -217,10 +222,10 @@ class SocketEngine(ABC):
                 counts = self.hub.counts
                 counts["messages_in"] += 1
                 counts["bytes_in"] += sum(map(len, parts))
-                if link.reassembler is None and batch.kind in (frames.SPLIT, frames.PIECE):
-                    link.reassembler = Reassembler(self.settings.limits, self.hub.reserve)
-                records = link.reassembler.accept(batch) if link.reassembler else batch.records
-                self._deliver_records(link, records)
+                if link.reassembler is None and batch.kind in (frames.DATA, frames.UNORDERED):
+                    self._deliver_records(link, batch.records)
+                else:
+                    self._reassemble(link, batch)
                 if link.draining is not None:
                     reason, _ = link.draining
                     link.keep_draining(reason)
@@ -234,6 +239,22 @@ class SocketEngine(ABC):
             else:
                 self._fail_link(link, error)
         return True
+
+    def _reassemble(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
+        """Handle a message of a link that has carried large records. Raises `WireError`."""
+        if batch.kind != frames.STRIPES:
+            self._deliver_records(link, self._get_reassembler(link).accept(batch))
+            return
+        if not link.may_have_stripes:
+            raise WireError("unexpected message", "stripes on a link that cannot have any")
+        stripes = self.get_stripes(link)
+        for record in batch.records:
+            stripes.on_message(record.header)
+
+    def _get_reassembler(self, link: ZmqLink) -> Reassembler:
+        if link.reassembler is None:
+            link.reassembler = Reassembler(self.settings, self.hub.reserve)
+        return link.reassembler
 
     def _deliver_records(self, link: ZmqLink, records: list[Record]) -> None:
         """Give `records` to the receiver, as long as their link is open."""
@@ -253,6 +274,47 @@ class SocketEngine(ABC):
         self.send_link_message(link.route, frames.BYE, reason)
         link.flushed = True
         self.end(link, reason)
+
+    # -- stripes ------------------------------------------------------------------------------
+
+    def get_stripes(self, link: ZmqLink) -> LinkStripes:
+        """Return the stripes of a link, which have no connection until one end asks for some."""
+        if link.stripes is None:
+            access = LinkAccess(
+                link.peer,
+                link.dialled_host,
+                self._get_reassembler(link),
+                send=link.send_stripes_message,
+                deliver=partial(self._deliver_from_stripes, link),
+                fail=partial(self._end_for_lost_transfer, link),
+            )
+            link.stripes = LinkStripes(self.hub.stripes, access)
+            link.send_queue.stripe = link.stripes.send
+        return link.stripes
+
+    def _deliver_from_stripes(self, link: ZmqLink, records: list[Record]) -> None:
+        """Deliver `records`, and end the link if its end has waited only for them."""
+        self._deliver_records(link, records)
+        if link.ended or link.awaits_stripes:
+            return
+        if link.unread_bye is not None:
+            self.on_link_message(link, link.route, link.unread_bye)
+        elif link.draining is not None:
+            self.pump_soon()
+
+    def _end_for_lost_transfer(self, link: ZmqLink, error: Exception) -> None:
+        """End a link because one of its stripes has failed."""
+        if isinstance(error, WireError):
+            self.reject(link, link.route, error)
+        elif isinstance(error, OSError):
+            # Most likely the peer has died. Its last small records may still lie in the socket.
+            assert link.stripes is not None
+            link.stripes.close()
+            self.send_link_message(link.route, frames.BYE, CONNECTION_LOST)
+            self.on_connection_lost(link, CONNECTION_LOST)
+            self.pump_soon()
+        else:
+            self._fail_link(link, error)
 
     # -- sending ------------------------------------------------------------------------------
 

@@ -15,7 +15,8 @@ Records wait until then, so a link that never came up has delivered nothing.
 A link ends with a BYE, or with its connection. The socket's monitor reports a connection's end by
 its file descriptor, which is known from the message that made the link. An event of the monitor is
 older than any message that is read after it. But what a dead peer has sent may still lie in the
-socket, so its link is ended only when the socket is drained.
+socket, so its link is ended only when the socket is drained. A BYE and the end of a connection also
+wait for what the link's stripes are still bringing.
 
 What libzmq has not written or read when a connection ends can be lost. So a closing link lasts
 until the peer has read its BYE, which a listener shows by a BYE in return, and a dialler by
@@ -77,10 +78,14 @@ class LinkRouter(SocketEngine):
         """
         if batch.kind != frames.BYE:
             raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
+        reason = describe_bye(batch)
+        if link.awaits_stripes:
+            link.unread_bye = batch
+            return
         if not link.outbound:
             # This tells a closing dialler that all was read, so that it may disconnect.
             self.send_link_message(link.route, frames.BYE, "")
-        self.end(link, describe_bye(batch))
+        self.end(link, reason)
 
     def close_link(self, link: ZmqLink) -> None:
         """Send what a link has queued and end it, or end it when it stalls for the linger time."""
@@ -131,6 +136,8 @@ class LinkRouter(SocketEngine):
             link.keep_draining(reason)
             self._has_draining_links = True
             link.send_queue.clear()
+            if link.stripes is not None:
+                link.stripes.stop_waiting()
             self.pump_soon()
 
     def on_turn_end(self, drained: bool) -> None:
@@ -140,7 +147,7 @@ class LinkRouter(SocketEngine):
         draining = [(link, link.draining) for link in self.list_links() if link.draining]
         self._has_draining_links = bool(draining)
         for link, (reason, deadline) in draining:
-            if drained or self.loop.time() >= deadline:
+            if not link.awaits_stripes and (drained or self.loop.time() >= deadline):
                 self.end(link, reason)
 
     # -- the monitor --------------------------------------------------------------------------
@@ -214,6 +221,8 @@ class BoundRouter(LinkRouter):
             raise WireError("duplicate peer", f"{peer} has a link here")
 
         link = ZmqLink(self, peer, route, traffic_class)
+        is_tcp = self.socket.get_sender_fd() in self._fds_without_message
+        link.encrypted = is_tcp and self.settings.security is not None
         self.links[route] = link
         if not self._answer_new_connection(route, frames.WELCOME, self.hub.peer):
             link.closing = True  # The peer is gone again, and the receiver need not hear of it.

@@ -18,7 +18,7 @@ from runtime.base import limits
 from runtime.errors import ConfigError
 from runtime.transport.address import Address, parse
 from runtime.transport.base import Buffer
-from runtime.transport.settings import SocketSettings
+from runtime.transport.settings import KEEPALIVE_S, SocketSettings
 
 # The events that a monitor reports about a connection.
 ACCEPTED = 0
@@ -39,8 +39,6 @@ _MONITOR_EVENT_KINDS = {
 }
 _MONITOR_EVENT_MASK = sum(_MONITOR_EVENT_KINDS)
 
-_KEEPALIVE_S = 10
-"""The time between TCP's probes of an idle connection."""
 _DESCRIPTORS_PER_SOCKET = 3
 """A socket takes one descriptor, and each end of its monitor another."""
 _MAX_PYZMQ_GC_DESCRIPTORS = 16
@@ -82,10 +80,9 @@ class RouterSocket:
             # peer's kernel answers them, even if the process is paused or reads nothing. ZeroMQ's
             # heartbeats and TCP_MAXRT would take such a process for dead.
             zmq.TCP_KEEPALIVE: 1,
-            zmq.TCP_KEEPALIVE_IDLE: _KEEPALIVE_S,
-            zmq.TCP_KEEPALIVE_INTVL: _KEEPALIVE_S,
-            # One more probe lets the master declare the host lost first. Linux allows 127.
-            zmq.TCP_KEEPALIVE_CNT: min(int(settings.outage_s / _KEEPALIVE_S) + 1, 127),
+            zmq.TCP_KEEPALIVE_IDLE: KEEPALIVE_S,
+            zmq.TCP_KEEPALIVE_INTVL: KEEPALIVE_S,
+            zmq.TCP_KEEPALIVE_CNT: settings.keepalive_probes,
         }
         for option, value in options.items():
             socket.setsockopt(option, value)

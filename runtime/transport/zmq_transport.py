@@ -184,6 +184,9 @@ class ZmqTransport:
             await self._shut_down(0.0)
             raise
         self.address = format_all(self._own_addresses)
+        hosts = [own.target for own in self._own_addresses if own.scheme == "tcp"]
+        if hosts:
+            hub.stripes.port.host = hosts[0]  # Other hosts dial the first.
         self._bound_router.start()
 
     def connect(

@@ -77,15 +77,14 @@ WELCOME = 2  # Accepts a link.
 BYE = 3  # Refuses or ends a link.
 _SINGLE_RECORD_KIND = 4  # The short form of DATA with one record.
 UNORDERED = 5  # Records that may overtake a record whose pieces are on their way.
-SPLIT = 6  # A record whose large buffers follow in pieces. See `transport.pieces`.
+SPLIT = 6  # A large record, whose buffers follow in pieces. See `transport.pieces`.
 PIECE = 7  # One of those pieces.
 RELEASED = 8  # Gives shared memory back to its owner. See `transport.unix_link`.
+STRIPES = 9  # Opens, uses or closes connections beside the link. See `transport.stripes`.
 
 _MAGIC = b"PR\xf5"
 _PREAMBLE_BYTES = 8
-_PREAMBLES_BY_KIND = {
-    kind: _MAGIC + bytes((VERSION, kind, 0, 0, 0)) for kind in range(RELEASED + 1)
-}
+_PREAMBLES_BY_KIND = {kind: _MAGIC + bytes((VERSION, kind, 0, 0, 0)) for kind in range(STRIPES + 1)}
 _KINDS_BY_PREAMBLE = {preamble: kind for kind, preamble in _PREAMBLES_BY_KIND.items()}
 _SINGLE_RECORD_PREAMBLE = _PREAMBLES_BY_KIND[_SINGLE_RECORD_KIND]
 _ONLY_BYTES_TYPE = frozenset({bytes})

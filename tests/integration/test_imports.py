@@ -30,7 +30,7 @@ def imported_by(statement: str) -> set[str]:
     return set(json.loads(done.stdout.splitlines()[-1]))
 
 
-HEAVY = {"torch", "zmq", "numpy", "boto3", "msgpack", "psutil", "xxhash"}
+HEAVY = {"cryptography", "torch", "zmq", "numpy", "boto3", "msgpack", "psutil", "xxhash"}
 
 
 def test_importing_the_package_imports_nothing_heavy() -> None:

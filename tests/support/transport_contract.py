@@ -86,8 +86,8 @@ class Peers:
             await transport.close(0.2)
 
 
-class LanesContract:
-    """Lanes, and buffers of any size."""
+class TrafficClassContract:
+    """Traffic classes, and buffers of any size."""
 
     @pytest.fixture
     async def peers(self, network: Network):
@@ -95,7 +95,7 @@ class LanesContract:
         yield peers
         await peers.close()
 
-    async def test_each_lane_is_a_link_of_its_own_and_both_ends_know_which(
+    async def test_each_traffic_class_is_a_link_of_its_own_and_both_ends_know_which(
         self, peers: Peers
     ) -> None:
         a, _ = await peers.start("a.1")
@@ -249,7 +249,7 @@ class LanesContract:
         assert a.statistics().links == 0
 
 
-class TransportContract(LanesContract):
+class TransportContract(TrafficClassContract):
     """Links: how they are made, used and ended."""
 
     async def test_records_arrive_in_order_with_their_buffers(self, peers: Peers) -> None:
@@ -354,7 +354,8 @@ class TransportContract(LanesContract):
         piece = bytes(1024 * 1024)
         for number in range(1, 41):
             link.send(Record(b"p", [piece]))
-            assert 0 < link.count_queued_bytes() <= number * (len(piece) + 1)
+            # The link may have a short message of its own, to ask for stripes.
+            assert 0 < link.count_queued_bytes() <= number * (len(piece) + 1) + 100
         await inbox.until_count(40)
         async with asyncio.timeout(10):
             while link.count_queued_bytes():  # noqa: ASYNC110 - nothing tells when ZeroMQ lets go

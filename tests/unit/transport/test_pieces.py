@@ -1,13 +1,12 @@
-"""Large buffers leave in pieces and are put together again. Malformed pieces are named."""
+"""Large records leave in pieces and are put together again. Malformed pieces are named."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import itertools
 import os
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import pytest
@@ -16,9 +15,10 @@ from hypothesis import strategies as st
 
 from runtime.errors import WireError
 from runtime.transport.arena import ArenaTable
-from runtime.transport.pieces import Reassembler, SendQueue, split
+from runtime.transport.pieces import Reassembler, SendQueue
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
+from runtime.transport.transfers import cut_pieces
 from runtime.wire import frames
 from runtime.wire.frames import Buffer, FrameLimits, Record
 
@@ -32,7 +32,8 @@ _records = st.lists(st.tuples(st.booleans(), st.lists(_sizes, max_size=4)), max_
 
 
 def put(send_queue: SendQueue, record: Record, ordered: bool = True) -> None:
-    send_queue.put(record, frames.check_record(record, LIMITS), ordered)
+    kind = frames.DATA if ordered else frames.UNORDERED
+    send_queue.put(record, frames.check_record(record, LIMITS), kind)
 
 
 def take(reassembler: Reassembler, parts: list[Buffer]) -> Sequence[Record]:
@@ -47,7 +48,7 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
         for n, (ordered, sizes) in enumerate(plan)
     }
     send_queue = SendQueue(SETTINGS)
-    reassembler = Reassembler(LIMITS)
+    reassembler = Reassembler(SETTINGS)
     waiting = list(sent.values())
     got = []
     while waiting or send_queue.queued_bytes:
@@ -76,38 +77,41 @@ def pass_through(record: Record, reassembler: Reassembler, limits: FrameLimits =
 def test_a_record_may_have_more_large_buffers_than_a_header_can_list() -> None:
     limits = FrameLimits(header_bytes=100)
     buffers = [bytes([number]) * SETTINGS.split_bytes for number in range(20)]
-    assert pass_through(Record(b"experts", buffers), Reassembler(limits), limits).buffers == buffers
+    reassembler = Reassembler(replace(SETTINGS, limits=limits))
+    assert pass_through(Record(b"experts", buffers), reassembler, limits).buffers == buffers
 
 
-@pytest.mark.parametrize("writes", [0, 2, 1000], ids=["no memory", "some memory", "enough"])
-def test_pieces_go_into_shared_memory_as_long_as_there_is_some(
-    writes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    real_write = os.pwrite
-    count = itertools.count()
-
-    def write(fd: int, data: bytes, offset: int) -> int:
-        if next(count) >= writes:
-            raise OSError(errno.ENOSPC, "No space left on device")
-        return real_write(fd, data, offset)
-
-    monkeypatch.setattr(os, "pwrite", write)
+@pytest.fixture
+def pool() -> Iterator[SharedMemoryPool]:
     allowances = ArenaTable(1 << 20, 1)
-    pool = SharedMemoryPool.from_spec(allowances.make_spec(0))
+    made = SharedMemoryPool.from_spec(allowances.make_spec(0))
+    yield made
+    made.close()
+    os.close(allowances._fd)
+
+
+def test_all_buffers_go_into_the_shared_memory_that_the_receiver_offers(pool) -> None:
     data = random.Random(0)
     buffers = [data.randbytes(size) for size in (81, 1, 70)]
-    reassembler = Reassembler(LIMITS, lambda header, sizes: pool.reserve(sizes))
+    reassembler = Reassembler(SETTINGS, lambda header, sizes: pool.reserve(sizes))
     arrived = pass_through(Record(b"weights", buffers), reassembler).buffers
     assert arrived == buffers
-    assert (find_segment_use(arrived[0]) is not None) == (writes == 1000)
-    del arrived
-    pool.close()
-    os.close(allowances._fd)
+    assert all(map(find_segment_use, arrived))
+
+
+def test_shared_memory_that_gets_no_pages_is_an_error_and_not_a_signal(pool, monkeypatch) -> None:
+    def refuse(*_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    reassembler = Reassembler(SETTINGS, lambda header, sizes: pool.reserve(sizes))
+    with pytest.raises(WireError, match="no memory"):
+        pass_through(Record(b"weights", [bytes(20)]), reassembler)
 
 
 def test_a_small_record_waits_for_one_piece_at_most() -> None:
     send_queue = SendQueue(SETTINGS)
-    reassembler = Reassembler(LIMITS)
+    reassembler = Reassembler(SETTINGS)
     put(send_queue, Record(b"large", [bytes(80)]))
     took = [take(reassembler, send_queue.take_message().parts) for _ in range(3)]
     put(send_queue, Record(b"answer"), ordered=False)
@@ -123,7 +127,7 @@ def test_of_garbled_messages_nothing_comes_but_a_wire_error(
     plan: Plan, data: st.DataObject
 ) -> None:
     send_queue = SendQueue(SETTINGS)
-    reassembler = Reassembler(LIMITS)
+    reassembler = Reassembler(SETTINGS)
     for number, (ordered, sizes) in enumerate(plan):
         put(send_queue, Record(b"%d" % number, [bytes(size) for size in sizes]), ordered)
     messages = []
@@ -140,38 +144,34 @@ def test_of_garbled_messages_nothing_comes_but_a_wire_error(
             take(reassembler, parts)
 
 
-def announced(*cuts: tuple[int, int]) -> list[Buffer]:
-    text = b"\1" + b"".join(
-        at.to_bytes(4, "little") + size.to_bytes(8, "little") for at, size in cuts
-    )
+def announced(*sizes: int) -> list[Buffer]:
+    text = b"\1" + b"".join(size.to_bytes(8, "little") for size in sizes)
     return frames.encode_batch([Record(text), Record(b"h")], frames.SPLIT)
 
 
-def piece(length: int) -> list[Buffer]:
-    return frames.encode_batch([Record(b"", [bytes(length)])], frames.PIECE)
+def piece(*lengths: int) -> list[Buffer]:
+    return frames.encode_batch([Record(b"", list(map(bytes, lengths)))], frames.PIECE)
 
 
 @pytest.mark.parametrize(
     ("reason", "messages"),
     [
         ("malformed piece", [piece(8)]),
-        ("malformed piece", [announced((0, 20)), piece(21)]),
-        ("malformed piece", [announced((0, 20)), piece(0)]),
-        ("malformed piece", [announced((0, 20)), piece(8), piece(13)]),
-        ("malformed piece", [announced((0, 8)), piece(8), piece(8)]),
-        ("malformed piece", [announced((0, 8)), frames.encode_batch([Record(b"x")], frames.PIECE)]),
-        ("oversized buffer", [announced((0, 1001))]),
-        ("oversized buffer", [announced((0, 0))]),
+        ("malformed piece", [announced(20), piece(9)]),
+        ("malformed piece", [announced(20), piece(0)]),
+        ("malformed piece", [announced(20), piece()]),
+        ("malformed piece", [announced(20), piece(8), piece(8), piece(8)]),
+        ("malformed piece", [announced(8), piece(8), piece(8)]),
+        ("malformed piece", [announced(3, 5), piece(8)]),
+        ("oversized buffer", [announced(1001)]),
+        ("malformed split", [announced(0)]),
         ("malformed split", [announced()]),
-        ("malformed split", [announced(*((n, 20) for n in range(51)))]),
-        ("malformed split", [announced((1, 20))]),
-        ("malformed split", [announced((0, 20), (0, 20))]),
-        ("malformed split", [announced((1, 20), (0, 20))]),
+        ("malformed split", [announced(*[20] * 51)]),
         ("malformed split", [frames.encode_batch([Record(b"x")], frames.SPLIT)]),
     ],
 )
 def test_what_does_not_fit_has_a_name(reason: str, messages: list[list[Buffer]]) -> None:
-    reassembler = Reassembler(LIMITS)
+    reassembler = Reassembler(SETTINGS)
     for message in messages[:-1]:
         take(reassembler, message)
     with pytest.raises(WireError) as caught:
@@ -180,19 +180,37 @@ def test_what_does_not_fit_has_a_name(reason: str, messages: list[list[Buffer]])
 
 
 def test_a_buffer_of_more_than_there_is_memory_for_is_refused() -> None:
-    reassembler = Reassembler(FrameLimits(buffer_bytes=2**62))
-    take(reassembler, announced((0, 2**61)))
+    reassembler = Reassembler(replace(SETTINGS, limits=FrameLimits(buffer_bytes=2**62)))
+    take(reassembler, announced(2**61))
     with pytest.raises(WireError, match="no memory"):
-        take(reassembler, piece(1))
+        take(reassembler, piece(8))
 
 
-def test_nothing_is_cut_out_of_a_record_of_small_buffers() -> None:
-    assert split(Record(b"h", [bytes(9), memoryview(bytes(8)).cast("d")]), 10) is None
+def test_small_buffers_share_pieces() -> None:
+    assert list(cut_pieces([3, 0, 4, 2, 19, 5], 8)) == [
+        [(0, 0, 3), (2, 0, 4)],
+        [(3, 0, 2)],
+        [(4, 0, 8)],
+        [(4, 8, 16)],
+        [(4, 16, 19), (5, 0, 5)],
+    ]
 
 
 def test_views_of_other_types_travel_as_bytes() -> None:
     view = memoryview(bytes(range(16))).cast("d")
-    item = split(Record(b"h", [b"small", view]), 10)
-    assert item is not None
-    assert item.rest == Record(b"h", [b"small"])
-    assert [(at, bytes(large)) for at, large in item.large] == [(1, bytes(range(16)))]
+    arrived = pass_through(Record(b"h", [b"small", view]), Reassembler(SETTINGS))
+    assert list(map(bytes, arrived.buffers)) == [b"small", bytes(range(16))]
+
+
+def test_large_records_are_delivered_in_order_though_their_transfers_end_in_another() -> None:
+    send_queue = SendQueue(SETTINGS)
+    reassembler = Reassembler(SETTINGS)
+    transfers = []
+    for header in (b"first", b"second"):
+        put(send_queue, Record(header, [bytes(20)]), ordered=False)
+        take(reassembler, send_queue.take_message().parts)
+        send_queue.clear()
+        transfers.append(reassembler.take_transfer())
+    assert reassembler.finish_transfer(transfers[1]) == []
+    delivered = reassembler.finish_transfer(transfers[0])
+    assert [record.header for record in delivered] == [b"first", b"second"]

@@ -158,7 +158,7 @@ def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
     pool: SharedMemoryPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     staged = pool.stage([b"x" * MIB])[0]
-    monkeypatch.setattr(shared_memory, "_read_descriptor_budget", lambda: 0)
+    monkeypatch.setattr(shared_memory.limits, "read_descriptor_budget", lambda: 0)
     before = len(os.listdir("/proc/self/fd"))
     view = handed_over(staged, lambda again: None)
     assert len(os.listdir("/proc/self/fd")) == before

@@ -1,0 +1,224 @@
+"""Runs one stripe: a TCP connection, and the thread that encrypts or decrypts its pieces.
+
+The two ends of a new connection share a secret, which the link has carried. The dialler sends its
+first half, and the listener answers with the second. From then on only pieces travel, each as its
+ciphertext and its tag. Each transfer has a new key, and the number of a piece is its nonce. So no
+key meets a nonce twice, and a piece that is changed, repeated or moved fails its check.
+
+`cryptography` and the socket release the interpreter's lock while they work on a piece.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import hmac
+import os
+import socket
+import sys
+import termios
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, NamedTuple
+
+from runtime.base import limits
+from runtime.base.concurrency.threads import start_daemon
+from runtime.errors import WireError
+from runtime.transport.settings import KEEPALIVE_S, SocketSettings
+from runtime.transport.transfers import BufferTransfer, Piece
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+GREETING_BYTES = 16
+"""The size of each half of a stripe's secret."""
+
+_NONCE_BYTES = 12
+_TAG_BYTES = 16
+
+
+class StripeShare(NamedTuple):
+    """The numbered pieces of a transfer that one stripe carries, and the transfer's key."""
+
+    transfer: BufferTransfer
+    pieces: Iterable[tuple[int, Piece]]
+    key: bytes
+
+
+class Stripe:
+    """One connection of a set. It owns `connection`, even if the constructor raises `OSError`.
+
+    Its methods queue work for its thread, and all callbacks run on the event loop. The first
+    error ends the stripe, and goes to `on_error`.
+    """
+
+    def __init__(
+        self,
+        connection: socket.socket,
+        settings: SocketSettings,
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self.sent_bytes = 0
+        """The size of the pieces that the kernel has taken."""
+        self._connection = connection
+        self._settings = settings
+        self._on_error = on_error
+        self._loop = asyncio.get_running_loop()
+        self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._closing_lock = threading.Lock()
+        """Keeps the loop from using a descriptor that the thread closes, and another reuses."""
+        self._is_aborted = False
+        try:
+            # Stripes only save time, so they leave the descriptors to what the job needs.
+            if connection.fileno() >= limits.read_descriptor_budget():
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            start_daemon("runtime-stripe", self._run)
+        except (OSError, limits.ThreadLimitError) as error:
+            connection.close()
+            raise OSError(limits.explain(error)) from None
+
+    def dial(self, host: str, port: int, secret: bytes, on_up: Callable[[], None]) -> None:
+        """Connect to the listener, and call `on_up` once that has shown to know `secret`."""
+        self._work.put(partial(self._dial, host, port, secret, on_up))
+
+    def answer(self, secret: bytes, on_up: Callable[[], None]) -> None:
+        """Answer a dialler that has shown to know `secret`, and call `on_up`."""
+        self._work.put(partial(self._answer, secret, on_up))
+
+    def send(self, share: StripeShare) -> None:
+        """Encrypt and send the pieces of `share`."""
+        self._work.put(partial(self._send, share))
+
+    def receive(self, share: StripeShare, on_received: Callable[[], None]) -> None:
+        """Receive the pieces of `share`, and call `on_received` if all are genuine."""
+        self._work.put(partial(self._receive, share, on_received))
+
+    def count_unconfirmed_bytes(self) -> int:
+        """Count the bytes that the kernel has taken, and that the other host has not confirmed."""
+        with self._closing_lock, suppress(OSError, ValueError):  # The connection may be closed.
+            count = fcntl.ioctl(self._connection, termios.TIOCOUTQ, bytes(4))
+            return int.from_bytes(count, sys.byteorder)
+        return 0
+
+    def stop_waiting(self) -> None:
+        """Receive only what has reached this host. Waiting for more is an error from now on."""
+        self._shut_down(socket.SHUT_RD)
+
+    def finish(self) -> None:
+        """End the stripe when its work is done."""
+        self._work.put(None)
+
+    def abort(self) -> None:
+        """End the stripe now. The kernel still sends what it has taken."""
+        self._is_aborted = True
+        self._shut_down(socket.SHUT_RDWR)
+        self.finish()
+
+    def _shut_down(self, direction: int) -> None:
+        with self._closing_lock, suppress(OSError):  # The connection may have ended.
+            self._connection.shutdown(direction)
+
+    # -- on the stripe's thread ---------------------------------------------------------------
+
+    def _run(self) -> None:
+        try:
+            self._prepare()
+            while (work := self._work.get()) is not None and not self._is_aborted:
+                work()
+                del work  # It may hold gigabytes, and the next work may be long in coming.
+        except Exception as error:  # noqa: BLE001 - it ends this link at most
+            # The traceback would hold the transfer.
+            self._report(partial(self._on_error, error.with_traceback(None)))
+        finally:
+            with self._closing_lock:
+                self._connection.close()
+
+    def _prepare(self) -> None:
+        """Set up all that may fail, while that costs the link only its speed."""
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        if not hasattr(AESGCM, "encrypt_into"):
+            raise ImportError("the package cryptography is too old")
+        self._make_cipher: Callable[[bytes], AESGCM] = AESGCM
+        self._scratch = memoryview(bytearray(self._settings.piece_bytes + _TAG_BYTES))
+
+        set_option = self._connection.setsockopt
+        set_option(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        set_option(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+        set_option(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
+        set_option(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, self._settings.keepalive_probes)
+
+    def _dial(self, host: str, port: int, secret: bytes, on_up: Callable[[], None]) -> None:
+        connection = self._connection
+        # Only this form of an address has the zone of a link-local host.
+        *_, address = socket.getaddrinfo(host, port, connection.family, socket.SOCK_STREAM)[0]
+        connection.settimeout(self._settings.connect_s)
+        connection.connect(address)
+        connection.sendall(secret[:GREETING_BYTES])
+        if not hmac.compare_digest(connection.recv(GREETING_BYTES), secret[GREETING_BYTES:]):
+            raise ConnectionError("the listener has not answered with the secret")
+        connection.settimeout(None)
+        self._report(on_up)
+
+    def _answer(self, secret: bytes, on_up: Callable[[], None]) -> None:
+        self._connection.settimeout(None)
+        self._connection.sendall(secret[GREETING_BYTES:])
+        self._report(on_up)
+
+    def _send(self, share: StripeShare) -> None:
+        cipher = self._make_cipher(share.key)
+        for number, piece in share.pieces:
+            views = share.transfer.get_views(piece)
+            plaintext = views[0] if len(views) == 1 else b"".join(views)
+            ciphertext = self._scratch[: len(plaintext) + _TAG_BYTES]
+            cipher.encrypt_into(_make_nonce(number), plaintext, None, ciphertext)
+            # A program may have restored the default action of SIGPIPE, which would kill it.
+            self._connection.sendall(ciphertext, socket.MSG_NOSIGNAL)
+            self.sent_bytes += len(plaintext)
+
+    def _receive(self, share: StripeShare, on_received: Callable[[], None]) -> None:
+        from cryptography.exceptions import InvalidTag
+
+        cipher = self._make_cipher(share.key)
+        for number, piece in share.pieces:
+            views = share.transfer.get_views(piece)
+            ciphertext = self._read(sum(map(len, views)) + _TAG_BYTES)
+            try:
+                _decrypt(cipher, _make_nonce(number), ciphertext, views)
+            except InvalidTag:
+                raise WireError("changed piece", "it is not what the peer has sent") from None
+        self._report(on_received)
+
+    def _read(self, size: int) -> memoryview:
+        """Return the next `size` bytes of the connection, which are valid until the next read."""
+        filled = 0
+        while filled < size:
+            count = self._connection.recv_into(self._scratch[filled:size], 0, socket.MSG_WAITALL)
+            if not count:
+                raise ConnectionError("a stripe has ended")
+            filled += count
+        return self._scratch[:size]
+
+    def _report(self, callback: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(callback)
+
+
+def _make_nonce(number: int) -> bytes:
+    return number.to_bytes(_NONCE_BYTES, "little")
+
+
+def _decrypt(cipher: AESGCM, nonce: bytes, ciphertext: memoryview, views: list[memoryview]) -> None:
+    """Decrypt a piece into the memory of its slices. Raises `InvalidTag`."""
+    if len(views) == 1:
+        cipher.decrypt_into(nonce, ciphertext, None, views[0])
+        return
+    rest = memoryview(cipher.decrypt(nonce, ciphertext, None))
+    for view in views:
+        view[:] = rest[: len(view)]
+        rest = rest[len(view) :]

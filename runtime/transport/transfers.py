@@ -1,0 +1,127 @@
+"""Cuts the buffers of a large record into pieces, in the same way at both ends of a link.
+
+A *transfer* is those buffers on their way. Its pieces are numbered, and each has at most
+`piece_bytes`: a slice of a large buffer, or several small buffers. The first pieces may travel on
+the link itself (see `pieces`), and all the others on its stripes (see `stripes`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from runtime.errors import WireError
+from runtime.transport.memory import allocate
+from runtime.transport.segments import SegmentWriter
+from runtime.wire.frames import Buffer
+
+Piece = list[tuple[int, int, int]]
+"""For each slice in a piece: the index of its buffer, and where it starts and stops in that."""
+
+
+def cut_pieces(sizes: Sequence[int], piece_bytes: int) -> Iterator[Piece]:
+    """Yield the pieces of buffers that have these sizes."""
+    piece: Piece = []
+    free_bytes = piece_bytes
+    for index, size in enumerate(sizes):
+        for start in range(0, size, piece_bytes):
+            length = min(piece_bytes, size - start)
+            if length > free_bytes:
+                yield piece
+                piece = []
+                free_bytes = piece_bytes
+            piece.append((index, start, start + length))
+            free_bytes -= length
+    if piece:
+        yield piece
+
+
+class BufferTransfer(ABC):
+    """The buffers of one record, at either end of a link."""
+
+    def __init__(self, sizes: Sequence[int], piece_bytes: int) -> None:
+        self.piece_bytes = piece_bytes
+        self.remaining_bytes = sum(sizes)
+        """The size of the pieces that `take_piece` has not returned."""
+        self.sizes = sizes
+        self._pieces = cut_pieces(sizes, piece_bytes)
+        self._taken_count = 0
+
+    def take_piece(self) -> Piece:
+        """Return the next piece, which travels on the link itself."""
+        piece = next(self._pieces)
+        self._taken_count += 1
+        self.remaining_bytes -= sum(stop - start for _, start, stop in piece)
+        return piece
+
+    def deal_pieces(self, share: int, share_count: int) -> Iterator[tuple[int, Piece]]:
+        """Deal out the remaining pieces, and yield those of one share with their numbers.
+
+        Each share may be read by a thread of its own.
+        """
+        numbered = enumerate(cut_pieces(self.sizes, self.piece_bytes))
+        return islice(numbered, self._taken_count + share, None, share_count)
+
+    @abstractmethod
+    def get_views(self, piece: Piece) -> list[memoryview]:
+        """Return the memory of each slice in `piece`. Any thread may ask."""
+
+
+class OutgoingBufferTransfer(BufferTransfer):
+    """The buffers of a record that is being sent."""
+
+    def __init__(self, buffers: Sequence[Buffer], piece_bytes: int) -> None:
+        super().__init__([memoryview(buffer).nbytes for buffer in buffers], piece_bytes)
+        self._buffers = buffers
+
+    def get_views(self, piece: Piece) -> list[memoryview]:
+        buffers = self._buffers
+        return [memoryview(buffers[index]).cast("B")[start:stop] for index, start, stop in piece]
+
+
+class IncomingBufferTransfer(BufferTransfer):
+    """The buffers of a record that is arriving. Each takes its memory with its first piece.
+
+    With a `writer` they lie in its segment of shared memory, and otherwise in private memory.
+    """
+
+    def __init__(
+        self, sizes: Sequence[int], piece_bytes: int, writer: SegmentWriter | None
+    ) -> None:
+        super().__init__(sizes, piece_bytes)
+        self._writer = writer
+        self._buffers: dict[int, memoryview] = {}
+        if writer is not None:
+            self._buffers.update(enumerate(map(writer.skip_buffer, sizes)))
+
+    def get_views(self, piece: Piece) -> list[memoryview]:
+        """Return the memory for each slice in `piece`. Raises `WireError` if there is none."""
+        views = []
+        for index, start, stop in piece:
+            if index not in self._buffers:
+                # Of two threads that are here for one buffer, the quicker one counts.
+                self._buffers.setdefault(index, allocate(self.sizes[index]))
+            views.append(self._buffers[index][start:stop])
+        if self._writer is not None:
+            self._writer.allocate_pages(views[0], views[-1])
+        return views
+
+    def store_next_piece(self, parts: Sequence[Buffer]) -> None:
+        """Take the slices of a piece that has come by the link itself. Raises `WireError`."""
+        piece = self.take_piece()
+        sizes = [len(part) for part in parts]
+        if sizes != [stop - start for _, start, stop in piece]:
+            raise WireError("malformed piece", f"slices of {sizes[:9]} bytes")
+        if self._writer is None and sizes == [self.sizes[index] for index, _, _ in piece]:
+            # Whole buffers need no copy.
+            for (index, _, _), part in zip(piece, parts, strict=True):
+                self._buffers[index] = memoryview(part)
+            return
+        for view, part in zip(self.get_views(piece), parts, strict=True):
+            view[:] = part
+
+    def list_buffers(self) -> list[Buffer]:
+        """Return the buffers, once all pieces have arrived."""
+        indexes = range(len(self.sizes))
+        return [self._buffers.get(index) or bytearray() for index in indexes]

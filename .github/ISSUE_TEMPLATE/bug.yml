@@ -12,7 +12,7 @@ body:
     id: output
     attributes:
       label: What happened?
-      description: Paste the last screen. For a hang or a failure, add the output of `peer-runtime why JOB`.
+      description: Paste the launcher's last output. For a hang or a failure, add the output of `peer-runtime why JOB`.
       render: text
     validations:
       required: true

@@ -1,4 +1,4 @@
-# The README's quick tests, the site and the release files. `.ci/run` runs all tests.
+# All that `.ci/run` runs on one machine, as parallel jobs.
 name: tests
 
 on:
@@ -31,3 +31,44 @@ jobs:
       - run: tox run -e install
       - run: tox run-parallel -p 2
       - run: tox run -e docs,release
+
+  full:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # Folders run in the environment `ci`, since a skipped test fails there.
+        include:
+          - { name: integration, tox: ci -- tests/integration }
+          - { name: hosts, tox: ci -- tests/hosts }
+          - { name: libraries, tox: ci -- tests/libraries }
+          - { name: examples and gpu, tox: ci -- tests/examples tests/gpu }
+          - name: other folders
+            tox: >-
+              ci -- --ignore=tests/integration --ignore=tests/hosts --ignore=tests/libraries
+              --ignore=tests/examples --ignore=tests/gpu
+          - { name: oldest, tox: oldest }
+          - { name: newest, tox: newest }
+          - { name: python314, tox: python314 }
+    container:
+      # Ubuntu packages Chromium only as a snap, so this is Debian.
+      image: python:3.11-bookworm
+      # The test hosts need namespaces and cgroups, and an init must reap the killed processes.
+      options: --privileged --cgroupns=host --init --shm-size=8g
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+          micromamba-binary-path: /usr/local/bin/micromamba
+      # The clone belongs to the runner's user, and the tests run as root.
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/install-packages
+      - run: pip install -c constraints.txt tox
+      - run: tox run -e ${{ matrix.tox }}

@@ -26,7 +26,7 @@ _MIN_SHOWN_WAIT_S = 5.0
 _TITLE_AND_TONE_BY_VERDICT = {
     "busy": ("Busy", "warn"),
     "slow": ("Slow", "warn"),
-    "stall": ("Standing still", "warn"),
+    "stall": ("Stalled", "warn"),
     "hang": ("Hang", "bad"),
     "mismatch": ("Mismatch", "bad"),
     "deadlock": ("Deadlock", "bad"),

@@ -48,7 +48,7 @@ from runtime.calls.serving.execution import ExecutionSettings
 from runtime.calls.serving.first_results import FirstResults
 from runtime.calls.serving.relay import RELAY, Relay
 from runtime.errors import Full, MisuseError, WireError
-from runtime.transport.base import Link, Record, TrafficClass, Transport
+from runtime.transport.base import Link, Readers, Record, TrafficClass, Transport
 from runtime.wire import codec, messages
 from runtime.wire.carried import CarriedFutures
 from runtime.wire.frames import LIMITS, Buffer
@@ -277,16 +277,19 @@ class Endpoint(Service):
         """Return the value of a borrowed future. The exchange is made after the copies."""
         return self.futures.find_borrowed_value(future_id)
 
-    def is_relayed(self, header: bytes) -> bool:
-        """Return whether `header` begins a record whose buffers this process's neighbours read."""
+    def find_readers(self, header: bytes) -> Readers:
+        """Return whether other processes of this host may read the record with this header."""
         message = messages.peek(header)
         if isinstance(message, messages.HandOverRecord):
             message = messages.peek(find_wrapped_header(message))
-        if isinstance(message, messages.ResultRecord):
-            return self._caller.find_method(message.id) == OWNER_METHOD
-        if isinstance(message, messages.CallRecord):
-            return message.method == RELAY
-        return isinstance(message, messages.SharingRecord)
+        match message:
+            case messages.CallRecord(method=method) if method == RELAY:
+                return Readers.BROADCAST
+            case messages.ResultRecord(id) if self._caller.find_method(id) == OWNER_METHOD:
+                return Readers.NEIGHBOURS
+            case messages.SharingRecord():
+                return Readers.NEIGHBOURS
+        return Readers.RECEIVER
 
     def on_link_lost(self, link: Link, reason: str) -> None:
         """End the calls that were made on `link`, in either direction."""

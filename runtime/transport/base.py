@@ -12,7 +12,7 @@ when a link is lost.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import NamedTuple, Protocol
 
 from runtime.wire.frames import Buffer as Buffer
@@ -27,6 +27,17 @@ class TrafficClass(IntEnum):
 
     CONTROL = 0
     RPC = 1
+
+
+class Readers(Enum):
+    """Who reads the buffers of a large record, which decides into what memory they are received."""
+
+    RECEIVER = auto()
+    """Only the process that receives them. They go into its private memory."""
+    NEIGHBOURS = auto()
+    """Perhaps other processes of its host, too. They go into shared memory."""
+    BROADCAST = auto()
+    """The members of a broadcast on its host. See `Transport.stage` for their shared memory."""
 
 
 class Link(Protocol):
@@ -96,11 +107,8 @@ class Receiver(Protocol):
         """
         ...
 
-    def is_relayed(self, header: bytes) -> bool:
-        """Return whether the record with this header is only handed on to processes of this host.
-
-        Its large buffers are then received into shared memory.
-        """
+    def find_readers(self, header: bytes) -> Readers:
+        """Return who reads the large record with this header, whose buffers have yet to arrive."""
         ...
 
     def on_link_lost(self, link: Link, reason: str) -> None:

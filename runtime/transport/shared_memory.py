@@ -123,12 +123,31 @@ class SharedMemoryPool:
 
         A `broadcast` may exceed the arena.
         """
-        size = _round_up_segment_size(sum(map(align_size, sizes)))
+        size = _compute_segment_size(sizes)
         segment = self._acquire_segment(size)
         if segment is None and broadcast and not self._closed:
             segment = self._create_segment_beyond_arena(size)
         if segment is None:
             return None
+        self._used_segments.add(segment)
+        return SegmentWriter(segment)
+
+    def reserve_for_neighbours(self, sizes: Sequence[int]) -> SegmentWriter | None:
+        """Return a writer for a value from another host, which this host's processes may share.
+
+        If the arena is full, the segment lies outside of it. That is worth no warning, since the
+        value would take at least as much private memory.
+        """
+        writer = self.reserve(sizes)
+        if writer is not None or self._closed:
+            return writer
+        size = _compute_segment_size(sizes)
+        try:
+            segment = self._create_segment(size, limits.read_descriptor_budget())
+        except OSError:  # No descriptor or no memory is left.
+            return None
+        segment.is_in_arena = False
+        segment.reusable = False
         self._used_segments.add(segment)
         return SegmentWriter(segment)
 
@@ -285,6 +304,10 @@ def _as_bytes(buffer: Buffer | GpuBytes) -> Buffer | GpuBytes:
     if not len(buffer):
         return b""
     return memoryview(buffer).cast("B")
+
+
+def _compute_segment_size(buffer_sizes: Sequence[int]) -> int:
+    return _round_up_segment_size(sum(map(align_size, buffer_sizes)))
 
 
 def _round_up_segment_size(size: int) -> int:

@@ -23,7 +23,7 @@ from functools import partial
 
 from runtime.base import limits
 from runtime.errors import WireError
-from runtime.transport.base import CONNECTION_LOST, Receiver, Record
+from runtime.transport.base import CONNECTION_LOST, Readers, Receiver, Record
 from runtime.transport.failures import report_failure
 from runtime.transport.pieces import Reassembler
 from runtime.transport.segments import SegmentWriter
@@ -74,10 +74,15 @@ class ZmqHub:
         """How many connections were counted for their key, and have not been seen to end yet."""
 
     def reserve(self, header: bytes, sizes: list[int]) -> SegmentWriter | None:
-        """Return shared memory for the buffers of a large record, if the receiver relays it."""
-        if self._pool is None or not self._receiver.is_relayed(header):
+        """Return shared memory for a large record, if other processes of this host may read it."""
+        if self._pool is None:
             return None
-        return self._pool.reserve(sizes, broadcast=True)
+        match self._receiver.find_readers(header):
+            case Readers.NEIGHBOURS:
+                return self._pool.reserve_for_neighbours(sizes)
+            case Readers.BROADCAST:
+                return self._pool.reserve(sizes, broadcast=True)
+        return None
 
     def count_rejected(self, sender: str, error: WireError, level: int = logging.WARNING) -> None:
         """Count a connection that was rejected, and log each reason at most once a minute."""

@@ -366,6 +366,22 @@ async def test_a_copy_serves_readers_in_turn_and_ends_with_its_future(job: Job) 
     await until(job.holds_nothing)
 
 
+async def test_a_value_that_holds_a_future_is_shared_too(job: Job) -> None:
+    group = await job.start()
+
+    async def read(pair: Any) -> int:
+        array, inner = pair
+        return int(array.sum()) + await inner
+
+    for reader in job.readers.values():
+        reader.export("read", read)
+    future = sharing.put([make_array(), sharing.put(7)])
+    assert await group.call("read", future) == [SIZE + 7] * READER_COUNT
+    assert job.count_transfers() == 1
+    kept = [reader.copies.find(future.id) for reader in job.readers.values()]
+    assert all(find_segment_use(copy.buffers[0]) for copy in kept if copy is not None)
+
+
 async def test_a_keeper_that_still_refers_to_a_future_gives_its_value(job: Job) -> None:
     group = await job.start()
     held = []

@@ -125,6 +125,22 @@ def test_a_broadcast_is_shared_beyond_the_bound_and_not_kept(
     os.close(allowances._fd)
 
 
+def test_a_value_for_neighbours_leaves_a_full_arena_without_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    warn_once.cache_clear()
+    allowances = ArenaTable(2 * MIB, 1)
+    pool = SharedMemoryPool.from_spec(allowances.make_spec(0))
+    writers = [pool.reserve_for_neighbours([2 * MIB]) for _ in range(2)]
+    segments = [find_segment_use(writer.begin_buffer(1)).segment for writer in writers]
+    assert [segment.is_in_arena for segment in segments] == [True, False]
+    assert not caplog.text
+    del writers
+    assert not pool.free_idle(0.0)
+    assert sum(pool._account._usage_by_slot) == 0
+    os.close(allowances._fd)
+
+
 def test_a_private_copy_is_mapped_and_keeps_the_memory_in_use(pool: SharedMemoryPool) -> None:
     staged = pool.stage([b"x" * MIB, b"small", b"y" * MIB])
     where = address(staged[0])

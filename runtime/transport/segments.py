@@ -5,7 +5,8 @@ to one `SegmentUse` object. When the last view is gone, that object is collected
 `shared_memory` decides when segments are made, used again and freed.
 
 A segment of 1 MiB or more that is used again is put into huge pages (`MADV_COLLAPSE`, Linux 6.1),
-which receivers map far faster. So a record of 1 MiB takes 2 MiB.
+which receivers map far faster. So a record of 1 MiB takes 2 MiB. A segment for bytes from the
+network gets them at its first use, since several threads fill it, and several processes read it.
 """
 
 from __future__ import annotations
@@ -188,9 +189,19 @@ class SegmentWriter:
         start = compute_offset(first, use)
         end = compute_offset(last, use) + len(last)
         try:
+            if self._is_new or self._makes_huge_pages:
+                self._make_huge_pages(start, end)
             os.posix_fallocate(self._segment.fd, start, end - start)
         except OSError as error:
             raise make_no_memory_error(end - start, error) from None
+
+    def _make_huge_pages(self, start: int, end: int) -> None:
+        """Ask for huge pages for the bytes from `start` to `end`. Raises `OSError`."""
+        for offset in range(start - start % HUGE_PAGE_BYTES, end, HUGE_PAGE_BYTES):
+            os.posix_fallocate(
+                self._segment.fd, offset, 1
+            )  # The kernel needs a page to begin with.
+            self._segment.make_huge_page(offset)
 
     def write(self, data: Buffer | GpuBytes) -> bool:
         """Append `data`. Return False if the system has no memory for it."""

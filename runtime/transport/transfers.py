@@ -19,6 +19,9 @@ from runtime.wire.frames import Buffer
 Piece = list[tuple[int, int, int]]
 """For each slice in a piece: the index of its buffer, and where it starts and stops in that."""
 
+_MAX_RUN_LENGTH = 4
+"""How many pieces in a row go to one share. Two threads that fill one huge page both clear it."""
+
 
 def cut_pieces(sizes: Sequence[int], piece_bytes: int) -> Iterator[Piece]:
     """Yield the pieces of buffers that have these sizes."""
@@ -60,8 +63,12 @@ class BufferTransfer(ABC):
 
         Each share may be read by a thread of its own.
         """
+        pieces_per_share = self.remaining_bytes // (share_count * self.piece_bytes)
+        run_length = max(1, min(pieces_per_share, _MAX_RUN_LENGTH))
         numbered = enumerate(cut_pieces(self.sizes, self.piece_bytes))
-        return islice(numbered, self._taken_count + share, None, share_count)
+        for number, piece in islice(numbered, self._taken_count, None):
+            if number // run_length % share_count == share:
+                yield number, piece
 
     @abstractmethod
     def get_views(self, piece: Piece) -> list[memoryview]:

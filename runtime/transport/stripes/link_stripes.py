@@ -37,7 +37,7 @@ from runtime.wire.frames import Record
 logger = logging.getLogger(__name__)
 
 _SET_ID_BYTES = 16
-_MAX_WIDE_SETS = 8
+_MAX_WIDE_SETS = 32
 """Further sets of a process have one stripe each, since many peers keep many threads busy."""
 _MAX_RETRY_PAUSE_S = 3600.0
 

@@ -18,7 +18,7 @@ from runtime.transport.arena import ArenaTable
 from runtime.transport.pieces import Reassembler, SendQueue
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
-from runtime.transport.transfers import cut_pieces
+from runtime.transport.transfers import OutgoingBufferTransfer, cut_pieces
 from runtime.wire import frames
 from runtime.wire.frames import Buffer, FrameLimits, Record
 
@@ -194,6 +194,16 @@ def test_small_buffers_share_pieces() -> None:
         [(4, 8, 16)],
         [(4, 16, 19), (5, 0, 5)],
     ]
+
+
+@given(st.lists(st.integers(0, 300), min_size=1, max_size=9), st.integers(0, 5), st.integers(1, 4))
+def test_each_piece_is_taken_or_dealt_out_exactly_once(sizes, taken_count, share_count) -> None:
+    transfer = OutgoingBufferTransfer(list(map(bytes, sizes)), 8)
+    numbered = list(enumerate(cut_pieces(sizes, 8)))
+    carried = [(number, transfer.take_piece()) for number, _ in numbered[:taken_count]]
+    for share in range(share_count):
+        carried += transfer.deal_pieces(share, share_count)
+    assert sorted(carried) == numbered
 
 
 def test_views_of_other_types_travel_as_bytes() -> None:

@@ -19,7 +19,7 @@ from runtime.errors import WireError
 from runtime.transport.address import parse
 from runtime.transport.base import CONNECTION_LOST, Record, TrafficClass
 from runtime.transport.settings import SocketSettings
-from runtime.transport.stripes import messages
+from runtime.transport.stripes import link_stripes, messages
 from runtime.transport.stripes.port import StripePort
 from runtime.transport.stripes.stripe import GREETING_BYTES, Stripe
 from runtime.transport.stripes.stripe_set import StripeSet
@@ -210,13 +210,14 @@ async def test_control_links_and_small_records_start_no_thread(pair):
     assert pair.receiver.has_no_stripes()
 
 
-async def test_a_process_with_many_peers_has_one_stripe_for_most(pair):
+async def test_a_process_with_many_peers_has_one_stripe_for_most(pair, monkeypatch):
+    monkeypatch.setattr(link_stripes, "_MAX_WIDE_SETS", 2)
     await pair.open()
-    for number in range(12):
+    for number in range(5):
         pair.sender = await pair.start(f"c{number}.1", "tcp://127.0.0.1:0", SETTINGS)
         pair.sender.link = pair.sender.transport.connect("b.1", pair.listener.transport.address)
         await pair.open_stripes()
-    assert count_threads() == 2 * (8 * SETTINGS.stripes + 4)
+    assert count_threads() == 2 * (2 * SETTINGS.stripes + 3)
     assert await pair.check_delivery() < PIECE
 
 

@@ -186,10 +186,10 @@ class WorkerFailureError(RuntimeFault):
 
 
 class CallGroupError(RuntimeFault, ExceptionGroup[Exception]):
-    """A call to several members of a role has failed in some of them.
+    """A call to several workers of a role has failed in some of them.
 
     It is an exception group, so `except*` works. `.failures` has a `Failure` for each failed
-    member. `.partial` holds the results of the others, by index.
+    worker. `.partial` holds the results of the others, by index.
     """
 
     failures: list[Failure]

@@ -33,7 +33,7 @@ def raise_missing_attribute(self: object, name: str) -> NoReturn:
 
 @pickle_by_public_name
 class RoleActor:
-    """One member of a role, with its `name` ("reward-3"), `role`, `rank` and planned `info`."""
+    """One worker of a role, with its `name` ("reward-3"), `role`, `rank` and planned `info`."""
 
     def __init__(
         self, info: ActorInfo, endpoint: Endpoint, options: CallOptions = DEFAULT_OPTIONS
@@ -59,9 +59,9 @@ class RoleActor:
     def options(
         self, *, timeout: float | None = None, retry: int = 0, idempotent: bool = False
     ) -> RoleActor:
-        """Return the same member, whose calls have a deadline of `timeout` seconds.
+        """Return the same worker, whose calls have a deadline of `timeout` seconds.
 
-        If the member dies before it answers, an `idempotent` call is sent again to its next
+        If the worker dies before it answers, an `idempotent` call is sent again to its next
         process, up to `retry` times.
         """
         options = submit.check_options(timeout, retry, idempotent)
@@ -69,7 +69,7 @@ class RoleActor:
 
     @calls_one
     def call(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call `method` (a name or a function). A member that is still starting is waited for.
+        """Call `method` (a name or a function). A worker that is still starting is waited for.
 
         Raises `MisuseError` for arguments that cannot be sent. The future fails with `RemoteError`
         (what the handler raised, and an instance of its class), `NotExposedError`, `ArgumentError`,
@@ -87,7 +87,7 @@ class RoleActor:
     def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
         """Call `method` one way, without learning whether the call arrived or what came of it.
 
-        This waits while the member is behind with what it was sent. In an async handler it raises
+        This waits while the worker is behind with what it was sent. In an async handler it raises
         `Full` instead.
         """
         name, payload, options = self._prepare_call(method, args, kwargs)
@@ -113,7 +113,7 @@ class RoleActor:
         return CallStream(buffer)
 
     def ping(self) -> Future[float]:
-        """Measure the round-trip time of a call in seconds, including any wait for the member to
+        """Measure the round-trip time of a call in seconds, including any wait for the worker to
         start.
         """
         started_at = time.monotonic()

@@ -22,7 +22,7 @@ T = TypeVar("T")
 @pickle_by_public_name
 @dataclass(frozen=True, slots=True)
 class Whole(Generic[T]):
-    """An argument of `call_batch` that every member gets as it is, although it could be split."""
+    """An argument of `call_batch` that every worker gets as it is, although it could be split."""
 
     value: T
 

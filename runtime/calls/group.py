@@ -43,7 +43,7 @@ _CallToStart = tuple[str, PreparedCall, AnswerCallback, list[OutgoingCall]]
 
 @pickle_by_public_name
 class RoleGroup(Sequence[RoleActor]):
-    """The members of one role or of several, in rank order.
+    """The workers of one role or of several, in rank order.
 
     ```python
     rewards = runtime.RoleGroup("reward")
@@ -53,7 +53,7 @@ class RoleGroup(Sequence[RoleActor]):
 
     Indexing gives a `RoleActor`, and slicing gives a group. A method is given by name or as a
     function. Arguments that cannot be sent raise `MisuseError` before anything is sent. A group
-    keeps the members that the role had when the group was made.
+    keeps the workers that the role had when the group was made.
 
     Args:
         name: The role, or with `roles` a name for the group.
@@ -117,14 +117,14 @@ class RoleGroup(Sequence[RoleActor]):
     ) -> RoleGroup:
         """Return a copy of this group whose calls have these options.
 
-        `timeout` is a deadline in seconds. If a member dies before it answers, an `idempotent` call
+        `timeout` is a deadline in seconds. If a worker dies before it answers, an `idempotent` call
         is sent again to its next process, up to `retry` times. With `return_exceptions`, failures
         are returned among the results instead of being raised together. These four options replace
         all earlier ones.
 
-        With an `affinity`, `call_any` keeps to one member for as long as its process lives. The key
+        With an `affinity`, `call_any` keeps to one worker for as long as its process lives. The key
         is a string, an integer, bytes, a UUID or a tuple of those, and a new key goes to the least
-        busy member. Each calling process has keys of its own. It remembers those of the groups that
+        busy worker. Each calling process has keys of its own. It remembers those of the groups that
         it still holds, and the last 100,000. Setting only `affinity` keeps the other options, and
         setting only those keeps the affinity.
         """
@@ -201,10 +201,10 @@ class RoleGroup(Sequence[RoleActor]):
     def call(
         self, method: MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:
-        """Call `method` of every member with the same arguments. The results come in order.
+        """Call `method` of every worker with the same arguments. The results come in order.
 
-        With `_scatter`, each argument is a list that has one item for each member. Failures are
-        raised when all members have answered or failed, as one `CallGroupError` that names each (or
+        With `_scatter`, each argument is a list that has one item for each worker. Failures are
+        raised when all workers have answered or failed, as one `CallGroupError` that names each (or
         are returned in the list, see `options`). An empty group gives [].
         """
         if _scatter:
@@ -232,16 +232,16 @@ class RoleGroup(Sequence[RoleActor]):
         version: int | None = None,
         warn_after_restart: bool = True,
     ) -> Future[list[Any]]:
-        """Give weights to every member, by calling `method(state_dict)` once in each.
+        """Give weights to every worker, by calling `method(state_dict)` once in each.
 
         With a `version`, the call is `method(state_dict, version=version)`. The results come in
         order. The tensors are taken as they are now, serialized once, and copied once for each
-        host. Each member gets views of its own, which it may keep and write to.
+        host. Each worker gets views of its own, which it may keep and write to.
 
         Later calls of the same caller (one handler, or the program outside of handlers) are sent
-        to a member only when it has answered, so they find the new weights there.
+        to a worker only when it has answered, so they find the new weights there.
 
-        A member that is restarted has lost the weights. It logs a warning if it answers another
+        A worker that is restarted has lost the weights. It logs a warning if it answers another
         call before `method` has run again. Pass `warn_after_restart=False` in every broadcast if
         the program restores the weights in another way.
 
@@ -270,7 +270,7 @@ class RoleGroup(Sequence[RoleActor]):
         return future
 
     def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
-        """Call `method` of every member one way, without getting results or errors."""
+        """Call `method` of every worker one way, without getting results or errors."""
         name, payload, options = self._prepare_call(self._actors, method, args, kwargs)
         self._endpoint.check_window_for_cast([actor.name for actor in self._actors], name)
 
@@ -283,12 +283,12 @@ class RoleGroup(Sequence[RoleActor]):
     def stream(
         self, method: MethodRef, /, *args: Any, **kwargs: Any
     ) -> CallStream[tuple[int, Any]]:
-        """Call `method` of every member, and return a stream of (rank, result) as they arrive.
+        """Call `method` of every worker, and return a stream of (rank, result) as they arrive.
 
         Use it with `for` or `async for`. A generator method gives (rank, item) for each of its
-        items. The rank is the member's index in this group.
+        items. The rank is the worker's index in this group.
 
-        The errors of members are raised together after the results of the others, or come as
+        The errors of workers are raised together after the results of the others, or come as
         results (see `options`). Closing or dropping the stream cancels what has not arrived.
         """
         prepared = self._prepare_call(self._actors, method, args, kwargs)
@@ -310,21 +310,21 @@ class RoleGroup(Sequence[RoleActor]):
 
     @calls_one
     def call_rank0(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call `method` of the first member only."""
+        """Call `method` of the first worker only."""
         self._refuse_if_empty("call_rank0", method)
         return self[0].call(method, *args, **kwargs)
 
     @calls_one
     def call_any(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call `method` of the ready member that has the fewest calls of this process to answer.
+        """Call `method` of the ready worker that has the fewest calls of this process to answer.
 
-        A member that is starting, or whose restart has lost a `broadcast`, gets nothing while
+        A worker that is starting, or whose restart has lost a `broadcast`, gets nothing while
         another is ready. A call that could not be sent yet goes to whichever is ready first.
-        `options(affinity=key)` keeps related calls on one member. To spread the very first calls
-        over all members, call `wait_ready()` before them.
+        `options(affinity=key)` keeps related calls on one worker. To spread the very first calls
+        over all workers, call `wait_ready()` before them.
 
-        Members with equally many calls are used round-robin. An `idempotent` call (see `options`)
-        moves to another member when its own is lost. A member that has failed this method three
+        Workers with equally many calls are used round-robin. An `idempotent` call (see `options`)
+        moves to another worker when its own is lost. A worker that has failed this method three
         times in a row is avoided for a second, and for twice as long after each further failure, up
         to 30 s.
         """
@@ -346,14 +346,14 @@ class RoleGroup(Sequence[RoleActor]):
     def call_batch(
         self, method: MethodRef, size: int, /, *args: Any, **kwargs: Any
     ) -> FutureSequence[Any]:
-        """Split a batch of `size` items among the members, and call each with its piece.
+        """Split a batch of `size` items among the workers, and call each with its piece.
 
-        A piece has ceil(size / members) items, and a member that gets none is not called. `method`
+        A piece has ceil(size / workers) items, and a worker that gets none is not called. `method`
         returns a sequence as long as its piece, and the results form one sequence of `size` items.
 
         Sequences, tensors, arrays and `BatchedDataDict`s are split (tensors along dim 0). They must
         have `size` items, or `MisuseError` is raised. Strings, bytes, dicts and `Whole(x)` go whole
-        to each member.
+        to each worker.
         """
         self._refuse_if_empty("call_batch", method)
         name = get_rpc_name(method)
@@ -380,9 +380,9 @@ class RoleGroup(Sequence[RoleActor]):
     # -- waiting for the members to start -------------------------------------------------------
 
     def wait_ready(self, timeout: float | None = None) -> None:
-        """Return once every member answers calls. If one dies, its next process is waited for.
+        """Return once every worker answers calls. If one dies, its next process is waited for.
 
-        Raises `Timeout`, which names the members that do not answer yet, and what calls raise.
+        Raises `Timeout`, which names the workers that do not answer yet, and what calls raise.
         In async code, await `wait_ready_async`.
         """
         loop = self._endpoint.mailbox.loop

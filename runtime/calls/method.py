@@ -115,8 +115,8 @@ def rpc(
         name: The name that callers use, or a stub that has it. The default is the function's own.
         export: Whether to export a top-level function outside of the entry module. Methods of the
             entry class, and functions of the entry module, are exported by themselves.
-        concurrency: How many calls may run at once. A `def` handler gets so many threads of its
-            own.
+        concurrency: How many calls may run at once. With 2 or more, a `def` handler gets so many
+            threads of its own. With 1, it shares the thread of the other `def` handlers.
         pickle: If False, arguments that need pickle raise an error.
         thread: If False, a `def` handler runs on the user loop. It must be quick, and never wait.
         kill_after: The seconds after which a call's worker is killed. It is for a `def` handler

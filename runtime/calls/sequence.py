@@ -43,7 +43,7 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
     `[i]`, `[a:b]` (a list) and iteration block only for the pieces that they touch, and
     `wait(timeout)` blocks for all. In async code, `await` it for the list of all items, or iterate
     over `as_completed()`. `[i]` raises the error of the piece that has item i. Slices and waits
-    raise one `CallGroupError`, which names each failed member among those that they touch.
+    raise one `CallGroupError`, which names each failed worker among those that they touch.
     """
 
     def __init__(

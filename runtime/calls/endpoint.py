@@ -259,7 +259,7 @@ class Endpoint(Service):
             case sharing.ReferToKeeper() as referral, []:
                 self._shared_arguments.on_referral(link, referral)
             case sharing.SupplyArguments(call_id), [arguments]:
-                self._shared_arguments.on_arguments(link, call_id, arguments)
+                self._shared_arguments.on_supplied_arguments(link, call_id, arguments)
             case sharing.ReportFetch() as report, []:
                 self._caller.shared_arguments.on_report(link, report)
             case sharing.DropCopy(key), []:

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import functools
 import os.path
+from typing import NamedTuple
 
+from runtime.calls.discovery.directory import PeerAddress
 from runtime.transport.address import parse_all
+from runtime.transport.base import Link
 
 MIN_SHARED_VALUE_BYTES = 1024**2
 """A smaller value is sent to each of its readers, which spares them a request to a neighbour."""
 
 KEEP_S = 5.0
 """How long a keeper waits for further readers of a value that has arrived."""
+
+
+class FutureKeeper(NamedTuple):
+    """A process to which an owner has sent the value of a future, and the link that this took."""
+
+    address: PeerAddress
+    link: Link
 
 
 @functools.lru_cache(maxsize=16_384)

@@ -22,6 +22,7 @@ from runtime.calls.neighbours.messages import (
     ReportFetch,
     send_message,
 )
+from runtime.calls.neighbours.small_buffers import copy_small_buffers
 from runtime.errors import Closed
 from runtime.transport import shared_memory
 from runtime.transport.base import Link
@@ -69,9 +70,9 @@ class ArgumentReceiver:
         if self._copies.is_enabled:
             # The handler may write to its arguments. Without memory for a copy, nothing is kept.
             with suppress(MemoryError):
-                private_buffers = shared_memory.copy_privately(arguments.buffers)
+                private_arguments = _copy_for_handler(arguments)
                 self._copies.keep(message.key, arguments, message.neighbour_count)
-                arguments = Encoded(arguments.body, private_buffers)
+                arguments = private_arguments
         self._announcing_links.pop(message.key, None)
         self._copies.end_arrival(message.key)
         self.held_links.setdefault(link, _HeldLink()).arguments[message.call_id] = arguments
@@ -84,7 +85,15 @@ class ArgumentReceiver:
             fetch = self._spawn_task(self._fetch(link, referral), "fetch shared arguments")
             held.fetches[referral.call_id] = fetch
 
-    def on_arguments(self, link: Link, call_id: int, arguments: Encoded) -> None:
+    def on_supplied_arguments(self, link: Link, call_id: int, arguments: Encoded) -> None:
+        """Complete the referred call `call_id` with the arguments that its caller has sent."""
+        # Shared memory that is not mapped privately would show the writes of a forked child.
+        if any(map(shared_memory.find_segment_use, arguments.buffers)):
+            with suppress(MemoryError):
+                arguments = _copy_for_handler(arguments)
+        self._complete_call(link, call_id, arguments)
+
+    def _complete_call(self, link: Link, call_id: int, arguments: Encoded) -> None:
         """Complete the referred call `call_id`, unless it has its arguments already."""
         held = self.held_links.get(link)
         if held is None or call_id not in held.arguments or held.arguments[call_id] is not None:
@@ -122,7 +131,9 @@ class ArgumentReceiver:
         del self.held_links[link].fetches[call_id]
         send_message(link, ReportFetch(call_id, arguments is not None), ordered=False)
         if arguments is not None:
-            self.on_arguments(link, call_id, arguments)
+            with suppress(MemoryError):  # The mapping is private already, so it will do.
+                arguments = Encoded(arguments.body, copy_small_buffers(arguments.buffers))
+            self._complete_call(link, call_id, arguments)
 
     def _deliver_complete_records(self, link: Link, held: _HeldLink) -> None:
         while held.records:
@@ -137,3 +148,9 @@ class ArgumentReceiver:
             self._deliver(link, held.records.popleft())
         if not held.arguments:
             self.held_links.pop(link, None)
+
+
+def _copy_for_handler(arguments: Encoded) -> Encoded:
+    """Return a copy of `arguments` that a handler may change, or keep in part."""
+    private_buffers = shared_memory.copy_privately(arguments.buffers)
+    return Encoded(arguments.body, copy_small_buffers(private_buffers))

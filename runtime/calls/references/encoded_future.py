@@ -11,15 +11,16 @@ from runtime.base import held_values, waits
 from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.concurrency.threads import ThreadRunner
 from runtime.calls import gpu_staging
-from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
 from runtime.calls.loops.mailbox import Mailbox
+from runtime.calls.neighbours.hosts import FutureKeeper
 from runtime.calls.outgoing import OutgoingCall
 from runtime.errors import MisuseError, WireError
 from runtime.transport import shared_memory
 from runtime.wire import codec
 from runtime.wire.carried import find_carried
 from runtime.wire.codec import Encoded
+from runtime.wire.frames import Buffer
 
 T = TypeVar("T")
 
@@ -43,7 +44,7 @@ class EncodedFuture(Future[T]):
     `done`, `exception` and callbacks decode nothing.
     """
 
-    keepers: dict[str, PeerAddress] | None = None
+    keepers: dict[str, FutureKeeper] | None = None
     """For each other host, the process to which a large value was sent last. See `neighbours`."""
 
     def __init__(
@@ -60,7 +61,7 @@ class EncodedFuture(Future[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait as `Future.result` does, and return a copy of the value that nobody else has."""
         try:
-            value: T = _decode_privately(self.get_payload(timeout))
+            value: T = self._decode_privately(self.get_payload(timeout))
             return value
         except WireError as error:
             if self.exception() is error:
@@ -118,6 +119,17 @@ class EncodedFuture(Future[T]):
         """Set the error, without a warning if nobody asks for it."""
         SafeFuture.settle(self, error=error)
 
+    def _decode_privately(self, payload: Encoded) -> Any:
+        """Decode a payload into a value that shares no writable memory with it."""
+        body, buffers = payload
+        carried = find_carried(buffers)
+        if carried is None:
+            return codec.decode(body, self._copy_buffers(buffers))
+        return codec.decode(body, [*self._copy_buffers(buffers[:-1]), carried])
+
+    def _copy_buffers(self, buffers: Sequence[Buffer]) -> list[Buffer]:
+        return shared_memory.copy_privately(buffers)
+
     def _settle_when_staged(self, payload: Encoded, staging: gpu_staging.Staging) -> None:
         if staging.exception() is None:
             self.settle(gpu_staging.complete_payload(payload))
@@ -166,12 +178,3 @@ def get_encoded(future: Future[T]) -> EncodedFuture[T]:
         return future
     encoded: EncodedFuture[T] = future._encoded_copy
     return encoded
-
-
-def _decode_privately(payload: Encoded) -> Any:
-    """Decode a payload into a value that shares no writable memory with it."""
-    body, buffers = payload
-    carried = find_carried(buffers)
-    if carried is None:
-        return codec.decode(body, shared_memory.copy_privately(buffers))
-    return codec.decode(body, [*shared_memory.copy_privately(buffers[:-1]), carried])

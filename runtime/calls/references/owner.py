@@ -11,7 +11,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future, shield
 from runtime.calls.handlers.handler_context import get_current_call
-from runtime.calls.neighbours.hosts import MIN_SHARED_VALUE_BYTES, find_host
+from runtime.calls.neighbours.hosts import MIN_SHARED_VALUE_BYTES, FutureKeeper, find_host
 from runtime.calls.neighbours.messages import DropCopy, send_message
 from runtime.calls.outgoing import measure_size
 from runtime.calls.references.counting import Holder
@@ -67,14 +67,14 @@ class FutureOwner:
 
         if future.keepers is None:
             future.keepers = {}
+            drop_copies = partial(_drop_copies, request.future_id, future.keepers)
+            self._exchange.table.watch(future, drop_copies)
         host = find_host(reader.address)
         keeper = future.keepers.get(host)
-        if keeper is not None and keeper.peer not in (reader.peer, *request.failed_keepers):
-            return keeper, []
-        future.keepers[host] = reader
-        link = get_current_call().link
-        drop_copy = partial(send_message, link, DropCopy(request.future_id), ordered=False)
-        self._exchange.table.watch(future, drop_copy)
+        unusable_peers = (reader.peer, *request.failed_keepers)
+        if keeper is not None and keeper.address.peer not in unusable_peers:
+            return keeper.address, []
+        future.keepers[host] = FutureKeeper(reader, get_current_call().link)
         return outcome, payloads
 
     async def _wait_until_done(self, future_id: str) -> EncodedFuture[Any]:
@@ -84,6 +84,12 @@ class FutureOwner:
             # This is the borrower's wait, so it is not registered as one of this process.
             await asyncio.wrap_future(shield(future))
         return future
+
+
+def _drop_copies(future_id: str, keepers: dict[str, FutureKeeper]) -> None:
+    """Tell the keepers of a future that it has been freed."""
+    for keeper in keepers.values():
+        send_message(keeper.link, DropCopy(future_id), ordered=False)
 
 
 def _encode_outcome(future: EncodedFuture[Any]) -> tuple[Outcome, list[Encoded]]:

@@ -25,6 +25,7 @@ from runtime.calls.gpu_staging import PendingBuffer, Staging
 from runtime.calls.group import RoleGroup
 from runtime.calls.neighbours import copies, sending
 from runtime.calls.neighbours.messages import KEEPER_METHOD, AnnounceArguments, send_message
+from runtime.calls.neighbours.small_buffers import copy_small_buffers
 from runtime.errors import PeerLostError, Timeout
 from runtime.transport.arena import ArenaTable
 from runtime.transport.host import HostTransport
@@ -417,6 +418,72 @@ async def test_another_reader_takes_the_place_of_a_failed_keeper(
         assert await group[1].call("add_up", future) == SIZE
     assert await group[2:].call("add_up", future) == SUMS[2:]
     assert job.count_transfers() == 2
+
+
+async def test_an_owner_notes_nothing_new_for_a_future_that_is_fetched_again(job: Job) -> None:
+    group = await job.start("bb")
+    future = sharing.put(make_array())
+    counts = []
+    for rank in (0, 1, 0):
+        await group[rank].call("add_up", future)
+        job.readers[rank].copies.drop(future.id)
+        await until(lambda rank=rank: job.readers[rank].copies.find(future.id) is None)
+        counts.append(len(job.source.futures.table._callbacks))
+    assert job.count_transfers() == 3
+    assert len(set(counts)) == 1
+
+
+# -- what a handler gets --------------------------------------------------------------------------
+
+
+def find_mapping(array: Any) -> str:
+    """Return the line of /proc/self/maps for the memory of `array`."""
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        start, end = line.split()[0].split("-")
+        if int(start, 16) <= array.ctypes.data < int(end, 16):
+            return line
+    raise AssertionError("the array is not mapped")
+
+
+@pytest.mark.parametrize("way", ["argument", "future", "failed keeper"])
+async def test_only_the_large_arrays_of_a_batch_hold_its_memory_and_privately(
+    job: Job, way: str
+) -> None:
+    group = await job.start("bb")
+    batches = []
+
+    async def hold(batch: Any) -> None:
+        batches.append(batch)
+
+    for reader in job.readers.values():
+        reader.export("hold", hold)
+    if way == "failed keeper":
+        job.readers[0].unexport(KEEPER_METHOD)
+    batch = [numpy.tile(make_array(), 2), make_array(2)[: SIZE // 10]]
+    await group[:2].call("hold", sharing.put(batch) if way == "future" else batch)
+    assert len(batches) == 2
+    for pixels, labels in batches:
+        assert (pixels == 1).all()
+        assert (labels == 2).all()
+        pixels_mapping = await asyncio.to_thread(find_mapping, pixels)
+        assert "memfd:" in pixels_mapping
+        assert " rw-p " in pixels_mapping, "the writes of a forked child would show"
+        assert "memfd:" not in await asyncio.to_thread(find_mapping, labels)
+
+
+@pytest.mark.parametrize(
+    ("sizes_kib", "shared_kib"),
+    [([256] * 16, [256] * 16), ([64] * 64, []), ([4096, 256, 4, 512], [4096, 512]), ([2049], [])],
+)
+def test_a_reader_copies_small_values_tiny_buffers_and_else_at_most_an_eighth(
+    sizes_kib: list[int], shared_kib: list[int]
+) -> None:
+    arena = ArenaTable(64 * SIZE, worker_count=1)
+    pool = SharedMemoryPool.from_spec(arena.claim_slot())
+    staged = pool.stage([bytes(size * 1024) for size in sizes_kib], broadcast=True)
+    assert all(map(find_segment_use, staged))
+    shared = filter(find_segment_use, copy_small_buffers(staged))
+    assert [len(buffer) // 1024 for buffer in shared] == shared_kib
 
 
 # -- the keeper -----------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ import os
 import random
 import socket as plain_socket
 import struct
+import time
 from typing import Any, Protocol
 
 import zmq
@@ -39,6 +40,7 @@ _MONITOR_EVENT_KINDS = {
 }
 _MONITOR_EVENT_MASK = sum(_MONITOR_EVENT_KINDS)
 
+_BIND_RETRY_INTERVAL_S = 0.1
 _DESCRIPTORS_PER_SOCKET = 3
 """A socket takes one descriptor, and each end of its monitor another."""
 _MAX_PYZMQ_GC_DESCRIPTORS = 16
@@ -227,9 +229,15 @@ class RouterSocket:
     def _bind_port_in_range(self, address: Address, lowest: int, highest: int) -> None:
         """Bind a free port from `lowest` to `highest`, trying them in random order."""
         ports = random.sample(range(lowest, highest + 1), highest + 1 - lowest)
-        for port in ports:
-            if self._try_to_bind(address._replace(port=port).endpoint):
-                return
+        # While workers restart, others may borrow their ports for stripes, for up to `connect_s`.
+        deadline = time.monotonic() + 2 * self._settings.connect_s
+        while True:
+            for port in ports:
+                if self._try_to_bind(address._replace(port=port).endpoint):
+                    return
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(_BIND_RETRY_INTERVAL_S)
         raise ConfigError(
             f"cannot bind {address.target}: none of the {len(ports)} ports "
             f"{lowest} to {highest} is free (all were tried)"

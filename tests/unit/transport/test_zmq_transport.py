@@ -167,7 +167,7 @@ async def test_a_port_is_one_of_the_range_and_a_full_range_is_named() -> None:
     with contextlib.ExitStack() as stack:
         taken = stack.enter_context(socket.socket())
         taken.bind(("127.0.0.1", low))
-        settings = replace(SETTINGS, ports=(low, low + 3))
+        settings = replace(SETTINGS, ports=(low, low + 3), connect_s=0.1)
         made = [ZmqTransport(f"a.{n}", "tcp://127.0.0.1:0", settings) for n in range(5)]
         started = 0
         words = rf"cannot bind 127\.0\.0\.1: none of the 4 ports {low} to {low + 3} is free"
@@ -180,6 +180,16 @@ async def test_a_port_is_one_of_the_range_and_a_full_range_is_named() -> None:
     assert ports <= {low + 1, low + 2, low + 3}
     for transport in made:
         await transport.close()
+
+
+async def test_a_port_that_is_only_borrowed_is_waited_for() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as borrower:
+        _, port = borrower.getsockname()
+        transport = ZmqTransport("a.1", "tcp://127.0.0.1:0", replace(SETTINGS, ports=(port, port)))
+        asyncio.get_running_loop().call_later(0.2, borrower.close)
+        await transport.start(Inbox())
+    assert parse(transport.address).port == port
+    await transport.close()
 
 
 async def test_a_range_that_may_not_be_bound_is_not_tried_to_its_end() -> None:

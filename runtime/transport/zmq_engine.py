@@ -43,6 +43,9 @@ _MESSAGE_KINDS_WITH_RECORDS = frozenset(
 _SEND_RECHECK_INTERVAL_S = 0.002
 """How often the engine checks whether ZeroMQ has let go of large buffers, or has room again."""
 _REJECTION_LOG_INTERVAL_S = 60.0
+_REASON_TIMEOUT_S = 0.5
+"""How long a link with a broken stripe waits for its peer's BYE, or for its connection's end."""
+_BYE_RETRY_INTERVAL_S = 0.1
 
 
 class ZmqHub:
@@ -144,6 +147,7 @@ class SocketEngine(ABC):
                 handle.cancel()
         for link in self.list_links():
             link.mark_ended()
+        self.links.clear()
         self.socket.close(linger_s)
 
     def list_links(self) -> list[ZmqLink]:
@@ -276,9 +280,21 @@ class SocketEngine(ABC):
     def _fail_link(self, link: ZmqLink, error: Exception) -> None:
         """End a link for a fault of this process, and tell the other end why."""
         reason = report_failure(self.hub.peer, link, error)
-        self.send_link_message(link.route, frames.BYE, reason)
+        self.break_off(link, reason, reason)
+
+    def break_off(self, link: ZmqLink, reason: str, reason_for_peer: str) -> None:
+        """End a link at once, whatever it has queued, and tell both ends why."""
+        self._insist_on_bye(link.route, reason_for_peer)
         link.flushed = True
         self.end(link, reason)
+
+    def _insist_on_bye(self, route: bytes, reason: str) -> None:
+        """Send a BYE, now or when ZeroMQ has room, for as long as the connection lasts.
+
+        A listener cannot disconnect. Without the BYE, its dialler would wait for answers for ever.
+        """
+        if route in self.links and not self.send_link_message(route, frames.BYE, reason):
+            self.loop.call_later(_BYE_RETRY_INTERVAL_S, self._insist_on_bye, route, reason)
 
     # -- stripes ------------------------------------------------------------------------------
 
@@ -300,6 +316,10 @@ class SocketEngine(ABC):
     def _deliver_from_stripes(self, link: ZmqLink, records: list[Record]) -> None:
         """Deliver `records`, and end the link if its end has waited only for them."""
         self._deliver_records(link, records)
+        self._resume_ending(link)
+
+    def _resume_ending(self, link: ZmqLink) -> None:
+        """Act on a BYE or a lost connection, unless that still has to wait for the stripes."""
         if link.ended or link.awaits_stripes:
             return
         if link.unread_bye is not None:
@@ -312,14 +332,19 @@ class SocketEngine(ABC):
         if isinstance(error, WireError):
             self.reject(link, link.route, error)
         elif isinstance(error, OSError):
-            # Most likely the peer has died. Its last small records may still lie in the socket.
+            # Most likely the peer has died, or has ended the link. The stripes show that first,
+            # while its last small records and its reason are still on their way.
             assert link.stripes is not None
             link.stripes.close()
-            self.send_link_message(link.route, frames.BYE, CONNECTION_LOST)
-            self.on_connection_lost(link, CONNECTION_LOST)
-            self.pump_soon()
+            self._resume_ending(link)
+            self.loop.call_later(_REASON_TIMEOUT_S, self._end_without_reason, link)
         else:
             self._fail_link(link, error)
+
+    def _end_without_reason(self, link: ZmqLink) -> None:
+        """End a link of which only a stripe has broken."""
+        if not link.ended and link.draining is None:
+            self.break_off(link, CONNECTION_LOST, CONNECTION_LOST)
 
     # -- sending ------------------------------------------------------------------------------
 

@@ -67,9 +67,7 @@ class LinkRouter(SocketEngine):
     def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
         assert link is not None, "messages of unknown connections are not read"
         self.hub.count_rejected(link.peer, error)
-        self.send_link_message(route, frames.BYE, str(error))
-        link.flushed = True
-        self.end(link, describe_rejection(error))
+        self.break_off(link, describe_rejection(error), str(error))
 
     def _handle_bye(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
         """End an established link because its peer has sent the closing message BYE.

@@ -122,9 +122,12 @@ class LinkStripes:
 
     def on_message(self, data: bytes) -> None:
         """Handle a STRIPES message. Raises `WireError`."""
-        if self._is_closed:
-            return
         message = messages.decode(data)
+        if self._is_closed:
+            if isinstance(message, CarryRest):
+                # This transfer is lost. It must not get the pieces of the next one.
+                self._link.reassembler.take_transfer()
+            return
         stripe_set = self._sets.get(message.set_id)
         # Other messages about an unknown stripe set have crossed this end's `CloseStripes`.
         match message:

@@ -53,7 +53,7 @@ class Stripe:
     """One connection of a set. It owns `connection`, even if the constructor raises `OSError`.
 
     Its methods queue work for its thread, and all callbacks run on the event loop. The first
-    error ends the stripe, and goes to `on_error`.
+    error goes to `on_error`, and later work is dropped. The thread lasts until `finish` or `abort`.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Stripe:
         self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._closing_lock = threading.Lock()
         """Keeps the loop from using a descriptor that the thread closes, and another reuses."""
-        self._is_aborted = False
+        self._is_broken = False
         try:
             # Stripes only save time, so they leave the descriptors to what the job needs.
             if connection.fileno() >= limits.read_descriptor_budget():
@@ -114,7 +114,7 @@ class Stripe:
 
     def abort(self) -> None:
         """End the stripe now. The kernel still sends what it has taken."""
-        self._is_aborted = True
+        self._is_broken = True
         self._shut_down(socket.SHUT_RDWR)
         self.finish()
 
@@ -125,17 +125,24 @@ class Stripe:
     # -- on the stripe's thread ---------------------------------------------------------------
 
     def _run(self) -> None:
+        self._attempt(self._prepare)
+        # Even a broken stripe empties its queue, whose work holds transfers and refers back here.
+        while (work := self._work.get()) is not None:
+            self._attempt(work)
+            del work  # It may hold gigabytes, and the next work may be long in coming.
+        with self._closing_lock:
+            self._connection.close()
+
+    def _attempt(self, work: Callable[[], None]) -> None:
+        """Do `work` unless the stripe is broken. An error breaks it."""
+        if self._is_broken:
+            return
         try:
-            self._prepare()
-            while (work := self._work.get()) is not None and not self._is_aborted:
-                work()
-                del work  # It may hold gigabytes, and the next work may be long in coming.
+            work()
         except Exception as error:  # noqa: BLE001 - it ends this link at most
+            self._is_broken = True
             # The traceback would hold the transfer.
             self._report(partial(self._on_error, error.with_traceback(None)))
-        finally:
-            with self._closing_lock:
-                self._connection.close()
 
     def _prepare(self) -> None:
         """Set up all that may fail, while that costs the link only its speed."""

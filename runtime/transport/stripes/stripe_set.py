@@ -35,7 +35,7 @@ class StripeSet:
         """The size of all pieces that were given to `send`."""
         self._settings = settings
         self._on_up = on_up
-        self._on_error = partial(on_error, self)
+        self._report_error = on_error
         self._stripes: dict[bytes, Stripe] = {}
         """The stripes, by their secrets."""
         self._secrets: list[bytes] = []
@@ -77,6 +77,9 @@ class StripeSet:
         stripe = Stripe(connection, self._settings, self._on_error)
         self._stripes[secret] = stripe
         return stripe
+
+    def _on_error(self, error: Exception) -> None:
+        self._report_error(self, error)
 
     def _on_stripe_up(self) -> None:
         self._up_count += 1
@@ -134,7 +137,9 @@ class StripeSet:
         """Count the bytes that were given to `send`, and have not reached the other host."""
         count = self.given_bytes
         for stripe in list(self._stripes.values()):
-            count += stripe.count_unconfirmed_bytes() - stripe.sent_bytes
+            # In this order, a piece that is sent meanwhile counts twice, and not never.
+            count -= stripe.sent_bytes
+            count += stripe.count_unconfirmed_bytes()
         return count
 
     # -- ending -------------------------------------------------------------------------------
@@ -152,5 +157,6 @@ class StripeSet:
                 stripe.finish()
             else:
                 stripe.abort()
-        # A stripe refers to this set, and one that has failed still holds its queued transfers.
+        # Each stripe refers to this set, which leads to the link's incomplete records. A cycle
+        # would keep their memory until the next garbage collection.
         self._stripes.clear()

@@ -1,6 +1,7 @@
 """Stripes carry large records beside a link, and the link does without those that do not come."""
 
 import asyncio
+import gc
 import os
 import random
 import socket
@@ -16,14 +17,17 @@ from hypothesis import strategies as st
 
 from runtime.base import limits
 from runtime.errors import WireError
+from runtime.transport import transfers, zmq_engine
 from runtime.transport.address import parse
 from runtime.transport.base import CONNECTION_LOST, Record, TrafficClass
+from runtime.transport.memory import NO_MEMORY, make_no_memory_error
 from runtime.transport.settings import SocketSettings
 from runtime.transport.stripes import link_stripes, messages
 from runtime.transport.stripes.port import StripePort
 from runtime.transport.stripes.stripe import GREETING_BYTES, Stripe
 from runtime.transport.stripes.stripe_set import StripeSet
 from runtime.transport.zmq_transport import ZmqTransport, generate_keys
+from runtime.wire import frames
 from tests.support.transport_contract import Inbox
 
 PIECE = 4096
@@ -510,3 +514,73 @@ async def test_closing_ends_when_the_stripes_of_the_peer_take_nothing(pair, send
     gate.set()
     await until(lambda: pair.receiver.inbox.lost)
     assert pair.receiver.inbox.records == []
+
+
+@both_directions
+async def test_the_sender_learns_why_its_record_was_refused(pair, sender, monkeypatch):
+    def refuse(size):
+        raise make_no_memory_error(size, MemoryError())
+
+    await pair.open(sender, piece_bytes=1 << 20)
+    await pair.open_stripes()
+    router = pair.receiver.link._router
+    byes = []
+    monkeypatch.setattr(router, "_insist_on_bye", lambda *bye: byes.append(bye))
+    monkeypatch.setattr(router.socket.__class__, "disconnect", lambda *args: None)
+    monkeypatch.setattr(transfers, "allocate", refuse)
+    monkeypatch.setattr(zmq_engine, "_REASON_TIMEOUT_S", 30)
+    stripes = pair.sender.link.stripes
+    pair.sender.link.send(Record(b"large", [bytes(BEYOND_THE_KERNELS_BUFFERS)]))
+    await until(lambda: stripes._is_closed)  # The stripes break before the BYE comes.
+    [(route, reason)] = byes
+    router.send_link_message(route, frames.BYE, reason)
+    await until(lambda: pair.sender.inbox.lost)
+    assert [reason for _, reason in pair.sender.inbox.lost] == [reason]
+    assert reason.startswith(NO_MEMORY)
+
+
+@both_directions
+async def test_a_record_never_gets_the_pieces_of_a_later_one(pair, sender):
+    await pair.open(sender)
+    await pair.open_stripes()
+    pair.receiver.link.stripes.close()
+    pair.sender.link.send(Record(b"by the stripes", [b"a" * PIECE]))
+    await until(lambda: not pair.sender.link.send_queue.queued_bytes)
+    pair.sender.link.send_queue.stripe = None
+    pair.sender.link.send(Record(b"by the link", [b"b" * PIECE]))
+    await until(lambda: not pair.sender.link.send_queue.queued_bytes)
+    pair.sender.link.close()
+    await until(lambda: pair.receiver.inbox.lost)
+    assert pair.receiver.inbox.records == []
+
+
+async def test_a_dialler_hears_of_the_end_though_zeromq_was_full(pair, monkeypatch):
+    await pair.open()
+    link = pair.listener.link
+    with monkeypatch.context() as patch:
+        patch.setattr(type(link._router.socket), "begin_message", lambda socket, route: False)
+        link._router.reject(link, link.route, WireError("changed piece", "a test"))
+    await until(lambda: pair.sender.inbox.lost)
+    assert [reason for _, reason in pair.sender.inbox.lost] == ["changed piece: a test"]
+
+
+@both_directions
+async def test_a_lost_link_frees_its_transfers_without_the_garbage_collector(pair, sender, gate):
+    def count_transfers():
+        return sum(issubclass(type(each), transfers.BufferTransfer) for each in gc.get_objects())
+
+    await pair.open(sender, piece_bytes=1 << 20)
+    await pair.open_stripes()
+    gate.clear()
+    gc.collect()
+    gc.disable()
+    try:
+        for _ in range(3):
+            pair.sender.link.send(Record(b"large", [bytes(BEYOND_THE_KERNELS_BUFFERS)]))
+        await until(lambda: pair.receiver.link.stripes.arriving_count == 3)
+        await pair.sender.transport.close(0)
+        gate.set()
+        await until(lambda: pair.receiver.inbox.lost and count_threads() == 0)
+        await until(lambda: count_transfers() == 0)
+    finally:
+        gc.enable()

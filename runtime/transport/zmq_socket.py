@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import errno
 import functools
@@ -325,6 +326,17 @@ class RouterSocket:
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close(linger=int(linger_s * 1000))
+
+
+def keep_frames_through_exit_handlers() -> None:
+    """Remove the exit handler by which pyzmq frees the buffers of all frames that were not copied.
+
+    A worker closes its links after the program's exit handlers. Until then libzmq may read those
+    buffers, which would end the process by SIGSEGV. pyzmq's thread is a daemon, and needs no end.
+    """
+    exit_handler = getattr(zmq_collector, "_atexit", None)
+    if exit_handler is not None:
+        atexit.unregister(exit_handler)
 
 
 def _make_frame(part: Buffer) -> zmq.Frame:

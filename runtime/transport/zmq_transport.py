@@ -43,7 +43,7 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool
 from runtime.transport.zmq_engine import ZmqHub
 from runtime.transport.zmq_router import BoundRouter, DiallingRouter, LinkRouter
-from runtime.transport.zmq_socket import NOBLOCK, RouterSocket
+from runtime.transport.zmq_socket import NOBLOCK, RouterSocket, keep_frames_through_exit_handlers
 
 PYZMQ_VERSION = zmq.__version__
 
@@ -164,6 +164,7 @@ class ZmqTransport:
         hub = ZmqHub(self.peer, self._settings, receiver, self._pool)
         self._hub = hub
         _make_malloc_keep_freed_memory()
+        keep_frames_through_exit_handlers()
         # `BoundRouter` relies on the order of events that a single I/O thread gives.
         context: zmq.Context[Any] = zmq.Context(io_threads=1)
         self._context = context

@@ -130,6 +130,7 @@ class Stripe:
         while (work := self._work.get()) is not None:
             self._attempt(work)
             del work  # It may hold gigabytes, and the next work may be long in coming.
+        self._shut_down(socket.SHUT_RDWR)  # A forked child may have the socket too.
         with self._closing_lock:
             self._connection.close()
 

@@ -236,6 +236,20 @@ async def test_idle_stripes_go_away_and_come_back(pair, sender):
     assert pair.sender.link.stripes._next_try_at <= asyncio.get_running_loop().time()
 
 
+async def test_idle_stripes_end_though_a_forked_child_has_their_sockets(pair):
+    await pair.open()
+    await pair.open_stripes()
+    stripes = pair.sender.link.stripes
+    stripe, *_ = stripes._sending._stripes.values()
+    await until(lambda: pair.sender.link.count_queued_bytes() == 0)
+    with stripe._connection.dup() as inherited:
+        stripes._idle_check.cancel()
+        stripes._close_if_idle(stripes._sending, stripes._sending.given_bytes)
+        await until(lambda: count_threads() == 0)
+        with pytest.raises(BrokenPipeError):
+            os.write(inherited.fileno(), b"x")
+
+
 # -- doing without stripes --------------------------------------------------------------------
 
 

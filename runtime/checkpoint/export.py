@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
-from collections.abc import Iterable, Mapping
-from functools import cache, partial
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +26,11 @@ from runtime.checkpoint.safetensors_files import LazyTensor
 from runtime.errors import CheckpointError, MisuseError, join_names
 
 log = logging.getLogger(__name__)
+
+_DISK_BATCH_BYTES = 32 << 20
+"""Tensors are read together up to this total, since a read is rounded out to whole blocks."""
+_S3_BATCH_BYTES = 512 << 20
+"""On S3 it takes this much to keep all connections busy."""
 
 _WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
@@ -59,6 +66,7 @@ class Export:
         self._dtype: torch.dtype | None = getattr(torch, dtype) if isinstance(dtype, str) else dtype
         with catalog.use_store(self._action) as store:
             self._step = SavedStep(store, self._manifest)
+            self._batch_bytes = _DISK_BATCH_BYTES if store.is_file_system else _S3_BATCH_BYTES
             self._selection = KeySelection(rank=0, path=())
             if key:
                 self._selection = _find_key(self._step, key)
@@ -90,7 +98,9 @@ class Export:
         with self._catalog.use_store(self._action):
             named = _drop_tied_weights(self._step, named)
         tensors = self._make_lazy_tensors(named)
-        safetensors_files.write_folder(tensors, folder, max_shard_bytes)
+        safetensors_files.write_folder(
+            tensors, self._read_converted_tensors, folder, max_shard_bytes
+        )
 
     def write_safetensors(self, path: str) -> None:
         """Write all tensors, also tied ones, so that `load_state_dict` misses none."""
@@ -100,16 +110,16 @@ class Export:
         ]
         tensors = self._make_lazy_tensors(named)
         with replace_atomically(path) as file:
-            safetensors_files.write_file(tensors, file)
+            safetensors_files.write_file(tensors, self._read_converted_tensors, file)
 
     def write_torch_file(self, path: str) -> None:
         """Write tensors and plain data for `torch.load`. All of it is in memory at once."""
         tensors = self._choose_one_tensor_per_path()
         value = self._read_selected_value()
         own_paths = self._step.list_paths(self._selection.rank)
-        for tensor in tensors:
-            if tensor.path not in own_paths:
-                self._insert_tensor_of_other_rank(value, tensor)
+        others = [tensor for tensor in tensors if tensor.path not in own_paths]
+        for tensor, whole in zip(others, self._read_tensors(others), strict=True):
+            self._insert_tensor_of_other_rank(value, tensor, whole)
         value = self._rename_and_convert(value, self._selection.path)
         with replace_atomically(path) as file:
             try:
@@ -202,19 +212,22 @@ class Export:
                 )
             paths[name] = tensor.path
             dtype = self._choose_dtype(getattr(torch, tensor.dtype))
-            planned[name] = LazyTensor(
-                dtype, tensor.shape, partial(self._read_converted_tensor, tensor)
-            )
+            planned[name] = LazyTensor(dtype, tensor.shape, tensor)
         if not planned:
             raise MisuseError("there is no tensor in that: export to a .pt file")
         return planned
 
-    def _read_tensor(self, tensor: SavedTensor) -> Any:
-        with self._catalog.use_store(self._action):
-            return read_whole(self._step, tensor)
+    def _read_tensors(self, tensors: list[SavedTensor]) -> Iterator[torch.Tensor]:
+        """Yield the values of `tensors`, which are read in batches. None is kept after its turn."""
+        for batch in _split_into_batches(tensors, self._batch_bytes):
+            with self._catalog.use_store(self._action):
+                wholes = deque(read_whole(self._step, batch))
+            while wholes:
+                yield wholes.popleft()
 
-    def _read_converted_tensor(self, tensor: SavedTensor) -> torch.Tensor:
-        return self._convert_to_export_dtype(self._read_tensor(tensor), tensor.path)
+    def _read_converted_tensors(self, tensors: list[SavedTensor]) -> Iterator[torch.Tensor]:
+        paths = [tensor.path for tensor in tensors]
+        return map(self._convert_to_export_dtype, self._read_tensors(tensors), paths)
 
     def _choose_dtype(self, saved: torch.dtype) -> torch.dtype:
         # Weights of 8 bits mean nothing without their scales.
@@ -249,7 +262,7 @@ class Export:
             reader.fetch()
             return finish()
 
-    def _insert_tensor_of_other_rank(self, value: Any, tensor: SavedTensor) -> None:
+    def _insert_tensor_of_other_rank(self, value: Any, tensor: SavedTensor, whole: Any) -> None:
         """Add a tensor that only other ranks have, such as a later pipeline stage's."""
         keys = tensor.path[len(self._selection.path) :]
         for key in keys[:-1]:
@@ -260,7 +273,7 @@ class Export:
             else:
                 value = None
         if keys and isinstance(value, dict) and keys[-1] not in value:
-            value[keys[-1]] = self._read_tensor(tensor)
+            value[keys[-1]] = whole
         else:
             log.warning("%s of rank %d is left out", format_path(tensor.path), tensor.ranks[0])
 
@@ -302,6 +315,22 @@ def _join_keys(keys: Iterable[Any]) -> str:
     *modules, last = ".".join(map(str, keys)).split(".")
     unwrapped_modules = [word for word in modules if word not in _WRAPPER_MODULE_NAMES]
     return ".".join([*unwrapped_modules, last]) or "tensor"
+
+
+def _split_into_batches(tensors: list[SavedTensor], max_bytes: int) -> Iterator[list[SavedTensor]]:
+    """Yield consecutive tensors of at most `max_bytes` in all. A larger one comes alone."""
+    batch: list[SavedTensor] = []
+    batch_bytes = 0
+    for tensor in tensors:
+        size = math.prod(tensor.shape) * getattr(torch, tensor.dtype).itemsize
+        if batch and batch_bytes + size > max_bytes:
+            yield batch
+            batch = []
+            batch_bytes = 0
+        batch.append(tensor)
+        batch_bytes += size
+    if batch:
+        yield batch
 
 
 def _drop_tied_weights(

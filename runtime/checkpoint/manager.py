@@ -381,8 +381,9 @@ class CheckpointManager:
         The weights keep the names of the model's `state_dict()`, in which transformers fuses the
         experts of a mixture. For those of the original files, load them and call `save_pretrained`.
 
-        One tensor is in memory at a time. The `dtype` in a `config.json` does not follow the
-        export's, so pass it to `from_pretrained`.
+        Up to 32 MiB of tensors are in memory at a time, or 512 MiB from S3, or else one larger
+        tensor. The `dtype` in a `config.json` does not follow the export's, so pass it to
+        `from_pretrained`.
         """
         self.wait_sync()
         if identify_saver().rank == 0:

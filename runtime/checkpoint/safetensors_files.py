@@ -1,7 +1,7 @@
 """Write tensors as one safetensors file, or as a folder of shards in Hugging Face's layout.
 
-The safetensors library wants all tensors of a file in memory at once. Here each is read just
-before it is written, so an export needs memory for its largest tensor only.
+The safetensors library wants all tensors of a file in memory at once. Here each is asked for just
+before it is written, so an export needs memory for a few tensors only.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import math
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import IO, Any, NamedTuple
 
@@ -47,14 +47,19 @@ class LazyTensor(NamedTuple):
 
     dtype: torch.dtype
     shape: tuple[int, ...]
-    read: Callable[[], torch.Tensor]
+    source: Any
+    """What a `ReadTensors` function needs to read it."""
 
     @property
     def nbytes(self) -> int:
         return math.prod(self.shape) * self.dtype.itemsize
 
 
-def write_file(tensors: Mapping[str, LazyTensor], file: IO[bytes]) -> None:
+ReadTensors = Callable[[list[Any]], Iterator[torch.Tensor]]
+"""A function that yields the tensors of these sources, in their order."""
+
+
+def write_file(tensors: Mapping[str, LazyTensor], read: ReadTensors, file: IO[bytes]) -> None:
     """Write the header, and then one tensor after the other."""
     # With the widest elements first, every tensor is aligned without padding.
     names = sorted(tensors, key=lambda name: -tensors[name].dtype.itemsize)
@@ -74,12 +79,14 @@ def write_file(tensors: Mapping[str, LazyTensor], file: IO[bytes]) -> None:
     text += b" " * (-len(text) % 8)
     file.write(len(text).to_bytes(8, "little") + text)
 
-    for name in names:
-        if tensors[name].nbytes:
-            file.write(tensors[name].read().reshape(-1).view(torch.uint8).numpy().data)
+    for values in read([tensors[name].source for name in names if tensors[name].nbytes]):
+        file.write(values.reshape(-1).view(torch.uint8).numpy().data)
+        del values  # It may be gigabytes, which would stay while the next one is read.
 
 
-def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes: int) -> None:
+def write_folder(
+    tensors: Mapping[str, LazyTensor], read: ReadTensors, folder: str, max_shard_bytes: int
+) -> None:
     """Write shards and their index in place of the folder's old weights. Other files stay."""
     shards = _split_into_shards(tensors, max_shard_bytes)
     os.makedirs(folder, exist_ok=True)
@@ -95,7 +102,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
             close_durably(file)
         for name, shard in shards.items():
             file = create(name)
-            write_file(shard, file)
+            write_file(shard, read, file)
             close_durably(file)
 
         locked.enter_context(lock_folder(folder))  # Or the shards of two exports would mix.

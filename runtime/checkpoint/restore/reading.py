@@ -20,13 +20,18 @@ PutValues = Callable[[Any, Any], object]
 """A function that takes a view of a shard and its saved values, valid only during the call."""
 
 
-def read_whole(step: SavedStep, tensor: SavedTensor) -> Any:
-    """Read one tensor into new memory on the CPU."""
+def read_whole(step: SavedStep, tensors: Iterable[SavedTensor]) -> list[Any]:
+    """Read tensors into new memory on the CPU. Neighbours in a file share their reads."""
     import torch
 
-    whole = torch.empty(tensor.shape, dtype=getattr(torch, tensor.dtype), device="cpu")
-    step.blobs.fetch(list_shard_ranges(LocalShard.whole(whole), tensor.chunks, whole.dtype))
-    return whole
+    wholes = []
+    ranges: list[BlobRange] = []
+    for tensor in tensors:
+        whole = torch.empty(tensor.shape, dtype=getattr(torch, tensor.dtype), device="cpu")
+        ranges += list_shard_ranges(LocalShard.whole(whole), tensor.chunks, whole.dtype)
+        wholes.append(whole)
+    step.blobs.fetch(ranges)
+    return wholes
 
 
 def copy_values(into: Any, values: Any) -> None:

@@ -152,20 +152,23 @@ def test_shards_have_an_index_and_replace_the_weights_before():
 
 
 @pytest.mark.parametrize("out", ["model/", "model.safetensors"])
-def test_one_tensor_at_a_time_is_in_memory(out, monkeypatch):
-    save_ranks({f"w{number}": torch.rand(9) for number in range(3)})
+def test_one_batch_of_tensors_is_in_memory_at_a_time(out, monkeypatch):
+    save_ranks({f"w{number}": torch.rand(size) for number, size in enumerate([9, 9, 9, 30, 9, 9])})
     storages = []
+    batch_sizes = []
     read_whole = module.read_whole
 
     def read_and_watch(*arguments):
         assert all(storage() is None for storage in storages)
-        tensor = read_whole(*arguments)
-        storages.append(weakref.ref(tensor.untyped_storage()))
-        return tensor
+        tensors = read_whole(*arguments)
+        storages.extend(weakref.ref(tensor.untyped_storage()) for tensor in tensors)
+        batch_sizes.append(len(tensors))
+        return tensors
 
     monkeypatch.setattr(module, "read_whole", read_and_watch)
+    monkeypatch.setattr(module, "_DISK_BATCH_BYTES", 80)
     export(out)
-    assert len(storages) == 3
+    assert batch_sizes == [2, 1, 1, 2]
 
 
 @pytest.mark.parametrize(

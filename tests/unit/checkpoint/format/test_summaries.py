@@ -189,7 +189,7 @@ def test_random_layouts_are_restored_exactly_in_other_ones(tmp_path, seed):
     exported = step.list_tensors()
     assert exported.keys() == job.wholes.keys()
     for path, tensors in exported.items():
-        assert all(read_whole(step, tensor).equal(job.wholes[path]) for tensor in tensors)
+        assert all(whole.equal(job.wholes[path]) for whole in read_whole(step, tensors))
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -12,6 +12,8 @@ from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from runtime import config
@@ -21,7 +23,7 @@ from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError
 from runtime.storage.paths import open_store, resolve_address
-from runtime.storage.store import Store
+from runtime.storage.store import Stat, Store, map_small_reads
 
 _MAX_SHARD_BYTES = 5 * 10**9
 """The default of `--max-shard-size`."""
@@ -88,15 +90,17 @@ def _list_steps(catalog: Catalog, arguments: Namespace) -> int:
 
 
 def _summarize_states(store: Store, steps: list[int]) -> Iterator[_StepSummary]:
-    for step in steps:
-        with suppress(FileNotFoundError):  # The step has expired just now.
-            yield _summarize_state(store, step)
+    summaries = map_small_reads(store, partial(_summarize_state, store), steps)
+    return filter(None, summaries)
 
 
-def _summarize_state(store: Store, step: int) -> _StepSummary:
-    saved = store.stat(layout.name_manifest(step)).modified_s
+def _summarize_state(store: Store, step: int) -> _StepSummary | None:
+    """Return the row of a step, or None if it has expired just now."""
     try:
+        saved = store.stat(layout.name_manifest(step)).modified_s
         manifest = manifests.read(store, step)
+    except FileNotFoundError:
+        return None
     except CheckpointCorrupt:
         return _StepSummary(step, "damaged", ranks=0, size=0, metadata={}, saved=saved)
     size = manifests.compute_part_sizes(manifest).total()
@@ -111,9 +115,16 @@ def _summarize_byte_checkpoints(store: Store) -> Iterator[_StepSummary]:
         if file is not None:
             names_by_step.setdefault(file.step, []).append(name)
 
-    for step, names in names_by_step.items():
+    def find_stat(name: str) -> Stat | None:
         with suppress(FileNotFoundError):  # The step has expired just now.
-            stats = [store.stat(name) for name in names]
+            return store.stat(name)
+        return None
+
+    all_names = list(chain.from_iterable(names_by_step.values()))
+    stats_by_name = dict(zip(all_names, map_small_reads(store, find_stat, all_names), strict=True))
+    for step, names in names_by_step.items():
+        stats = [stat for name in names if (stat := stats_by_name[name])]
+        if len(stats) == len(names):
             size = sum(stat.size for stat in stats)
             saved = max(stat.modified_s for stat in stats)
             yield _StepSummary(step, "bytes", len(names), size, metadata={}, saved=saved)

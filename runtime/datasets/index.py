@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
@@ -88,23 +89,32 @@ class Index:
         """Return each file's number of samples, or its size in bytes if they were not counted."""
         return [end - first for first, end in pairwise(self.firsts)] or self.sizes
 
-    def find_file(self, number: int) -> FileVersion:
-        """Return the present version of a file. Raises `DatasetError` if its size has changed."""
+    def find_file(self, number: int, stamp: storage.Stamp | None = None) -> FileVersion:
+        """Return the present version of a file. Raises `DatasetError` if its size has changed.
+
+        A `stamp` that was read just now spares asking for it.
+        """
         options = self.options
         if self.hows and self.hows[number].get("lines"):  # The other files may have settled that.
             options = options | {"lines": True}
+        if stamp is not None:
+            return FileVersion(self.format, self.files[number], self.sizes[number], options, stamp)
         return FileVersion.find(self.format, self.files[number], self.sizes[number], options)
 
-    def scan(self) -> Index:
+    def scan(self, listed_stamps: Mapping[str, storage.Stamp] | None = None) -> Index:
         """Return the index with its samples counted. Raises `DatasetError`.
 
         This reads the files that the cache does not know; of parquet files, only the ends.
         """
         if self.firsts:
             return self
-        files = [self.find_file(number) for number in range(len(self.files))]
+        stamps = storage.check_listed_stamps(listed_stamps or {})
+        paths = self.files
+        files = storage.map_files(
+            lambda number: self.find_file(number, stamps.get(paths[number])), paths
+        )
         if self.format == "parquet":
-            scans = [_scan_parquet(file) for file in files]
+            scans = storage.map_files(lambda number: _scan_parquet(files[number]), paths)
         else:
             scans = _scan_whole_files(files)
         for number in json.find_misjudged_arrays([scan.how for scan in scans]):
@@ -156,9 +166,10 @@ def _scan_as_one_sample(file: FileVersion) -> _ScanResult:
 def _scan_parquet(file: FileVersion) -> _ScanResult:
     """Count the rows of a parquet file from its footer, and join its row groups into blocks."""
     how = dict(file.options)
-    with file.open() as source:
-        samples = parquet.count_rows(source, file.path, how)
+    with storage.open_listed_file(file.path, file.size) as source:
+        # In this order, the head is still in the buffer when its format is checked.
         ends = hashlib.sha256(read_head_and_tail(source, file.size)).hexdigest()
+        samples = parquet.count_rows(source, file.path, how)
 
     bounds = [0]
     for row in how["ends"]:
@@ -187,7 +198,18 @@ def digest_content(files: dict[str, int]) -> str:
     paths = list(files)
     if len(paths) > 2:
         paths = [paths[0], paths[-1]]
-    for path in paths:
-        with storage.open_file(path, files[path]) as source:
-            digest.update(read_head_and_tail(source, files[path]))
+    for ends in read_ends_of_files({path: files[path] for path in paths}):
+        digest.update(ends)
     return digest.hexdigest()[:16]
+
+
+def read_ends_of_files(sizes: dict[str, int]) -> list[bytes]:
+    """Return the first and the last bytes of each file, whose size has just been listed."""
+    paths = list(sizes)
+
+    def read_ends(number: int) -> bytes:
+        path = paths[number]
+        with storage.open_listed_file(path, sizes[path]) as source:
+            return read_head_and_tail(source, sizes[path])
+
+    return storage.map_files(read_ends, paths)

@@ -63,21 +63,24 @@ class S3Store:
         return sorted(self._list_objects("", Delimiter="/"))
 
     def list_files_recursively(self, prefix: str) -> list[str]:
-        return sorted(self.list_sizes(prefix))
+        return sorted(self.list_stamps(prefix))
 
-    def list_sizes(self, prefix: str) -> dict[str, int]:
-        """Return the size of each object whose name begins with `prefix`, at any depth."""
+    def list_stamps(self, prefix: str) -> dict[str, tuple[int, str]]:
+        """Return the size and ETag of each object whose name begins with `prefix`, at any depth.
+
+        Some servers list no ETag, or write it differently than for `read_stamp`.
+        """
         try:
-            sizes = self._list_objects(prefix)
+            stamps = self._list_objects(prefix)
         except OSError as error:
             if error.errno != errno.ENOTSUP:
                 raise
             # Some stores, such as Amazon's directory buckets, list only whole folders.
             folder = prefix[: prefix.rfind("/") + 1]
-            sizes = self._list_objects(folder)
+            stamps = self._list_objects(folder)
         return {
-            name: size
-            for name, size in sizes.items()
+            name: stamp
+            for name, stamp in stamps.items()
             if name.startswith(prefix) and not name.endswith("/")
         }
 
@@ -108,8 +111,11 @@ class S3Store:
             self.exists()
             raise OSError(error.errno, error.strerror, f"{self.path}/{name}") from None
 
-    def open(self, name: str, ahead: int) -> IO[bytes]:
-        return _BufferedObject(_RawObject(self, name), ahead)
+    def open(self, name: str, ahead: int, size: int | None = None) -> IO[bytes]:
+        """Open an object. A caller that knows its `size` saves a request."""
+        if size is None:
+            size = self.stat(name).size
+        return _BufferedObject(_RawObject(self, name, size), ahead)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         # The first answer tells the object's size and version.
@@ -278,10 +284,10 @@ class S3Store:
     def lock(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def _list_objects(self, prefix: str, **arguments: str) -> dict[str, int]:
-        """Return the sizes of the objects that a listing finds, by their names in this store."""
+    def _list_objects(self, prefix: str, **arguments: str) -> dict[str, tuple[int, str]]:
+        """Return the sizes and ETags of the objects that a listing finds, by their names here."""
         return {
-            entry["Key"].removeprefix(self._prefix): entry.get("Size", 0)
+            entry["Key"].removeprefix(self._prefix): (entry.get("Size", 0), entry.get("ETag", ""))
             for page in self._list_pages(prefix, **arguments)
             for entry in page.get("Contents", ())
             # Some tools mark a folder by an empty object of its own name.
@@ -316,10 +322,10 @@ class S3Store:
 class _RawObject(io.RawIOBase):
     """An object on S3, as a file. Each read is one request."""
 
-    def __init__(self, store: S3Store, name: str) -> None:
+    def __init__(self, store: S3Store, name: str, size: int) -> None:
         self._read_into = partial(store.read_into, name)
         self._position = 0
-        self._size = store.stat(name).size
+        self._size = size
 
     def readable(self) -> bool:
         return True

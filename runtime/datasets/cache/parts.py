@@ -46,7 +46,7 @@ class FileVersion:
     path: str
     size: int
     options: dict[str, Any]
-    stamp: tuple[int | str, ...]
+    stamp: storage.Stamp
 
     @classmethod
     def find(cls, format: str, path: str, size: int, options: dict[str, Any]) -> FileVersion:
@@ -130,6 +130,9 @@ class WholeFile(FilePart):
         blocks: list[list[int]] = []
 
         with self.file.open(ahead=2 * BLOCK_BYTES) as stream:
+            # Going back for the head after the scan would fetch a whole buffer from S3 again.
+            head = stream.read(_HEAD_AND_TAIL_BYTES)
+            stream.seek(0)
             marks = formats.scan(
                 self.file.format, stream, self.file.path, decoding, writer.create_copy
             )
@@ -141,7 +144,7 @@ class WholeFile(FilePart):
                     report(stream.tell())
             if blocks[-1][0] != count:
                 blocks.append([count, mark])
-            ends = hashlib.sha256(read_head_and_tail(stream, self.file.size)).hexdigest()
+            ends = hashlib.sha256(head + _read_tail(stream, self.file.size)).hexdigest()
             writer.notes = {
                 "how": decoding,
                 "blocks": [] if writer.has_copy else blocks,
@@ -215,10 +218,14 @@ class ParquetRows(FilePart):
 
 def read_head_and_tail(stream: IO[bytes], size: int) -> bytes:
     """Return the first and the last bytes of a file, which tell it from most others."""
-    stream.seek(max(0, size - _HEAD_AND_TAIL_BYTES))
-    tail = stream.read(_HEAD_AND_TAIL_BYTES)
+    tail = _read_tail(stream, size)
     stream.seek(0)
     return stream.read(_HEAD_AND_TAIL_BYTES) + tail
+
+
+def _read_tail(stream: IO[bytes], size: int) -> bytes:
+    stream.seek(max(0, size - _HEAD_AND_TAIL_BYTES))
+    return stream.read(_HEAD_AND_TAIL_BYTES)
 
 
 def _make_file_changed_error(path: str) -> DatasetError:

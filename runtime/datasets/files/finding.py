@@ -13,6 +13,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from runtime.base.logs import advisory
 from runtime.datasets.files import storage
@@ -52,6 +53,8 @@ class DatasetFiles:
     """The files of a dataset with their sizes, in their order."""
 
     files: dict[str, int] = field(default_factory=dict)
+    stamps: dict[str, storage.Stamp] = field(default_factory=dict)
+    """The stamps of those files whose listing has told them."""
     left_out: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     """The files that were not taken, by reason. A reason is a phrase such as "of another split"."""
     warnings: list[str] = field(default_factory=list)
@@ -85,9 +88,8 @@ def find_files(
     requested_splits = _check_split(split)
     needed = needed or requested_splits is not None
     result = DatasetFiles()
-    listings = []
-    for path in paths:
-        listings += _list_expanded_paths(path)
+    listings_by_path = storage.map_files(lambda number: _list_expanded_paths(paths[number]), paths)
+    listings = list(chain.from_iterable(listings_by_path))
     candidates = [_find_candidate_files(listing, format, result) for listing in listings]
     for listing, files in zip(listings, candidates, strict=True):
         if files:
@@ -112,6 +114,8 @@ def find_files(
             files = _prefer_usual_endings(files, format, result)
             _warn_of_several_configs(listing, files, splits, result)
         result.files.update({file: listing.sizes[file] for file in files})
+        if listing.stamps:
+            result.stamps.update({file: listing.stamps[file] for file in files})
         times_listed.update(files)
 
     _remove_taken_from_left_out(result)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import cache
-from typing import IO, NamedTuple
+from typing import IO, NamedTuple, TypeVar
 
 from runtime import config
 from runtime.datasets.files.braces import expand_braces
@@ -17,10 +17,16 @@ from runtime.errors import DatasetError
 from runtime.storage.folder import FolderStore
 from runtime.storage.paths import OTHER_ADDRESS_ADVICE, is_url, resolve_address
 from runtime.storage.s3 import S3Store
-from runtime.storage.store import Store
+from runtime.storage.store import Store, map_small_reads
 
+T = TypeVar("T")
+
+_SMALL_READ_BYTES = 8192
 _MAX_SEPARATE_S3_LISTINGS = 8
 """If a brace pattern expands to more S3 paths than this, one listing of the bucket serves all."""
+
+Stamp = tuple[int | str, ...]
+"""A file's size, followed by values that change whenever it is written."""
 
 
 class Listing(NamedTuple):
@@ -30,6 +36,8 @@ class Listing(NamedTuple):
     root: str
     sizes: dict[str, int]
     is_folder: bool
+    stamps: Mapping[str, Stamp] = {}
+    """The stamps that a listing of S3 has come with. See `check_listed_stamps`."""
 
 
 def list_files(path: str) -> list[Listing]:
@@ -48,7 +56,7 @@ def list_files(path: str) -> list[Listing]:
         shared = _cut_at_wildcards(path.partition("{")[0])
         if len(members) > _MAX_SEPARATE_S3_LISTINGS and re.match(r"\w+:/+[^/]+/", shared):
             bucket, prefix = _split_url(shared)
-            keys = bucket.list_sizes(prefix)
+            keys = bucket.list_stamps(prefix)
         return [_list_bucket(member, keys) for member in members]
 
 
@@ -84,14 +92,14 @@ def _read_size(path: str) -> int:
         return 0
 
 
-def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
+def _list_bucket(url: str, keys: dict[str, tuple[int, str]] | None = None) -> Listing:
     """List a path on S3. `keys` is a listing that includes it, if there is one already."""
     if not url.lower().startswith("s3"):
         raise DatasetError(f"{url} {OTHER_ADDRESS_ADVICE}", url)
     bucket, key = _split_url(url)
     fixed = _cut_at_wildcards(key)
     if keys is None:
-        keys = bucket.list_sizes(fixed)
+        keys = bucket.list_stamps(fixed)
 
     folder = f"{key.rstrip('/')}/".lstrip("/")
     is_folder = False
@@ -105,8 +113,9 @@ def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
     else:
         root = fixed.rpartition("/")[0]
         names = [name for name in keys if _matches_pattern(name.split("/"), key.split("/"))]
-    sizes = {f"{bucket.path}/{name}": keys[name] for name in names}
-    return Listing(url, f"{bucket.path}/{root}".rstrip("/"), sizes, is_folder)
+    stamps = {f"{bucket.path}/{name}": keys[name] for name in names}
+    sizes = {path: size for path, (size, _) in stamps.items()}
+    return Listing(url, f"{bucket.path}/{root}".rstrip("/"), sizes, is_folder, stamps)
 
 
 def _matches_pattern(parts: list[str], pattern: list[str]) -> bool:
@@ -137,7 +146,7 @@ def _locate(path: str) -> tuple[Store, str]:
 
 
 @contextmanager
-def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
+def open_file(path: str, size: int, ahead: int = _SMALL_READ_BYTES) -> Iterator[IO[bytes]]:
     """Open a file, or raise `DatasetError` if its size is no longer `size`.
 
     Each request to S3 asks for at least `ahead` bytes.
@@ -152,11 +161,45 @@ def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
         yield file
 
 
-def read_stamp(path: str) -> tuple[int | str, ...]:
-    """Return a file's size, followed by values that change whenever it is written."""
+@contextmanager
+def open_listed_file(path: str, size: int) -> Iterator[IO[bytes]]:
+    """Open a file that has just been found to have `size` bytes. S3 is not asked for that again."""
+    if not is_url(path):
+        with open_file(path, size) as file:
+            yield file
+        return
+    bucket, key = _split_url(path)
+    with _convert_os_errors(path), bucket.open(key, _SMALL_READ_BYTES, size) as file:
+        yield file
+
+
+def read_stamp(path: str) -> Stamp:
+    """Return the stamp of a file's present version."""
     store, name = _locate(path)
     with _convert_os_errors(path):
         return store.read_stamp(name)
+
+
+def check_listed_stamps(stamps: Mapping[str, Stamp]) -> Mapping[str, Stamp]:
+    """Return those of the stamps from listings that can stand for the answers of `read_stamp`.
+
+    Some servers list no ETag, or spell it differently. So one file is asked for its own.
+    """
+    complete = {path: stamp for path, stamp in stamps.items() if stamp[-1]}
+    first_path = next(iter(complete), None)
+    if first_path is None or read_stamp(first_path) != complete[first_path]:
+        return {}
+    return complete
+
+
+def map_files(function: Callable[[int], T], paths: Sequence[str]) -> list[T]:
+    """Return `function(number)` for each of `paths`. For those on S3, many calls run at once."""
+    numbers = range(len(paths))
+    url = next((path for path in paths if path.lower().startswith("s3") and is_url(path)), None)
+    if url is None or len(paths) == 1:
+        return list(map(function, numbers))
+    bucket, _ = _split_url(url)
+    return list(map_small_reads(bucket, function, numbers))
 
 
 @contextmanager

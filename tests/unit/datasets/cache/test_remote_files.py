@@ -25,14 +25,15 @@ def bucket(tmp_path, monkeypatch):
         (tmp_path / name).write_bytes(content)
     folder = FolderStore(str(tmp_path))
 
-    def download(name, ahead):
+    def download(name, ahead, size=None):
         bucket.downloads.append(name)
         return folder.open(name, ahead)
 
     bucket = SimpleNamespace(
         path="s3://bucket",
         open=download,
-        list_sizes=lambda prefix: {name: len(content) for name, content in contents.items()},
+        is_file_system=False,
+        list_stamps=lambda prefix: {name: bucket.read_stamp(name) for name in contents},
         read_stamp=lambda name: (len(contents[name]), bucket.tag),
         tag=str(tmp_path),
         downloads=[],

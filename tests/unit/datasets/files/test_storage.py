@@ -16,12 +16,12 @@ def listed_prefixes(monkeypatch):
     """Put a dict in the place of the bucket, and provide the prefixes that it is asked for."""
     prefixes = []
 
-    def list_sizes(prefix):
+    def list_stamps(prefix):
         prefixes.append(prefix)
-        return {name: len(name) for name in NAMES if name.startswith(prefix)}
+        return {name: (len(name), "tag") for name in NAMES if name.startswith(prefix)}
 
     def open_bucket(address):
-        return SimpleNamespace(path=address.path, list_sizes=list_sizes)
+        return SimpleNamespace(path=address.path, list_stamps=list_stamps)
 
     monkeypatch.setattr(storage, "_open_bucket", open_bucket)
     return prefixes

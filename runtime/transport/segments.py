@@ -4,9 +4,9 @@ A *segment* is a memfd that is mapped into this process. All views of one *use* 
 to one `SegmentUse` object. When the last view is gone, that object is collected and reports it.
 `shared_memory` decides when segments are made, used again and freed.
 
-A segment of 1 MiB or more that is used again is put into huge pages (`MADV_COLLAPSE`, Linux 6.1),
-which receivers map far faster. So a record of 1 MiB takes 2 MiB. A segment for bytes from the
-network gets them at its first use, since several threads fill it, and several processes read it.
+A segment of 1 MiB or more that a receiver has mapped is put into huge pages when it is used again
+(`MADV_COLLAPSE`, Linux 6.1), since those are mapped far faster. So a record of 1 MiB takes 2 MiB. A
+segment for bytes from the network gets them at once, since several processes are about to map it.
 """
 
 from __future__ import annotations
@@ -55,12 +55,14 @@ class SharedSegment:
     __slots__ = (
         "address",
         "fd",
+        "has_asked_for_huge_pages",
         "idle_since",
         "is_in_arena",
         "on_unused",
         "reusable",
         "size",
         "use_count",
+        "was_mapped",
     )
 
     def __init__(
@@ -82,6 +84,9 @@ class SharedSegment:
         """Whether its size counts towards the host's bound on shared memory."""
         self.idle_since = 0.0
         self.use_count = 0
+        self.was_mapped = False
+        """Whether a receiver has mapped it. Bytes that only leave the host need no huge pages."""
+        self.has_asked_for_huge_pages = False
 
     def make_huge_page(self, offset: int) -> bool:
         """Have the kernel (6.1 or newer) put the bytes at `offset` into a huge page.
@@ -164,9 +169,18 @@ class SegmentWriter:
         self._view = segment.begin_use()
         self._offset = 0
         self._is_new = segment.use_count == 1
-        # Huge pages are not worth their cost for a segment that is used only once.
-        self._makes_huge_pages = segment.use_count == 2 and segment.size >= HUGE_PAGE_BYTES
+        self._makes_huge_pages = False
         self._huge_pages_end = 0
+        # Huge pages are not worth their cost for a segment that is used only once.
+        if segment.was_mapped:
+            self._want_huge_pages()
+
+    def _want_huge_pages(self) -> None:
+        """Have this use ask for huge pages, unless an earlier one has."""
+        segment = self._segment
+        if not segment.has_asked_for_huge_pages and segment.size >= HUGE_PAGE_BYTES:
+            segment.has_asked_for_huge_pages = True
+            self._makes_huge_pages = True
 
     def begin_buffer(self, size: int) -> memoryview:
         """Return a view of the next buffer, which the following writes fill."""
@@ -175,6 +189,7 @@ class SegmentWriter:
 
     def skip_buffer(self, size: int) -> memoryview:
         """Return a view of the next buffer, which the caller fills after `allocate_pages`."""
+        self._want_huge_pages()
         view = self.begin_buffer(size)
         self._offset += size
         return view
@@ -189,7 +204,7 @@ class SegmentWriter:
         start = compute_offset(first, use)
         end = compute_offset(last, use) + len(last)
         try:
-            if self._is_new or self._makes_huge_pages:
+            if self._makes_huge_pages:
                 self._make_huge_pages(start, end)
             os.posix_fallocate(self._segment.fd, start, end - start)
         except OSError as error:
@@ -198,9 +213,8 @@ class SegmentWriter:
     def _make_huge_pages(self, start: int, end: int) -> None:
         """Ask for huge pages for the bytes from `start` to `end`. Raises `OSError`."""
         for offset in range(start - start % HUGE_PAGE_BYTES, end, HUGE_PAGE_BYTES):
-            os.posix_fallocate(
-                self._segment.fd, offset, 1
-            )  # The kernel needs a page to begin with.
+            # The kernel needs a small page to begin with.
+            os.posix_fallocate(self._segment.fd, offset, 1)
             self._segment.make_huge_page(offset)
 
     def write(self, data: Buffer | GpuBytes) -> bool:

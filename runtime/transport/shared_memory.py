@@ -368,6 +368,7 @@ def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
         use = find_segment_use(buffer)
         if use is not None and use.segment not in mappings:
             with suppress(OSError, WireError):  # The buffer is copied instead.
+                use.segment.was_mapped = True
                 fd = os.dup(use.segment.fd)
                 mappings[use.segment] = map_received(fd, partial(_release_copied_segment, [use]))
         if use is None or use.segment not in mappings:

@@ -265,6 +265,7 @@ class UnixLink(LinkTimer):
             use = find_segment_use(part)
             if use is None or use.segment.fd < 0:
                 continue
+            use.segment.was_mapped = True
             fd = use.segment.fd
             if fd not in descriptors:
                 if len(descriptors) == MAX_DESCRIPTORS:

@@ -77,6 +77,7 @@ def test_memory_that_is_used_often_stays_private_to_each_receiver(
     """It lies in huge pages from its second use on, if the kernel has some."""
     for use in range(4):
         staged = pool.stage([bytes([use]) * size])[0]
+        find_segment_use(staged).segment.was_mapped = True
         one = handed_over(staged, bool)
         other = handed_over(staged, bool)
         assert address(one) % (2 * MIB) == address(staged) % (2 * MIB) == 0
@@ -85,6 +86,23 @@ def test_memory_that_is_used_often_stays_private_to_each_receiver(
         assert bytes(other) == bytes(staged) == bytes([use]) * size
         assert find_segment_use(staged).segment.use_count == use + 1
         del staged, one, other
+
+
+def test_memory_gets_huge_pages_once_and_only_after_somebody_has_mapped_it(
+    pool: SharedMemoryPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked_at_uses = []
+    monkeypatch.setattr(
+        shared_memory.SharedSegment,
+        "make_huge_page",
+        lambda segment, offset: asked_at_uses.append(segment.use_count),
+    )
+    for use in range(1, 6):
+        staged = pool.stage([bytes(2 * MIB)])
+        if use >= 3:
+            shared_memory.copy_privately(staged)
+        del staged
+    assert asked_at_uses == [4]
 
 
 def test_idle_memory_goes_back_to_the_system(pool: SharedMemoryPool) -> None:

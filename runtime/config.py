@@ -79,6 +79,11 @@ class StorageConfig:
 
     An example is "ServerSideEncryption=aws:kms,SSEKMSKeyId=KEY,ACL=bucket-owner-full-control".
     """
+    connections: int = 32
+    """How many requests a rank sends to S3 at once, to write or read a checkpoint.
+
+    It sends fewer while the server throttles. A restore takes about 8 MiB of memory for each.
+    """
 
 
 @dataclass(frozen=True)
@@ -202,6 +207,7 @@ _ALLOWED_VALUES_BY_SECTION: dict[str, dict[str, type | tuple[str, ...]]] = {
         "endpoint_url": str,
         "timeout_s": int,
         "upload_args": str,
+        "connections": int,
     },
     "weights": {"stall_timeout_s": int, "backend": ("auto", "gloo")},
 }

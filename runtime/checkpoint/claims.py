@@ -12,6 +12,7 @@ A lock cannot take the place of the claim, since S3 has no locks.
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import threading
@@ -32,6 +33,8 @@ from runtime.processes.jobdir import locate_stop_note
 from runtime.storage.folder import FolderStore
 from runtime.storage.store import Store, put
 from runtime.worker.watcher.hidden_threads import HiddenThread
+
+log = logging.getLogger(__name__)
 
 _CLAIM_FILE = ".job"
 _CLAIM_BYTES = 1024
@@ -200,7 +203,11 @@ def remove_claim(folder: str | os.PathLike[str]) -> None:
 def _keep_renewing() -> None:
     while True:
         time.sleep(_HEARTBEAT_S)
-        _renew_claims()
+        # If this thread ended, another job could take the folder from this living one.
+        try:
+            _renew_claims()
+        except Exception:
+            log.debug("a claim was not renewed", exc_info=True)
 
 
 def _renew_claims() -> None:

@@ -40,6 +40,7 @@ class FolderStore:
     """A `Store` in the folder with the absolute path `path`. `Store` describes the methods."""
 
     is_file_system = True
+    concurrent_reads = 8
 
     def __init__(
         self, path: str | os.PathLike[str], files: FileSystem | None = None, lease_path: str = ""

@@ -80,6 +80,7 @@ def resolve_address(
         endpoint_url,
         settings.timeout_s,
         upload_args=settings.upload_args,
+        connections=settings.connections,
     )
 
 

@@ -15,17 +15,22 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 from runtime.base.concurrency.serial import map_on_threads
+from runtime.storage.s3_body import Body, cut_into_parts
 from runtime.storage.s3_client import S3Client
 from runtime.storage.store import StagedFile, Stat, StoreAddress
 
+T = TypeVar("T")
+
 PART_BYTES = 16 << 20
 """The usual size of one part of an upload, and of one range of a download."""
+_MAX_UPLOAD_PARTS = 10_000
 _MAX_PLANNED_UPLOAD_PARTS = 9000
-"""S3 takes 10,000 parts at most. The rest is room for a size that was only estimated."""
-_MAX_CONCURRENT_REQUESTS = 8
+"""The rest is room for a size that was only estimated."""
+_MIN_PART_BYTES = 5 << 20
+"""S3 refuses smaller parts, except for the last."""
 _FAILED_CONDITION_ERRNOS = (errno.EEXIST, errno.ENOENT, errno.EAGAIN, errno.ENOTSUP)
 """The object has changed, is gone, or is changing just now, or the server knows no conditions."""
 
@@ -48,6 +53,7 @@ class S3Store:
 
     def __init__(self, address: StoreAddress, client: S3Client | None = None) -> None:
         self.path = address.path
+        self.concurrent_reads = address.connections
         self._address = address
         bucket, _, self._prefix = f"{self.path}/".removeprefix("s3://").partition("/")
         self._client = client or S3Client(address, bucket)
@@ -129,24 +135,49 @@ class S3Store:
             if error.errno == errno.ERANGE:
                 return b""
             raise
-        end = int(answer.get("ContentRange", "/0").rpartition("/")[2])
+        end = _get_object_size(answer)
         if size is not None:
             end = min(end, start + size)
 
         # The other ranges come in parallel, and must all be of that version.
         def download_part(offset: int) -> bytes:
             part_end = min(end, offset + PART_BYTES)
-            data, _ = self._download_range(name, offset, part_end, IfMatch=answer["ETag"])
+            with self._client.limit_connections():
+                data, _ = self._download_range(name, offset, part_end, IfMatch=answer["ETag"])
             return data
 
-        offsets = range(start + len(first), end, PART_BYTES)
-        rest = map_on_threads(download_part, offsets, _MAX_CONCURRENT_REQUESTS)
+        rest = self._map_parts(download_part, range(start + len(first), end, PART_BYTES))
         return b"".join([first[:size], *rest])
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
-        data = self.read(name, start, len(into))
-        into[: len(data)] = data
-        return len(data)
+        if not into:
+            return len(self.read(name, start, 0))
+
+        def download_part(offset: int, size: int, **condition: str) -> tuple[int, Any]:
+            place = into[offset : offset + size]
+            wanted = f"bytes={start + offset}-{start + offset + len(place) - 1}"
+            with self._client.limit_connections():
+                return self._client.download_into(
+                    place, Key=self._prefix + name, Range=wanted, **condition
+                )
+
+        # As in `read`, the first answer tells the object's size and version.
+        try:
+            first_size, answer = download_part(0, 2 * PART_BYTES)
+        except OSError as error:
+            if error.errno == errno.ERANGE:
+                return 0
+            raise
+        end = min(len(into), _get_object_size(answer) - start)
+        if first_size >= end:
+            return first_size
+        download_rest = partial(download_part, size=PART_BYTES, IfMatch=answer["ETag"])
+        rest = self._map_parts(download_rest, range(first_size, end, PART_BYTES))
+        return first_size + sum(size for size, _ in rest)
+
+    def _map_parts(self, transfer: Callable[[Any], T], parts: Iterable[Any]) -> Iterator[T]:
+        """Transfer parts on all connections. Any number of them may overtake a slow one."""
+        return map_on_threads(transfer, parts, self._address.connections, _MAX_UPLOAD_PARTS)
 
     def _download_range(
         self, name: str, start: int, end: int, **condition: str
@@ -162,7 +193,7 @@ class S3Store:
         """Upload all parts of a large object, or hold a small one until it is published."""
         if isinstance(parts, Sequence):
             size_hint = sum(map(len, parts))
-        bodies = cut_into_parts(parts, choose_part_size(size_hint))
+        bodies = cut_into_parts(parts, choose_part_size(size_hint, self._address.connections))
         mark = secrets.token_hex(8)
         pairs = (pair.partition("=") for pair in self._address.upload_args.split(",") if pair)
         arguments: dict[str, Any] = {key.strip(): value.strip() for key, _, value in pairs}
@@ -171,7 +202,7 @@ class S3Store:
         # An object of one part needs no multipart upload: publishing it is its only request.
         first_bodies = list(islice(bodies, 2))
         if len(first_bodies) < 2:
-            body = b"".join(first_bodies)
+            body = first_bodies[0] if first_bodies else Body([])
             put_object = partial(self._client.upload, "put_object", body, **arguments)
             yield StagedFile(_Upload(mark, put_object), len(body))
             return
@@ -188,10 +219,11 @@ class S3Store:
         )
         upload = _Upload(mark, complete)
         try:
+            self._client.choose_part_checksum(Key=key, UploadId=upload_id)
             size = 0
             send = partial(self._upload_part, key, upload_id)
             numbered = enumerate(chain(first_bodies, bodies), 1)
-            for part, part_size in map_on_threads(send, numbered, _MAX_CONCURRENT_REQUESTS):
+            for part, part_size in self._map_parts(send, numbered):
                 sent.append(part)
                 size += part_size
             yield StagedFile(upload, size)
@@ -201,13 +233,14 @@ class S3Store:
                     self._client.request("abort_multipart_upload", Key=key, UploadId=upload_id)
 
     def _upload_part(
-        self, key: str, upload_id: str, numbered: tuple[int, bytes]
+        self, key: str, upload_id: str, numbered: tuple[int, Body]
     ) -> tuple[dict[str, Any], int]:
         """Upload one part. Return its entry for the completing request, and its size."""
         number, body = numbered
-        answer = self._client.upload(
-            "upload_part", body, Key=key, UploadId=upload_id, PartNumber=number
-        )
+        with self._client.limit_connections():
+            answer = self._client.upload(
+                "upload_part", body, Key=key, UploadId=upload_id, PartNumber=number
+            )
         return {"PartNumber": number, "ETag": answer["ETag"]}, len(body)
 
     def publish(
@@ -265,7 +298,7 @@ class S3Store:
         # The client still waits for the lease.
         unconditional = S3Store(self._address._replace(lease_path=""), self._client)
         names = self.list_files_recursively("")
-        list(map_on_threads(unconditional.remove, names, _MAX_CONCURRENT_REQUESTS))
+        list(map_on_threads(unconditional.remove, names, self._address.connections))
 
     def sweep(self, is_own: Callable[[str], bool]) -> None:
         for upload, name in self._list_unfinished_uploads().items():
@@ -365,26 +398,16 @@ def _send_if_unchanged(send: Callable[..., object], condition: dict[str, str]) -
         send()
 
 
-def choose_part_size(total: int) -> int:
+def _get_object_size(answer: Any) -> int:
+    """Return the size of the whole object, from the answer to a request for a range of it."""
+    return int(answer.get("ContentRange", "/0").rpartition("/")[2])
+
+
+def choose_part_size(total: int, connections: int) -> int:
     """Return one size for all parts of an upload. Cloudflare R2 refuses parts of several sizes."""
     multiple = math.ceil(total / (_MAX_PLANNED_UPLOAD_PARTS * PART_BYTES))
-    return max(1, multiple) * PART_BYTES
-
-
-def cut_into_parts(buffers: Iterable[bytes | memoryview], part_size: int) -> Iterator[bytes]:
-    """Yield the same bytes in parts of `part_size`. Only the last may be smaller."""
-    held: list[memoryview] = []
-    room = part_size
-    for buffer in buffers:
-        rest = memoryview(buffer)
-        while rest:
-            taken = rest[:room]
-            rest = rest[room:]
-            held.append(taken)
-            room -= len(taken)
-            if not room:
-                yield b"".join(held)
-                held = []
-                room = part_size
-    if held:
-        yield b"".join(held)
+    if multiple != 1:
+        return max(1, multiple) * PART_BYTES
+    # A small upload is cut finer, so that all connections have work and a slow part costs little.
+    parts = min(2 * connections, _MAX_PLANNED_UPLOAD_PARTS)
+    return min(PART_BYTES, max(_MIN_PART_BYTES, math.ceil(total / parts)))

@@ -7,28 +7,38 @@ never answered is given up sooner, since its address is probably wrong.
 
 from __future__ import annotations
 
-import base64
 import errno
-import hashlib
 import logging
 import os
 import random
 import re
 import threading
 import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 from runtime.processes import lease
+from runtime.storage.s3_body import Body, BodyFile
+from runtime.storage.s3_throttling import ConnectionLimit
 from runtime.storage.store import StoreAddress
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 OUTAGE_LIMIT_S = 600.0
 """How long a request is repeated while the server is busy or down."""
 
 _MAX_REQUEST_ATTEMPTS = 5
-_MAX_POOL_CONNECTIONS = 32
+_MAX_FIRST_RENEWAL_ATTEMPTS = 3
+_SPARE_POOL_CONNECTIONS = 32
+"""Room for the small requests that run beside a transfer."""
+_RECEIVE_BYTES = 256 << 10
+"""This much stays in the processor's cache on its way from boto3 to the caller's buffer."""
+_THROTTLING_STATUSES = (429, 503)
+_CRC32_HEADER = "x-amz-checksum-crc32"
 _LONGEST_PAUSE_S = 20.0
 _WARN_EVERY_S = 30.0
 _OUTAGE_STATUSES = {429, *range(500, 600)} - {501, 505, 507}
@@ -42,6 +52,7 @@ _ERRNO_BY_CODE = {
     **dict.fromkeys(("AccessDenied", "403"), errno.EACCES),
     # These are what servers answer to a request that uses a feature which they lack.
     **dict.fromkeys(("InvalidRequest", "InvalidArgument", "NotImplemented"), errno.ENOTSUP),
+    **dict.fromkeys(("BadDigest", "XAmzContentChecksumMismatch"), errno.EBADMSG),
     "PreconditionFailed": errno.EEXIST,
     "ConditionalRequestConflict": errno.EAGAIN,
     "InvalidRange": errno.ERANGE,
@@ -52,6 +63,10 @@ _jitter_random = random.SystemRandom()
 
 _servers_that_answered: set[str] = set()
 """The URLs of the servers that have answered this process."""
+
+
+class OutageError(OSError):
+    """The server has not judged the request: it was busy or down, or nothing could be sent."""
 
 
 class S3Client:
@@ -65,12 +80,15 @@ class S3Client:
         self._bucket = bucket
         self._clients_by_pid: dict[int, Any] = {}
         self._locks: dict[int, threading.Lock] = {}
+        self._limits_by_pid: dict[int, ConnectionLimit] = {}
         self._next_warning_time = 0.0
         # Amazon's directory buckets know no Content-MD5.
         self._sends_md5 = not bucket.endswith("--x-s3")
+        self._checks_crc32: bool | None = None
+        """Whether the server refuses a part with a wrong CRC32, or None before the first upload."""
 
     def request(self, operation: str, **arguments: Any) -> Any:
-        """Call a method of boto3's client for this bucket. A body must be bytes, not a stream.
+        """Call a method of boto3's client for this bucket. A body must be a `Body`.
 
         A request whose keys may have been refused is repeated once, with keys that are read anew.
         """
@@ -92,24 +110,54 @@ class S3Client:
                 self._clients_by_pid.clear()
                 return self._request(operation, arguments, may_repeat=False)
             advice = _CREDENTIALS_ADVICE if error_number == errno.EACCES else ""
-            failure = OSError(
-                error_number, f"{code}: {details.get('Message')} ({operation}){advice}"
-            )
+            kind = OutageError if status in _OUTAGE_STATUSES else OSError
+            failure = kind(error_number, f"{code}: {details.get('Message')} ({operation}){advice}")
         except NoCredentialsError:
             failure = OSError(errno.EIO, f"no AWS credentials are found here{_CREDENTIALS_ADVICE}")
-        except (BotoCoreError, ValueError) as error:
-            failure = OSError(errno.EIO, str(error))
+        except (BotoCoreError, ValueError, *_list_renewal_errors()) as error:
+            failure = OutageError(errno.EIO, str(error))
         if failure.errno in (errno.EIO, errno.EACCES):
             self._clients_by_pid.clear()  # Keys that have expired may have been renewed.
         raise failure
 
-    def upload(self, operation: str, body: bytes, **arguments: Any) -> Any:
+    def limit_connections(self) -> AbstractContextManager[None]:
+        """Return a context for one request of a transfer, which waits if the server throttles."""
+        return self._get_limit().apply()
+
+    def choose_part_checksum(self, **upload: str) -> None:
+        """Find out once whether the server checks CRC32, which takes a fifth of the time of MD5.
+
+        Some servers ignore that header, or only repeat it in their answer. So this sends a byte
+        with a wrong checksum as the first part of a new `upload`, which the real one replaces.
+        """
+        if self._checks_crc32 is not None:
+            return
+        wrong_crc32 = Body([memoryview(b"1")]).compute_crc32()
+        part = {"Body": Body([memoryview(b"0")]), "PartNumber": 1, "ChecksumCRC32": wrong_crc32}
+        try:
+            self._request("upload_part", part | upload, may_repeat=False)
+        except OutageError:
+            raise
+        except OSError as error:
+            self._checks_crc32 = error.errno == errno.EBADMSG
+        else:
+            self._checks_crc32 = False
+
+    def upload(self, operation: str, body: Body, **arguments: Any) -> Any:
         """Send a body with a checksum, so that the server refuses bytes that changed on the way.
 
         Most servers know Content-MD5. Without it, boto3 puts the body's SHA-256 into the signature.
         """
+        if operation == "upload_part" and self._checks_crc32:
+            crc32 = body.compute_crc32()
+            try:
+                return self.request(operation, Body=body, ChecksumCRC32=crc32, **arguments)
+            except OSError as error:
+                if error.errno not in (errno.EBADMSG, errno.ENOTSUP):
+                    raise
+            self._checks_crc32 = False  # The server may refuse right checksums too.
         if self._sends_md5:
-            md5 = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+            md5 = body.compute_md5()
             try:
                 return self.request(operation, Body=body, ContentMD5=md5, **arguments)
             except OSError as error:
@@ -121,50 +169,79 @@ class S3Client:
 
     def download(self, **arguments: Any) -> tuple[bytes, Any]:
         """Return the body of a `get_object`, and the rest of the answer."""
+        return self._download(lambda stream: stream.read(), arguments)
+
+    def download_into(self, into: memoryview, **arguments: Any) -> tuple[int, Any]:
+        """Put the body of a `get_object` into memory. Return its size, and the answer."""
+        return self._download(partial(_receive_into, into), arguments)
+
+    def _download(self, receive: Callable[[Any], T], arguments: dict[str, Any]) -> tuple[T, Any]:
         from botocore.exceptions import BotoCoreError
 
         # boto3 does not repeat a request whose body breaks off.
         for _ in range(_MAX_REQUEST_ATTEMPTS):
             answer = self.request("get_object", **arguments)
             try:
-                return answer["Body"].read(), answer
+                return receive(answer["Body"]), answer
             except BotoCoreError as error:
                 reason = str(error)
         raise OSError(errno.EIO, reason)
 
     def _retry_during_outage(self, operation: str, arguments: dict[str, Any]) -> Any:
-        """Make a request, and repeat it with growing pauses while the server is busy or down."""
+        """Make a request, and repeat it with growing pauses while the server is busy or down.
+
+        The same holds for the service that renews the keys.
+        """
         from botocore.exceptions import ClientError, ConnectionError, HTTPClientError
 
         # Whoever sets the number of attempts gets that number.
         limit_s = 0.0 if "AWS_MAX_ATTEMPTS" in os.environ else OUTAGE_LIMIT_S
         deadline = time.monotonic() + limit_s
         pause_s = 1.0
+        attempts = 0
         while True:
-            client = self._connect()
+            attempts += 1
+            client = None
             try:
-                return getattr(client, operation)(Bucket=self._bucket, **arguments)
+                client = self._connect()
+                return self._call(client, operation, arguments)
             except (ClientError, ConnectionError, HTTPClientError) as error:
                 if not self._is_outage(client, error) or time.monotonic() >= deadline:
                     raise
-                self._warn_of_outage(str(error), deadline)
+                self._warn_of_outage("the server is busy or down", error, deadline)
+            except _list_renewal_errors() as error:
+                # Keys that have never worked are probably set up wrongly.
+                have_worked = self._address.is_known_to_exist or bool(_servers_that_answered)
+                is_hopeless = not have_worked and attempts >= _MAX_FIRST_RENEWAL_ATTEMPTS
+                if is_hopeless or time.monotonic() >= deadline:
+                    raise
+                self._warn_of_outage("the keys cannot be renewed", error, deadline)
             time.sleep(_jitter_random.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+    def _call(self, client: Any, operation: str, arguments: dict[str, Any]) -> Any:
+        method = partial(getattr(client, operation), Bucket=self._bucket, **arguments)
+        if "Body" not in arguments:
+            return method()
+        with BodyFile(arguments["Body"]) as file:
+            return method(Body=file)
 
     def _is_outage(self, client: Any, error: Exception) -> bool:
         if answer := getattr(error, "response", None):
             return answer.get("ResponseMetadata", {}).get("HTTPStatusCode") in _OUTAGE_STATUSES
-        return self._address.is_known_to_exist or client.meta.endpoint_url in _servers_that_answered
+        has_answered = client is not None and client.meta.endpoint_url in _servers_that_answered
+        return self._address.is_known_to_exist or has_answered
 
-    def _warn_of_outage(self, reason: str, deadline: float) -> None:
+    def _warn_of_outage(self, problem: str, error: Exception, deadline: float) -> None:
         now = time.monotonic()
         if now >= self._next_warning_time:
             self._next_warning_time = now + _WARN_EVERY_S
             log.warning(
-                "%s: the server is busy or down; trying again for up to %.0f s. %s",
+                "%s: %s; trying again for up to %.0f s. %s",
                 self._address.path,
+                problem,
                 deadline - now,
-                reason,
+                str(error),  # A handler that keeps the error would keep the request too.
             )
 
     def _connect(self) -> Any:
@@ -174,8 +251,50 @@ class S3Client:
             client = self._clients_by_pid.get(pid)
             if client is None:
                 client = _make_boto_client(self._address)
+                _connect_limit(client, self._get_limit())
                 self._clients_by_pid[pid] = client
         return client
+
+    def _get_limit(self) -> ConnectionLimit:
+        pid = os.getpid()
+        if pid not in self._limits_by_pid:
+            limit = ConnectionLimit(self._address.connections, self._address.timeout_s)
+            self._limits_by_pid.setdefault(pid, limit)
+        return self._limits_by_pid[pid]
+
+
+def _list_renewal_errors() -> tuple[type[Exception], ...]:
+    """Return the errors that boto3 lets through from the renewal of temporary keys."""
+    from botocore.exceptions import CredentialRetrievalError
+
+    # The first says that the new keys have expired too. The second comes from a token's file, and
+    # must not be taken for a missing object.
+    return RuntimeError, OSError, CredentialRetrievalError
+
+
+def _receive_into(into: memoryview, stream: Any) -> int:
+    """Fill `into` from the body of an answer, and return the number of bytes."""
+    count = 0
+    # Only the read at the end checks the body's length, and frees the connection.
+    while piece := stream.read(_RECEIVE_BYTES):
+        if count + len(piece) > len(into):
+            stream.close()
+            raise OSError(errno.EIO, "the server has sent more than the range that was asked for")
+        into[count : count + len(piece)] = piece
+        count += len(piece)
+    return count
+
+
+def _connect_limit(client: Any, limit: ConnectionLimit) -> None:
+    """Make each of boto3's attempts wait for `limit`, and tell that of the server's refusals."""
+
+    def note_answer(response_dict: Any, **_: Any) -> None:
+        if response_dict and response_dict["status_code"] in _THROTTLING_STATUSES:
+            limit.note_refusal()
+
+    # This wait comes first, since nothing may delay a request after the check of the lease.
+    client.meta.events.register_first("before-send.s3", lambda **_: limit.wait_for_connection())
+    client.meta.events.register("response-received.s3", note_answer)
 
 
 def _make_boto_client(address: StoreAddress) -> Any:
@@ -191,7 +310,7 @@ def _make_boto_client(address: StoreAddress) -> Any:
         connect_timeout=min(10, address.timeout_s),
         read_timeout=address.timeout_s,
         retries=retries,
-        max_pool_connections=_MAX_POOL_CONNECTIONS,
+        max_pool_connections=address.connections + _SPARE_POOL_CONNECTIONS,
         # Many servers that are not Amazon's know none of boto3's newer checksums.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
@@ -208,11 +327,22 @@ def _make_boto_client(address: StoreAddress) -> Any:
     )
     # boto3 emits this before each attempt, so also when it repeats a request that a freeze broke.
     client.meta.events.register("before-send.s3", partial(_wait_for_lease, address.lease_path))
+    client.meta.events.register("before-sign.s3.UploadPart", _declare_crc32)
     if session.get_credentials() is None:
         client.meta.events.register_first("choose-signer.s3", _leave_reads_unsigned)
     url = client.meta.endpoint_url
     client.meta.events.register("after-call.s3", lambda **_: _servers_that_answered.add(url))
     return client
+
+
+def _declare_crc32(request: Any, **_: Any) -> None:
+    """Tell boto3 of our checksum, so that it does not add the body's SHA-256 over TLS.
+
+    By itself it looks only for Content-MD5, and for the checksums that it has computed.
+    """
+    if _CRC32_HEADER in request.headers:
+        algorithm = {"algorithm": "crc32", "in": "header", "name": _CRC32_HEADER}
+        request.context.setdefault("checksum", {})["request_algorithm"] = algorithm
 
 
 def _leave_reads_unsigned(event_name: str, **_: Any) -> Any:

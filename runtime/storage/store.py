@@ -40,6 +40,8 @@ class StoreAddress(NamedTuple):
     """Further arguments of each upload, as in the section `[storage]`, for S3 only."""
     is_known_to_exist: bool = False
     """Whether the server is known to exist, so that its silence is an outage, for S3 only."""
+    connections: int = 32
+    """How many requests of a transfer run at once, for S3 only."""
 
 
 class StagedFile(NamedTuple):
@@ -68,6 +70,8 @@ class Store(Protocol):
     path: str
     is_file_system: bool
     """True for a local or mounted file system, and False for an object store."""
+    concurrent_reads: int
+    """How many large reads should run at once."""
 
     def open_subfolder(self, name: str) -> Store:
         """Return the store of a folder in this one. The folder need not exist."""

@@ -13,7 +13,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import cycle
+from queue import SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 
 from runtime.base import limits
@@ -69,22 +69,43 @@ class SerialExecutor:
             del future, call  # They may hold all the bytes of a checkpoint.
 
 
-def map_on_threads(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
+def map_on_threads(
+    function: Callable[[Any], T], items: Iterable[Any], threads: int, overtaking: int = 0
+) -> Iterator[T]:
     """Yield `function(item)` for each item in order, with up to `threads` calls running at once.
 
+    Up to `overtaking` more results may wait behind a slow call, before it holds up the others.
+    No call begins after one has failed, and none outlasts the iteration.
     Unlike a `ThreadPoolExecutor`, this still works while the interpreter exits.
     """
-    executors = [SerialExecutor("checkpoint") for _ in range(threads)]
-    running: deque[SafeFuture[T]] = deque()
+    idle: SimpleQueue[SerialExecutor] = SimpleQueue()
+    for _ in range(threads):
+        idle.put(SerialExecutor("checkpoint"))
+    failed = threading.Event()
+
+    def call(executor: SerialExecutor, item: Any) -> T:
+        try:
+            return function(item)
+        except BaseException:
+            failed.set()
+            raise
+        finally:
+            idle.put(executor)
+
+    begun: deque[SafeFuture[T]] = deque()
     try:
-        for executor, item in zip(cycle(executors), items):
-            running.append(executor.submit(function, item))
-            if len(running) == threads:
-                yield running.popleft().result()
-        while running:
-            yield running.popleft().result()
+        for item in items:
+            executor = idle.get()
+            if failed.is_set():
+                break  # The results below end with that error.
+            begun.append(executor.submit(call, executor, item))
+            is_full = len(begun) == threads + overtaking
+            if is_full or (len(begun) >= threads and begun[0].done()):
+                yield begun.popleft().result()
+        while begun:
+            yield begun.popleft().result()
     finally:
-        wait_for_all(running)
+        wait_for_all(begun)
 
 
 def _call_and_settle_future(future: SafeFuture[Any], call: Callable[[], Any]) -> None:

@@ -7,11 +7,13 @@ that table. It lies in the files of one or several ranks, as the manifest's exte
 from __future__ import annotations
 
 import os
+import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
 from hashlib import sha256
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from xxhash import xxh3_128_digest
 
@@ -32,12 +34,14 @@ SPAN_BYTES = 4 * BLOCK_BYTES
 This much stays in the processor's cache while it is read, checked and copied to its tensor.
 """
 _THREAD_SPAN_FACTOR = 4
-"""How many times as much a thread reads, since each read costs a handover, or a request to S3."""
+"""How many times as much a thread reads, since each span costs a handover and a block."""
 _DIGEST_BYTES = 32
-_READER_THREADS = 8
+_REQUEST_BYTES = 4 * BLOCK_BYTES
+"""The most that one request to S3 asks for. Many run at once, and each needs its memory."""
+_OVERTAKING_SHARE = 0.75
+"""For each connection to S3, so many finished requests may wait in memory behind a slow one."""
+_MAX_SPARE_BUFFERS = 2
 _MAX_CORES_FOR_SERIAL_READS = 2
-
-T = TypeVar("T")
 
 
 def _compute_fast_digest(block: memoryview) -> bytes:
@@ -111,6 +115,14 @@ class BlobReader:
         has_spare_cores = len(os.sched_getaffinity(0)) > _MAX_CORES_FOR_SERIAL_READS
         self._uses_threads = has_spare_cores or not store.is_file_system
         self._span_bytes = SPAN_BYTES * _THREAD_SPAN_FACTOR if self._uses_threads else SPAN_BYTES
+        self._threads = store.concurrent_reads
+        if store.is_file_system:
+            # One read takes a whole span, which is up to a block longer at each end.
+            self._read_bytes = self._span_bytes + 2 * BLOCK_BYTES
+            self._overtaking = 0
+        else:
+            self._read_bytes = _REQUEST_BYTES
+            self._overtaking = int(_OVERTAKING_SHARE * self._threads)
 
     def get_size(self, blob: str) -> int:
         """Return the size of a blob's data."""
@@ -133,18 +145,16 @@ class BlobReader:
         No callback sees a byte that has not been checked.
         """
         # New pages cost more than reading and checking together, so the buffers go round.
-        spare_buffers: deque[memoryview] = deque()
-
-        def read(span: _BlockSpan) -> tuple[_BlockSpan, memoryview]:
-            size = min(span.end, self.get_size(span.blob)) - span.start
-            buffer = _take_spare_buffer(spare_buffers, size, self._span_bytes)
-            self._read_blocks(span.blob, span.start, buffer[:size])
-            return span, buffer
-
-        for span, buffer in self._read_spans(read, _join_to_spans(ranges, self._span_bytes)):
-            for _, start, end, take in span.ranges:
-                take(buffer[start - span.start : end - span.start])
-            spare_buffers.append(buffer)
+        spare_buffers: deque[memoryview] = deque(maxlen=_MAX_SPARE_BUFFERS)
+        reads = self._plan_reads(_join_to_spans(ranges, self._span_bytes), spare_buffers)
+        # If a callback raises, the threads must end before the error goes on.
+        with closing(self._run_reads(reads)) as finished_reads:
+            for read in finished_reads:
+                if read.is_last:
+                    span = read.span
+                    for _, start, end, take in span.ranges:
+                        take(read.buffer[start - span.start : end - span.start])
+                    spare_buffers.append(read.buffer)
 
     def verify(self) -> None:
         """Read and check all blobs."""
@@ -153,19 +163,39 @@ class BlobReader:
             ranges += cut_into_ranges(blob, 0, self.get_size(blob), take=lambda data: None)
         self.fetch(ranges)
 
-    def _read_spans(
-        self, read: Callable[[_BlockSpan], T], spans: Iterable[_BlockSpan]
-    ) -> Iterator[T]:
-        """Call `read` for each span of blocks, on threads that read ahead where that is faster."""
-        if self._uses_threads:
-            return map_on_threads(read, spans, _READER_THREADS)
-        return map(read, spans)
+    def _plan_reads(
+        self, spans: Iterable[_BlockSpan], spare_buffers: deque[memoryview]
+    ) -> Iterator[_Read]:
+        """Give each span a buffer, and cut it into reads of about equal size."""
+        table_locks: dict[str, threading.Lock] = {}
+        for span in spans:
+            size = min(span.end, self.get_size(span.blob)) - span.start
+            count = max(1, _divide_rounding_up(size, self._read_bytes))
+            buffer = _take_spare_buffer(spare_buffers, count * self._read_bytes)
+            table_lock = table_locks.setdefault(span.blob, threading.Lock())
+            blocks = _divide_rounding_up(size, BLOCK_BYTES)
+            for number in range(count):
+                start = blocks * number // count * BLOCK_BYTES
+                end = min(size, blocks * (number + 1) // count * BLOCK_BYTES)
+                yield _Read(span, buffer, start, end, number == count - 1, table_lock)
 
-    def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
-        """Fill `into` with whole blocks, from byte `start` on, and check them."""
-        table = self._load_block_digests(blob)
+    def _run_reads(self, reads: Iterable[_Read]) -> Generator[_Read, None, None]:
+        """Yield each read once it is done, with threads that read ahead where that is faster."""
+        if self._uses_threads:
+            yield from map_on_threads(self._read_blocks, reads, self._threads, self._overtaking)
+        else:
+            yield from map(self._read_blocks, reads)
+
+    def _read_blocks(self, read: _Read) -> _Read:
+        """Fill a read's part of its buffer with whole blocks, and check them."""
+        blob = read.span.blob
+        start = read.span.start + read.start
+        into = read.buffer[read.start : read.end]
         self._read_unchecked(blob, start, into)
+        with read.table_lock:
+            table = self._load_block_digests(blob)
         self._check_blocks(blob, start, into, table)
+        return read
 
     def _check_blocks(self, blob: str, start: int, blocks: memoryview, table: memoryview) -> None:
         for offset in range(0, len(blocks), BLOCK_BYTES):
@@ -226,7 +256,7 @@ class BlobReader:
 
 
 class _BlockSpan(NamedTuple):
-    """Whole blocks that are read with one request, and the ranges that lie in them."""
+    """Whole blocks that are read into one buffer, and the ranges that lie in them."""
 
     blob: str
     start: int
@@ -239,6 +269,19 @@ class _BlockSpan(NamedTuple):
         first_block = ranges[0].start // BLOCK_BYTES
         end_block = _divide_rounding_up(max(blob_range.end for blob_range in ranges), BLOCK_BYTES)
         return cls(ranges[0].blob, first_block * BLOCK_BYTES, end_block * BLOCK_BYTES, ranges)
+
+
+class _Read(NamedTuple):
+    """One read from the store, which fills the buffer of a span from `start` to `end`."""
+
+    span: _BlockSpan
+    buffer: memoryview
+    start: int
+    end: int
+    is_last: bool
+    """Whether the span is complete with this read and those before it."""
+    table_lock: threading.Lock
+    """Lets only one of a blob's reads fetch the table of digests."""
 
 
 def cut_into_ranges(
@@ -264,17 +307,13 @@ def _join_to_spans(ranges: Iterable[BlobRange], span_bytes: int) -> Iterator[_Bl
         yield _BlockSpan.enclose(joined)
 
 
-def _take_spare_buffer(spare_buffers: deque[memoryview], size: int, span_bytes: int) -> memoryview:
-    """Take a spare buffer of at least `size` bytes, or make one. Any thread may call this."""
-    try:
-        buffer = spare_buffers.pop()
-    except IndexError:
-        pass
-    else:
-        if len(buffer) >= size:
+def _take_spare_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
+    """Take a spare buffer of `size` bytes, or make one. Pages that nobody touches cost nothing."""
+    for index, buffer in enumerate(spare_buffers):
+        if len(buffer) == size:
+            del spare_buffers[index]
             return buffer
-    # A span is up to a block longer at each end. Pages that nobody touches cost nothing.
-    return allocate(max(size, span_bytes + 2 * BLOCK_BYTES))
+    return allocate(size)
 
 
 def _divide_rounding_up(size: int, unit: int) -> int:

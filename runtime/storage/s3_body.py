@@ -1,4 +1,4 @@
-"""Hold the bytes of one upload request where they are, and compute their checksums."""
+"""Send the body of a request to S3, and receive that of an answer, without copying the bytes."""
 
 from __future__ import annotations
 
@@ -10,6 +10,16 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Any
+
+from runtime.base.private_names import Feature
+
+_RECEIVING_IN_PLACE = Feature(
+    "receiving from S3 without a copy", "botocore", "a restore takes more CPU time"
+)
+
+
+class BrokenBodyError(Exception):
+    """The body of an answer has broken off, or is not the range that was asked for."""
 
 
 class Body:
@@ -89,3 +99,42 @@ def cut_into_parts(buffers: Iterable[bytes | memoryview], part_size: int) -> Ite
                 room = part_size
     if held:
         yield Body(held)
+
+
+def receive_into(into: memoryview, answer: Any) -> int:
+    """Put the body of a `get_object`'s answer into memory, and return its size."""
+    stream = answer["Body"]
+    size: int | None = answer.get("ContentLength")
+    fits = size is not None and size <= len(into)
+    if fits and _RECEIVING_IN_PLACE.finds(stream, "_raw_stream._fp.readinto"):
+        return _receive_in_place(into[:size], stream._raw_stream)
+    data = stream.read(len(into))
+    # Only the read at the end checks the body's length.
+    if stream.read(1):
+        stream.close()
+        raise BrokenBodyError("the server has sent more than the range that was asked for")
+    into[: len(data)] = data
+    return len(data)
+
+
+def _receive_in_place(into: memoryview, response: Any) -> int:
+    """Fill `into` from the standard library's response, which lies below that of urllib3.
+
+    The `readinto` of urllib3 reads into new memory and copies, which costs a third more CPU time.
+    """
+    from http.client import HTTPException
+
+    count = 0
+    try:
+        while count < len(into):
+            received = response._fp.readinto(into[count:])
+            if not received:
+                raise BrokenBodyError(f"the answer has ended after {count} of {len(into)} bytes")
+            count += received
+    except (OSError, HTTPException) as error:
+        raise BrokenBodyError(f"the answer has broken off: {error}") from None
+    finally:
+        if count < len(into):
+            response.close()  # The rest of the body must not be taken for the next answer.
+        response.release_conn()
+    return count

@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import Any, TypeVar
 
 from runtime.processes import lease
-from runtime.storage.s3_body import Body, BodyFile
+from runtime.storage.s3_body import Body, BodyFile, BrokenBodyError, receive_into
 from runtime.storage.s3_throttling import ConnectionLimit
 from runtime.storage.store import StoreAddress
 
@@ -35,8 +35,6 @@ _MAX_REQUEST_ATTEMPTS = 5
 _MAX_FIRST_RENEWAL_ATTEMPTS = 3
 _SPARE_POOL_CONNECTIONS = 32
 """Room for the small requests that run beside a transfer."""
-_RECEIVE_BYTES = 256 << 10
-"""This much stays in the processor's cache on its way from boto3 to the caller's buffer."""
 _THROTTLING_STATUSES = (429, 503)
 _CRC32_HEADER = "x-amz-checksum-crc32"
 _LONGEST_PAUSE_S = 20.0
@@ -169,11 +167,11 @@ class S3Client:
 
     def download(self, **arguments: Any) -> tuple[bytes, Any]:
         """Return the body of a `get_object`, and the rest of the answer."""
-        return self._download(lambda stream: stream.read(), arguments)
+        return self._download(lambda answer: answer["Body"].read(), arguments)
 
     def download_into(self, into: memoryview, **arguments: Any) -> tuple[int, Any]:
         """Put the body of a `get_object` into memory. Return its size, and the answer."""
-        return self._download(partial(_receive_into, into), arguments)
+        return self._download(partial(receive_into, into), arguments)
 
     def _download(self, receive: Callable[[Any], T], arguments: dict[str, Any]) -> tuple[T, Any]:
         from botocore.exceptions import BotoCoreError
@@ -182,8 +180,8 @@ class S3Client:
         for _ in range(_MAX_REQUEST_ATTEMPTS):
             answer = self.request("get_object", **arguments)
             try:
-                return receive(answer["Body"]), answer
-            except BotoCoreError as error:
+                return receive(answer), answer
+            except (BotoCoreError, BrokenBodyError) as error:
                 reason = str(error)
         raise OSError(errno.EIO, reason)
 
@@ -270,19 +268,6 @@ def _list_renewal_errors() -> tuple[type[Exception], ...]:
     # The first says that the new keys have expired too. The second comes from a token's file, and
     # must not be taken for a missing object.
     return RuntimeError, OSError, CredentialRetrievalError
-
-
-def _receive_into(into: memoryview, stream: Any) -> int:
-    """Fill `into` from the body of an answer, and return the number of bytes."""
-    count = 0
-    # Only the read at the end checks the body's length, and frees the connection.
-    while piece := stream.read(_RECEIVE_BYTES):
-        if count + len(piece) > len(into):
-            stream.close()
-            raise OSError(errno.EIO, "the server has sent more than the range that was asked for")
-        into[count : count + len(piece)] = piece
-        count += len(piece)
-    return count
 
 
 def _connect_limit(client: Any, limit: ConnectionLimit) -> None:

@@ -13,6 +13,8 @@ from safetensors.torch import load_file
 from runtime import CheckpointError, CheckpointManager, DatasetRegistry, ShardedDataset
 from runtime.cli import main
 from runtime.storage import caches
+from runtime.storage.s3 import S3Store
+from runtime.storage.store import StoreAddress, put
 from tests.support.real_storage import mount_folder, run_minio
 from tests.support.testbed.s3_server import CREDENTIALS
 from tests.unit.checkpoint.test_writer import save
@@ -104,6 +106,14 @@ def test_a_job_on_minio_encrypts_its_uploads(minio, train_and_export, tmp_path):
     for entry in minio.list_objects_v2(Bucket="bucket", Prefix="run/")["Contents"]:
         head = minio.head_object(Bucket="bucket", Key=entry["Key"])
         assert head["ServerSideEncryption"] == "aws:kms"
+
+
+def test_minio_checks_the_crc32_of_parts(minio):
+    store = S3Store(StoreAddress("s3://bucket"))
+    data = os.urandom(6 << 20)
+    put(store, "x", [data])
+    assert store._client._checks_crc32
+    assert store.read("x") == data
 
 
 def test_without_keys_only_a_public_bucket_is_read(minio, monkeypatch):

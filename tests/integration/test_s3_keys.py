@@ -1,7 +1,9 @@
 """Keys that are renewed in the credentials file while a store is at work on a real server."""
 
 import itertools
+import json
 import os
+from types import SimpleNamespace
 
 import pytest
 
@@ -83,3 +85,38 @@ def test_wrong_keys_fail_at_the_second_request(s3, expire):
     with pytest.raises(OSError, match="InvalidAccessKeyId"):
         s3_store.S3Store(StoreAddress(s3.url)).list_files()
     assert len(refused) == 2
+
+
+@pytest.mark.parametrize("failure", ["expired", "exit 1"])
+def test_a_renewal_that_fails_is_repeated(s3, tmp_path, monkeypatch, failure):
+    keys = {
+        "Version": 1,
+        "AccessKeyId": CREDENTIALS["AWS_ACCESS_KEY_ID"],
+        "SecretAccessKey": CREDENTIALS["AWS_SECRET_ACCESS_KEY"],
+    }
+    program = tmp_path / "renew.sh"
+
+    def hand_out_keys(year):
+        text = json.dumps(keys | {"Expiration": f"{year}-01-01T00:00:00Z"})
+        program.write_text(f"echo '{text}'")
+
+    if failure == "expired":
+        hand_out_keys(2000)
+    else:
+        program.write_text(failure)
+    (tmp_path / "config").write_text(f"[default]\ncredential_process = sh {program}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setattr(s3_client, "_servers_that_answered", set())
+    pauses = []
+    fake_time = SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses))
+    monkeypatch.setattr(s3_client, "time", fake_time)
+    store = s3_store.S3Store(StoreAddress(s3.url))
+
+    with pytest.raises(OSError, match=r"still expired|retrieving credentials"):
+        store.list_files()
+    assert len(pauses) == 2
+
+    fake_time.sleep = lambda seconds: hand_out_keys(2999)
+    assert store.list_files() == []

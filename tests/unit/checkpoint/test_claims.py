@@ -265,3 +265,14 @@ def test_ranks_of_different_hosts_renew_in_place_and_keep_the_size(store, become
     after = os.stat(f"{store.path}/.job")
     assert (after.st_ino, after.st_size) == (before.st_ino, before.st_size)
     assert read_claim(store)["place"] == "another host"
+
+
+def test_no_error_ends_the_heartbeat(become, monkeypatch):
+    errors = [SystemExit(), RuntimeError("the keys have expired"), KeyError("Token")]
+
+    def fail():
+        raise errors.pop()
+
+    monkeypatch.setattr(claims, "_renew_claims", fail)
+    with pytest.raises(SystemExit):
+        claims._keep_renewing()

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from runtime.base.concurrency.serial import SerialExecutor
+from runtime.base.concurrency.serial import SerialExecutor, map_on_threads
 
 
 def test_calls_run_in_the_order_in_which_they_came() -> None:
@@ -58,3 +58,31 @@ def test_many_threads_may_submit_at_once() -> None:
         thread.join()
     executor.submit(int).result(5)
     assert len(done) == 1600
+
+
+def test_only_so_many_calls_overtake_a_slow_one_and_the_results_keep_their_order() -> None:
+    overtaken, begun = threading.Event(), []
+
+    def work(number: int) -> int:
+        begun.append(number)
+        if number == 6:
+            overtaken.set()
+        if number == 0:
+            assert overtaken.wait(30)
+            assert max(begun) == 6
+        return number
+
+    assert list(map_on_threads(work, range(20), threads=2, overtaking=5)) == list(range(20))
+
+
+def test_no_call_begins_after_one_has_failed() -> None:
+    begun = []
+
+    def work(number: int) -> None:
+        begun.append(number)
+        if number == 3:
+            raise ValueError("broken")
+
+    with pytest.raises(ValueError, match="broken"):
+        list(map_on_threads(work, range(100), threads=1, overtaking=100))
+    assert begun == [0, 1, 2, 3]

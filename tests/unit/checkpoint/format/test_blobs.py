@@ -95,10 +95,14 @@ def test_a_later_format_is_refused_and_not_passed_over(tmp_path):
         CheckpointManager(tmp_path).restore()
 
 
-@pytest.fixture(params=[0, 1 << 20], ids=["on threads", "without threads"])
+@pytest.fixture(params=["on threads", "without threads", "as from S3"])
 def data(monkeypatch, request):
     """Provide bytes for many more spans than there are buffers."""
-    monkeypatch.setattr(blobs, "_MAX_CORES_FOR_SERIAL_READS", request.param)
+    cores = 0 if request.param == "on threads" else 1 << 20
+    monkeypatch.setattr(blobs, "_MAX_CORES_FOR_SERIAL_READS", cores)
+    if request.param == "as from S3":
+        monkeypatch.setattr(FolderStore, "is_file_system", False)
+        monkeypatch.setattr(blobs, "_REQUEST_BYTES", 64)
     monkeypatch.setattr(blobs, "BLOCK_BYTES", 16)
     monkeypatch.setattr(blobs, "SPAN_BYTES", 64)
     return np.random.default_rng(0).bytes(5003)

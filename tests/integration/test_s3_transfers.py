@@ -1,0 +1,145 @@
+"""Uploads in parts and downloads into memory, with servers that differ in their checksums."""
+
+import base64
+import hashlib
+import random
+import threading
+import zlib
+from types import SimpleNamespace
+
+import pytest
+from botocore.awsrequest import AWSResponse
+
+from runtime import CheckpointManager
+from runtime.storage import s3 as s3_store
+from runtime.storage import s3_body, s3_client
+from runtime.storage.store import StoreAddress, put
+
+DATA = random.Random(0).randbytes(5500)
+CRC32 = "x-amz-checksum-crc32"
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    monkeypatch.setattr(s3_store, "PART_BYTES", 1000)
+    monkeypatch.setattr("botocore.endpoint.time", SimpleNamespace(sleep=lambda seconds: None))
+
+
+def intercept_parts(monkeypatch, look):
+    """Show each part's request to `look`. If that returns an answer, the server is not asked."""
+    make_client = s3_client._make_boto_client
+
+    def make_watched_client(address):
+        client = make_client(address)
+        client.meta.events.register_last("before-send.s3.*", on_request)
+        return client
+
+    def on_request(request, event_name, **_):
+        return look(request) if event_name.endswith(".UploadPart") else None
+
+    monkeypatch.setattr(s3_client, "_make_boto_client", make_watched_client)
+
+
+def make_answer(status, code):
+    text = f"<Error><Code>{code}</Code></Error>".encode()
+    return AWSResponse("", status, {}, SimpleNamespace(stream=lambda: [text]))
+
+
+def compute_checksums(data):
+    digests = {
+        CRC32: zlib.crc32(data).to_bytes(4, "big"),
+        "Content-MD5": hashlib.md5(data).digest(),
+    }
+    return {header: base64.b64encode(digest) for header, digest in digests.items()}
+
+
+@pytest.mark.parametrize("crc32", ["checked", "ignored", "unknown", "always refused"])
+def test_a_changed_byte_is_refused_whatever_the_server_does_with_crc32(s3, monkeypatch, crc32):
+    used_headers = set()
+    is_damaging = False
+
+    def check(request):
+        data = request.body.read()
+        request.body.seek(0)
+        header = CRC32 if CRC32 in request.headers else "Content-MD5"
+        if header == CRC32 and crc32 == "ignored":
+            return AWSResponse("", 200, {"ETag": "1"}, SimpleNamespace(stream=list))
+        if header == CRC32 and crc32 == "unknown":
+            return make_answer(501, "NotImplemented")
+        if header == CRC32 and crc32 == "always refused":
+            return make_answer(400, "BadDigest")
+        if is_damaging:
+            data = bytes([data[0] ^ 1]) + data[1:]
+        if request.headers[header] != compute_checksums(data)[header]:
+            return make_answer(400, "BadDigest")
+        used_headers.add(header)
+        return None
+
+    intercept_parts(monkeypatch, check)
+    store = s3_store.S3Store(StoreAddress(s3.url, connections=2))
+    put(store, "good", [DATA[:1], DATA[1:1700], b"", DATA[1700:]])
+    assert used_headers == {CRC32 if crc32 == "checked" else "Content-MD5"}
+    assert store.read("good") == DATA
+
+    is_damaging = True
+    with pytest.raises(OSError, match="BadDigest"):
+        put(store, "bad", [DATA])
+    assert s3.left() == ["good"]
+
+
+def test_a_part_with_crc32_gets_no_sha256_over_tls(s3, monkeypatch):
+    signed = []
+
+    def record(request):
+        signed.append(request.headers["X-Amz-Content-SHA256"])
+        return make_answer(400, "BadDigest")
+
+    intercept_parts(monkeypatch, record)
+    address = StoreAddress(s3.url, endpoint_url="https://127.0.0.1:1")
+    s3_client.S3Client(address, s3.bucket).choose_part_checksum(Key="x", UploadId="1")
+    assert signed == [b"UNSIGNED-PAYLOAD"]
+
+
+def test_parts_are_sent_together(s3, monkeypatch):
+    together = threading.Barrier(3, timeout=30)
+    arrivals = []
+
+    def meet(request):
+        if request.headers["Content-Length"] != "1":
+            arrivals.append(together.wait())
+
+    intercept_parts(monkeypatch, meet)
+    monkeypatch.setenv("RUNTIME_STORAGE_CONNECTIONS", "3")
+    CheckpointManager(s3.url).save_sync(DATA, 1)
+    assert len(arrivals) == 6
+
+
+def test_a_refused_part_lowers_the_number_of_connections(s3):
+    store = s3_store.S3Store(StoreAddress(s3.url, connections=32))
+    store._client._checks_crc32 = False
+    s3.fail("PUT * 503 2")
+    put(store, "x", [DATA])
+    assert store._client._get_limit()._limit < 7
+    assert store.read("x") == DATA
+
+
+@pytest.mark.parametrize("is_in_place", [True, False])
+def test_ranges_arrive_in_memory_though_an_answer_breaks_off(s3, monkeypatch, caplog, is_in_place):
+    if not is_in_place:
+        monkeypatch.setattr(s3_body._RECEIVING_IN_PLACE, "finds", lambda *names: False)
+    s3.client.put_object(Bucket=s3.bucket, Key="x", Body=DATA)
+    store = s3_store.S3Store(StoreAddress(s3.url))
+    s3.fail("GET * truncate 2")
+    for start, size in [(0, 10), (7, 4100), (3, 9000), (5400, 200), (5500, 1), (0, 0)]:
+        into = memoryview(bytearray(size))
+        count = store.read_into("x", start, into)
+        assert into[:count] == DATA[start : start + size]
+    assert "is off" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("total_mib", "part_mib"), [(0, 16), (20, 5), (512, 8), (12_000, 16), (200_000, 32)]
+)
+def test_a_small_upload_is_cut_finer(monkeypatch, total_mib, part_mib):
+    monkeypatch.setattr(s3_store, "PART_BYTES", 16 << 20)
+    assert s3_store.choose_part_size(total_mib << 20, connections=32) == part_mib << 20

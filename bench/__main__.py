@@ -26,6 +26,7 @@ PARTS = {
     "busy": "bench.busy",
     "workers": "bench.workers",
     "saves": "bench.saves",
+    "s3": "bench.s3",
     "weights": "bench.weights",
     "weight-options": "bench.weights_options",
     "data": "bench.data",

@@ -1,99 +1,56 @@
-"""Time a save to S3, beside boto3 sending the same bytes with eight requests at a time.
-
-    python -m bench.s3 [--mib 64 512] [--turns 5]
-
-One worker of a job does in turn: our `save` until it is committed, a PUT for each 16 MiB, and
-boto3's multipart upload of one object. boto3 has its client and its bytes ready. The server is that
-of the tests, on loopback.
-"""
+"""Measure the rows about checkpoints on S3, with the program of `s3_job.py`."""
 
 from __future__ import annotations
 
-import argparse
-import io
 import os
-import statistics
 import sys
-import tempfile
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
-import boto3
-import numpy as np
-from boto3.s3.transfer import TransferConfig
+from bench import common, offline, timing
+from bench.common import Figures
+from bench.results import Row
+from tests.support import venvs
+from tests.support.real_storage import install_minio
 
-from runtime import CheckpointManager
-from tests.support.testbed.s3_server import CREDENTIALS, run_ministack
-
-BUCKET = "bench"
-OBJECT_MIB = 16
-AT_ONCE = 8
-
-
-def empty_bucket(client: Any) -> None:
-    for entry in client.list_objects_v2(Bucket=BUCKET).get("Contents", []):
-        client.delete_object(Bucket=BUCKET, Key=entry["Key"])
+CONNECTOR = "DCP with AWS's connector"
+STAND_IN = "stand-in"
+MINIO = "MinIO"
+_REQUIREMENTS = ["tenacity==9.2.1", "s3torchconnectorclient==1.5.0", "s3torchconnector==1.5.0"]
+_JOB_LIMIT_S = 600
 
 
-def measure(client: Any, mib: int, turns: int) -> None:
-    """Send `mib` MiB in each of the three ways in turn, and print the ratios of their speeds."""
-    generator = np.random.default_rng(0)
-    bodies = [generator.bytes(OBJECT_MIB << 20) for _ in range(mib // OBJECT_MIB)]
-    state = {"weights": [np.frombuffer(body, np.uint8) for body in bodies]}
-    whole = b"".join(bodies)
-    transfer = TransferConfig(multipart_chunksize=OBJECT_MIB << 20, max_concurrency=AT_ONCE)
-    manager = CheckpointManager(f"s3://{BUCKET}/ours")
-
-    def save(turn: int) -> None:
-        manager.save(state, turn).committed.result()
-
-    def put_object(number: int) -> None:
-        client.put_object(Bucket=BUCKET, Key=f"peer/{number}", Body=bodies[number])
-
-    def put_objects(turn: int) -> None:
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            list(pool.map(put_object, range(len(bodies))))
-
-    def upload_in_parts(turn: int) -> None:
-        client.upload_fileobj(io.BytesIO(whole), BUCKET, "peer/whole", Config=transfer)
-
-    sides = [save, put_objects, upload_in_parts]
-    seconds: dict[object, list[float]] = {side: [] for side in sides}
-    for turn in range(turns + 1):
-        for side in sides:
-            begun = time.perf_counter()
-            side(turn)
-            seconds[side].append(time.perf_counter() - begun)
-            empty_bucket(client)
-        sides.append(sides.pop(0))
-
-    for name, peer in [("parallel PUTs", put_objects), ("multipart upload", upload_in_parts)]:
-        pairs = zip(seconds[peer], seconds[save], strict=True)
-        first, *later = (theirs / ours for theirs, ours in pairs)
-        print(
-            f"{mib} MiB, our speed / that of {name}: first save {first:.2f}, "
-            f"later {statistics.median(later):.2f} ({min(later):.2f} to {max(later):.2f})"
-        )
+def install_connector() -> Path:
+    """Install AWS's connector without a second torch, and return the folder to import it from."""
+    peers = os.environ.get("BENCH_PEERS") or common.ROOT / ".cache" / "bench-peers"
+    folder = Path(peers, "v-s3torchconnector")
+    venvs.install(folder, ["--quiet", "--no-deps", *_REQUIREMENTS], inputs=[])
+    (site_packages,) = folder.glob("lib/python*/site-packages")
+    return site_packages
 
 
-def main() -> None:
-    """Parse the options, become a worker of a job, start the server, and measure."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mib", type=int, nargs="+", default=[64, 512])
-    parser.add_argument("--turns", type=int, default=5)
-    options = parser.parse_args()
-    if "RUNTIME_ROLE" not in os.environ:
-        launch = [sys.executable, "-m", "runtime.launch", "-q", "-m", "bench.s3"]
-        os.execv(sys.executable, [*launch, *sys.argv[1:]])
-    with tempfile.TemporaryDirectory() as folder, run_ministack(Path(folder)) as port:
-        os.environ.update(CREDENTIALS, AWS_ENDPOINT_URL=f"http://127.0.0.1:{port}")
-        client = boto3.client("s3")
-        client.create_bucket(Bucket=BUCKET)
-        for mib in options.mib:
-            measure(client, mib, options.turns)
+def compare_on(server: str, turns: int) -> Figures:
+    """Run a job whose worker takes the turns of both sides, where there is only loopback."""
+    megabytes = timing.scale_count(400)
+    program = [sys.executable, "-m", "bench.s3_job", server, str(megabytes), str(turns)]
+    import_path = os.pathsep.join(map(str, [common.ROOT, install_connector()]))
+    env = common.make_environment(PYTHONPATH=import_path)
+    with common.make_workdir() as cwd:
+        with common.start_process_tree(offline.wrap(program), cwd=cwd, env=env) as job:
+            common.wait_for_exit(job, cwd, _JOB_LIMIT_S)
+        return Figures(server, common.read_figures(cwd))
 
 
-if __name__ == "__main__":
-    main()
+def measure_rows(turns: int = 3) -> list[Row]:
+    install_minio()  # The job has no network for that.
+    stand_in = compare_on(STAND_IN, turns)
+    minio = compare_on(MINIO, turns)
+    rows = [
+        ("stand-in: save until it is committed", stand_in, "save"),
+        ("stand-in: restore", stand_in, "restore"),
+        ("stand-in: export of the model", stand_in, "export"),
+        ("MinIO: save until it is committed", minio, "save"),
+        ("MinIO: restore", minio, "restore"),
+        ("MinIO: CPU time of a save", minio, "save CPU"),
+        ("MinIO: CPU time of a restore", minio, "restore CPU"),
+    ]
+    return [Row(title, figures, metric, "s", [CONNECTOR]) for title, figures, metric in rows]

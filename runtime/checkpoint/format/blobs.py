@@ -11,6 +11,8 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
+from copy import copy
+from functools import partial
 from hashlib import sha256
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -167,17 +169,17 @@ class BlobReader:
         self, spans: Iterable[_BlockSpan], spare_buffers: deque[memoryview]
     ) -> Iterator[_Read]:
         """Give each span a buffer, and cut it into reads of about equal size."""
-        table_locks: dict[str, threading.Lock] = {}
+        table_loads: dict[str, _TableLoad] = {}
         for span in spans:
             size = min(span.end, self.get_size(span.blob)) - span.start
             count = max(1, _divide_rounding_up(size, self._read_bytes))
             buffer = _take_spare_buffer(spare_buffers, count * self._read_bytes)
-            table_lock = table_locks.setdefault(span.blob, threading.Lock())
+            table_load = table_loads.setdefault(span.blob, _TableLoad())
             blocks = _divide_rounding_up(size, BLOCK_BYTES)
             for number in range(count):
                 start = blocks * number // count * BLOCK_BYTES
                 end = min(size, blocks * (number + 1) // count * BLOCK_BYTES)
-                yield _Read(span, buffer, start, end, number == count - 1, table_lock)
+                yield _Read(span, buffer, start, end, number == count - 1, table_load)
 
     def _run_reads(self, reads: Iterable[_Read]) -> Generator[_Read, None, None]:
         """Yield each read once it is done, with threads that read ahead where that is faster."""
@@ -192,8 +194,7 @@ class BlobReader:
         start = read.span.start + read.start
         into = read.buffer[read.start : read.end]
         self._read_unchecked(blob, start, into)
-        with read.table_lock:
-            table = self._load_block_digests(blob)
+        table = read.table_load.run(partial(self._load_block_digests, blob))
         self._check_blocks(blob, start, into, table)
         return read
 
@@ -271,6 +272,27 @@ class _BlockSpan(NamedTuple):
         return cls(ranges[0].blob, first_block * BLOCK_BYTES, end_block * BLOCK_BYTES, ranges)
 
 
+class _TableLoad:
+    """Lets only one of a blob's reads fetch the table of digests. The others share its failure.
+
+    Otherwise they would wait out an outage of S3 one after the other.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._error: OSError | None = None
+
+    def run(self, load: Callable[[], memoryview]) -> memoryview:
+        with self._lock:
+            if self._error is not None:
+                raise copy(self._error)
+            try:
+                return load()
+            except OSError as error:
+                self._error = copy(error)  # A copy has no frames, which would keep the buffers.
+                raise
+
+
 class _Read(NamedTuple):
     """One read from the store, which fills the buffer of a span from `start` to `end`."""
 
@@ -280,8 +302,7 @@ class _Read(NamedTuple):
     end: int
     is_last: bool
     """Whether the span is complete with this read and those before it."""
-    table_lock: threading.Lock
-    """Lets only one of a blob's reads fetch the table of digests."""
+    table_load: _TableLoad
 
 
 def cut_into_ranges(

@@ -1,7 +1,9 @@
 """Blobs, and stored states of each format."""
 
+import errno
 import json
 import shutil
+import threading
 from collections import deque
 from pathlib import Path
 
@@ -137,3 +139,21 @@ def test_nothing_from_a_damaged_block_on_is_handed_out(tmp_path, data):
     with pytest.raises(CheckpointCorrupt, match=r"rank0\.bin is damaged"):
         reader.fetch(BlobRange(blob, start, start + 64, got.extend) for start in range(0, 4096, 64))
     assert got == data[:768]
+
+
+def test_a_table_that_cannot_be_read_is_asked_for_once(tmp_path, data, monkeypatch):
+    reader, blob = store_blob(data, tmp_path)
+    together = threading.Barrier(2 if reader._uses_threads else 1, timeout=30)
+    failures = []
+
+    def read_unchecked(blob, start, into):
+        if start < len(data):
+            together.wait()
+            return
+        failures.append(start)
+        raise OSError(errno.EIO, "the server is down")
+
+    monkeypatch.setattr(reader, "_read_unchecked", read_unchecked)
+    with pytest.raises(OSError, match="the server is down"):
+        reader.fetch([BlobRange(blob, 0, 16, len), BlobRange(blob, 4096, 4112, len)])
+    assert len(failures) == 1

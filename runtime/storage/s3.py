@@ -11,14 +11,14 @@ import io
 import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from typing import IO, Any, TypeVar
 
 from runtime.base.concurrency.serial import map_on_threads
-from runtime.storage.s3_body import Body, cut_into_parts
+from runtime.storage.s3_body import Body, cut_into_parts, get_object_size
 from runtime.storage.s3_client import S3Client
 from runtime.storage.store import StagedFile, Stat, StoreAddress
 
@@ -31,6 +31,8 @@ _MAX_PLANNED_UPLOAD_PARTS = 9000
 """The rest is room for a size that was only estimated."""
 _MIN_PART_BYTES = 5 << 20
 """S3 refuses smaller parts, except for the last."""
+_MAX_PARTS_IN_NEW_MEMORY = 8
+"""How many parts are sent at once if each takes memory of its own, as compressed ones do."""
 _FAILED_CONDITION_ERRNOS = (errno.EEXIST, errno.ENOENT, errno.EAGAIN, errno.ENOTSUP)
 """The object has changed, is gone, or is changing just now, or the server knows no conditions."""
 
@@ -124,18 +126,19 @@ class S3Store:
         return _BufferedObject(_RawObject(self, name, size), ahead)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
+        key = self._prefix + name
         # The first answer tells the object's size and version.
         first_size = 2 * PART_BYTES
         if size is not None:
             # S3 knows no empty range.
             first_size = max(1, min(size, first_size))
         try:
-            first, answer = self._download_range(name, start, start + first_size)
+            first, answer = self._client.download(key, start, start + first_size)
         except OSError as error:
             if error.errno == errno.ERANGE:
                 return b""
             raise
-        end = _get_object_size(answer)
+        end = get_object_size(answer)
         if size is not None:
             end = min(end, start + size)
 
@@ -143,23 +146,22 @@ class S3Store:
         def download_part(offset: int) -> bytes:
             part_end = min(end, offset + PART_BYTES)
             with self._client.limit_connections():
-                data, _ = self._download_range(name, offset, part_end, IfMatch=answer["ETag"])
+                data, _ = self._client.download(key, offset, part_end, IfMatch=answer["ETag"])
             return data
 
-        rest = self._map_parts(download_part, range(start + len(first), end, PART_BYTES))
+        offsets = range(start + len(first), end, PART_BYTES)
+        rest = _map_parts(download_part, offsets, self.concurrent_reads)
         return b"".join([first[:size], *rest])
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
         if not into:
             return len(self.read(name, start, 0))
+        key = self._prefix + name
 
         def download_part(offset: int, size: int, **condition: str) -> tuple[int, Any]:
             place = into[offset : offset + size]
-            wanted = f"bytes={start + offset}-{start + offset + len(place) - 1}"
             with self._client.limit_connections():
-                return self._client.download_into(
-                    place, Key=self._prefix + name, Range=wanted, **condition
-                )
+                return self._client.download_into(key, start + offset, place, **condition)
 
         # As in `read`, the first answer tells the object's size and version.
         try:
@@ -168,23 +170,12 @@ class S3Store:
             if error.errno == errno.ERANGE:
                 return 0
             raise
-        end = min(len(into), _get_object_size(answer) - start)
+        end = min(len(into), get_object_size(answer) - start)
         if first_size >= end:
             return first_size
         download_rest = partial(download_part, size=PART_BYTES, IfMatch=answer["ETag"])
-        rest = self._map_parts(download_rest, range(first_size, end, PART_BYTES))
+        rest = _map_parts(download_rest, range(first_size, end, PART_BYTES), self.concurrent_reads)
         return first_size + sum(size for size, _ in rest)
-
-    def _map_parts(self, transfer: Callable[[Any], T], parts: Iterable[Any]) -> Iterator[T]:
-        """Transfer parts on all connections. Any number of them may overtake a slow one."""
-        return map_on_threads(transfer, parts, self._address.connections, _MAX_UPLOAD_PARTS)
-
-    def _download_range(
-        self, name: str, start: int, end: int, **condition: str
-    ) -> tuple[bytes, Any]:
-        return self._client.download(
-            Key=self._prefix + name, Range=f"bytes={start}-{end - 1}", **condition
-        )
 
     @contextmanager
     def stage(
@@ -207,6 +198,9 @@ class S3Store:
             yield StagedFile(_Upload(mark, put_object), len(body))
             return
 
+        connections = self._address.connections
+        if not isinstance(parts, Sequence) and first_bodies[0].keeps_bytes:
+            connections = min(connections, _MAX_PARTS_IN_NEW_MEMORY)
         key = self._prefix + name
         created = self._client.request("create_multipart_upload", Key=key, **arguments)
         upload_id = created["UploadId"]
@@ -223,7 +217,7 @@ class S3Store:
             size = 0
             send = partial(self._upload_part, key, upload_id)
             numbered = enumerate(chain(first_bodies, bodies), 1)
-            for part, part_size in self._map_parts(send, numbered):
+            for part, part_size in _map_parts(send, numbered, connections):
                 sent.append(part)
                 size += part_size
             yield StagedFile(upload, size)
@@ -237,11 +231,14 @@ class S3Store:
     ) -> tuple[dict[str, Any], int]:
         """Upload one part. Return its entry for the completing request, and its size."""
         number, body = numbered
-        with self._client.limit_connections():
+        size = len(body)
+        with closing(body), self._client.limit_connections():
             answer = self._client.upload(
                 "upload_part", body, Key=key, UploadId=upload_id, PartNumber=number
             )
-        return {"PartNumber": number, "ETag": answer["ETag"]}, len(body)
+        # The entry must not repeat the part's CRC32. The upload has named no algorithm, and
+        # Amazon's S3 is reported to answer InvalidPart then.
+        return {"PartNumber": number, "ETag": answer["ETag"]}, size
 
     def publish(
         self,
@@ -371,7 +368,10 @@ class _RawObject(io.RawIOBase):
         return self._position
 
     def readinto(self, buffer: Any) -> int:
-        count = self._read_into(self._position, buffer) if self._position < self._size else 0
+        if self._position >= self._size:
+            return 0
+        # `read` passes a bytearray, whose slices are copies.
+        count = self._read_into(self._position, memoryview(buffer))
         self._position += count
         return count
 
@@ -382,6 +382,11 @@ class _BufferedObject(io.BufferedReader):
     def read1(self, size: int = -1) -> bytes:
         """Read through the buffer. Otherwise text would take one request for each 8 KiB."""
         return self.read(size)
+
+
+def _map_parts(transfer: Callable[[Any], T], parts: Iterable[Any], connections: int) -> Iterator[T]:
+    """Transfer parts on several connections. Any number of them may overtake a slow one."""
+    return map_on_threads(transfer, parts, connections, _MAX_UPLOAD_PARTS)
 
 
 def _send_if_unchanged(send: Callable[..., object], condition: dict[str, str]) -> None:
@@ -396,11 +401,6 @@ def _send_if_unchanged(send: Callable[..., object], condition: dict[str, str]) -
         if not condition or error.errno not in _FAILED_CONDITION_ERRNOS:
             raise
         send()
-
-
-def _get_object_size(answer: Any) -> int:
-    """Return the size of the whole object, from the answer to a request for a range of it."""
-    return int(answer.get("ContentRange", "/0").rpartition("/")[2])
 
 
 def choose_part_size(total: int, connections: int) -> int:

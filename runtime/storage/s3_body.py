@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import errno
 import hashlib
 import io
 import zlib
@@ -25,11 +26,17 @@ class BrokenBodyError(Exception):
 class Body:
     """The bytes of one request, as views of the caller's buffers."""
 
-    def __init__(self, pieces: list[memoryview]) -> None:
+    def __init__(self, pieces: list[memoryview], *, keeps_bytes: bool = False) -> None:
         self.pieces = pieces
+        self.keeps_bytes = keeps_bytes
+        """Whether the caller has given `bytes` so far, and not only views."""
 
     def __len__(self) -> int:
         return sum(map(len, self.pieces))
+
+    def close(self) -> None:
+        """Let go of the buffers. After a failed attempt, boto3's garbage refers to this body."""
+        self.pieces = []
 
     def compute_md5(self) -> str:
         """Return the value of the header Content-MD5."""
@@ -86,7 +93,9 @@ def cut_into_parts(buffers: Iterable[bytes | memoryview], part_size: int) -> Ite
     """Yield the same bytes, uncopied, in parts of `part_size`. Only the last may be smaller."""
     held: list[memoryview] = []
     room = part_size
+    keeps_bytes = False
     for buffer in buffers:
+        keeps_bytes |= isinstance(buffer, bytes)
         rest = memoryview(buffer)
         while rest:
             taken = rest[:room]
@@ -94,11 +103,32 @@ def cut_into_parts(buffers: Iterable[bytes | memoryview], part_size: int) -> Ite
             held.append(taken)
             room -= len(taken)
             if not room:
-                yield Body(held)
+                yield Body(held, keeps_bytes=keeps_bytes)
                 held = []
                 room = part_size
     if held:
-        yield Body(held)
+        yield Body(held, keeps_bytes=keeps_bytes)
+
+
+def get_object_size(answer: Any) -> int:
+    """Return the size of the whole object, from the answer to a request for a range of it."""
+    return int(answer.get("ContentRange", "/0").rpartition("/")[2])
+
+
+def check_range(answer: Any, start: int, end: int, count: int) -> None:
+    """Raise unless the `count` bytes of an answer are all that the object has in a range."""
+    sent_range = answer.get("ContentRange")
+    if sent_range is None:
+        # HTTP lets a server send the whole object instead. Google's does when it decompresses one.
+        if start and count:
+            raise OSError(errno.EIO, "the server has sent the whole object instead of a range")
+        return
+    expected_count = max(0, min(end, get_object_size(answer)) - start)
+    first_byte = sent_range.removeprefix("bytes").lstrip(" =").partition("-")[0]
+    if count != expected_count or (count and first_byte != str(start)):
+        raise BrokenBodyError(
+            f"bytes {start}-{end - 1} were asked for, but {count} bytes have come as {sent_range!r}"
+        )
 
 
 def receive_into(into: memoryview, answer: Any) -> int:

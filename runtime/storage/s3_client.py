@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import Any, TypeVar
 
 from runtime.processes import lease
-from runtime.storage.s3_body import Body, BodyFile, BrokenBodyError, receive_into
+from runtime.storage.s3_body import Body, BodyFile, BrokenBodyError, check_range, receive_into
 from runtime.storage.s3_throttling import ConnectionLimit
 from runtime.storage.store import StoreAddress
 
@@ -116,7 +116,10 @@ class S3Client:
             failure = OutageError(errno.EIO, str(error))
         if failure.errno in (errno.EIO, errno.EACCES):
             self._clients_by_pid.clear()  # Keys that have expired may have been renewed.
-        raise failure
+        try:
+            raise failure
+        finally:
+            del failure  # A cycle through this frame would keep the callers' buffers.
 
     def limit_connections(self) -> AbstractContextManager[None]:
         """Return a context for one request of a transfer, which waits if the server throttles."""
@@ -165,15 +168,30 @@ class S3Client:
         self._sends_md5 = False
         return answer
 
-    def download(self, **arguments: Any) -> tuple[bytes, Any]:
-        """Return the body of a `get_object`, and the rest of the answer."""
-        return self._download(lambda answer: answer["Body"].read(), arguments)
+    def download(self, key: str, start: int, end: int, **condition: str) -> tuple[bytes, Any]:
+        """Return a range of an object, and the rest of the answer."""
 
-    def download_into(self, into: memoryview, **arguments: Any) -> tuple[int, Any]:
-        """Put the body of a `get_object` into memory. Return its size, and the answer."""
-        return self._download(partial(receive_into, into), arguments)
+        def receive(answer: Any) -> bytes:
+            data: bytes = answer["Body"].read()
+            check_range(answer, start, end, len(data))
+            return data
 
-    def _download(self, receive: Callable[[Any], T], arguments: dict[str, Any]) -> tuple[T, Any]:
+        return self._download(receive, Key=key, Range=f"bytes={start}-{end - 1}", **condition)
+
+    def download_into(
+        self, key: str, start: int, into: memoryview, **condition: str
+    ) -> tuple[int, Any]:
+        """Put a range of an object into memory. Return the number of bytes, and the answer."""
+        end = start + len(into)
+
+        def receive(answer: Any) -> int:
+            count = receive_into(into, answer)
+            check_range(answer, start, end, count)
+            return count
+
+        return self._download(receive, Key=key, Range=f"bytes={start}-{end - 1}", **condition)
+
+    def _download(self, receive: Callable[[Any], T], **arguments: str) -> tuple[T, Any]:
         from botocore.exceptions import BotoCoreError
 
         # boto3 does not repeat a request whose body breaks off.

@@ -115,6 +115,8 @@ class Store(Protocol):
         """Write a file that nobody sees yet. It is removed after the block unless it is published.
 
         `size_hint` is about the size of all `parts`, which S3 must know if they come one by one.
+        Parts are not copied, so they must not change until the block ends. The `bytes` that an
+        iterator yields count as new memory, so fewer of them are held at once than of its views.
         """
 
     def publish(

@@ -1,6 +1,7 @@
 """Uploads in parts and downloads into memory, with servers that differ in their checksums."""
 
 import base64
+import gc
 import hashlib
 import random
 import threading
@@ -25,8 +26,8 @@ def small_parts(monkeypatch):
     monkeypatch.setattr("botocore.endpoint.time", SimpleNamespace(sleep=lambda seconds: None))
 
 
-def intercept_parts(monkeypatch, look):
-    """Show each part's request to `look`. If that returns an answer, the server is not asked."""
+def intercept(monkeypatch, operation, look):
+    """Show each such request to `look`. If that returns an answer, the server is not asked."""
     make_client = s3_client._make_boto_client
 
     def make_watched_client(address):
@@ -35,7 +36,7 @@ def intercept_parts(monkeypatch, look):
         return client
 
     def on_request(request, event_name, **_):
-        return look(request) if event_name.endswith(".UploadPart") else None
+        return look(request) if event_name.endswith(f".{operation}") else None
 
     monkeypatch.setattr(s3_client, "_make_boto_client", make_watched_client)
 
@@ -75,7 +76,7 @@ def test_a_changed_byte_is_refused_whatever_the_server_does_with_crc32(s3, monke
         used_headers.add(header)
         return None
 
-    intercept_parts(monkeypatch, check)
+    intercept(monkeypatch, "UploadPart", check)
     store = s3_store.S3Store(StoreAddress(s3.url, connections=2))
     put(store, "good", [DATA[:1], DATA[1:1700], b"", DATA[1700:]])
     assert used_headers == {CRC32 if crc32 == "checked" else "Content-MD5"}
@@ -94,7 +95,7 @@ def test_a_part_with_crc32_gets_no_sha256_over_tls(s3, monkeypatch):
         signed.append(request.headers["X-Amz-Content-SHA256"])
         return make_answer(400, "BadDigest")
 
-    intercept_parts(monkeypatch, record)
+    intercept(monkeypatch, "UploadPart", record)
     address = StoreAddress(s3.url, endpoint_url="https://127.0.0.1:1")
     s3_client.S3Client(address, s3.bucket).choose_part_checksum(Key="x", UploadId="1")
     assert signed == [b"UNSIGNED-PAYLOAD"]
@@ -108,10 +109,23 @@ def test_parts_are_sent_together(s3, monkeypatch):
         if request.headers["Content-Length"] != "1":
             arrivals.append(together.wait())
 
-    intercept_parts(monkeypatch, meet)
+    intercept(monkeypatch, "UploadPart", meet)
     monkeypatch.setenv("RUNTIME_STORAGE_CONNECTIONS", "3")
     CheckpointManager(s3.url).save_sync(DATA, 1)
     assert len(arrivals) == 6
+
+
+@pytest.mark.parametrize(("compression", "expected"), [(None, 32), ("gzip", 8)])
+def test_fewer_compressed_parts_are_in_memory_at_once(s3, monkeypatch, compression, expected):
+    numbers_of_threads = []
+
+    def record(transfer, parts, threads, overtaking):
+        numbers_of_threads.append(threads)
+        return map(transfer, parts)
+
+    monkeypatch.setattr(s3_store, "map_on_threads", record)
+    CheckpointManager(s3.url, compression=compression).save_sync(DATA, 1)
+    assert numbers_of_threads[0] == expected
 
 
 def test_a_refused_part_lowers_the_number_of_connections(s3):
@@ -135,6 +149,47 @@ def test_ranges_arrive_in_memory_though_an_answer_breaks_off(s3, monkeypatch, ca
         count = store.read_into("x", start, into)
         assert into[:count] == DATA[start : start + size]
     assert "is off" not in caplog.text
+
+
+def test_an_open_object_is_read_to_its_end(s3):
+    store = s3_store.S3Store(StoreAddress(s3.url))
+    put(store, "x", [DATA])
+    with store.open("x", ahead=100) as file:
+        assert file.read(7) + file.read() == DATA
+
+
+@pytest.mark.parametrize("served", [None, "bytes=0-5499", "bytes=0-99", "bytes=100-149"])
+def test_other_bytes_than_the_range_that_was_asked_for_are_refused(s3, monkeypatch, served):
+    def change_range(request):
+        del request.headers["Range"]
+        if served:
+            request.headers["Range"] = served
+
+    intercept(monkeypatch, "GetObject", change_range)
+    s3.client.put_object(Bucket=s3.bucket, Key="x", Body=DATA[:300])
+    store = s3_store.S3Store(StoreAddress(s3.url))
+    with pytest.raises(OSError, match=r"whole object|asked for"):
+        store.read("x", 100, 100)
+    with pytest.raises(OSError, match=r"whole object|asked for"):
+        store.read_into("x", 100, memoryview(bytearray(1000)))
+    if served is None:
+        assert store.read("x") == DATA[:300]
+
+
+@pytest.mark.parametrize("rules", ["", "PUT * 400 1", "PUT * 503 3", "PUT * cut 3", "PUT * drop 3"])
+def test_an_upload_keeps_no_view_of_the_callers_memory(s3, rules):
+    store = s3_store.S3Store(StoreAddress(s3.url, connections=2))
+    if "400" not in rules:  # Otherwise it is the trial of CRC32 that fails.
+        store._client._checks_crc32 = False
+    data = bytearray(DATA)
+    s3.fail(rules)
+    gc.disable()
+    try:
+        put(store, "x", [memoryview(data)])
+        data.clear()  # This raises if there is a view.
+    finally:
+        gc.enable()
+    assert store.read("x") == DATA
 
 
 @pytest.mark.parametrize(

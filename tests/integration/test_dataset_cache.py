@@ -86,14 +86,14 @@ def downloads(s3, monkeypatch):
     """Provide the list of the sizes of all downloads, with small blocks."""
     monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
     sizes = []
-    read = S3Store.read
+    read_into = S3Store.read_into
 
     def read_and_count(*arguments):
-        data = read(*arguments)
-        sizes.append(len(data))
-        return data
+        count = read_into(*arguments)
+        sizes.append(count)
+        return count
 
-    monkeypatch.setattr(S3Store, "read", read_and_count)
+    monkeypatch.setattr(S3Store, "read_into", read_and_count)
     return sizes
 
 

@@ -109,6 +109,14 @@ def test_a_jsonl_file_is_downloaded_once_and_not_at_a_later_start(
     assert (remote.content, remote.file_digest) == (local.content, local.file_digest)
 
 
+def test_a_small_jsonl_file_is_downloaded_once(s3, requests, tmp_path):
+    _, rows = upload_files(s3, tmp_path / "data", "jsonl")
+    size = sum(file.stat().st_size for file in tmp_path.glob("data/*"))
+    DatasetRegistry().register("small", f"{s3.url}/data", "jsonl")
+    assert size < requests.downloaded_bytes < 1.1 * size
+    assert list(ShardedDataset("small")) == rows
+
+
 @pytest.mark.parametrize("spell", [lambda tag: "", lambda tag: tag.strip('"')])
 def test_a_listing_whose_etags_differ_is_not_taken_for_an_edit(s3, requests, tmp_path, spell):
     def change_listing(operation, answer):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import io
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -158,7 +159,7 @@ def open_file(path: str, size: int, ahead: int = _SMALL_READ_BYTES) -> Iterator[
                 f"{path} has changed since it was registered; register the dataset again", path
             )
         file.seek(0)
-        yield file
+        yield _download_if_small(file, size, ahead) if is_url(path) else file
 
 
 @contextmanager
@@ -170,7 +171,17 @@ def open_listed_file(path: str, size: int) -> Iterator[IO[bytes]]:
         return
     bucket, key = _split_url(path)
     with _convert_os_errors(path), bucket.open(key, _SMALL_READ_BYTES, size) as file:
-        yield file
+        yield _download_if_small(file, size, _SMALL_READ_BYTES)
+
+
+def _download_if_small(file: IO[bytes], size: int, ahead: int) -> IO[bytes]:
+    """Return a copy in memory of a remote file that one request fetches, or else the file itself.
+
+    A buffer is dropped when a read reaches the end, so each seek back would download it again.
+    """
+    if size > ahead:
+        return file
+    return io.BufferedReader(io.BytesIO(file.read(size)))
 
 
 def read_stamp(path: str) -> Stamp:

@@ -215,7 +215,8 @@ def serve_minio() -> Iterator[dict[str, str]]:
 def main() -> int:
     offline.require_isolation()
     server, megabytes, turns = sys.argv[1:]
-    if "RUNTIME_ROLE" in os.environ:
+    is_worker = "RUNTIME_ROLE" in os.environ  # The launch below runs this module again.
+    if is_worker:
         measure(server, int(megabytes), int(turns))
         return 0
     os.environ.update(CREDENTIALS, no_proxy="127.0.0.1", NO_PROXY="127.0.0.1")

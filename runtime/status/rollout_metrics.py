@@ -39,7 +39,9 @@ class RolloutMetrics(NamedTuple):
 
 
 def is_rollout_metric(name: str) -> bool:
-    return name.startswith(_PREFIX) and name.rpartition("/")[2] in RolloutMetrics._fields
+    """Return whether a metric is a loop's. "rollouts/skipped" names no method, so it is not."""
+    loop, _, field = name.rpartition("/")
+    return loop.startswith(_PREFIX) and field in RolloutMetrics._fields
 
 
 def find_rollout_metrics(metrics: Mapping[str, float]) -> dict[str, RolloutMetrics]:

@@ -10,10 +10,11 @@ def test_the_users_metrics_come_first_and_only_our_own_zeros_are_left_out():
         "rollouts/generate/in_flight": [0, 8],
         "loss": [2, 1],
         "reward": [0, 0],
+        "rollouts/skipped": [0, 0],
     }
     curves = [
         Curve("trainer-0", "trainer", 0, metric, "step", [1, 2], values)
         for metric, values in values_by_metric.items()
     ]
     shown = [chart["metric"] for chart in build_charts(JobCurves(curves))["charts"]]
-    assert shown == ["loss", "reward", "rollouts/generate/in_flight"]
+    assert shown == ["loss", "reward", "rollouts/skipped", "rollouts/generate/in_flight"]

@@ -74,7 +74,7 @@ def _head(*items: object) -> bytes:
         ([b"PR"], "truncated"),
         ([b"GET / HTTP/1.1"], "magic"),
         ([b"PR\xf5\x02\0\0\0\0\x90"], "version"),
-        ([b"PR\xf5\x03\x09\0\0\0\x90"], "kind"),
+        ([b"PR\xf5\x03\x0a\0\0\0\x90"], "kind"),
         ([b"PR\xf5\x03\0\0\1\0\x90"], "flags"),
         ([b"PR\xf5\x03\0\0\0\0"], "truncated"),
         ([_head(b"x")[:-1]], "truncated"),

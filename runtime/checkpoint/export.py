@@ -24,13 +24,14 @@ from runtime.checkpoint.restore.reading import read_whole
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.safetensors_files import LazyTensor
 from runtime.errors import CheckpointError, MisuseError, join_names
+from runtime.transport.arena import read_memory_limit
 
 log = logging.getLogger(__name__)
 
-_DISK_BATCH_BYTES = 32 << 20
-"""Tensors are read together up to this total, since a read is rounded out to whole blocks."""
-_S3_BATCH_BYTES = 512 << 20
-"""On S3 it takes this much to keep all connections busy."""
+_BATCH_BYTES_PER_READ = 8 << 20
+"""Tensors are read together, which keeps all connections busy, and reads no block twice."""
+_MEMORY_TO_BATCH_RATIO = 32
+"""In a small container, a batch takes at most this part of the memory."""
 
 _WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
@@ -66,7 +67,10 @@ class Export:
         self._dtype: torch.dtype | None = getattr(torch, dtype) if isinstance(dtype, str) else dtype
         with catalog.use_store(self._action) as store:
             self._step = SavedStep(store, self._manifest)
-            self._batch_bytes = _DISK_BATCH_BYTES if store.is_file_system else _S3_BATCH_BYTES
+            self._batch_bytes = min(
+                store.concurrent_reads * _BATCH_BYTES_PER_READ,
+                read_memory_limit() // _MEMORY_TO_BATCH_RATIO,
+            )
             self._selection = KeySelection(rank=0, path=())
             if key:
                 self._selection = _find_key(self._step, key)

@@ -381,9 +381,9 @@ class CheckpointManager:
         The weights keep the names of the model's `state_dict()`, in which transformers fuses the
         experts of a mixture. For those of the original files, load them and call `save_pretrained`.
 
-        Up to 32 MiB of tensors are in memory at a time, or 512 MiB from S3, or else one larger
-        tensor. The `dtype` in a `config.json` does not follow the export's, so pass it to
-        `from_pretrained`.
+        Up to 64 MiB of tensors are in memory at a time, or one larger tensor. From S3, that is
+        8 MiB for each connection. The `dtype` in a `config.json` does not follow the export's, so
+        pass it to `from_pretrained`.
         """
         self.wait_sync()
         if identify_saver().rank == 0:

@@ -406,8 +406,10 @@ def _send_if_unchanged(send: Callable[..., object], condition: dict[str, str]) -
 def choose_part_size(total: int, connections: int) -> int:
     """Return one size for all parts of an upload. Cloudflare R2 refuses parts of several sizes."""
     multiple = math.ceil(total / (_MAX_PLANNED_UPLOAD_PARTS * PART_BYTES))
-    if multiple != 1:
-        return max(1, multiple) * PART_BYTES
+    if multiple > 1:
+        return multiple * PART_BYTES
+    if total <= PART_BYTES:
+        return PART_BYTES  # That is one request, and no multipart upload.
     # A small upload is cut finer, so that all connections have work and a slow part costs little.
     parts = min(2 * connections, _MAX_PLANNED_UPLOAD_PARTS)
     return min(PART_BYTES, max(_MIN_PART_BYTES, math.ceil(total / parts)))

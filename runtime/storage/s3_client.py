@@ -226,12 +226,13 @@ class S3Client:
                     raise
                 self._warn_of_outage("the server is busy or down", error, deadline)
             except _list_renewal_errors() as error:
-                # Keys that have never worked are probably set up wrongly.
-                have_worked = self._address.is_known_to_exist or bool(_servers_that_answered)
+                # Keys that have never worked in this process are probably set up wrongly.
+                have_worked = bool(_servers_that_answered)
                 is_hopeless = not have_worked and attempts >= _MAX_FIRST_RENEWAL_ATTEMPTS
                 if is_hopeless or time.monotonic() >= deadline:
                     raise
-                self._warn_of_outage("the keys cannot be renewed", error, deadline)
+                if have_worked:
+                    self._warn_of_outage("the keys cannot be renewed", error, deadline)
             time.sleep(_jitter_random.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 

@@ -88,7 +88,7 @@ def test_wrong_keys_fail_at_the_second_request(s3, expire):
 
 
 @pytest.mark.parametrize("failure", ["expired", "exit 1"])
-def test_a_renewal_that_fails_is_repeated(s3, tmp_path, monkeypatch, failure):
+def test_a_renewal_that_fails_is_repeated(s3, tmp_path, monkeypatch, caplog, failure):
     keys = {
         "Version": 1,
         "AccessKeyId": CREDENTIALS["AWS_ACCESS_KEY_ID"],
@@ -112,11 +112,13 @@ def test_a_renewal_that_fails_is_repeated(s3, tmp_path, monkeypatch, failure):
     pauses = []
     fake_time = SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses))
     monkeypatch.setattr(s3_client, "time", fake_time)
-    store = s3_store.S3Store(StoreAddress(s3.url))
+    # The writer of an in-memory checkpoint has such an address, even if no keys have ever worked.
+    store = s3_store.S3Store(StoreAddress(s3.url, is_known_to_exist=True))
 
     with pytest.raises(OSError, match=r"still expired|retrieving credentials"):
         store.list_files()
     assert len(pauses) == 2
+    assert "cannot be renewed" not in caplog.text
 
     fake_time.sleep = lambda seconds: hand_out_keys(2999)
     assert store.list_files() == []

@@ -193,7 +193,7 @@ def test_an_upload_keeps_no_view_of_the_callers_memory(s3, rules):
 
 
 @pytest.mark.parametrize(
-    ("total_mib", "part_mib"), [(0, 16), (20, 5), (512, 8), (12_000, 16), (200_000, 32)]
+    ("total_mib", "part_mib"), [(0, 16), (8, 16), (20, 5), (512, 8), (12_000, 16), (200_000, 32)]
 )
 def test_a_small_upload_is_cut_finer(monkeypatch, total_mib, part_mib):
     monkeypatch.setattr(s3_store, "PART_BYTES", 16 << 20)

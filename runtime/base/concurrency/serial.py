@@ -24,10 +24,14 @@ T = TypeVar("T")
 
 
 class SerialExecutor:
-    """Runs functions in the order in which they were submitted, from any thread."""
+    """Runs functions in the order in which they were submitted, from any thread.
 
-    def __init__(self, name: str) -> None:
+    Its thread is no `daemon` by default, since the interpreter's exit must not cut a write off.
+    """
+
+    def __init__(self, name: str, *, daemon: bool = False) -> None:
         self._name = name
+        self._is_daemon = daemon
         self._reset()
 
     def _reset(self) -> None:
@@ -48,9 +52,8 @@ class SerialExecutor:
             return future
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
-                # It is no daemon, since the interpreter's exit must not cut a write off.
                 self._thread = threading.Thread(
-                    target=self._run_queued_calls, name=self._name, daemon=False
+                    target=self._run_queued_calls, name=self._name, daemon=self._is_daemon
                 )
                 limits.start_thread(self._thread)
             self._queue.append((future, partial(function, *args, **kwargs)))
@@ -70,17 +73,23 @@ class SerialExecutor:
 
 
 def map_on_threads(
-    function: Callable[[Any], T], items: Iterable[Any], threads: int, overtaking: int = 0
+    function: Callable[[Any], T],
+    items: Iterable[Any],
+    threads: int,
+    overtaking: int = 0,
+    *,
+    may_abandon: bool = False,
 ) -> Iterator[T]:
     """Yield `function(item)` for each item in order, with up to `threads` calls running at once.
 
     Up to `overtaking` more results may wait behind a slow call, before it holds up the others.
-    No call begins after one has failed, and none outlasts the iteration.
+    No call begins after one has failed, and none outlasts the iteration. But with `may_abandon`,
+    which is for calls that change nothing, Ctrl-C does not wait for those that are running.
     Unlike a `ThreadPoolExecutor`, this still works while the interpreter exits.
     """
     idle: SimpleQueue[SerialExecutor] = SimpleQueue()
     for _ in range(threads):
-        idle.put(SerialExecutor("checkpoint"))
+        idle.put(SerialExecutor("checkpoint", daemon=may_abandon))
     failed = threading.Event()
 
     def call(executor: SerialExecutor, item: Any) -> T:
@@ -104,6 +113,10 @@ def map_on_threads(
                 yield begun.popleft().result()
         while begun:
             yield begun.popleft().result()
+    except KeyboardInterrupt:
+        if may_abandon:
+            begun.clear()
+        raise
     finally:
         wait_for_all(begun)
 

@@ -41,7 +41,7 @@ _DIGEST_BYTES = 32
 _REQUEST_BYTES = 4 * BLOCK_BYTES
 """The most that one request to S3 asks for. Many run at once, and each needs its memory."""
 _OVERTAKING_SHARE = 0.75
-"""For each connection to S3, so many finished requests may wait in memory behind a slow one."""
+"""The finished requests that wait in memory behind a slow one, as a share of all connections."""
 _MAX_SPARE_BUFFERS = 2
 _MAX_CORES_FOR_SERIAL_READS = 2
 

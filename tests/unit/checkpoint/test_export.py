@@ -166,7 +166,7 @@ def test_one_batch_of_tensors_is_in_memory_at_a_time(out, monkeypatch):
         return tensors
 
     monkeypatch.setattr(module, "read_whole", read_and_watch)
-    monkeypatch.setattr(module, "_DISK_BATCH_BYTES", 80)
+    monkeypatch.setattr(module, "read_memory_limit", lambda: 32 * 80)
     export(out)
     assert batch_sizes == [2, 1, 1, 2]
 

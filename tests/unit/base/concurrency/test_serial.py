@@ -86,3 +86,22 @@ def test_no_call_begins_after_one_has_failed() -> None:
     with pytest.raises(ValueError, match="broken"):
         list(map_on_threads(work, range(100), threads=1, overtaking=100))
     assert begun == [0, 1, 2, 3]
+
+
+def test_ctrl_c_does_not_wait_for_calls_that_may_be_abandoned():
+    released = threading.Event()
+    threads = []
+
+    def wait(_):
+        threads.append(threading.current_thread())
+        released.wait()
+
+    def interrupt_after_one():
+        yield 1
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        list(map_on_threads(wait, interrupt_after_one(), threads=2, may_abandon=True))
+    released.set()
+    assert list(map_on_threads(wait, [2], threads=1, may_abandon=True)) == [None]
+    assert all(thread.daemon for thread in threads)

@@ -265,7 +265,10 @@ class S3Store:
                 finish()
         except (FileExistsError, FileNotFoundError, BlockingIOError) as error:
             # Either we have lost a race, or the request was repeated after its answer was lost.
-            metadata = self._client.request("head_object", Key=key)["Metadata"]
+            try:
+                metadata = self._client.request("head_object", Key=key)["Metadata"]
+            except FileNotFoundError:
+                raise error from None  # It was neither, and this error says more.
             if upload.mark not in metadata.values():
                 raise OSError(errno.EIO if replace else errno.EEXIST, error.strerror) from None
         upload.is_finished = True

@@ -169,7 +169,8 @@ def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]
     # Starting a thread takes longer than reading a small file, but not than a request to S3.
     if store.is_file_system:
         return map(read, items)
-    return map_on_threads(read, items, _MAX_CONCURRENT_SMALL_READS, may_abandon=True)
+    threads = min(_MAX_CONCURRENT_SMALL_READS, store.concurrent_reads)
+    return map_on_threads(read, items, threads, may_abandon=True)
 
 
 def is_old(modified_s: float, now_s: float) -> bool:

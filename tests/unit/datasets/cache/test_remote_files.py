@@ -33,6 +33,7 @@ def bucket(tmp_path, monkeypatch):
         path="s3://bucket",
         open=download,
         is_file_system=False,
+        concurrent_reads=2,
         list_stamps=lambda prefix: {name: bucket.read_stamp(name) for name in contents},
         read_stamp=lambda name: (len(contents[name]), bucket.tag),
         tag=str(tmp_path),

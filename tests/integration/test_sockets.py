@@ -160,7 +160,7 @@ def _hello(peer: str, wanted: str = "a.1", traffic_class: str = "RPC") -> list[b
 
 def _split(size: int) -> list[bytes]:
     """A record whose only buffer comes apart."""
-    text = struct.pack("<?IQ", True, 0, size)
+    text = struct.pack("<?Q", True, size)
     return [bytes(p) for p in frames.encode_batch([Record(text), Record(b"large")], frames.SPLIT)]
 
 
@@ -298,11 +298,12 @@ async def test_pieces_by_hand_are_delivered_and_a_bad_one_ends_the_link(
     transport, inbox = peer
     stranger.socket.send_multipart(_hello("x.1"))
     assert (await stranger.answer()).kind == frames.WELCOME
-    for message in (_split(10), _piece(b"before"), _data(b"behind"), _piece(b"hand")):
+    first = bytes(SocketSettings().piece_bytes)
+    for message in (_split(len(first) + 4), _piece(first), _data(b"behind"), _piece(b"last")):
         stranger.socket.send_multipart(message)
     await inbox.until_count(2)
     assert inbox.headers == [b"large", b"behind"]
-    assert bytes(inbox.records[0][1].buffers[0]) == b"beforehand"
+    assert bytes(inbox.records[0][1].buffers[0]) == first + b"last"
     stranger.socket.send_multipart(_piece(b"what?"))
     await inbox.until(lambda: inbox.lost)
     assert "broke the protocol: malformed piece" in inbox.lost[0][1]

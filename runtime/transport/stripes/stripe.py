@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 GREETING_BYTES = 16
 """The size of each half of a stripe's secret."""
 
+_NICENESS = 6
+"""On busy cores, four such threads get the time of one ordinary thread, and small calls pass."""
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
 
@@ -153,6 +155,9 @@ class Stripe:
             raise ImportError("the package cryptography is too old")
         self._make_cipher: Callable[[bytes], AESGCM] = AESGCM
         self._scratch = memoryview(bytearray(self._settings.piece_bytes + _TAG_BYTES))
+
+        with suppress(OSError):  # A sandbox may forbid it. On Linux it concerns only this thread.
+            os.nice(_NICENESS)
 
         set_option = self._connection.setsockopt
         set_option(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -205,6 +205,16 @@ async def test_only_unordered_records_pass_a_transfer(pair, gate):
     assert pair.receiver.inbox.headers == [b"unordered", b"large", b"ordered"]
 
 
+async def test_only_the_threads_of_stripes_lower_their_priority(pair):
+    own_niceness = os.nice(0)
+    await pair.open()
+    await pair.open_stripes()
+    threads = [thread for thread in threading.enumerate() if thread.name == "runtime-stripe"]
+    nicenesses = {os.getpriority(os.PRIO_PROCESS, thread.native_id) for thread in threads}
+    assert nicenesses == {min(own_niceness + 6, 19)}
+    assert os.nice(0) == own_niceness
+
+
 async def test_control_links_and_small_records_start_no_thread(pair):
     await pair.open(traffic=TrafficClass.CONTROL)
     await pair.check_delivery()

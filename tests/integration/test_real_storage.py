@@ -110,7 +110,7 @@ def test_a_job_on_minio_encrypts_its_uploads(minio, train_and_export, tmp_path):
 
 def test_minio_checks_the_crc32_of_parts(minio):
     store = S3Store(StoreAddress("s3://bucket"))
-    data = os.urandom(6 << 20)
+    data = os.urandom(17 << 20)  # A smaller object has no parts.
     put(store, "x", [data])
     assert store._client._checks_crc32
     assert store.read("x") == data

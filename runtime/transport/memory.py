@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import mmap
+import os
 from contextlib import suppress
 
 from runtime.errors import WireError
@@ -35,3 +37,13 @@ def allocate(size: int) -> memoryview:
     with suppress(OSError):  # This is only advice, which a kernel without huge pages refuses.
         mapping.madvise(mmap.MADV_HUGEPAGE)
     return memoryview(mapping)
+
+
+def allocate_pages(fd: int, start: int, size: int) -> None:
+    """Give a part of a file in memory its pages, so that writing to it cannot cause a SIGBUS."""
+    try:
+        os.posix_fallocate(fd, start, size)
+    except OSError as error:
+        # A sandbox may lack the call. The pages then come with the copy.
+        if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
+            raise

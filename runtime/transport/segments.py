@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable
 
 from runtime.base import syscalls
-from runtime.transport.memory import HUGE_PAGE_BYTES, make_no_memory_error
+from runtime.transport.memory import HUGE_PAGE_BYTES, allocate_pages, make_no_memory_error
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes
 
@@ -206,7 +206,7 @@ class SegmentWriter:
         try:
             if self._makes_huge_pages:
                 self._make_huge_pages(start, end)
-            os.posix_fallocate(self._segment.fd, start, end - start)
+            allocate_pages(self._segment.fd, start, end - start)
         except OSError as error:
             raise make_no_memory_error(end - start, error) from None
 
@@ -214,7 +214,7 @@ class SegmentWriter:
         """Ask for huge pages for the bytes from `start` to `end`. Raises `OSError`."""
         for offset in range(start - start % HUGE_PAGE_BYTES, end, HUGE_PAGE_BYTES):
             # The kernel needs a small page to begin with.
-            os.posix_fallocate(self._segment.fd, offset, 1)
+            allocate_pages(self._segment.fd, offset, 1)
             self._segment.make_huge_page(offset)
 
     def write(self, data: Buffer | GpuBytes) -> bool:

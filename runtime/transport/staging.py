@@ -9,7 +9,6 @@ gives up only when the rest no longer fits, and its process has no optional copy
 from __future__ import annotations
 
 import ctypes
-import errno
 import logging
 import os
 import re
@@ -24,6 +23,7 @@ from runtime.base.concurrency.serial import SerialExecutor
 from runtime.base.logs import advisory, warn_once
 from runtime.base.text.phrases import format_size
 from runtime.processes import cgroups
+from runtime.transport.memory import allocate_pages
 
 logger = logging.getLogger(__name__)
 
@@ -129,16 +129,6 @@ def _measure_available_memory(limits: list[cgroups.MemoryLimit]) -> int:
     free_swap = int(swap_line[1]) << 10 if swap_line else 0
     rooms = [limit.measure_room(free_swap) for limit in limits]
     return min([int(psutil.virtual_memory().available), *rooms])
-
-
-def allocate_pages(fd: int, start: int, size: int) -> None:
-    """Give a part of a file in memory its pages, so that writing to it cannot cause a SIGBUS."""
-    try:
-        os.posix_fallocate(fd, start, size)
-    except OSError as error:
-        # A sandbox may lack the call. The pages then come with the copy.
-        if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
-            raise
 
 
 def _explain_memory_shortage(

@@ -29,6 +29,7 @@ from runtime.calls import context
 from runtime.calls.identity import count_local_ranks
 from runtime.errors import ResourceInsufficientError
 from runtime.transport import staging
+from runtime.transport.memory import allocate_pages
 from runtime.transport.segments import SharedSegment, align_size
 from runtime.weights.messages import MappingAddress
 from runtime.weights.packing import copy_all
@@ -144,7 +145,7 @@ def _create_file(size: int) -> int:
             content="this rank's weights",
             remedy="publish with a smaller dtype=",
         )
-        staging.allocate_pages(descriptor, 0, size)
+        allocate_pages(descriptor, 0, size)
     except BaseException:
         os.close(descriptor)
         raise

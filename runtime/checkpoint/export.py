@@ -22,7 +22,7 @@ from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.restore.devices import LiveValue
 from runtime.checkpoint.restore.reading import read_whole
 from runtime.checkpoint.restore.restoring import StateRestorer
-from runtime.checkpoint.safetensors_files import LazyTensor
+from runtime.checkpoint.safetensors_files import LazyTensor, split_by_size
 from runtime.errors import CheckpointError, MisuseError, join_names
 from runtime.transport.arena import read_memory_limit
 
@@ -223,7 +223,7 @@ class Export:
 
     def _read_tensors(self, tensors: list[SavedTensor]) -> Iterator[torch.Tensor]:
         """Yield the values of `tensors`, which are read in batches. None is kept after its turn."""
-        for batch in _split_into_batches(tensors, self._batch_bytes):
+        for batch in split_by_size(tensors, _count_saved_bytes, self._batch_bytes):
             with self._catalog.use_store(self._action):
                 wholes = deque(read_whole(self._step, batch))
             while wholes:
@@ -321,20 +321,9 @@ def _join_keys(keys: Iterable[Any]) -> str:
     return ".".join([*unwrapped_modules, last]) or "tensor"
 
 
-def _split_into_batches(tensors: list[SavedTensor], max_bytes: int) -> Iterator[list[SavedTensor]]:
-    """Yield consecutive tensors of at most `max_bytes` in all. A larger one comes alone."""
-    batch: list[SavedTensor] = []
-    batch_bytes = 0
-    for tensor in tensors:
-        size = math.prod(tensor.shape) * getattr(torch, tensor.dtype).itemsize
-        if batch and batch_bytes + size > max_bytes:
-            yield batch
-            batch = []
-            batch_bytes = 0
-        batch.append(tensor)
-        batch_bytes += size
-    if batch:
-        yield batch
+def _count_saved_bytes(tensor: SavedTensor) -> int:
+    dtype: torch.dtype = getattr(torch, tensor.dtype)
+    return math.prod(tensor.shape) * dtype.itemsize
 
 
 def _drop_tied_weights(

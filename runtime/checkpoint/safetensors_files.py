@@ -10,15 +10,17 @@ import json
 import math
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeVar
 
 import torch
 
 from runtime.checkpoint.output import close_durably, replace_atomically
 from runtime.errors import MisuseError
 from runtime.storage.locks import lock_folder
+
+T = TypeVar("T")
 
 _DTYPE_NAMES = {
     torch.float64: "F64",
@@ -48,7 +50,7 @@ class LazyTensor(NamedTuple):
     dtype: torch.dtype
     shape: tuple[int, ...]
     source: Any
-    """What a `ReadTensors` function needs to read it."""
+    """The value by which a `ReadTensors` function finds the tensor."""
 
     @property
     def nbytes(self) -> int:
@@ -127,20 +129,28 @@ def _remove_replaced_files(folder: str) -> None:
             os.unlink(os.path.join(folder, name))
 
 
+def split_by_size(items: Iterable[T], measure: Callable[[T], int], max_bytes: int) -> list[list[T]]:
+    """Group consecutive items of at most `max_bytes` in all. A larger one gets its own group."""
+    groups: list[list[T]] = []
+    group_bytes = 0
+    for item in items:
+        size = measure(item)
+        if not groups or group_bytes + size > max_bytes:
+            groups.append([])
+            group_bytes = 0
+        groups[-1].append(item)
+        group_bytes += size
+    return groups
+
+
 def _split_into_shards(
     tensors: Mapping[str, LazyTensor], max_shard_bytes: int
 ) -> dict[str, dict[str, LazyTensor]]:
     """Return the tensors by file name. One that is larger than a shard gets a file to itself."""
-    shards: list[dict[str, LazyTensor]] = [{}]
-    size = 0
-    for name, tensor in tensors.items():
-        if shards[-1] and size + tensor.nbytes > max_shard_bytes:
-            shards.append({})
-            size = 0
-        shards[-1][name] = tensor
-        size += tensor.nbytes
-    if len(shards) == 1:
-        return {_SINGLE_SHARD_FILE_NAME: shards[0]}
+    name_groups = split_by_size(tensors, lambda name: tensors[name].nbytes, max_shard_bytes)
+    shards = [{name: tensors[name] for name in names} for names in name_groups]
+    if len(shards) <= 1:
+        return {_SINGLE_SHARD_FILE_NAME: dict(tensors)}
     return {
         f"model-{number:05}-of-{len(shards):05}.safetensors": shard
         for number, shard in enumerate(shards, 1)

@@ -18,7 +18,7 @@ from itertools import chain, islice
 from typing import IO, Any, TypeVar
 
 from runtime.base.concurrency.serial import map_on_threads
-from runtime.storage.s3_body import Body, cut_into_parts, get_object_size
+from runtime.storage.s3_body import Body, SeekableFile, cut_into_parts, get_object_size
 from runtime.storage.s3_client import S3Client
 from runtime.storage.store import StagedFile, Stat, StoreAddress
 
@@ -352,23 +352,12 @@ class S3Store:
         }
 
 
-class _RawObject(io.RawIOBase):
+class _RawObject(SeekableFile):
     """An object on S3, as a file. Each read is one request."""
 
     def __init__(self, store: S3Store, name: str, size: int) -> None:
+        super().__init__(size)
         self._read_into = partial(store.read_into, name)
-        self._position = 0
-        self._size = size
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = 0) -> int:
-        self._position = offset + (0, self._position, self._size)[whence]
-        return self._position
 
     def readinto(self, buffer: Any) -> int:
         if self._position >= self._size:

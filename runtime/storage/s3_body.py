@@ -53,13 +53,11 @@ class Body:
         return base64.b64encode(checksum.to_bytes(4, "big")).decode()
 
 
-class BodyFile(io.RawIOBase):
-    """A `Body` as the file that boto3 asks for. A read returns a view, and ends with its piece."""
+class SeekableFile(io.RawIOBase):
+    """The position in a read-only file of `size` bytes. A subclass reads from there."""
 
-    def __init__(self, body: Body) -> None:
-        self._pieces = body.pieces
-        self._starts = [0, *accumulate(map(len, body.pieces))]
-        self._size = len(body)
+    def __init__(self, size: int) -> None:
+        self._size = size
         self._position = 0
 
     def readable(self) -> bool:
@@ -71,6 +69,15 @@ class BodyFile(io.RawIOBase):
     def seek(self, offset: int, whence: int = 0) -> int:
         self._position = offset + (0, self._position, self._size)[whence]
         return self._position
+
+
+class BodyFile(SeekableFile):
+    """A `Body` as the file that boto3 asks for. A read returns a view, and ends with its piece."""
+
+    def __init__(self, body: Body) -> None:
+        super().__init__(len(body))
+        self._pieces = body.pieces
+        self._starts = [0, *accumulate(map(len, body.pieces))]
 
     def read(self, size: int | None = -1) -> Any:
         if size is None or size < 0:

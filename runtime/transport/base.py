@@ -30,7 +30,7 @@ class TrafficClass(IntEnum):
 
 
 class Readers(Enum):
-    """Who reads the buffers of a large record, which decides into what memory they are received."""
+    """The processes that read a large record. They decide in which memory it is received."""
 
     RECEIVER = auto()
     """Only the process that receives them. They go into its private memory."""

@@ -77,7 +77,7 @@ class FetchOutcome(Request[Outcome | PeerAddress], tag="fetch"):
 
     future_id: str
     reader: PeerAddress | None = None
-    """Who asks, if it is on another host than the owner and shares values with its neighbours."""
+    """The asking process, if it is on another host than the owner and has shared memory."""
     failed_keepers: tuple[str, ...] = ()
     """The processes to which the reader has been referred in vain."""
 

@@ -136,7 +136,7 @@ class Relay:
         return codec.join_payloads(encode(RelayAnswer(failed_peers)), payloads)
 
     async def _move_to_shared_memory(self, payload: Encoded) -> Encoded:
-        """Copy into shared memory those buffers that arrived outside it because they are small."""
+        """Copy into shared memory the buffers that the transport has received outside it."""
         private_buffers = [buffer for buffer in payload.buffers if not _is_in_shared_memory(buffer)]
         if sum(map(len, private_buffers)) < shared_memory.MIN_SHARED_BYTES:
             return payload

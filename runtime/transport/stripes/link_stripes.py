@@ -43,7 +43,7 @@ _MAX_RETRY_PAUSE_S = 3600.0
 
 
 class StripeHub:
-    """What the links of a process share: the port for stripes, and a bound on threads."""
+    """The port for stripes and the bound on their threads, which all links of a process share."""
 
     def __init__(self, settings: SocketSettings) -> None:
         self.settings = settings
@@ -56,7 +56,7 @@ class StripeHub:
 
 
 class LinkAccess(NamedTuple):
-    """What the stripes need of their link."""
+    """The parts of a link that its stripes use."""
 
     peer: str
     dialled_host: str | None

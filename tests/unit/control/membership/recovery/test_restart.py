@@ -16,6 +16,15 @@ from runtime.plan.job_setup import make_role_descriptions
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
 
+def test_a_restarted_gang_gets_a_new_port() -> None:
+    rig = Rig(spread("trainer"))
+    rig.tell(op="port", peer=rig.peers["trainer-0"], port=29500)
+    rig.exits("trainer-0", **KILLED)
+    (start,) = rig.exits("trainer-1", **STOPPED)
+    _, port = start["master"]
+    assert port == 0  # The ranks wait until the agent of rank 0 has chosen one.
+
+
 def test_begin_starts_every_role_at_its_first_incarnation() -> None:
     rig = Rig(role("trainer", 2), role("judge", 1))
     assert [(d["role"], d["actors"]) for d in rig.first] == [

@@ -284,7 +284,11 @@ class RendezvousError(RuntimeFault):
 
 
 class QuorumLost(RuntimeFault):
-    """Too few voters of the control plane are left to decide anything."""
+    """Too few voters of the control plane are left to decide anything.
+
+    The job has ended without writing its in-memory checkpoint. With `--witness`, the first host and
+    the witness are enough voters, however many other hosts are lost.
+    """
 
 
 class CheckpointError(RuntimeFault):

@@ -138,6 +138,7 @@ _ROLE_KEYS: dict[str, _ValueReader] = {
     "entry": _read_entry,
     "kind": _make_choice_reader(Kind),
     "total": _read_int,
+    "min_total": _read_int,
     "per_group": _read_int,
     "driver": _read_bool,
     "env": _read_env,

@@ -226,6 +226,13 @@ class JobBuilder:
         """Set the number of the role's workers."""
         return self._set_role_options(total=num)
 
+    def min_total(self, num: int) -> Self:
+        """Let the role go on with as few as `num` workers when hosts are lost.
+
+        The others return when a host joins. See `RoleSpec.min_total`.
+        """
+        return self._set_role_options(min_total=num)
+
     def per_group(self, num: int) -> Self:
         """Keep each `num` neighbouring ranks on one host."""
         return self._set_role_options(per_group=num)

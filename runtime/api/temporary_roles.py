@@ -179,6 +179,11 @@ def _build_single_role_job(role: JobBuilder | JobSpec) -> JobSpec:
             f"{spec.name} cannot be temporary, since it has .train(), .per_group() or .ready(); "
             "use add_roles"
         )
+    if spec.min_total is not None:
+        raise MisuseError(
+            f"{spec.name} is temporary, so its workers wait for a new host without a limit; "
+            "leave out .min_total()"
+        )
     return replace(job, roles={spec.name: replace(spec, driver=False)})
 
 

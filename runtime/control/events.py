@@ -18,6 +18,7 @@ class AgentJoined(Event, tag="agent"):
     node: int = -1
     address: str = ""
     host: str = ""
+    is_witness: bool = False
 
 
 class ProcessLost(Event, tag="lost"):
@@ -51,6 +52,8 @@ class MemberChanged(Event, tag="member"):
     """True if the actor has ended and will not be restarted."""
     cause: str = ""
     """Why its last process ended."""
+    is_missing: bool = False
+    """True while the actor has no host and its role goes on without it, as `min_total` allows."""
 
 
 class MasterElected(Event, tag="master"):

@@ -9,6 +9,9 @@ A voter that is silent for 3 s is replaced by another host. With two hosts left 
 majority, so the master decides alone, and its loss ends the job. A new master sends the whole state
 to the voters while callers wait, so `kv` should hold less than the network carries in a second.
 Inside torchrun, srun or mpirun, the master does not move.
+
+In a job with a witness, the witness and the first host are the *anchors*: the hosts that the user
+expects to stay. They vote whenever they answer, so that together they need no other host.
 """
 
 from __future__ import annotations
@@ -282,6 +285,13 @@ class Leader:
         agents = self._plane.agents
         if self._election_timeout_s is None or self._own_peer not in agents or self._plane.is_over:
             return self.voters
+
+        # An anchor that does not vote stays a learner even while it is silent, so it can return.
+        anchors = self._plane.anchors if len(agents) >= VOTER_COUNT else []
+        for peer in anchors:
+            if peer != self._own_peer and peer not in self._backups:
+                self._add_learner(peer, now)
+
         unhealthy = [
             peer
             for peer, backup in self._backups.items()
@@ -291,27 +301,42 @@ class Leader:
         healthy_voters = [voter for voter in other_voters if voter not in unhealthy]
         target_count = VOTER_COUNT if len(agents) >= VOTER_COUNT else 1
         missing_count = max(0, target_count - 1 - len(healthy_voters))
-        learners = self._choose_learners(missing_count, unhealthy, now)
 
-        # With too many voters, remove one, by preference an unhealthy one.
-        if len(self.voters) > target_count:
+        healthy_anchors = [peer for peer in anchors if peer not in unhealthy]
+        idle_anchors = [peer for peer in healthy_anchors if peer not in self.voters]
+        ready = self._select_with_snapshot(idle_anchors)
+        learner_count = max(0, missing_count - len(ready))
+        learners = self._choose_learners(learner_count, unhealthy, anchors, now)
+        ready += self._select_with_snapshot(learners)
+
+        # Two anchors are no majority of four, so a voter beside them leaves before its successor.
+        do_both_anchors_vote = len(healthy_anchors) == 2 and not idle_anchors
+        must_make_room = do_both_anchors_vote and bool(ready) and len(self.voters) == target_count
+        if len(self.voters) > target_count or must_make_room:
             unhealthy_voters = [voter for voter in other_voters if voter in unhealthy]
-            leaving = unhealthy_voters[0] if unhealthy_voters else other_voters[-1]
+            replaceable = [voter for voter in other_voters if voter not in anchors]
+            leaving = unhealthy_voters[0] if unhealthy_voters else replaceable[-1]
             return [voter for voter in self.voters if voter != leaving]
 
         # Promote learners only when all of them have their snapshots.
-        ready = [peer for peer in learners if self._backups[peer].log_length >= 0]
         if len(ready) < missing_count:
             return self.voters
         promoted = ready[:1] if other_voters else ready
         return [*self.voters, *promoted]
 
-    def _choose_learners(self, count: int, unhealthy: list[str], now: float) -> list[str]:
+    def _select_with_snapshot(self, learners: list[str]) -> list[str]:
+        return [peer for peer in learners if self._backups[peer].log_length >= 0]
+
+    def _choose_learners(
+        self, count: int, unhealthy: list[str], anchors: list[str], now: float
+    ) -> list[str]:
         """Choose and return up to `count` healthy learners: agents that get the log in order to
-        become voters.
+        become voters. Anchors are not among them.
         """
         agents = self._plane.agents
-        old_learners = [peer for peer in self._backups if peer not in self.voters]
+        old_learners = [
+            peer for peer in self._backups if peer not in self.voters and peer not in anchors
+        ]
         learners = [peer for peer in old_learners if peer not in unhealthy][:count]
         for peer in old_learners:
             if peer not in learners:
@@ -327,11 +352,14 @@ class Leader:
             self._dropped_learners.clear()
         candidates.sort(key=lambda peer: (peer in self._dropped_learners, agents[peer].node))
         for peer in candidates[: count - len(learners)]:
-            self._backups[peer] = _Backup(now)
-            # A learner gets its snapshot when it has answered a heartbeat, so send one now.
-            self._next_heartbeat_at = now
+            self._add_learner(peer, now)
             learners.append(peer)
         return learners
+
+    def _add_learner(self, peer: str, now: float) -> None:
+        self._backups[peer] = _Backup(now)
+        # A learner gets its snapshot when it has answered a heartbeat, so send one now.
+        self._next_heartbeat_at = now
 
     def _is_backup_silent(self, backup: _Backup, now: float) -> bool:
         return now - backup.last_contact_at > (self._election_timeout_s or 0.0)

@@ -151,6 +151,8 @@ class ControlPlane:
         """The state machines by name. Only a log entry may change them."""
         self.agents: dict[str, AgentJoined] = {}
         """The agents that are not lost, by name."""
+        self.anchors: list[str] = []
+        """Those of them that should always vote: in a job with a witness, it and the first host."""
         self.is_over = False
         """True once the job has ended."""
         self.journal: list[bytes] | None = None
@@ -270,6 +272,7 @@ class ControlPlane:
         self._log_time = state["log_time"]
         self._is_deadline_stale = True
         self.agents = decode(state["agents"], dict[str, AgentJoined])
+        self.anchors = _list_anchors(self.agents)
         self._members = decode(state["members"], dict[str, MemberChanged])
         self.is_over = state["is_over"]
         self._clients = decode(state["clients"], dict[str, _ClientRecord])
@@ -388,6 +391,7 @@ class ControlPlane:
         self._fenced_processes[peer] = cause
         if peer in self.agents:
             del self.agents[peer]
+            self.anchors = _list_anchors(self.agents)
             self._permanently_fenced_processes.add(peer)
         if len(self._fenced_processes) > _MAX_FENCED_PROCESSES + len(
             self._permanently_fenced_processes
@@ -460,6 +464,7 @@ class ControlPlane:
                 self.is_over = True
             case AgentJoined():
                 self.agents[event.peer] = event
+                self.anchors = _list_anchors(self.agents)
             case MemberChanged(state="removed"):
                 self._members.pop(event.name, None)
             case MemberChanged():
@@ -474,6 +479,12 @@ class ControlPlane:
             if isinstance(event, state_machine.listens_to):
                 effects += self._route_effects(state_machine.handle_event(event, now), now)
         return effects
+
+
+def _list_anchors(agents: Mapping[str, AgentJoined]) -> list[str]:
+    if not any(agent.is_witness for agent in agents.values()):
+        return []
+    return [peer for peer, agent in agents.items() if agent.is_witness or agent.node == 0]
 
 
 def _create_feature(name: str) -> StateMachine:

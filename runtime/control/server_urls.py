@@ -33,7 +33,8 @@ async def server_url_async(role: str, rank: int = 0, *, timeout: float | None = 
 def server_urls(role: str, *, timeout: float | None = None) -> list[str]:
     """Wait until all workers of a server role are ready, and return their URLs in rank order.
 
-    It raises what `server_url` raises.
+    A role with `min_total` leaves out the workers that it goes on without. This raises what
+    `server_url` raises.
     """
     return _make_reachable(ask_sync(_build_query(role), timeout, async_name="server_urls_async"))
 

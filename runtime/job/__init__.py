@@ -266,6 +266,19 @@ class RoleSpec:
     is_explicit_driver: bool = False
     """True if the job file says `driver = true`. Only then does a class without `run()` keep the
     job running after the other drivers have returned."""
+    min_total: int | None = None
+    """The fewest workers with which the role goes on when hosts are lost. None means all.
+
+    The others keep their ranks, and wait without a limit for a host to join. `call_any`,
+    `rollouts`, `publish(wait=...)`, `server_urls` and starting clients leave them out. Whatever
+    needs one of them waits for it, as do `call`, `broadcast`, a barrier and `server_url` for its
+    rank. So keep the workers of one engine on one host, with `per_group`. Clients that have a
+    server role's URLs in their arguments or `env` restart whenever these change.
+
+    The job still needs room for `total` workers to start, and lets hosts join as with
+    `--join-timeout`. The role must be simple and no driver, and its workers must restart one by
+    one. Collocated roles all need the key, and their workers leave and return together.
+    """
 
     @property
     def is_server(self) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import JobSpec, OpenJob, Policy, RoleSpec
-from runtime.job.restarts import find_partner_problems
+from runtime.job.restarts import find_partner_problems, resolve_restart
 from runtime.job.servers import find_server_problems
 
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -103,6 +103,8 @@ def _find_counts_below_one(role: RoleSpec) -> list[str]:
     problems = []
     if role.total < 1:
         problems.append(f"total = {role.total}: must be at least 1")
+    if role.min_total is not None and role.min_total < 1:
+        problems.append(f"min_total = {role.min_total}: must be at least 1")
     if role.per_group < 1:
         problems.append(f"per_group = {role.per_group}: must be at least 1")
     fewest, most = role.nnodes or (1, 1)
@@ -119,6 +121,8 @@ def _find_contradictory_counts(role: RoleSpec) -> list[str]:
     must_be_multiple = f"must be a multiple of per_group = {role.per_group}"
     if role.total % role.per_group:
         problems.append(f"total = {role.total}: {must_be_multiple}")
+    if role.min_total is not None and role.min_total > role.total:
+        problems.append(f"min_total = {role.min_total}: must be at most total = {role.total}")
 
     per_node = role.nproc_per_node
     if role.kind != "elastic" or per_node is None:
@@ -177,11 +181,33 @@ def find_job_problems(job: JobSpec, faulty_roles: frozenset[str] = frozenset()) 
         collocated |= collocation
 
     problems += find_partner_problems(job)
+    for role in job.roles.values():
+        if role.min_total is not None and (reason := _explain_need_for_all_workers(job, role)):
+            problems.append(f"roles.{role.name}.min_total = {role.min_total}: {reason}")
     if not faulty_roles:
         problems += find_server_problems(job)
     if not problems and not faulty_roles:
         problems += find_device_problems(job)
     return problems
+
+
+def _explain_need_for_all_workers(job: JobSpec, role: RoleSpec) -> str:
+    """Return why a role cannot go on without some of its workers, or "" if it can."""
+    if role.kind == "elastic":
+        return 'is for simple roles; an elastic role shrinks with nnodes = "MIN:MAX"'
+    restart = resolve_restart(job, role)
+    if restart.together_with:
+        partners = ", ".join(restart.together_with)
+        return f"the role restarts together with {partners}, and needs all its workers for that"
+    if restart.policy != "one":
+        return f'needs restart.policy = "one", not "{restart.policy}", so that each returns alone'
+    for other in job.roles.values():
+        is_collocated = any({role.name, other.name} <= names for names in job.collocations)
+        if is_collocated and other.min_total is None:
+            return f"{other.name} is collocated, so it loses the same hosts and needs one too"
+    if role.driver:
+        return "the job would wait for the missing workers; add driver = false (.not_driver())"
+    return ""
 
 
 def _find_collocation_problems(

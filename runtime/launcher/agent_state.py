@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from runtime.agent.messages import EndEvent, JobCommand, RefusedEvent
+from runtime.control.quorum import QUORUM_LOSS_ADVICE
 from runtime.launcher.connections.link import AgentLink
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
@@ -96,7 +97,7 @@ def explain_master_loss(agents: Sequence[AgentState], voters: Collection[int]) -
         causes = "; ".join(f"host {agent.name}: {agent.loss_cause}" for agent in culprits)
         text = (
             "QuorumLost: too many of the hosts that hold the control plane were lost at once, "
-            f"or this machine is cut off ({causes})"
+            f"or this machine is cut off ({causes}). {QUORUM_LOSS_ADVICE}"
         )
         return MasterLoss(text, is_quorum_lost=True)
 

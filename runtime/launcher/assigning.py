@@ -127,6 +127,9 @@ def is_open(options: LaunchOptions, plan: Plan) -> bool:
         fewest_nodes, most_nodes = role.nnodes or (1, 1)
         if role.join_timeout_s or fewest_nodes < most_nodes:
             return True
+        # A job on a single host cannot outlive it, and so never has a worker to give to another.
+        if role.min_total is not None and len(plan.hosts) > 1:
+            return True
     return False
 
 

@@ -89,6 +89,8 @@ def _format_role(
 ) -> list[str]:
     """Return the lines of one role. The variables that all its workers share are shown once."""
     size = format_count(len(launches), "worker")
+    if role.min_total is not None:
+        size += f" (at least {role.min_total})"
     restart = _format_restart_policy(resolve_restart(job, role), has_spares)
     title = f"role {role.name}: {role.kind}, {size}, restart {restart}"
     if role.is_server:

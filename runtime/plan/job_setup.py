@@ -72,6 +72,7 @@ class RoleDescription(Payload):
     name: str
     kind: Kind = "simple"
     total: int = 1
+    min_total: int | None = None
     per_group: int = 1
     nnodes: list[int] | None = None
     """The fewest and the most hosts of an elastic role."""
@@ -151,6 +152,7 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         name=role.name,
         kind=role.kind,
         total=role.total,
+        min_total=role.min_total,
         per_group=role.per_group,
         nnodes=nnodes,
         nproc_per_node=role.nproc_per_node,

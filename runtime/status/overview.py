@@ -60,6 +60,7 @@ def group_workers_by_role(answer: StatusAnswer) -> dict[str, list[WorkerStatus]]
             activities |= {(each.name, each.pid): each for each in report.activities}
             gpu_usages |= report.gpu_usage.workers
     waits = {wait.worker: wait for wait in answer.waits}
+    missing = set(answer.job.missing)
 
     nodes = _index_nodes_by_host_name(answer.job)
     workers_by_role: dict[str, list[WorkerStatus]] = {}
@@ -73,6 +74,8 @@ def group_workers_by_role(answer: StatusAnswer) -> dict[str, list[WorkerStatus]]
         server_wait = answer.job.server_waits.get(worker.name)
         if server_wait is not None:
             worker = _add_server_wait(worker, server_wait)
+        if worker.name in missing:
+            worker = worker._replace(waits_for="a host to join")
         workers_by_role.setdefault(worker.role, []).append(worker)
     return workers_by_role
 

@@ -44,7 +44,7 @@ from runtime.control.membership.reservation_messages import (
 from runtime.control.messages import Heartbeat
 from runtime.control.state_machine import ControlRequest
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Violation, demand
-from tests.sim.umpire import Umpire
+from tests.sim.umpire import Umpire, may_be_missing
 from tests.sim.world import Client, World
 
 _EPOCH = 1000.0
@@ -59,6 +59,9 @@ def _node(name: str, **more: Any) -> dict[str, Any]:
 
 
 class Job:
+    host_range = (1, 3)
+    spare_counts = (0, 0, 1, 2)
+
     def __init__(self, seed: int, skew_s: float = 0.0) -> None:
         """`skew_s` is how far the clocks of the hosts are off. It changes no other draw."""
         self.skew_s = skew_s
@@ -70,8 +73,8 @@ class Job:
         self.processes: dict[str, Process] = {}
         self.umpire = Umpire(world, self.processes)
         self.fragile = random.choice([0.0, 0.1, 0.5])
-        hosts = random.randint(1, 3)
-        spares = random.choice([0, 0, 1, 2])
+        hosts = random.randint(*self.host_range)
+        spares = random.choice(self.spare_counts)
         nodes = [_node(f"h{n}", spare=n >= hosts) for n in range(hosts + spares)]
         settings = {
             "shutdown_timeout_s": random.uniform(0.5, 1.5),
@@ -179,15 +182,17 @@ class Job:
     def _settled(self) -> bool:
         job_state = self.world.job_state
         runs = {peer for peer, process in self.processes.items() if process.client.alive}
-        wanted = {
-            actor.peer
-            for actor in job_state.iter_actors()
-            if actor.desired == "run" or actor.start_pending
-        }
+        wanted = {actor.peer for actor in job_state.iter_actors() if actor.desired == "run"}
+        needed = [
+            actor
+            for role in job_state.roles.values()
+            for actor in role.actors
+            if not may_be_missing(job_state, role, actor)
+        ]
         return (
             job_state.stage in ("running", "ended")
             and runs == wanted
-            and not any(a.start_pending for a in job_state.iter_actors())
+            and not any(actor.start_pending for actor in needed)
         )
 
     def _finish(self) -> bool:
@@ -443,9 +448,9 @@ class Process:
         return random.choice([RegisterName(key, self.name), LookUpName(key)])
 
 
-def play(seed: int, skew_s: float = 60.0) -> Job:
+def play(seed: int, skew_s: float = 60.0, job_class: type[Job] = Job) -> Job:
     """One whole schedule; whatever it raises names its seed."""
-    job = Job(seed, skew_s)
+    job = job_class(seed, skew_s)
     try:
         job.run()
     except (Violation, Exception) as error:

@@ -15,6 +15,7 @@ from runtime.control.membership import queries
 from runtime.status.outcome import list_failures
 from tests.sim.job import play
 from tests.sim.mutants import MUTANTS, PROMISING_SEEDS, mutated
+from tests.sim.phases import TRANSITIONS
 from tests.sim.referee import Violation, demand
 
 
@@ -26,9 +27,13 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
         return
     runs = int(os.environ.get("SIM_RUNS", "1000"))
     seen = Counter()
+    transitions = set()
     for seed in range(part == "odd", runs, 2):
         job = play(seed)
         seen += job.umpire.seen + Counter(released=job.world.referee.releases)
+        transitions |= job.umpire.phases.transitions
+    # Only the worker of a temporary role can be killed and restarted, as in `BusyJob`.
+    assert TRANSITIONS - transitions == {("stopping", "renewing"), ("stopping", "waiting")}
     for what in (
         "released",
         "restarted",

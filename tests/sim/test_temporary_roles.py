@@ -26,6 +26,7 @@ from runtime.control.membership.state import JobState
 from runtime.control.state_machine import ControlRequest
 from tests.sim.job import Job
 from tests.sim.mutants import mutated
+from tests.sim.phases import PhaseChecker
 from tests.sim.referee import Violation, demand
 
 _NEEDS = [
@@ -131,6 +132,7 @@ class Bookkeeper:
         self._ever_named: set[str] = set()
         self._ever_placed: set[str] = set()
         self._has_news = False
+        self.phases = PhaseChecker()
         simulation.world.check = self._check
         simulation.world.referee.ears["membership"] = self._note_request
 
@@ -149,6 +151,7 @@ class Bookkeeper:
             return
         self._has_news = False
         self.seen["version"] = job.version
+        self.phases.check(job)
         if job.stage != "running":
             demand(not job.pending_roles, job.pending_roles, "are pending in a job that ends")
             return

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from runtime.control.membership.messages import PackedLayout
 from runtime.control.membership.queries import describe_layout
 from runtime.control.membership.role_index import RoleIndex
+from tests.sim.phases import PhaseChecker
 from tests.sim.referee import demand
 from tests.sim.world import World
 
@@ -57,6 +58,7 @@ class Umpire:
         self._outside = False
         self._news = None
         self._fresh = False
+        self.phases = PhaseChecker()
 
     def _heard(self, message: Any) -> None:
         self._fresh = True
@@ -102,6 +104,7 @@ class Umpire:
             return
         self._fresh = False
         self._news = news
+        self.phases.check(job)
         for seat in self._seats.values():
             if job.nodes[seat.node].state == "lost":
                 self._causes[seat.unit].add("lost" if seat.desired else "was lost")
@@ -111,6 +114,7 @@ class Umpire:
             self._get_limit(role)
             own = {a.name: Seat(a.peer, a.node, a.desired, _unit(role, a)) for a in role.actors}
             self._check_group(job, role)
+            self._check_missing(job, role)
             self._check_changes(job, role, own)
             _check_shape(job, role)
             seats |= own
@@ -152,6 +156,24 @@ class Umpire:
             demand(role.removing, role, "outlives its cluster")
             for actor in role.actors:
                 self._causes[_unit(role, actor)].add("asked")
+
+    def _check_missing(self, job: Any, role: Any) -> None:
+        """Demand that a role goes on without workers exactly while it has its `min_total`."""
+        if role.min_total is None or job.stage != "running":
+            return
+        waiting = [a for a in role.actors if a.start_pending and job.is_unplaced(a)]
+        missing = [a.name for a in waiting if may_be_missing(job, role, a)]
+        demand(role.announced_missing == missing, role, "is not announced without", missing)
+        self.seen["whole again"] |= self.seen["smaller"] and not waiting
+        if missing:
+            self.seen["smaller"] = 1
+            self.seen["restarts while smaller"] |= role.restarting
+            demand(role.deadline is None, role, "has enough workers, and a deadline")
+            open_failures = [d for d in job.failures if d.name in missing and not d.recovered]
+            demand(not open_failures, open_failures, "would be blamed for the job's end")
+        elif waiting and role.edit_deadline is None:
+            self.seen["too small"] = 1
+            demand(role.deadline is not None, role, "has too few workers, and no deadline")
 
     def _check_changes(self, job: Any, role: Any, seats: dict[str, Seat]) -> None:
         started = set()
@@ -284,7 +306,8 @@ class Umpire:
             used.update(bundle.node for bundle in reservation.bundles)
         empty = any(node.state == "up" and n not in used for n, node in enumerate(job.nodes))
         may_shrink = role.nnodes and role.policy == "gang" and len(homes) >= role.nnodes[0]
-        return any(map(job.is_unplaced, role.actors)) and not empty and not may_shrink
+        needed = [actor for actor in role.actors if not may_be_missing(job, role, actor)]
+        return any(map(job.is_unplaced, needed)) and not empty and not may_shrink
 
     def told_master(self, peer: str, agent: str, master: Any) -> None:
         """An agent starts a process with this address and port of rank 0."""
@@ -305,6 +328,13 @@ class Umpire:
             ]
             demand(any(p.failed for p in meant), first, "only did what it was asked to")
             demand(end["code"] == (first["code"] or 128 + first["signal"]), end)
+
+
+def may_be_missing(job: Any, role: Any, actor: Any) -> bool:
+    """Tell whether an actor has no host, and its role has enough others that do."""
+    if role.min_total is None or not job.is_unplaced(actor):
+        return False
+    return sum(not job.is_unplaced(other) for other in role.actors) >= role.min_total
 
 
 def _unit(role: Any, actor: Any) -> tuple[Any, ...]:

@@ -244,6 +244,34 @@ def test_roles_must_fit_together(found: JobSpec, message: str) -> None:
     assert problems(found) == [message]
 
 
+def engines(name: str = "a", **fields: Any) -> RoleSpec:
+    return role(name, **{"total": 3, "min_total": 2, "driver": False, **fields})
+
+
+@pytest.mark.parametrize(
+    ("found", "reason"),
+    [
+        (job(engines(min_total=0)), "must be at least 1"),
+        (job(engines(min_total=4)), "must be at most total = 3"),
+        (job(engines(kind="elastic")), 'shrinks with nnodes = "MIN:MAX"'),
+        (job(engines(restart=Restart("gang"))), 'needs restart.policy = "one", not "gang"'),
+        (job(engines(restart=Restart("never"))), 'needs restart.policy = "one", not "never"'),
+        (job(engines(), role(restart=Restart(together_with=("a",)))), "together with trainer"),
+        (job(engines(), role("b", total=3), collocations=(frozenset("ab"),)), "b is collocated"),
+        (job(engines(driver=True)), "add driver = false"),
+    ],
+)
+def test_min_total_is_refused_where_it_cannot_work(found: JobSpec, reason: str) -> None:
+    (problem,) = problems(found)
+    assert problem.startswith("roles.a.min_total = ")
+    assert reason in problem
+
+
+def test_collocated_roles_may_all_have_a_min_total() -> None:
+    sound = job(engines("a"), engines("b"), collocations=(frozenset("ab"),))
+    assert validate(sound) is sound
+
+
 def test_all_mistakes_of_a_job_come_together() -> None:
     wrong = job(role("a", total=0), role("b", per_group=2), node_num=0)
     assert len(problems(wrong)) == 3
@@ -355,8 +383,8 @@ def test_a_file_that_is_not_toml_is_refused_with_the_line() -> None:
 
 
 ROLE_KEYS = (
-    "entry, kind, total, per_group, driver, env, resource, restart, nnodes, nproc_per_node, "
-    "python, workdir, "
+    "entry, kind, total, min_total, per_group, driver, env, resource, restart, nnodes, "
+    "nproc_per_node, python, workdir, "
     "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, "
     "group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover, "
     "memory_limit, ready, ready_timeout, wait_for, rank_variables"

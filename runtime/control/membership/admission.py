@@ -14,7 +14,7 @@ from runtime.control.membership.recovery import host_loss, restart
 from runtime.control.membership.scheduling import placement
 from runtime.control.membership.state import JobState
 from runtime.errors import ConfigError, MisuseError
-from runtime.job import format_actor_name
+from runtime.job import WITNESS, format_actor_name
 
 AGENT_TIMEOUT_S = 60.0
 """An agent that the launcher has started is lost if it has not registered within this time."""
@@ -142,7 +142,7 @@ def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
     node.address = request.address
     node.ip = request.ip
     node.amounts[CPU] = float(request.cpus)
-    job.emit(AgentJoined(peer=agent, node=number, address=node.address, host=node.name))
+    job.emit(AgentJoined(agent, number, node.address, node.name, is_witness=node.role == WITNESS))
 
     if request.joins is not None and job.stage == "running":
         _assign_work_to_new_host(job)

@@ -234,6 +234,8 @@ class MembershipStatus(Payload):
     nodes: list[JobNode]
     server_waits: dict[str, OpenWait] = field(default_factory=dict)
     """By name, the wait of each server that is not ready and of each client that is held back."""
+    missing: list[str] = field(default_factory=list)
+    """The workers that wait for a host while their role goes on without them."""
     aliases: dict[str, str] = field(default_factory=dict)
     """The alias of each temporary role that has one, by the role's name."""
     checkpoints: list[CheckpointStatus] = field(default_factory=list)

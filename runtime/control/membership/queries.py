@@ -36,7 +36,7 @@ from runtime.control.membership.messages import (
     RoleStates,
 )
 from runtime.control.membership.records import Actor, Role
-from runtime.control.membership.recovery import hangs
+from runtime.control.membership.recovery import hangs, missing_actors
 from runtime.control.membership.recovery.obstacles import Obstacle, find_obstacle
 from runtime.control.membership.scheduling import reservations
 from runtime.control.membership.state import (
@@ -248,7 +248,8 @@ def _resolve_actor(job: JobState, name: str) -> ActorAddress | Later:
             "runtime.server_url waits for a server and returns its URL"
         )
     if actor.state != "running":
-        why = f"waiting for {actor.name} to run; it is {actor.state}{cause_suffix}"
+        state = "without a host" if actor.name in role.announced_missing else actor.state
+        why = f"waiting for {actor.name} to run; it is {state}{cause_suffix}"
         return Later(make_actor_topic(actor.name), why)
     return ActorAddress(
         actor.peer, actor.address, actor.role, actor.rank, actor.host, actor.incarnation
@@ -301,12 +302,13 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
             job.reason
             or _describe_timed_waits(job, "edit")
             or _describe_awaited_hosts(job)
-            or pending.describe_pending(job)
+            or _describe_lack_of_room(job)
         ),
         since_s=job.now - job.stage_since,
         members=[_summarize_actor(job, actor, ActorStatus) for actor in workers],
         nodes=job.nodes,
         server_waits=servers.describe_server_waits(job),
+        missing=job.list_missing_names(),
         aliases=temporary_roles.collect_aliases(job),
         checkpoints=last_saves.list_checkpoints(job),
     )
@@ -315,8 +317,14 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
 def _describe_role_states(job: JobState) -> RoleStates:
     states = hangs.describe_roles(job)
     states.server_waits = servers.describe_server_waits(job)
-    states.pending = _describe_timed_waits(job, "edit") or pending.describe_pending(job)
+    states.pending = _describe_timed_waits(job, "edit") or _describe_lack_of_room(job)
     return states
+
+
+def _describe_lack_of_room(job: JobState) -> str:
+    """Describe what waits for room without a limit, while the job goes on."""
+    texts = (missing_actors.describe_smaller_roles(job), pending.describe_pending(job))
+    return "; ".join(filter(None, texts))
 
 
 def _summarize_actor(job: JobState, actor: Actor, summary_class: type[SummaryT]) -> SummaryT:

@@ -10,7 +10,13 @@ from runtime.control.membership import (
     stop_order,
     temporary_roles,
 )
-from runtime.control.membership.recovery import early_ends, evictions, partners, restart
+from runtime.control.membership.recovery import (
+    early_ends,
+    evictions,
+    missing_actors,
+    partners,
+    restart,
+)
 from runtime.control.membership.state import JobState
 
 
@@ -34,6 +40,7 @@ def reconcile(job: JobState) -> None:
     job_end.end_job_if_workers_are_gone(job)
 
     if job.stage == "running":
+        missing_actors.accept_missing_actors(job)
         servers.release_clients(job)
         pending.announce_long_waits(job)
     else:

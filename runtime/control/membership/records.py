@@ -105,7 +105,31 @@ class Hang(Payload):
 
 
 class Actor(Payload):
-    """One rank of a role. Each start of it is an *incarnation*, with a process of its own."""
+    """One rank of a role. Each start of it is an *incarnation*, with a process of its own.
+
+    After each log entry, a worker is in one of these phases. The simulator checks this table.
+
+        phase     desired    start_pending  next
+        running   run        no             stopping, renewing, waiting, ended
+        stopping  stop/kill  no             renewing, waiting, ended
+        renewing  stop/kill  yes            stopping, waiting, ended
+        waiting   -          yes            running, ended
+        ended     -          no             waiting
+
+    A worker begins as running, and can be removed once it has no process. It becomes
+
+    - stopping when the job ends, its role is removed, or the user kills it. A killed worker may
+      still be restarted.
+    - renewing when it is stopped in order to start again, as when its gang restarts.
+    - waiting when it has no process and is to start again: after a failure, the loss of its host,
+      or a restart of its role.
+    - running, as a new incarnation, as soon as `obstacles.py` finds nothing to wait for. That may
+      be in the same entry.
+    - ended when it has no process, and has finished or is not restarted.
+
+    Only an actor with a `desired` is `live`, until its process leaves the job. The exception is a
+    program that has attached: no agent runs it, so it never has a `desired`.
+    """
 
     name: str
     role: str
@@ -233,6 +257,8 @@ class Role(RoleDescription):
     """Whether the role's workers only answer calls, and so never return."""
     deadline: float | None = None
     """The time until which the role waits for a host to join."""
+    announced_missing: list[str] = field(default_factory=list)
+    """The actors that the role goes on without, as last announced (`missing_actors.py`)."""
     edited_at: float | None = None
     """When the role was last restarted to run edited code."""
     edit_deadline: float | None = None

@@ -3,7 +3,8 @@
 A server's agent probes it, and reports here. Each start of a client waits, also a restart. Clients
 read their variable only once, so a server keeps its URL when it restarts, unless it has lost its
 host or its port. Clients that have the old URL in their arguments or `env` are then restarted, and
-the user is told about the others.
+the user is told about the others. A server that its role goes on without (`min_total`) holds no
+client back, and the loss of its URL counts as such a change.
 """
 
 from __future__ import annotations
@@ -59,9 +60,10 @@ def release_clients(job: JobState) -> None:
             continue
         urls_by_server = _collect_urls(job, role)
         for server, old_urls in role.server_urls.items():
-            new_urls = set(urls_by_server.get(server, [])) - set(old_urls)
-            if new_urls:
-                _handle_new_urls(job, role, server)
+            if set(urls_by_server.get(server, [])) - set(old_urls):
+                _handle_changed_urls(job, role, server, f"{server} has a new URL")
+            elif server in urls_by_server and _has_missing_server(job, server, old_urls):
+                _handle_changed_urls(job, role, server, f"{server} has lost a URL")
         role.server_urls = urls_by_server
 
         for actor in role.actors:
@@ -80,21 +82,28 @@ def _list_awaited_roles(job: JobState, client: Role) -> list[Role]:
 def _list_unready_servers(job: JobState, client: Role) -> list[str]:
     names = []
     for role in _list_awaited_roles(job, client):
-        names += [actor.name for actor in role.actors if is_starting_server(role, actor)]
+        actors = job.exclude_missing_actors(role, role.actors)
+        names += [actor.name for actor in actors if is_starting_server(role, actor)]
     return names
 
 
 def _collect_urls(job: JobState, client: Role) -> dict[str, list[str]]:
-    """Return the URLs of a client's servers by their role, without servers that are gone."""
+    """Return the URLs of a client's servers by their role, except for gone and missing ones."""
     urls_by_server = {}
     for role in _list_awaited_roles(job, client):
-        urls = [actor.url for actor in list_listening_actors(role) if not actor.gone]
+        actors = job.exclude_missing_actors(role, list_listening_actors(role))
+        urls = [actor.url for actor in actors if not actor.gone]
         if urls:
             urls_by_server[role.name] = urls
     return urls_by_server
 
 
-def _handle_new_urls(job: JobState, client: Role, server: str) -> None:
+def _has_missing_server(job: JobState, server: str, urls: list[str]) -> bool:
+    """Return whether any of these URLs is that of a missing actor of the role `server`."""
+    return any(actor.url in urls for actor in job.list_missing_actors(job.roles[server]))
+
+
+def _handle_changed_urls(job: JobState, client: Role, server: str, why: str) -> None:
     """Restart the workers of `client` that were started with an old URL of `server`, or warn."""
     outdated = [
         actor
@@ -104,12 +113,11 @@ def _handle_new_urls(job: JobState, client: Role, server: str) -> None:
     if not outdated:
         return
     names = fold_names([actor.name for actor in outdated], _MAX_NAME_RANGES)
-    why = f"{server} has a new URL"
     if server not in client.named_servers or client.policy == "never":
-        job.notify_user(
-            f"{why}, and the variables of {names} keep the old one; "
-            f"runtime.server_url({server!r}) returns the new one"
-        )
+        remedy = f"runtime.server_url({server!r}) returns the new one"
+        if job.roles[server].min_total is not None:
+            remedy = f"runtime.server_urls({server!r}) returns those in use"
+        job.notify_user(f"{why}, and the variables of {names} keep the old one; {remedy}")
         return
 
     job.notify_user(f"{why}, so {names} must start again")
@@ -132,6 +140,8 @@ def get_server_urls(job: JobState, query: GetServerUrls) -> list[str] | Later:
             listening = fold_names([actor.name for actor in actors], _MAX_NAME_RANGES)
             raise MisuseError(f"rank={query.rank}: {role.name} listens only at {listening}")
         actors = [actors[query.rank]]
+    else:
+        actors = job.exclude_missing_actors(role, actors)
 
     for actor in actors:
         if actor.gone or role.removing:
@@ -140,7 +150,10 @@ def get_server_urls(job: JobState, query: GetServerUrls) -> list[str] | Later:
             raise PeerLostError(reason, actor.peer, actor.role, actor.rank, actor.host, cause)
     for actor in actors:
         if is_starting_server(role, actor):
-            why = f"waiting for {actor.name} to be ready; {actor.probe_problem or 'it is starting'}"
+            problem = actor.probe_problem or "it is starting"
+            if job.is_unplaced(actor):
+                problem = "it has no host"
+            why = f"waiting for {actor.name} to be ready; {problem}"
             return Later(make_actor_topic(actor.name), why, query.describe_wait(on=(actor.name,)))
     return [actor.url for actor in actors]
 

@@ -276,6 +276,28 @@ class JobState:
         """Return whether an actor's host is lost, and it has no other yet."""
         return self.nodes[actor.node].state == "lost"
 
+    def list_missing_actors(self, role: Role) -> list[Actor]:
+        """Return the actors that wait for a host while their role goes on without them.
+
+        There are none unless at least `min_total` others have hosts.
+        """
+        if role.min_total is None:
+            return []
+        unplaced = [actor for actor in role.actors if self.is_unplaced(actor)]
+        if len(role.actors) - len(unplaced) < role.min_total:
+            return []
+        return [actor for actor in unplaced if actor.start_pending]
+
+    def list_missing_names(self) -> list[str]:
+        """Return the names of the missing actors of all roles."""
+        roles = self.roles.values()
+        return [actor.name for role in roles for actor in self.list_missing_actors(role)]
+
+    def exclude_missing_actors(self, role: Role, actors: list[Actor]) -> list[Actor]:
+        """Return these actors of a role, except for those that it goes on without."""
+        missing = {actor.name for actor in self.list_missing_actors(role)}
+        return [actor for actor in actors if actor.name not in missing]
+
     def is_attached(self, role: Role) -> bool:
         """Return whether a role is that of programs which attach to the job, and has no workers."""
         return role.is_external and not self.settings.embedded
@@ -547,9 +569,12 @@ class JobState:
         ):
             state: str = "removed"
             is_gone = False
+            is_missing = False
             if actor.name not in removed_names:
                 state = actor.state
-                is_gone = actor.gone and not self.roles[actor.role].removing
+                role = self.roles[actor.role]
+                is_gone = actor.gone and not role.removing
+                is_missing = actor.name in role.announced_missing
             event = MemberChanged(
                 name=actor.name,
                 role=actor.role,
@@ -557,6 +582,7 @@ class JobState:
                 peer=actor.peer,
                 gone=is_gone,
                 cause=actor.cause,
+                is_missing=is_missing,
             )
             self.emit(event)
             self.effects.append(Changed(make_actor_topic(actor.name)))

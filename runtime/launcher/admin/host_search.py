@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from runtime.control.failures import HOST_LOST
-from runtime.control.quorum import VOTER_COUNT
+from runtime.control.quorum import QUORUM_LOSS_ADVICE, VOTER_COUNT
 from runtime.errors import ConfigError, RuntimeFault, join_names
 from runtime.launcher.admin.admin_client import AdminConnection, connect_admin
 from runtime.launcher.connections.remote_shell import derive_remote_shell
@@ -146,7 +146,7 @@ def _explain_missing_job(missing: MissingJob, search: _SearchResult) -> MissingJ
     if search.doubt:
         reason = f"QuorumLost, or else it still runs on other hosts: {search.doubt}"
         return MissingJob("unknown", reason, quorum_lost=True)
-    reason = f"QuorumLost (exit code {HOST_LOST}): {missing.reason}"
+    reason = f"QuorumLost (exit code {HOST_LOST}): {missing.reason}. {QUORUM_LOSS_ADVICE}"
     return MissingJob(missing.stage, reason, quorum_lost=True)
 
 

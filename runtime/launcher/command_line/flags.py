@@ -188,7 +188,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--witness",
-            "a third host, without workers, so that a job on two survives the loss of the first",
+            "a host without workers that always votes, so that a job survives the loss of its "
+            "first host, or of many others at once",
             "HOST",
             parse_text,
         ),

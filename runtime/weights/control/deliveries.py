@@ -145,6 +145,9 @@ class DeliveryProgress:
         absence = self._weights.deaths.get(worker) or self._weights.dropouts.get(worker)
         if absence:
             return absence
+        member = self._roster.workers.get(worker)
+        if member is not None and member.is_missing:
+            return f"{worker} has no host ({member.cause})"
         cause = self._roster.find_final_cause(worker)
         return "" if cause is None else f"{worker} is gone for good ({cause})"
 

@@ -68,6 +68,8 @@ class WeightUpdates(StateMachine):
                 weights.publications.ended.pop(event.name, None)
             if event.gone or event.state == "removed":
                 effects += self._handle_final_end(weights, event.name, now)
+            elif event.is_missing:
+                effects += deliveries.answer_finished(weights, self._roster)
         return effects
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:

@@ -279,3 +279,9 @@ def test_a_command_that_needs_a_shell_is_refused(rest):
 def test_a_role_can_be_made_a_driver_explicitly() -> None:
     job = JobBuilder().role("index").run("m:Index").driver().role("loader").run("m:load").build()
     assert [role.is_explicit_driver for role in job.roles.values()] == [True, False]
+
+
+def test_min_total_is_the_same_in_the_builder_and_in_a_file() -> None:
+    built = JobBuilder().rollout("pkg.mod", "Rollout").total(3).min_total(2).not_driver().build()
+    assert built.roles["rollout"].min_total == 2
+    assert job_from_toml(built.to_toml()).roles == built.roles

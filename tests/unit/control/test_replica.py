@@ -17,7 +17,7 @@ from runtime.base.messages import decode, encode
 from runtime.base.version import VERSION
 from runtime.control import plane
 from runtime.control.barrier import Barrier
-from runtime.control.events import MasterElected, VotersChanged
+from runtime.control.events import AgentJoined, MasterElected, VotersChanged
 from runtime.control.kv import KvStore
 from runtime.control.leader import Leader
 from runtime.control.locks import Locks
@@ -35,6 +35,22 @@ CLIENTS = 2
 STORM_S = 22.0
 
 
+class WitnessRegistry(WorkerRegistry):
+    """It announces "a" as the first host, and the agent `witness` as the witness."""
+
+    def __init__(self, witness):
+        super().__init__()
+        self._witness = witness
+
+    def handle(self, request, call, now):
+        effects = super().handle(request, call, now)
+        for effect in effects:
+            if type(effect) is Emit and isinstance(joined := effect.event, AgentJoined):
+                joined.node = ord(joined.peer) - ord("a")
+                joined.is_witness = joined.peer == self._witness
+        return effects
+
+
 class Agent:
     def __init__(self, world, name):
         self.world = world
@@ -44,8 +60,9 @@ class Agent:
         self.due = None
         self.offset = world.dice.uniform(0, 1e6)
         self.pace = world.dice.uniform(0.8, 1.25)
+        registry = WitnessRegistry(world.witness)
         control_plane = ControlPlane(
-            {"workers": WorkerRegistry(), "barrier": Barrier(), "kv": KvStore(), "locks": Locks()}
+            {"workers": registry, "barrier": Barrier(), "kv": KvStore(), "locks": Locks()}
         )
         self.replica = Replica(name, Master(control_plane, 1e5), 3.0, first=name == "a")
 
@@ -154,6 +171,9 @@ class Client:
 
 
 class World:
+    witness = None
+    faults = ("crash", "pause", "cut", "cut", "split", "one way")
+
     def __init__(self, seed):
         self.dice = random.Random(seed)
         self.now = 0.0
@@ -214,7 +234,7 @@ class World:
         dice = self.dice
         victim = dice.choice([self.master, dice.choice([*self.agents.values()])])
         until = min(STORM_S, self.now + dice.uniform(1, 12))
-        match dice.choice(["crash", "pause", "cut", "cut", "split", "one way"]):
+        match dice.choice(self.faults):
             case "crash":
                 victim.alive = False
                 self.at(until, lambda: self.master.do("handle_loss", victim.name, "no power"))
@@ -266,18 +286,89 @@ class World:
         return self.seen + Counter(moves=len(self.masters) - 1, ends=not finished())
 
 
-@pytest.mark.timeout(900)
-def test_no_schedule_breaks_a_promise():
+class WitnessWorld(World):
+    """The agent "c" is a witness, which registers last. Any host may crash."""
+
+    witness = "c"
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.agents[self.witness] = self.agents.pop(self.witness)
+
+
+class SpotWorld(WitnessWorld):
+    """After a storm without crashes, all hosts but the first and the witness lose their power."""
+
+    faults = ("pause", "cut", "split", "one way")
+
+    def play(self):
+        super().play()
+        self.run(self.now + 5)
+        assert {"a", self.witness} <= set(self.voters[1]), "a host that stays does not vote"
+
+        self.spot_hosts = [self.agents[name] for name in self.agents.keys() - {"a", self.witness}]
+        for agent in sorted(self.spot_hosts, key=lambda agent: agent.name):
+            # A host goes at once, or else at the worst moment: when it has been made a voter.
+            if agent.name in self.voters[1] or self.dice.random() < 0.3:
+                agent.alive = False
+        self.run(self.now + 10, self.reclaim_new_voters)
+        for agent in self.spot_hosts:
+            agent.alive = False
+
+        goal = max(client.arrivals for client in self.clients) + 1
+        self.run(
+            self.now + 40, finished := lambda: min(each.rounds for each in self.clients) >= goal
+        )
+        assert finished(), "the first host and the witness live, and a caller is not answered"
+        return self.seen + Counter({f"master on {self.master.name}": 1})
+
+    def reclaim_new_voters(self):
+        for agent in self.spot_hosts:
+            if agent.name in self.master.replica.voters:
+                agent.alive = False
+
+
+def play_seeds(world_class, runs):
     seen = Counter()
     first = int(os.environ.get("SIM_SEED", "0"))
-    for seed in range(first, first + int(os.environ.get("SIM_RUNS", "120"))):
+    for seed in range(first, first + int(os.environ.get("SIM_RUNS", runs))):
         try:
-            seen += World(seed).play()
+            seen += world_class(seed).play()
         except Exception as error:
             error.add_note(f"SIM_SEED={seed}")
             raise
+    return seen
+
+
+@pytest.mark.timeout(900)
+def test_no_schedule_breaks_a_promise():
+    seen = play_seeds(World, 120)
     assert seen.keys() >= {"moves", "ends", "2 voters", "4 voters"}
     print(seen)
+
+
+@pytest.mark.timeout(900)
+def test_no_schedule_with_a_witness_breaks_a_promise():
+    assert play_seeds(WitnessWorld, 30).keys() >= {"moves", "ends"}
+
+
+@pytest.mark.timeout(900)
+def test_the_first_host_and_the_witness_outlive_all_other_hosts():
+    assert play_seeds(SpotWorld, 30).keys() >= {"master on a", "master on c"}
+
+
+@pytest.mark.parametrize(
+    ("function", "old", "new"),
+    [
+        (plane._list_anchors, "if agent.is_witness or", "if"),
+        (plane._list_anchors, " or agent.node == 0", ""),
+        (Leader._choose_voters, " or must_make_room", ""),
+    ],
+)
+def test_the_spot_schedules_find(function, old, new, monkeypatch):
+    monkeypatch.setattr(function, "__code__", mutated(function, old, new))
+    with pytest.raises(AssertionError, match=r"does not vote|the witness live"):
+        play_seeds(SpotWorld, 500)
 
 
 RARE = {

@@ -313,6 +313,8 @@ async def test_a_master_that_lost_its_quorum_is_named_after_the_hosts_that_faile
     assert job.outcome.quorum_lost
     words = " ".join(job.box.split())
     assert words.index("host h2") < words.index("host h1")
+    assert "in-memory checkpoint is lost" in words
+    assert "--witness HOST" in words
 
 
 async def test_a_host_of_which_nonsense_comes_is_given_up() -> None:

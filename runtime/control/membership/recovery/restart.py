@@ -233,7 +233,8 @@ def _restart_actors_separately(
     job: JobState, role: Role, pending: list[Actor], held_back: set[str]
 ) -> None:
     """Restart each of these actors that has nothing to wait for."""
-    _wait_for_host(job, role, [actor for actor in pending if job.is_unplaced(actor)])
+    needed = job.exclude_missing_actors(role, pending)
+    _wait_for_host(job, role, [actor for actor in needed if job.is_unplaced(actor)])
     for actor in pending:
         # The refusal of an earlier one may have ended the role, or made it wait for an edit.
         if actor.start_pending and find_obstacle(job, role, [actor], held_back) is None:
@@ -247,10 +248,11 @@ def _restart_actors_together(job: JobState, role: Role, held_back: set[str]) -> 
     _wait_for_host(job, role, stuck)
     if not role.actors[0].start_pending:
         return  # The wait for a host was given up.
-    if any(actor.desired == "run" for actor in role.actors):
+    actors = job.exclude_missing_actors(role, role.actors)
+    if any(actor.desired == "run" for actor in actors):
         _stop_gang(job, role)
-    elif find_obstacle(job, role, role.actors, held_back) is None:
-        _restart_if_allowed(job, role, role.actors, places)
+    elif find_obstacle(job, role, actors, held_back) is None:
+        _restart_if_allowed(job, role, actors, places)
 
 
 def _stop_gang(job: JobState, role: Role) -> None:
@@ -296,6 +298,8 @@ def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
         advice = "see --spares, --nnodes MIN:MAX, --join-timeout"
         if timeout_s:
             advice = f"none has joined within {timeout_s:g} s"
+        if role.min_total is not None:
+            advice = f"{role.name} is below its min_total of {role.min_total}; {advice}"
         _fail_job_or_role(job, role, stuck, f"no other host has room for {names}; {advice}")
 
 
@@ -334,6 +338,7 @@ def _restart_if_allowed(
     mark_failures_recovered(job, failures)
     if places and places != [(actor.node, actor.devices) for actor in actors]:
         job.place_role_actors(role, places, "its role has fewer hosts now")
+        actors = role.actors
     together_with = "" if role.restart_begun_by == role.name else role.restart_begun_by
     is_routine = role.has_answered and bool(first_failure or together_with)
     role.restarting = False
@@ -496,7 +501,8 @@ def _may_wait_for_edit(job: JobState, role: Role) -> bool:
     """Return whether a role has failed soon after an edit, beside roles that are worth keeping."""
     if role.edited_at is None or job.now > role.edited_at + _EDIT_TRIAL_S:
         return False
-    if job.stage != "running" or any(map(job.is_unplaced, role.actors)):
+    needed = job.exclude_missing_actors(role, role.actors)
+    if job.stage != "running" or any(map(job.is_unplaced, needed)):
         return False
     # Roles that a program has added may end with the one that has failed.
     launched = [other for other in job.roles.values() if not (other.added or other.is_external)]

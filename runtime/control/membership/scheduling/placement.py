@@ -189,10 +189,14 @@ def _split_into_movable_units(job: JobState, actors: Iterable[Actor]) -> list[li
 
     # The units that are hardest to place go first, and those that their role can do without last.
     shrinkable_roles = {name for name, role in job.roles.items() if _may_role_shrink(job, role)}
+    missing = set(job.list_missing_names())
 
     def compute_priority(key: _UnitKey) -> tuple[bool, bool, float]:
         device_count = sum(_sum_device_shares(job, units[key]).values())
-        return key.roles in shrinkable_roles, key.group != _WHOLE_HOST_GROUP, -device_count
+        is_dispensable = key.roles in shrinkable_roles or all(
+            actor.name in missing for actor in units[key]
+        )
+        return is_dispensable, key.group != _WHOLE_HOST_GROUP, -device_count
 
     ordered_units = [units[key] for key in sorted(units, key=compute_priority)]
     return [unit for unit in ordered_units if _has_pending_start(unit)]
@@ -301,11 +305,12 @@ def _collect_failing_nodes(job: JobState, unit: list[Actor]) -> set[int]:
 def resize_role(job: JobState, role: Role) -> Places | None:
     """Return the places that a role would have at its next start, or None if they are too few.
 
-    Only an elastic gang changes its size. It gives up its lost hosts and takes those with room.
+    Only an elastic gang changes its size. It gives up its lost hosts and takes those with room. A
+    role with `min_total` starts without its missing actors, which keep their ranks.
     """
     places = [(actor.node, actor.devices) for actor in role.actors if not job.is_unplaced(actor)]
     if role.kind != "elastic" or role.policy != "gang" or not role.nnodes:
-        return places if len(places) == len(role.actors) else None
+        return places if len(places) >= (role.min_total or len(role.actors)) else None
 
     fewest_hosts, most_hosts = role.nnodes
     nodes = {node for node, _ in places}

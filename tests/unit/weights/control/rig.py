@@ -67,10 +67,11 @@ class Rig:
         for worker in workers:
             self.start(worker)
 
-    def set_state(self, worker: str, state: str, cause: str = "") -> None:
+    def set_state(self, worker: str, state: str, cause: str = "", **more: Any) -> None:
         role = worker.rpartition("-")[0]
         is_gone = state in ("failed", "exited")
-        event = MemberChanged(worker, role, state, self.peers.get(worker, ""), is_gone, cause)
+        peer = self.peers.get(worker, "")
+        event = MemberChanged(worker, role, state, peer, is_gone, cause, **more)
         self._record(self.machine.handle_event(event, self.now))
 
     def advance(self, seconds: float) -> None:

@@ -35,6 +35,19 @@ def test_all_senders_wait_until_each_replica_has_the_publication(rig: Rig) -> No
     assert [question.answer for question in waits] == [expected, expected]
 
 
+def test_a_restarted_sender_does_not_wait_for_workers_that_their_role_goes_on_without() -> None:
+    rig = Rig(trainer=1, rollout=2)
+    rig.kill("rollout-1")
+    rig.restart("trainer-0")
+    rig.publish(0)
+    rig.update("rollout-0")
+    waiting = rig.wait_for_delivery()
+    assert waiting.answer == WAITING
+    rig.set_state("rollout-1", "restarting", "host unreachable", is_missing=True)
+    failures = [outcome.failure for outcome in waiting.answer]
+    assert failures == ["", "rollout-1 has no host (host unreachable)"]
+
+
 def test_a_later_publication_counts_and_an_earlier_one_of_the_version_does_not(rig: Rig) -> None:
     rig.update(*PAIR)
     rig.publish(0)

@@ -25,6 +25,17 @@ assert read("saved", "arrow") == rows
 assert read("hub.jsonl.gz", "json") == rows
 assert read("hub.parquet", "parquet") == rows
 
+calls = [[{"name": "f", "arguments": {"city": city}}] for city in ("Oslo", ["Rome", 0.5], None)]
+call = {"name": datasets.Value("string"), "arguments": datasets.Json()}
+grid = datasets.Array2D((2, 1), "int64")
+features = {"calls": datasets.List(call), "any": datasets.Json(), "grid": grid}
+columns = {"calls": calls, "any": ["text", None, [1, {}]], "grid": [[[1], [2]]] * 3}
+typed = datasets.Dataset.from_dict(columns, datasets.Features(features))
+typed.save_to_disk("typed")
+typed.to_parquet("typed.parquet")
+assert read("typed", "arrow", decode=True) == list(typed)
+assert read("typed.parquet", "parquet", decode=True) == list(typed)
+
 frame = pandas.DataFrame(rows)
 layouts = {
     "columns": {},

@@ -20,7 +20,7 @@ from runtime.errors import DatasetError, MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
 
-VERSION = 2
+VERSION = 3
 """The version of what a scan produces. Raise it on any change, so that cached scans are redone."""
 
 _MAX_LOGGED_WARNINGS = 5
@@ -47,8 +47,8 @@ _FORMATS = {
         csv.scan, csv.rescan, csv.make_decoder, ("encoding", "delimiter", "columns", "quoting")
     ),
     "text": Format(text.scan, text.rescan, text.make_decoder, ("encoding", "split_at_cr")),
-    "parquet": Format(None, None, tables.make_decoder, ("columns",)),
-    "arrow": Format(arrow.scan, None, tables.make_decoder, ("columns",)),
+    "parquet": Format(None, None, tables.make_decoder, ("columns", "decode")),
+    "arrow": Format(arrow.scan, None, tables.make_decoder, ("columns", "decode")),
     "tfrecord": Format(tfrecord.scan, tfrecord.rescan, tfrecord.make_decoder),
 }
 _FORMAT_ALIASES = {
@@ -101,6 +101,7 @@ def _is_list_of_names(value: Any) -> bool:
 _BOOLEAN_VALIDATOR = (lambda value: isinstance(value, bool), "True or False")
 _OPTION_VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "columns": (_is_list_of_names, "a list of names"),
+    "decode": _BOOLEAN_VALIDATOR,
     "delimiter": (lambda value: isinstance(value, str) and len(value) == 1, "one character"),
     "encoding": (_is_encoding, "the name of an encoding, such as 'cp1252'"),
     "field": (lambda value: isinstance(value, str), "the key of the rows, such as 'data'"),
@@ -165,6 +166,7 @@ def reconcile(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
     """Check that scanned files make one dataset, and log the warnings of their scans."""
     tables.hide_uneven_index(decodings)
     _refuse_different_columns(paths, decodings)
+    tables.warn_of_encoded_columns(paths, decodings)
 
     warnings = []
     for decoding in decodings:

@@ -26,7 +26,7 @@ def scan(file_scan: FileScan) -> Iterator[int]:
         else:
             reader = ipc.open_stream(file_scan.file)
             checked = _validate(_read_stream(file_scan, reader, size))
-        tables.choose_columns(file_scan, reader.schema.names)
+        tables.choose_columns(file_scan, reader.schema)
     rows = tables.read_rows(file_scan, checked)
     yield from file_scan.write_copy(tables.pack_rows(file_scan.path, rows))
 

@@ -6,20 +6,22 @@ import csv
 import io
 import re
 from array import array
-from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from functools import cached_property
-from itertools import islice
-from typing import Any
+from itertools import islice, pairwise
 
-from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, LineReader
+from runtime.datasets.formats.csv_dialect import (
+    NUMBER_PATTERN,
+    detect_layout,
+    split_first_lines,
+    split_rows,
+)
+from runtime.datasets.formats.lines import BLANK, LineReader
 from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 from runtime.errors import DatasetError
 
 _INSPECTED_LINE_COUNT = 200
 _MAX_TITLE_ROWS = 20
-_NUMBER_PATTERN = r"-?\d+([.,]\d+)?"
 _MISSING_HEADER_ADVICE = "register with columns=[...]"
 
 
@@ -67,7 +69,7 @@ def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the end offset of each row after byte `start`."""
     lines = LineReader(file_scan, start)
     try:
-        for _ in _split_rows(lines, file_scan.decoding["delimiter"], file_scan.decoding["quoting"]):
+        for _ in split_rows(lines, file_scan.decoding["delimiter"], file_scan.decoding["quoting"]):
             yield lines.end
     except csv.Error as error:
         raise lines.make_error(str(error)) from None
@@ -82,50 +84,12 @@ def make_decoder(decoding: Decoding) -> Decoder:
     def decode(data: bytes) -> dict[str, str]:
         lines = io.StringIO(data.decode(encoding), newline="")
         try:
-            (row,) = _split_rows(lines, decoding["delimiter"], decoding["quoting"])
+            (row,) = split_rows(lines, decoding["delimiter"], decoding["quoting"])
         except csv.Error as error:
             raise ValueError(str(error)) from None
         return {name: row[number] for number, name in kept if number < len(row)}
 
     return decode
-
-
-def _split_rows(lines: Iterable[str], delimiter: str, quoting: bool) -> Iterator[list[str]]:
-    """Yield the rows, without the empty ones that spreadsheets leave."""
-    if csv.field_size_limit() < LONGEST_ROW:
-        csv.field_size_limit(LONGEST_ROW)
-    rule: Any = csv.QUOTE_MINIMAL if quoting else csv.QUOTE_NONE
-    for row in csv.reader(lines, delimiter=delimiter, quoting=rule, strict=True):
-        if "".join(row).strip(BLANK):
-            yield row
-
-
-def _split_first_lines(head: list[str], delimiter: str, quoting: bool) -> list[list[str]]:
-    rows: list[list[str]] = []
-    with suppress(csv.Error):  # The head may end within quotes.
-        rows.extend(_split_rows(head, delimiter, quoting))
-    return rows
-
-
-def _detect_delimiter(head: list[str], candidates: str, quoting: bool) -> tuple[str, int]:
-    """Return the delimiter that gives most rows the same number of cells, and that number.
-
-    The number is 1 if all cells but the first of each row are empty.
-    """
-    best = (0.0, 1, candidates[0])
-    for delimiter in candidates:
-        rows = _split_first_lines(head, delimiter, quoting)
-        widths = Counter(len(row) for row in rows if len(row) > 1)
-        if not widths:
-            continue
-        width, count = widths.most_common(1)[0]
-        fits_first_row = len(rows[0]) == width
-        if fits_first_row or 2 * count > len(rows):
-            votes = count + fits_first_row / 2
-            has_one_column = not any(any(row[1:]) for row in rows)
-            best = max(best, (votes, 1 if has_one_column else width, delimiter))
-    _, width, delimiter = best
-    return delimiter, width
 
 
 class _CsvScanner:
@@ -149,9 +113,17 @@ class _CsvScanner:
             candidates = announced[1]
         else:
             candidates = "\t" if file_scan.has_ending(".tsv") else ",;\t|"
-        self.delimiter, self._usual_cell_count = _detect_delimiter(
-            self._first_lines, candidates, quoting
-        )
+        layout = detect_layout(self._first_lines, candidates, quoting, self.columns)
+        self.delimiter = layout.delimiter
+        self._usual_cell_count = layout.width
+        if layout.rival:
+            reading = "as one column" if layout.width == 1 else f"with {self.delimiter!r}"
+            doubt = (
+                f"is read {reading}, though {layout.rival!r} would split most rows. If that is "
+                f"meant, give delimiter={layout.rival!r}, and else delimiter={self.delimiter!r}"
+            )
+            file_scan.warn("delimiter", doubt)
+        self._is_delimiter_guessed = len(candidates) > 1
 
         self._lines = LineReader(file_scan)
         self._row_lines: list[str] = []  # The lines of the row that is being read,
@@ -163,21 +135,41 @@ class _CsvScanner:
         lines = iter(self._lines)
         for _ in range(self._skipped_line_count):
             next(lines)
-        rows = _split_rows(self._track_row_lines(lines), self.delimiter, self.quoting)
+        rows = split_rows(self._track_row_lines(lines), self.delimiter, self.quoting)
         try:
-            self.columns = self.columns or self._read_column_names(rows)
+            if not self._has_explicit_columns:
+                self.columns = self._read_column_names(rows)
+            elif self._begins_with_given_columns():
+                next(rows)
             self._row_lines.clear()
             yield self._lines.end
 
             unnamed = [number for number, name in enumerate(self.columns) if number and not name]
-            for number, row in enumerate(rows):
+            for row in rows:
                 self._warn_of_stray_quote_or_cr()
-                self._check_cells(row, unnamed, is_first=number == 0)
+                self._check_cells(row, unnamed)
+                self._warn_of_dropped_delimiter(row)
                 self._previous_row_end_line = self._lines.row
                 self._row_lines.clear()
                 yield self._lines.end
         except csv.Error as error:
             raise _QuoteError(str(error), self._row_start_line) from None
+
+    def _begins_with_given_columns(self) -> bool:
+        """Return whether `columns=` repeats the first row, and so confirms it as the header."""
+        rows = split_first_lines(self._first_lines, self.delimiter, self.quoting)
+        if not rows or len(set(self.columns)) < len(self.columns):
+            return False
+        return self.columns in (rows[0], [cell.strip(BLANK) for cell in rows[0]])
+
+    def _warn_of_dropped_delimiter(self, row: list[str]) -> None:
+        """Warn if the end of a sample in the only column is taken for a delimiter."""
+        if len(self.columns) == 1 and len(row) > 1 and self._is_delimiter_guessed:
+            doubt = (
+                f"the {self.delimiter!r} at its end is taken for a delimiter, and left out. "
+                f"delimiter={self.delimiter!r} confirms that, and another delimiter keeps it"
+            )
+            self._scan.warn("last delimiter", doubt, self._lines.row)
 
     def _track_row_lines(self, lines: Iterator[str]) -> Iterator[str]:
         for line in lines:
@@ -214,7 +206,7 @@ class _CsvScanner:
             return False
         rows = [line.strip(BLANK).split(",") for line in self._row_lines]
         for number, cells in enumerate(zip(*rows, strict=True)):
-            are_numbers = all(re.fullmatch(_NUMBER_PATTERN, cell) for cell in cells)
+            are_numbers = all(re.fullmatch(NUMBER_PATTERN, cell) for cell in cells)
             are_labels = all((number, cell) in self._cells_of_first_rows for cell in cells)
             if are_numbers or are_labels:
                 return True
@@ -223,7 +215,7 @@ class _CsvScanner:
     @cached_property
     def _cells_of_first_rows(self) -> set[tuple[int, str]]:
         """Return the filled cells of the first rows, each with the number of its column."""
-        rows = _split_first_lines(self._first_lines, self.delimiter, self.quoting)
+        rows = split_first_lines(self._first_lines, self.delimiter, self.quoting)
         return {(number, cell) for row in rows for number, cell in enumerate(row) if cell}
 
     def _has_stray_carriage_return(self) -> bool:
@@ -231,12 +223,11 @@ class _CsvScanner:
         ends_with_cr = self._lines.ends_with_cr or self._first_lines[0].endswith("\r")
         return not ends_with_cr and self._row_lines[-1].endswith("\r")
 
-    def _check_cells(self, row: list[str], unnamed: list[int], *, is_first: bool) -> None:
+    def _check_cells(self, row: list[str], unnamed: list[int]) -> None:
         """Refuse a row that repeats the names of the columns, or whose cells do not fit them."""
         columns = self.columns
-        if row == columns and (len(row) > 1 or (is_first and self._has_explicit_columns)):
-            advice = ", or leave columns= out" if self._has_explicit_columns else ""
-            raise self._lines.make_error(f"has the names of the columns: remove the row{advice}")
+        if row == columns and len(row) > 1:
+            raise self._lines.make_error("has the names of the columns: remove the row")
 
         if any(row[number].strip(BLANK) for number in unnamed if number < len(row)):
             raise self._lines.make_error(
@@ -291,12 +282,17 @@ class _CsvScanner:
     def _check_column_names(self, names: list[str]) -> None:
         """Refuse a header row that is clearly data, and warn of one that may be data."""
         named = [name for name in names if name]
-        has_numbers = any(re.fullmatch(_NUMBER_PATTERN, name) for name in named)
-        is_counted = named == [str(number) for number in range(len(named))]  # pandas does this.
-        if (has_numbers and not is_counted) or len(set(named)) < len(named):
+        if len(set(named)) < len(named):
             raise self._lines.make_error(
-                f"{names!s:.100} has numbers, or a name twice: is it the names of the columns? "
+                f"{names!s:.100} has a name twice: is it the names of the columns? "
                 f"Rename them; for a file without names, {_MISSING_HEADER_ADVICE}"
+            )
+        has_numbers = any(re.fullmatch(NUMBER_PATTERN, name) for name in named)
+        is_counted = named == [str(number) for number in range(len(named))]  # pandas does this.
+        if has_numbers and not is_counted and not self._accept_numbered_names(names):
+            raise self._lines.make_error(
+                f"{names!s:.100} has numbers: is it the names of the columns? If so, confirm them "
+                f"with columns={names!s:.100}; for a file without names, {_MISSING_HEADER_ADVICE}"
             )
 
         if self._usual_cell_count == 1 and not re.fullmatch(r"[\w.-]+", names[0]):
@@ -312,11 +308,41 @@ class _CsvScanner:
             )
             self._scan.warn("names", doubt, self._lines.row)
 
+    def _accept_numbered_names(self, names: list[str]) -> bool:
+        """Return whether a header's numbers count up, as in `question,1,2,3`, unlike most rows'.
+
+        Warn if numbers stand below them, since the row could then be a sample.
+        """
+        places = [place for place, name in enumerate(names) if re.fullmatch(NUMBER_PATTERN, name)]
+
+        def counts_up(row: list[str]) -> bool:
+            cells = [cell.strip(BLANK) for place, cell in enumerate(row) if place in places]
+            if len(cells) < 2 or not all(cell.isdecimal() and len(cell) < 10 for cell in cells):
+                return False
+            return all(int(after) == int(before) + 1 for before, after in pairwise(cells))
+
+        if not counts_up(names):
+            return False
+        _, *samples = split_first_lines(self._first_lines, self.delimiter, self.quoting)
+        if 2 * sum(map(counts_up, samples)) > len(samples):
+            return False
+
+        cells = [cell for row in samples for place, cell in enumerate(row) if place in places]
+        numbers = [cell for cell in cells if re.fullmatch(NUMBER_PATTERN, cell.strip(BLANK))]
+        if 2 * len(numbers) > len(list(filter(None, cells))):
+            doubt = (
+                f"{names!s:.100} is taken for the names of the columns, but has numbers like the "
+                f"rows below. The same list as columns= confirms it; if it is a sample, "
+                f"{_MISSING_HEADER_ADVICE}"
+            )
+            self._scan.warn("names", doubt, self._lines.row)
+        return True
+
     def _header_looks_like_sample(self, names: list[str]) -> bool:
         """Return whether a column's name looks like data: it is a sentence, or recurs below."""
         if any(len(name.split()) > 4 or re.search(r"\w{3}[.!?]$|[。！？]", name) for name in names):
             return True
-        rows = _split_first_lines(self._first_lines, self.delimiter, self.quoting)
+        rows = split_first_lines(self._first_lines, self.delimiter, self.quoting)
         for number, name in enumerate(names):
             column = [row[number] for row in rows if number < len(row)]
             if name and not name.isdigit() and column.count(name) > 1:

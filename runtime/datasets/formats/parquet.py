@@ -64,7 +64,7 @@ def _open_parquet_file(file_scan: FileScan) -> Any:
             pre_buffer=False,
             page_checksum_verification=True,
         )
-        tables.choose_columns(file_scan, parquet_file.schema_arrow.names)
+        tables.choose_columns(file_scan, parquet_file.schema_arrow)
     return parquet_file
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from runtime.datasets.formats import packing
+from runtime.datasets.formats import extension_types, packing
 from runtime.datasets.formats.scanning import (
     Decoder,
     Decoding,
@@ -17,14 +18,17 @@ from runtime.datasets.formats.scanning import (
 )
 from runtime.errors import DatasetError, RuntimeFault
 
+log = logging.getLogger(__name__)
+
 BATCH_BYTES = 2 << 20
 """The bytes of a table that are converted at a time. As Python objects they can grow tenfold."""
 
 _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 
 
-def choose_columns(scan: FileScan, names: list[str]) -> None:
-    """Note the columns to read, given the names of all that the file has."""
+def choose_columns(scan: FileScan, schema: Any) -> None:
+    """Note which columns of the file's schema are read, and which have JSON or tensors."""
+    names = schema.names
     columns = list(dict.fromkeys(scan.decoding.get("columns") or names))
     for column in columns:
         if column not in names:
@@ -34,6 +38,23 @@ def choose_columns(scan: FileScan, names: list[str]) -> None:
         if names.count(column) > 1:
             raise scan.make_error(f"has two columns named {column!r}; choose others with columns=")
     scan.decoding["columns"] = columns
+    plans = extension_types.plan_fields(field for field in schema if field.name in columns)
+    if plans:
+        scan.decoding["encoded"] = plans
+
+
+def warn_of_encoded_columns(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
+    """Warn once for a dataset that has JSON or tensors, unless `decode=` says what to do."""
+    for path, decoding in zip(paths, decodings, strict=True):
+        if "encoded" in decoding and "decode" not in decoding:
+            log.warning(
+                "%s: %s has JSON, which arrives as text, or tensors, which arrive flat. "
+                "Register with decode=True for Python objects and nested lists, as in Hugging "
+                "Face's datasets; decode=False confirms that you decode them yourself",
+                path,
+                list(decoding["encoded"]),
+            )
+            return
 
 
 def hide_uneven_index(decodings: Sequence[Decoding]) -> None:
@@ -144,11 +165,13 @@ def pack_rows(path: str, rows: Iterable[dict[str, Any]], first_row: int = 1) -> 
 
 def make_decoder(decoding: Decoding) -> Decoder:
     """Return the function that decodes a table row from its record in the cache."""
-    hidden = decoding.get("hidden")
-    if not hidden:
+    hidden = decoding.get("hidden", ())
+    plans = decoding.get("encoded", {}) if decoding.get("decode") else {}
+    if not hidden and not plans:
         return packing.unpack
 
     def decode(record: bytes) -> dict[str, Any]:
-        return {name: value for name, value in packing.unpack(record).items() if name not in hidden}
+        row = {name: value for name, value in packing.unpack(record).items() if name not in hidden}
+        return extension_types.decode_fields(row, plans)
 
     return decode

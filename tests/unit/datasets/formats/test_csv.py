@@ -1,5 +1,10 @@
 """Quotes, names and line ends of csv and tsv: no row is lost without a word."""
 
+import csv
+import io
+import random
+
+import pandas as pd
 import pytest
 
 from runtime import DatasetError
@@ -78,3 +83,95 @@ def test_a_stray_carriage_return_is_named(read, caplog):
 
 def test_given_columns_follow_the_line_that_announces_the_delimiter(read):
     assert read(b"sep=;\n1;2\n", "a.csv", columns=["a", "b"]) == [{"a": "1", "b": "2"}]
+
+
+CELLS = [
+    "plain",
+    "Well, yes, it is.",
+    'He said "no"',
+    '"',
+    "SELECT name FROM users;",
+    "BEGIN; COMMIT;",
+    "for (i = 0; i < n; i++) {",
+    "int f() {\n\tint a = 1;\n\tint b = 2;\n\treturn a + b;\n}",
+    "| a | b |\n|---|---|\n| 1 | 2 |",
+    "cat log | sort | uniq",
+    "x;y;z\r\n1;2;3\r\n4;5;6",
+    "x\ty\n1\t2\n3\t4",
+    "x,y\n1,2\n3,4",
+    "a = 1; b = 2\n" * 250,
+    '{"k": [1, 2], "s": "a;b"}',
+    "3,5",
+    " größer ",
+]
+
+
+def write_with_csv(names, rows, delimiter, rule):
+    file = io.StringIO()
+    csv.writer(file, delimiter=delimiter, quoting=rule).writerows([names, *rows])
+    return file.getvalue()
+
+
+def write_with_pandas(names, rows, delimiter, rule):
+    return pd.DataFrame(rows, columns=names).to_csv(sep=delimiter, quoting=rule, index=False)
+
+
+@pytest.mark.parametrize("write", [write_with_csv, write_with_pandas])
+@pytest.mark.parametrize("delimiter", ",;\t|")
+def test_what_a_writer_has_written_is_read_back(read, caplog, write, delimiter):
+    for seed in range(150):
+        chance = random.Random(seed)
+        names = ["text", "the answer", "id", "score (0-9)"][: chance.randint(1, 4)]
+        # The cells of a column resemble each other, which is what misleads a count.
+        kinds = [chance.sample(CELLS, chance.randint(1, 3)) for _ in names]
+        kinds[1:] = [[*cells, ""] if chance.random() < 0.2 else cells for cells in kinds[1:]]
+        rows = [list(map(chance.choice, kinds)) for _ in range(chance.choice([1, 2, 5, 30]))]
+        rule = chance.choice([csv.QUOTE_MINIMAL, csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+        data = write(names, rows, delimiter, rule).encode()
+
+        # A single column does not show its delimiter. It may first matter far into the file, and
+        # unquoted "3,5" below a name is also a table below a title.
+        is_ambiguous = data.count(b"\n") > 200 or "3,5" in kinds[0]
+        is_hidden = len(names) == 1 and delimiter != "," and is_ambiguous
+        options = {"delimiter": delimiter} if is_hidden else {}
+        caplog.clear()
+        expected = [dict(zip(names, row, strict=True)) for row in rows]
+        assert read(data, "a.csv", **options) == expected, seed
+        assert delimiter != "," or not caplog.text, seed
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "first", "words"),
+    [
+        (b"Report\nname;age\nAnn;3\n", {}, {"name": "Ann", "age": "3"}, "taken for a title"),
+        (b"Report\nname;age\nAnn;3\nAl;2\nBo;4;5\n", {}, {"Report": "name;age"}, "as one column"),
+        (b"text\nso it is,1\nbye,0\n", {}, {"text": "so it is,1"}, "as one column"),
+        (b"a,b;c\n", {"columns": ["x", "y"]}, {"x": "a,b", "y": "c"}, "delimiter=','"),
+        (b"text\nhello,\nbye\n", {}, {"text": "hello"}, "at its end"),
+        (b"END;\nGO;\n", {"columns": ["sql"]}, {"sql": "END"}, "at its end"),
+        (b"q,1,2\nWhy,7,5\n", {}, {"q": "Why", "1": "7", "2": "5"}, "like the rows below"),
+    ],
+)
+def test_a_file_with_two_readings_is_told(read, caplog, data, options, first, words):
+    assert read(data, "a.csv", **options)[0] == first
+    assert words in caplog.text
+
+
+@pytest.mark.parametrize("data", [b"id,text\n1,so\n", b"id;text\n1;so\n"])
+def test_one_name_does_not_make_one_column_of_a_table(read, data):
+    with pytest.raises(DatasetError, match="has 2 cells"):
+        read(data, "a.csv", columns=["text"])
+
+
+def test_numbers_can_name_columns(read, caplog):
+    assert read(b"question,1,2\nWhy,so,no\n", "a.csv") == [
+        {"question": "Why", "1": "so", "2": "no"}
+    ]
+    with pytest.raises(DatasetError, match="has numbers"):
+        read(b"Why,1,2\nHow,3,4\n", "a.csv")
+
+    data = b"city, 2020\nOslo,7\n"
+    with pytest.raises(DatasetError, match=r"columns=\['city', '2020'\]"):
+        read(data, "a.csv")
+    assert read(data, "a.csv", columns=["city", "2020"]) == [{"city": "Oslo", "2020": "7"}]
+    assert not caplog.text

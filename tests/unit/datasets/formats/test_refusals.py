@@ -14,7 +14,7 @@ from runtime.datasets.formats import json_stream
     [
         ("parket", {}, "allowed are json, jsonl"),
         ("tfrecord", {"lines": True}, "which has none$"),
-        ("arrow", {"lines": True}, "which has columns$"),
+        ("arrow", {"lines": True}, "which has columns, decode$"),
         ("csv", {"columns": "ab"}, "a list of names"),
         ("csv", {"delimiter": "ab"}, "one character"),
         ("csv", {"encoding": "runes"}, "the name of an encoding"),

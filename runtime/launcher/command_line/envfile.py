@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import logging
 import re
 from collections import ChainMap
 from collections.abc import Mapping
 
+from runtime.base.logs import warn_once
 from runtime.job.validation import ENV_NAME, IDENTITY_ENV, raise_problems
+
+log = logging.getLogger(__name__)
 
 _DOLLAR_EXPANSION_PATTERN = r"""(?x)
       \\(?P<escaped>\$)                              # \$
@@ -21,6 +26,28 @@ _OPENING_QUOTES = tuple("\"'“„‘")
 _MAX_VALUE_LENGTH = 128 * 1024
 """The longest value of a variable. Linux refuses to start a program with a longer one."""
 
+# What a shell would do with the matches of each pattern, and what to write for that.
+_SHELL_SYNTAX_IN_QUOTES = {
+    "`": "run the command in backticks. Write its result instead",
+    r"\$[\d$?!#@*\[-]": "replace a parameter such as $1 or $$. Write its value instead",
+    r"\\\\|\\$": "remove a backslash. Leave that out",
+    '"': "remove its inner quotes. Put one pair around the whole value, on a line of its own",
+}
+_SHELL_SYNTAX = {
+    r"\s[A-Za-z_]\w*=": "set a second variable. Give each a line of its own",
+    **_SHELL_SYNTAX_IN_QUOTES,
+    "'": "remove its inner quotes. Put one pair around the whole value",
+    r"\\": "remove a backslash. Put the value in quotes instead",
+    r"(^|:|:[-+])~[\w.+-]*($|[/:}])": "replace ~ by a home folder. Write $HOME, or the path",
+    r"[;&|<>()]": "take one of ;&|<>() for an operator. Keep only NAME=VALUE on the line",
+}
+_SHELL_SYNTAX_AFTER_EXPORT = {
+    **_SHELL_SYNTAX,
+    r"^(\$\{[^}]*\}|\$(?!\{)|[^\s$])*\s": "end the value at its first space. Leave out the rest",
+    r"(?<!\$)\{[^{}]*(,|\.\.)[^{}]*\}": "expand its braces. Write the value that you mean",
+}
+"""Without `export`, words after a space would be a command, so the line is not for a shell."""
+
 
 def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) -> dict[str, str]:
     """Return the variables that `text` sets. `source` names the file in error messages.
@@ -29,7 +56,8 @@ def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) ->
     quotes, `$NAME`, `${NAME}`, `${NAME:+if set}` and `${NAME:-default}` are expanded from earlier
     lines, or else from `outer_env`.
 
-    Raise one `ConfigError` that names each wrong line.
+    Raise one `ConfigError` that names each wrong line. Warn of each line that a shell would read
+    differently.
     """
     env: dict[str, str] = {}
     visible_env = ChainMap(env, dict(outer_env))
@@ -48,6 +76,16 @@ def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) ->
             env[name] = _parse_value(name, value, visible_env)
         except ValueError as error:
             problems.append(f"{source}:{line_number}: {error}")
+            continue
+
+        difference = _find_shell_syntax(value, is_exported=line.split()[0] == "export")
+        if difference and not _is_json_container(env[name]):
+            # The value is left out, since it may be a secret.
+            warn_once(
+                log,
+                f"{source}:{line_number}: {name} is taken as it is written, but a shell would "
+                f"{difference}. If it is meant as written, put it in single quotes",
+            )
     raise_problems(problems)
     return env
 
@@ -73,6 +111,33 @@ def _parse_value(name: str, text: str, env: Mapping[str, str]) -> str:
     if len(value) > _MAX_VALUE_LENGTH:
         raise ValueError(f"{name} is longer than {_MAX_VALUE_LENGTH} characters")
     return value
+
+
+def _find_shell_syntax(text: str, *, is_exported: bool) -> str | None:
+    """Return what a shell would do with a value, if `_parse_value` does not do the same."""
+    quoted = re.fullmatch(_QUOTED_VALUE_PATTERN, text.strip())
+    if quoted and quoted["quote"] == "'":
+        return _SHELL_SYNTAX["'"] if "'" in quoted["text"] else None
+
+    # These two escapes are understood, unless their backslash is itself escaped.
+    if quoted:
+        value = re.sub(r'(?<!\\)\\["$]', "_", quoted["text"])
+        syntax = _SHELL_SYNTAX_IN_QUOTES
+    else:
+        value = re.sub(r"(?<!\\)\\\$", "_", re.split(r"\s#", text)[0].rstrip())
+        syntax = _SHELL_SYNTAX_AFTER_EXPORT if is_exported else _SHELL_SYNTAX
+    for pattern, difference in syntax.items():
+        if re.search(pattern, value):
+            return difference
+    return None
+
+
+def _is_json_container(value: str) -> bool:
+    """Return whether a value is a JSON object or array, whose quotes are surely meant."""
+    try:
+        return isinstance(json.loads(value), dict | list)
+    except (ValueError, RecursionError):
+        return False
 
 
 def _expand_if_set_expression(match: re.Match[str], env: Mapping[str, str]) -> str:

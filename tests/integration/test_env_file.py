@@ -1,0 +1,100 @@
+"""A line of an env file gives what bash gives, or it is named."""
+
+import random
+import subprocess
+
+import pytest
+
+from runtime import ConfigError
+from runtime.base.logs import warn_once
+from runtime.launcher.command_line.envfile import parse_env_file
+
+OUTER_ENV = {"P": "/p", "HOME": "/home/me"}
+PIECES = [
+    *("/a", "b", ":", "=", ",", "#", "*", " ", " # c", "$P", "${P}", "${NO:-d}", "${P:+:$P}"),
+    *(
+        '"',
+        "'",
+        '"$P"',
+        "'q'",
+        "\\",
+        "\\$",
+        '\\"',
+        "~",
+        "~/x",
+        "`true`",
+        "$1",
+        ";",
+        " B=1",
+        "{a,b}",
+    ),
+]
+
+
+def read_with_bash(lines, folder):
+    """Return the value that each line gives to X. It is "unset" if bash sets none."""
+    # `set --` empties $1, as it is in a file that is sourced.
+    script = 'for line; do unset X; set --; eval "$line"; printf "%s\\0" "${X-unset}"; done'
+    command = ["bash", "-c", script, "bash", *lines]
+    env = OUTER_ENV | {"PATH": "/usr/bin:/bin"}
+    done = subprocess.run(command, env=env, cwd=folder, capture_output=True, text=True, check=False)
+    return done.stdout.split("\0")[:-1]
+
+
+def test_each_line_that_bash_reads_differently_is_named(tmp_path, caplog):
+    chance = random.Random(0)
+    values = {}
+    for _ in range(1500):
+        quote = chance.choice(["", "", '"', "'"])
+        text = "".join(chance.choices(PIECES, k=chance.randint(1, 4)))
+        line = f"{chance.choice(['', 'export '])}X={quote}{text}{quote}".strip()
+        warn_once.cache_clear()
+        caplog.clear()
+        try:
+            value = parse_env_file(line, "f", OUTER_ENV)["X"]
+        except ConfigError:
+            continue
+        if not caplog.text:
+            values[line] = value
+
+    assert len(values) > 300
+    for line, expected in zip(values, read_with_bash(values, tmp_path), strict=True):
+        assert expected in (values[line], "unset"), line
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'export X=/opt/lib:"$P"',
+        'export X="/opt/bin":"$P"',
+        "X=~/triton",
+        "export X=`uname`",
+        "export X=INFO B=1",
+        "X=INFO; B=1",
+        "export X=-O2 -g",
+    ],
+)
+def test_the_warning_has_the_number_of_the_line(line, caplog):
+    warn_once.cache_clear()
+    parse_env_file(f"# first\n{line}", "cluster.env", OUTER_ENV)
+    (warning,) = caplog.messages
+    assert warning.startswith("cluster.env:2: X ")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "export X=/opt/lib:$P  # it's `so`",
+        'X="${NO:-/tmp}/a; b ~ (c)"',
+        "export X='a\"b`c\\ ~'",
+        "export X=${P:+$P:}/a~b",
+        'X={"k": ["v", "$P"]}',
+        "X=-O2 -g",
+        "X = 1",
+        "X=^lo,docker*",
+    ],
+)
+def test_other_lines_get_no_warning(line, caplog):
+    warn_once.cache_clear()
+    parse_env_file(line, "f", OUTER_ENV)
+    assert not caplog.text

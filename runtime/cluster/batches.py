@@ -14,7 +14,7 @@ import torch
 
 from runtime.base.checks import check_int
 from runtime.base.pickles import pickle_by_public_name
-from runtime.cluster import packing
+from runtime.cluster import jagged, packing
 from runtime.cluster.columns import (
     ColumnJoiner,
     copy_objects,
@@ -26,6 +26,7 @@ from runtime.cluster.columns import (
     take_rows,
     truncate,
 )
+from runtime.cluster.sequences import SequenceCutter
 from runtime.cluster.token_budget import read_token_budget, refuse_to_cut_off_tokens
 from runtime.errors import MisuseError, suggest_name
 
@@ -37,8 +38,9 @@ class BatchedDataDict(dict[str, Any]):
     """A dict of columns that all have the same number of rows.
 
     A column is a tensor, an array, a list, a pandas column or a TensorDict, and its first dimension
-    is the row. A batch can be made from a TensorDict, a DataFrame or a tokenizer's result. Methods
-    return a new batch unless they say that they work in place.
+    is the row. A tensor may be jagged, and is then never padded. A batch can be made from a
+    TensorDict, a DataFrame or a tokenizer's result. Methods return a new batch unless they say that
+    they work in place.
 
     A shard for dynamic batching or packing also has `micro_batch_indices` (the start and end of
     each micro-batch) and `micro_batch_lengths`. Both hold one list for each global batch.
@@ -85,6 +87,7 @@ class BatchedDataDict(dict[str, Any]):
         joined = cls()
         for key in keys:
             joined[key] = joiner.join((key,), [table[key] for table in tables if key in table])
+        jagged.share_offsets(joined)
 
         # Pad values often come from a larger config, so an unknown one is no error.
         if joiner.padded_with_zero:
@@ -103,7 +106,7 @@ class BatchedDataDict(dict[str, Any]):
     # -- taking rows --------------------------------------------------------------------------
 
     def slice(self, start: int, end: int) -> Self:
-        """Return the rows from `start` up to `end`. Its tensors are views of this batch's."""
+        """Return the rows from `start` up to `end`. Tensors are views, unless jagged."""
         rows = range(self.size)[start:end]
         return self._take_rows(slice(rows.start, rows.stop))
 
@@ -153,7 +156,9 @@ class BatchedDataDict(dict[str, Any]):
         return self
 
     def _take_rows(self, rows: Any) -> Self:
-        return type(self)({key: take_rows(column, rows) for key, column in self.items()})
+        columns = {key: take_rows(column, rows) for key, column in self.items()}
+        jagged.share_offsets(columns)
+        return type(self)(columns)
 
     # -- shards -------------------------------------------------------------------------------
 
@@ -289,6 +294,9 @@ class BatchedDataDict(dict[str, Any]):
         """Iterate over the micro-batches of dynamic batching.
 
         In each, the tensors that are as wide as that of `input_key` are cut to its longest row.
+        Lists stay whole, and so do images under the names of transformers, such as `pixel_values`.
+        Put other images and audio into lists, since they may have that width by chance.
+
         Raise `MisuseError` if an `attention_mask` shows that this would cut off tokens.
         """
         if self._input_key is None:
@@ -297,14 +305,16 @@ class BatchedDataDict(dict[str, Any]):
                 "make_microbatch_iterator_for_packable_sequences"
             )
         micro_batches = self.make_microbatch_iterator_for_packable_sequences()
-        input_shape = getattr(self.get(self._input_key), "shape", ())
+        token_ids = self.get(self._input_key)
+        input_shape = () if jagged.is_jagged(token_ids) else getattr(token_ids, "shape", ())
         for micro_batch, length in zip(micro_batches, self._list_all_lengths(), strict=True):
             if len(input_shape) > sequence_dim:
                 input_width = input_shape[sequence_dim]
                 if sequence_dim == 1:
                     refuse_to_cut_off_tokens(micro_batch.get("attention_mask"), length, input_width)
+                cutter = SequenceCutter(self, self._input_key, sequence_dim)
                 for key, column in micro_batch.items():
-                    micro_batch[key] = truncate(column, sequence_dim, length, input_width)
+                    micro_batch[key] = cutter.cut(key, column, length)
             yield micro_batch
 
     def make_microbatch_iterator_for_packable_sequences(self) -> Iterator[Self]:
@@ -348,6 +358,7 @@ class BatchedDataDict(dict[str, Any]):
         length = check_int("truncated_len", truncated_len, 0)
         for key, column in self.items():
             self[key] = truncate(column, dim, length)
+        jagged.share_offsets(self)
         return self
 
     def to(self, device: Any) -> Self:

@@ -1,7 +1,8 @@
 """Count, take, join and move the rows of one column of a batch, whatever its type.
 
-A column is a tensor, an array, a list, a pandas object or a TensorDict. Rows are always meant by
-position. pandas and tensordict are never imported here, since their objects imply the import.
+A column is a tensor, which may be jagged, an array, a list, a pandas object or a TensorDict. Rows
+are always meant by position. pandas and tensordict are never imported here, since their objects
+imply the import.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import numpy as np
 import torch
 
 from runtime.base.imports import get_imported
+from runtime.cluster import jagged
 from runtime.errors import MisuseError
 
 KeyPath = tuple[str, ...]
@@ -55,6 +57,8 @@ def split_into_columns(batch: Any) -> dict[str, Any]:
 
 def count_rows(column: Any) -> int | None:
     """Return the number of rows, or None for a single value such as a number or a text."""
+    if isinstance(column, torch.Tensor) and column.is_nested and not jagged.is_jagged(column):
+        raise MisuseError("a nested tensor in a batch needs layout=torch.jagged")
     if isinstance(column, list | tuple) or getattr(column, "ndim", 0) > 0:
         return len(column)
     return None
@@ -64,6 +68,8 @@ def take_rows(column: Any, rows: slice | list[int]) -> Any:
     """Return the rows of `column` at these positions."""
     if is_pandas(column):
         return column.iloc[rows]
+    if jagged.is_jagged(column):
+        return jagged.stack_rows(take_rows(jagged.list_rows(column), rows), like=column)
     if isinstance(rows, slice) or hasattr(column, "ndim"):
         return column[rows]
     return [column[row] for row in rows]
@@ -80,19 +86,20 @@ def copy_objects(column: Any) -> Any:
     return column
 
 
-def truncate(column: Any, dim: int, length: int, only_width: int | None = None) -> Any:
-    """Cut `dim` to `length` if the column has it. With `only_width`, only if it is that wide."""
-    if isinstance(column, list | tuple) and dim == 0 and only_width is None:
+def truncate(column: Any, dim: int, length: int) -> Any:
+    """Cut `dim` to `length` if the column has it."""
+    if isinstance(column, list | tuple) and dim == 0:
         return column[:length]  # Its rows are its only dimension.
     has_dim = getattr(column, "ndim", 0) > dim
     if is_tensordict(column) and not has_dim:
-        return column.apply(lambda entry: truncate(entry, dim, length, only_width))
+        return column.apply(lambda entry: truncate(entry, dim, length))
     if not has_dim or (is_pandas(column) and dim > 0):
-        return column
-    if only_width is not None and column.shape[dim] != only_width:
         return column
     if dim == 0:
         return take_rows(column, slice(length))
+    if jagged.is_jagged(column):
+        rows = [truncate(row, dim - 1, length) for row in jagged.list_rows(column)]
+        return jagged.stack_rows(rows, like=column)
     whole_dims = [slice(None)] * dim
     return column[*whole_dims, :length]
 
@@ -158,6 +165,8 @@ class ColumnJoiner:
             return sys.modules["pandas"].concat(parts)
         if all(isinstance(part, np.ndarray) for part in parts):
             return self._join_arrays(path, parts)
+        if any(map(jagged.is_jagged, parts)):
+            return _join_jagged(path, parts)
         if all(isinstance(part, torch.Tensor) for part in parts):
             shape = _compute_joined_shape(path, parts)
             dtype = reduce(torch.promote_types, (part.dtype for part in parts))
@@ -228,6 +237,20 @@ def require_same_columns(batches: Sequence[Mapping[str, Any]]) -> None:
         unshared_keys = batch.keys() ^ batches[0].keys()
         if unshared_keys:
             raise MisuseError(f"only some of the batches have {sorted(unshared_keys)}")
+
+
+def _join_jagged(path: KeyPath, parts: Sequence[Any]) -> torch.Tensor:
+    """Join jagged tensors. They must agree in all sizes but the jagged one, and in their dtype."""
+    if not all(map(jagged.is_jagged, parts)):
+        raise _build_mismatch_error(path)
+    forms = set()
+    for part in parts:
+        sizes = [size if isinstance(size, int) else None for size in part.shape[1:]]
+        forms.add((part.dtype, *sizes))
+    if len(forms) > 1:
+        raise _build_mismatch_error(path)
+    rows = list(chain.from_iterable(map(jagged.list_rows, parts)))
+    return jagged.stack_rows(rows, like=parts[0])
 
 
 def _as_rows(part: Any) -> Any:

@@ -14,6 +14,7 @@ import torch
 from runtime.base.checks import check_int
 from runtime.base.logs import warn_once
 from runtime.cluster.columns import is_pandas
+from runtime.cluster.jagged import is_jagged
 from runtime.cluster.packing import round_up
 from runtime.errors import MisuseError
 
@@ -146,7 +147,7 @@ def _to_list(column: Any) -> list[int]:
 
 def _has_tokens_past_lengths(token_ids: Any, lengths: list[int]) -> bool:
     """Return whether the positions past the rows' lengths hold more than one pad value."""
-    if getattr(token_ids, "ndim", 0) != 2:
+    if getattr(token_ids, "ndim", 0) != 2 or is_jagged(token_ids):
         return False
     is_past_length = np.arange(token_ids.shape[1]) >= np.array(lengths)[:, None]
     padding = token_ids[is_past_length]

@@ -1,0 +1,54 @@
+"""Dynamic batching cuts sequences, and no image or sound without a word."""
+
+import pytest
+import torch
+from tensordict import TensorDict
+
+from runtime import BatchedDataDict
+from runtime.base.logs import warn_once
+from runtime.cluster import sequences
+
+
+@pytest.fixture(autouse=True)
+def _forget_earlier_batches():
+    warn_once.cache_clear()
+    sequences._width_matches.clear()
+
+
+def cut(width, input_key="ids", **columns):
+    """Return the micro-batch of a row with two tokens, from a batch whose text is so wide."""
+    batch = BatchedDataDict(columns, ids=torch.ones(2, width), lengths=torch.tensor([2, width]))
+    limits = {"max_tokens_per_microbatch": width, "input_lengths_key": "lengths"}
+    [shard], _ = batch.shard_by_batch_size(1, None, False, limits | {"input_key": input_key})
+    micro_batches = shard.make_microbatch_iterator_with_dynamic_shapes()
+    return min(micro_batches, key=lambda micro_batch: micro_batch["lengths"].max())
+
+
+def test_images_as_wide_as_the_text_stay_whole(caplog):
+    entries = {"pixel_values": torch.ones(2, 8, 3), "mask": torch.ones(2, 8)}
+    micro_batch = cut(8, **entries, nested=TensorDict({"inner": entries}, [2]))
+    for columns in (micro_batch, micro_batch["nested"]["inner"]):
+        assert columns["pixel_values"].shape == (1, 8, 3)
+        assert columns["mask"].shape == (1, 2)
+    assert not caplog.text
+
+
+def test_patches_that_are_the_sequences_are_cut():
+    images = {"pixel_values": torch.ones(2, 8, 3), "pixel_attention_mask": torch.ones(2, 8)}
+    assert cut(8, "pixel_values", **images)["pixel_attention_mask"].shape == (1, 2)
+
+
+@pytest.mark.parametrize("widths", [(7, 8, 8), (8, 9, 9)])
+def test_a_column_that_has_the_width_by_chance_is_told_once(caplog, widths):
+    for width in widths:
+        cut(width, frames=torch.ones(2, 8), mask=torch.ones(2, width), top=torch.ones(2, 3))
+    (warning,) = caplog.messages
+    assert "cuts 'frames'" in warning
+
+
+def test_a_sound_is_told_if_it_loses_more_than_padding(caplog):
+    cut(8, input_features=torch.zeros(2, 8, 3))
+    assert cut(8, input_values=list(torch.rand(2, 8)))["input_values"][0].shape == (8,)
+    assert not caplog.text
+    cut(8, input_features=torch.arange(48.0).view(2, 8, 3))
+    assert "cuts 'input_features'" in caplog.text

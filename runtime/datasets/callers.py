@@ -1,7 +1,7 @@
-"""Tell whether one of accelerate's loaders is reading a dataset.
+"""Tell whether a loader of accelerate or of torch is reading a dataset.
 
 They announce themselves in no way, and may read through a dataset of the user's, so only the call
-stack shows them. It is looked at once for each loop.
+stack shows them. It is looked at once for each loop, and in dynamic mode once for each shard.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ WRAPPED_FUNCTION_NAMES = ("prepare_data_loader", "skip_first_batches")
 _SHARDING_CLASS_NAME = "IterableDatasetShard"
 _DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
 _READ_AHEAD_CLASS_NAME = "DataLoaderShard"
+_TORCH_FETCH_NAME = "_IterableDatasetFetcher.fetch"
 
 
 def refuse_second_sharding(cursor: Cursor) -> None:
@@ -49,6 +50,15 @@ def is_called_by_accelerate() -> bool:
     if "accelerate" not in sys.modules:
         return False
     return bool(_list_calling_classes() & {_DISPATCHING_CLASS_NAME, _READ_AHEAD_CLASS_NAME})
+
+
+def is_loader_holding_samples() -> bool:
+    """Return whether the caller runs for a loader that has samples which its loop has not got."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        # `data` is the batch that torch's `DataLoader` is filling.
+        if frame.f_code.co_qualname == _TORCH_FETCH_NAME and frame.f_locals.get("data"):
+            return True
+    return is_called_by_accelerate()
 
 
 def list_callers() -> list[str]:

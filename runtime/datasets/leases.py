@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from runtime.base.logs import advisory, warn_once
 from runtime.calls.identity import identify_rank
 from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.shard_leases.messages import (
@@ -19,6 +20,7 @@ from runtime.control.shard_leases.messages import (
     WaitForFreeShard,
 )
 from runtime.coordinator.links import InProcessLink
+from runtime.datasets import callers
 from runtime.datasets.cursors import Cursor, ReadTask
 from runtime.datasets.registry import RegisteredDataset
 from runtime.datasets.source import SampleSource
@@ -104,11 +106,28 @@ class DynamicCursor(Cursor):
         for leased in begun:
             with suppress(LeaseLost):  # The dataset was set back, and wants these samples again.
                 if leased is not begun[-1] or position == task.last:
+                    self._warn_of_early_ack()
                     self.acknowledge_shard(leased)
                 elif partly:
                     self._send_ack(self.leases[leased], consumed=position - task.first)
         if position == task.last:
             self.mark = None
+
+    @advisory
+    def _warn_of_early_ack(self) -> None:
+        """Warn if a shard counts as done while a loader still holds samples.
+
+        The acknowledgement cannot wait for the next batch: after the last, partial one, torch's
+        `DataLoader` does not come back.
+        """
+        # A program that loads or resets the position takes the acknowledgements back at a restart.
+        if self.resumed_epoch is None and callers.is_loader_holding_samples():
+            warn_once(
+                log,
+                f"a DataLoader reads ahead in {self.dataset.name!r}, so shards count as done "
+                "before your loop has got their last samples, and a crash loses those. In dynamic "
+                "mode, write runtime.data.loader(dataset, batch_size=...) instead",
+            )
 
     def acknowledge_shard(self, task: ReadTask) -> None:
         """Report a task's whole shard as consumed. Raise `LeaseLost` if its lease is void."""

@@ -68,8 +68,9 @@ def _measure_length(dataset: Any) -> int:
     if not has_items or isinstance(dataset, IterableDataset):
         raise MisuseError(
             f"a {kind.__name__} is no map-style dataset, which has len() and dataset[number]. "
-            "A stream cannot be shared out by position: load it without streaming, "
-            "or register() its files"
+            "A stream cannot be shared out by position. Read it with torchdata's "
+            "StatefulDataLoader, which can resume, or load it without streaming. You can also "
+            "register() its files, unless they are tar archives, as those of a WebDataset are"
         )
     length = len(dataset)
     if length == 0:

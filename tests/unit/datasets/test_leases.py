@@ -3,9 +3,12 @@
 from itertools import islice
 
 import pytest
+from torch.utils.data import DataLoader
 
 from runtime import DatasetRegistry, ShardedDataset, ShardIterator
+from runtime.base.logs import warn_once
 from runtime.coordinator import links
+from runtime.datasets.loading import loader
 
 SAMPLES = list(range(7))
 
@@ -44,3 +47,28 @@ def test_a_closed_iterator_gives_back_the_shard_that_it_has_not_acknowledged(cou
         consumed += second.read(shard)
         second.ack()
     assert consumed == SAMPLES
+
+
+def reset_first(dataset):
+    dataset.reset()
+    return DataLoader(dataset, 2)
+
+
+@pytest.mark.parametrize(
+    ("make_loader", "is_told"),
+    [
+        (lambda dataset: DataLoader(dataset, 2), True),
+        (lambda dataset: DataLoader(dataset, 3), True),  # Only its last batch is at risk.
+        (lambda dataset: DataLoader(dataset, 1), False),
+        (lambda dataset: DataLoader(dataset.batch(2), None), False),
+        (lambda dataset: dataset.batch(2).prefetch(2), False),
+        (lambda dataset: loader(dataset, 2), False),
+        (reset_first, False),
+    ],
+)
+def test_a_shard_that_is_done_before_its_batch_is_told_once(make_loader, is_told, caplog):
+    warn_once.cache_clear()
+    batches = make_loader(ShardedDataset("rows", mode="dynamic"))
+    assert [int(sample) for batch in batches for sample in batch] == SAMPLES
+    assert len(caplog.messages) == is_told
+    assert ("runtime.data.loader(" in caplog.text) == is_told

@@ -28,6 +28,7 @@ from runtime.calls.discovery.directory import Directory, PeerAddress
 from runtime.calls.discovery.fence import Fence
 from runtime.calls.discovery.locator import PING, Locator
 from runtime.calls.gpu_staging import PayloadStager
+from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.handlers.incoming import IncomingCall
 from runtime.calls.handlers.method_table import MethodTable
@@ -418,6 +419,11 @@ class Endpoint(Service):
         for attribute, options in methods.items():
             name = f"{namespace}.{options.name}" if namespace else options.name
             self.export(name, getattr(instance, attribute), options=options)
+
+    @property
+    def gate(self) -> HandlerGate:
+        """Return the gate at which the user's handlers can be held back."""
+        return self._callee.gate
 
     def fail_call(self, call: IncomingCall, error: Exception) -> None:
         """Answer a call with `error`, and cancel its async handler, whose loop must be paused."""

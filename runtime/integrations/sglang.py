@@ -13,9 +13,9 @@ import asyncio
 import signal
 from asyncio import run_coroutine_threadsafe
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any, Literal, cast
 
 import torch
@@ -99,7 +99,7 @@ class SglangWeightReceiver(WeightReceiver):
         self._state.options = self._state.options._replace(
             updates_in_flight=pause_mode == "keep", choose_slices=self._begin_attempt
         )
-        self._updates.readers = _EngineReaders(name)
+        self._updates.readers = _EngineReaders(name, self._context.endpoint.gate)
         _exit_at_sigquit()
 
     def update(self, min_version: int | None = None, timeout: float | None = None) -> int:
@@ -255,10 +255,17 @@ class SglangWeightReceiver(WeightReceiver):
 class _EngineReaders(ModelReaders):
     """Leaves it to the engine to pause the handlers' requests for an in-flight update."""
 
-    def pause(self, waiter: UpdateWaiter, thread_patience_s: float) -> AbstractContextManager[bool]:
-        return nullcontext(True)
+    @contextmanager
+    def pause(self, waiter: UpdateWaiter, *, may_overtake: bool) -> Iterator[bool]:
+        may_write = may_overtake or not self.are_reading()
+        if may_write:
+            self.warn_of_overtaken_reader(are_paused=may_overtake)
+        yield may_write
 
-    def list_handlers(self) -> set[Any]:
+    def _can_pause(self, waiter: UpdateWaiter) -> bool:
+        return True
+
+    def list_paused_handlers(self, includes_all: bool) -> set[Any]:
         """Return no handlers, since a transfer that breaks off harms none."""
         return set()
 

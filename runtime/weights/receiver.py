@@ -64,13 +64,19 @@ class WeightReceiver:
             finish first. With "keep" their event loop is paused during the transfer, and they
             continue with the new weights after their current `await`.
 
-    **In-flight updates.** If a transfer breaks off, the paused handlers' calls fail with
-    `PeerLostError`. Their forward passes must stay whole, so "keep" still waits:
+    **In-flight updates.** All handlers are paused, whoever calls `update`, and new ones wait. If a
+    transfer breaks off, the paused calls fail with `PeerLostError`, and so does each call of the
+    model's modules until an update succeeds. Forward passes must stay whole, so "keep" still waits
+    for the requests that have called `update`:
 
     - while a sync handler or `asyncio.to_thread` runs, or the program has its own threads;
     - in a replica of several ranks, which would be paused at different tokens;
     - if `load` is not a method of a module, since the engine may then be another process;
     - if the senders have gone back to a lower version.
+
+    In the second and third case nothing is paused, so each request has to call `update`. In the
+    others, the threads of requests that have not called it are awaited while they call modules. One
+    that calls none for 5 s is overtaken, with a warning.
 
     **LoRA.** If the senders have `adapter_only`, `tensors` is a model of peft with their
     `LoraConfig` and their base model, which may be quantized. Only its active adapter is written. A
@@ -125,10 +131,10 @@ class WeightReceiver:
 
         has_other_ranks = len(self._replica) > 1
         self._updates = SharedUpdates(name, takes_turns=has_other_ranks, is_interruptible=True)
-        is_model_here = load is None or isinstance(getattr(load, "__self__", None), torch.nn.Module)
-        can_pause = is_model_here and not has_other_ranks
+        model = _find_model(tensors, load)
+        can_pause = model is not None and not has_other_ranks
         if pause_mode == "keep":
-            self._state.options = options._replace(updates_in_flight=can_pause)
+            self._state.options = options._replace(updates_in_flight=can_pause, guarded_model=model)
             self._updates.readers.may_lose_patience = False
         if pause_mode == "keep" or not can_pause:
             self._updates.readers.wait_hint = CANNOT_PAUSE
@@ -322,6 +328,12 @@ def _check_destination(tensors: Weights | None, load: WeightLoader | None) -> No
             f"load={load!r}: give a plain function that takes a list of (name, tensor), not an "
             "`async def`"
         )
+
+
+def _find_model(tensors: Weights | None, load: WeightLoader | None) -> Weights | None:
+    """Return what an update writes to, or None if that may be in another process."""
+    owner = getattr(load, "__self__", None)
+    return owner if isinstance(owner, torch.nn.Module) else tensors
 
 
 def _is_sharded(tensors: LocalTensors | None) -> bool:

@@ -19,6 +19,19 @@ from runtime.weights.receive.update_waits import AttemptFailed
 WAIT_S = 120
 
 
+class TwoLayers(torch.nn.Module):
+    def __init__(self, weight):
+        super().__init__()
+        self.weight = torch.nn.Parameter(weight, requires_grad=False)  # It shares the memory.
+        self.has_begun = threading.Event()
+
+    def forward(self):
+        first_layer = self.weight[0].item()
+        self.has_begun.set()
+        time.sleep(0.2)
+        return first_layer, self.weight[-1].item()
+
+
 class Engine:
     def __init__(self):
         self.weight = torch.zeros(1000)
@@ -29,6 +42,7 @@ class Engine:
             replica=range(info.world_size),
             pause_mode="keep" if info.world_size > 1 else "wait",
         )
+        self.model = TwoLayers(self.weight)
         self.lock = asyncio.Lock()
         self.gate = threading.Event()
         self.at_gate = 0
@@ -69,6 +83,25 @@ class Engine:
         first_layer = self.weight[0].item()
         time.sleep(0.01)
         return first_layer, self.weight[-1].item()
+
+    @runtime.rpc
+    async def compute(self, place):
+        """Run a forward pass without an update, as where the trainer pushes them."""
+        if place == "loop":
+            return self.model()
+        if place == "to_thread":
+            return await asyncio.to_thread(self.model)
+        with ThreadPoolExecutor(1) as pool:
+            return await asyncio.wrap_future(pool.submit(self.model))
+
+    @runtime.rpc
+    def compute_in_sync_handler(self):
+        return self.model()
+
+    @runtime.rpc(concurrency=2)
+    def update_during_pass(self):
+        assert self.model.has_begun.wait(WAIT_S)
+        return self.policy.update()
 
     @runtime.rpc
     async def wait_for_pass(self, version):
@@ -306,6 +339,84 @@ def check_a_transfer_that_breaks_off_fails_the_paused_requests(job):
         running.result()
 
 
+def check_a_pushed_update_tears_no_forward_pass(job, call):
+    async def forget_passes(engine):
+        readers._THREAD_PATIENCE_S = 0.02  # A pass outlasts it.
+        engine.model.has_begun.clear()
+
+    async def restore_patience(engine):
+        readers._THREAD_PATIENCE_S = 1
+
+    old = job.engine.call("generate").result()[0]
+    job.do(forget_passes)
+    new = job.publish()
+    updating = job.engine.call("update_during_pass")
+    running = job.engine.call(*call)
+    assert (running.result(), updating.result()) == ((old, old), new)
+    job.do(restore_patience)
+
+
+def check_no_handler_begins_during_a_transfer(job):
+    async def update_slowly(engine):
+        receive = UpdateAttempt._receive
+
+        def call_and_receive(attempt, *arguments):
+            UpdateAttempt._receive = receive
+            calls.append(runtime.RoleGroup("engine")[0].call("compute_in_sync_handler"))
+            assert not engine.model.has_begun.wait(0.2)
+            return receive(attempt, *arguments)
+
+        calls = []
+        engine.model.has_begun.clear()
+        UpdateAttempt._receive = call_and_receive
+        await engine.policy.update_async()
+        return await calls[0]
+
+    new = job.publish()
+    assert job.do(update_slowly) == (new, new)
+
+
+def check_no_request_is_answered_from_half_written_weights(job):
+    async def wait_for_good(engine):
+        engine.is_waiting = True
+        await asyncio.Future()
+
+    async def break_update_off(engine):
+        def break_off(attempt, *arguments):
+            receive(attempt, *arguments)
+            raise ValueError("the loader has failed")
+
+        await wait_until(lambda: hasattr(engine, "is_waiting"))
+        receive = UpdateAttempt._receive
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(UpdateAttempt, "_receive", break_off)
+            with pytest.raises(ValueError, match="the loader has failed"):
+                await engine.policy.update_async()
+
+    async def run_another_model(engine):
+        return len(torch.nn.Linear(1, 3)(torch.ones(1)))
+
+    paused = job.engine.call("do", wait_for_good)
+    new = job.publish()
+    job.do(break_update_off)
+    for call in (paused, job.engine.call("compute", "loop")):
+        with pytest.raises(runtime.PeerLostError, match="broke off"):
+            call.result()
+    assert job.do(run_another_model) == 3
+    job.engine.call("generate").result()
+    assert job.engine.call("compute", "loop").result() == (new, new)
+
+
+def check_an_update_on_a_thread_does_not_wait_for_itself(job):
+    async def update_on_thread(engine):
+        return await asyncio.to_thread(engine.policy.update)
+
+    running = job.engine.call("generate_until", job.version + 1)
+    job.engine.call("wait_for_pass", job.version).result()
+    assert job.publish() == job.do(update_on_thread)
+    running.result()
+
+
 def check_a_request_never_goes_on_with_a_lower_version(job):
     told = job.publish()
     running = job.engine.call("generate_until", told + 1)
@@ -372,6 +483,12 @@ def main():
         check_new_weights_wait_for_running_requests(job, ["generate_on_thread", True])
         check_new_weights_wait_for_running_requests(job, ["generate_in_own_pool"])
         check_a_transfer_that_breaks_off_fails_the_paused_requests(job)
+        for place in ("loop", "to_thread", "pool"):
+            check_a_pushed_update_tears_no_forward_pass(job, ["compute", place])
+        check_a_pushed_update_tears_no_forward_pass(job, ["compute_in_sync_handler"])
+        check_no_handler_begins_during_a_transfer(job)
+        check_no_request_is_answered_from_half_written_weights(job)
+        check_an_update_on_a_thread_does_not_wait_for_itself(job)
         check_a_request_never_goes_on_with_a_lower_version(job)
         check_a_queue_drops_an_item_that_went_on_with_an_undone_version(job)
         check_the_ranks_of_a_replica_are_not_paused(job)

@@ -208,9 +208,10 @@ class UserLoop(_BaseEventLoop):
                     self.run_until_complete(self.shutdown_asyncgens())
         self._executor.wait_for_program()
 
-    def wait_for_threads(self, timeout_s: float) -> bool:
-        """Wait for all work of `asyncio.to_thread`, and return whether it has ended in time."""
-        return not wait(self._executor.work.copy(), timeout_s).not_done
+    def has_thread_work(self, ignored_threads: set[int]) -> bool:
+        """Return whether work of `asyncio.to_thread` is queued, or runs on any other thread."""
+        ignored_count = len(self._executor.busy_threads & ignored_threads)
+        return len(self._executor.work) > ignored_count
 
     def cancel_handler_tasks(self) -> Future[None]:
         """Cancel the tasks that stem from RPC handlers, and return a future of their end."""
@@ -482,12 +483,20 @@ class _UserLoopExecutor(DaemonExecutor):
         super().__init__(ElasticThreadPool("asyncio", limit=_EXECUTOR_THREADS).submit)
         self.work: dict[Future[Any], bool] = {}
         """The work that has not ended. True marks the program's own, and False a handler's."""
+        self.busy_threads: set[int] = set()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        future = super().submit(fn, *args, **kwargs)
+        future = super().submit(self._run_work, partial(fn, *args, **kwargs))
         self.work[future] = current_handler.get() is None
         future.add_done_callback(self.work.pop)
         return future
+
+    def _run_work(self, work: Callable[[], T]) -> T:
+        self.busy_threads.add(threading.get_ident())
+        try:
+            return work()
+        finally:
+            self.busy_threads.remove(threading.get_ident())
 
     def wait_for_program(self) -> None:
         """Wait for the work that the program itself has submitted, not that of its RPC handlers."""
@@ -510,6 +519,11 @@ def get() -> UserLoop:
         if _user_loop_slot.loop is None:
             _user_loop_slot.loop = UserLoop()
         return _user_loop_slot.loop
+
+
+def find() -> UserLoop | None:
+    """Return the user loop of this process, or None if nothing has used it yet."""
+    return _user_loop_slot.loop
 
 
 def restore_on_main_thread() -> None:

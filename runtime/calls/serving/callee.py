@@ -75,6 +75,7 @@ class Callee:
         self._loop = mailbox.loop
         self._timers = Timers(mailbox.loop, self.abandon)
         self._executor = HandlerExecutor(methods.owner, mailbox, settings, self)
+        self.gate = self._executor.gate
         self._cycle_detector = CycleDetector(
             methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued_call
         )

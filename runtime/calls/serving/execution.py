@@ -38,6 +38,7 @@ from runtime.base.logs import advisory
 from runtime.base.user_program.program import PACKAGE_FOLDER
 from runtime.base.user_program.user_code import is_user_file
 from runtime.calls import gpu_staging
+from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.calls.handlers.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.handlers.method_table import ExportedMethod, find_argument_error
@@ -148,6 +149,7 @@ class HandlerExecutor:
         self._has_warned_of_blocked_loop = False
         self._peer_loop_tasks: _HandlerTasks = {}
         self._user_loop_tasks: _HandlerTasks = {}
+        self.gate = HandlerGate(self._list_calls_off_peer_loop)
         self._argument_fetcher = AsyncArgumentFetcher()
         self._is_closed = False
 
@@ -203,6 +205,10 @@ class HandlerExecutor:
         for limit in (self.sync_limit, *self._limit_by_method.copy().values()):
             calls += limit.running.copy()
         return calls
+
+    def _list_calls_off_peer_loop(self) -> list[IncomingCall]:
+        on_threads = [call for call in self.list_running() if call.thread]
+        return [*on_threads, *self._user_loop_tasks.copy().values()]
 
     def name_handler(self, call: IncomingCall) -> str:
         """Return the name by which messages refer to the handler, such as "actor-0.step"."""
@@ -442,6 +448,8 @@ class HandlerExecutor:
         self._mark_handler_started(call)
         try:
             self._prepare_thread(call)
+            if self.gate.closures and self._runs_on_user_loop(call.method):
+                self.gate.pass_through(call)
             arguments = None
             has_buffers = bool(call.payload[1])
             # The tests in line spare most calls a function call.
@@ -621,6 +629,8 @@ class HandlerExecutor:
         current_handler.set(call)
         # This is done for each item of a generator, since any thread of a pool may make the next.
         self._prepare_thread(call)
+        if self.gate.closures:
+            self.gate.pass_through(call)
         if call.stream is None:
             return self._encode_result(call, self._invoke_handler(call))
         invoke = partial(self._invoke_handler, call)

@@ -82,7 +82,7 @@ class UpdateAttempt:
         self._open_group_id = ""
         """The side group that must be closed if the attempt fails, since it may be in mid-round."""
         self._used_group: SideGroup | None = None
-        self._has_begun_writing = False
+        self.has_begun_writing = False
         self._reported_at = time.monotonic()
         """When the sources and the master have last heard that this rank makes progress."""
 
@@ -101,7 +101,7 @@ class UpdateAttempt:
         if self._used_group is not None:
             self._state.note_use_of_group(self._used_group, report.reason)
         if report.outcome == "refused":
-            error_class = RuntimeFault if self._has_begun_writing else MisuseError
+            error_class = RuntimeFault if self.has_begun_writing else MisuseError
             raise error_class(report.reason)
         if report.outcome == "ok":
             order = self._order
@@ -137,7 +137,7 @@ class UpdateAttempt:
         self._pin_mapped_memory(receipts)
         group_spec = self._wait_for_other_ranks(plan, receipts)
 
-        self._has_begun_writing = True
+        self.has_begun_writing = True
         self._state.checks.check_no_forward_runs(self._state.options.weights)
         if slices is not None:
             self._state.options.before_slices()

@@ -9,7 +9,7 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, NamedTuple
@@ -18,9 +18,10 @@ from runtime.base import waits
 from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.logs import advisory
 from runtime.base.wait_records import DRAINING, OpenWait
+from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
-from runtime.weights.receive.loop_pause import pause_loop
+from runtime.weights.receive.loop_pause import RequestPause
 from runtime.weights.receive.update_waits import UpdateWaiter
 
 logger = logging.getLogger(__name__)
@@ -28,6 +29,8 @@ logger = logging.getLogger(__name__)
 _POLL_INTERVAL_S = 0.002
 _PAUSE_INTERVAL_S = 0.05
 """How often an in-flight update pauses the loop, to see whether the threads have become idle."""
+_THREAD_PATIENCE_S = 1.0
+"""How long paused requests are held up for work on threads, which may be one forward pass."""
 _PATIENCE_S = 5.0
 """How long readers are awaited in a program whose calls of `update` have never overlapped.
 
@@ -43,6 +46,21 @@ _TaskReference = weakref.ref[asyncio.Task[Any]]
 
 _updating_tasks = ContextVar[frozenset[_TaskReference]]("updating_tasks", default=frozenset())
 """The tasks that have called `update`, among the current one and those that have started it."""
+
+
+class _WatchedEvent(asyncio.Event):
+    """The class that an event of a handler's object gets, so that it tells who has cleared it.
+
+    A handler that awaits a cleared event was either paused by other code, or has cleared it itself
+    to await a tool's next answer. Nothing else shows the difference.
+    """
+
+    clearing_method: str | None = None
+    """The name of the handler that has cleared it last, or None for other code."""
+
+    def clear(self) -> None:
+        self.clearing_method = Reader(waits.current_handler.get()).method_name
+        super().clear()
 
 
 class Reader(NamedTuple):
@@ -71,21 +89,26 @@ class Reader(NamedTuple):
         is_thread = self.task is None and self.handler.thread != 0
         return is_thread or any(frame.f_code in _LOCK_CODES for frame in self._walk_awaits())
 
-    def is_stopped_at(self, events: list[asyncio.Event]) -> bool:
+    def is_stopped_at(self, events: list[_WatchedEvent]) -> bool:
         """Return whether this awaits one of `events` that other code has cleared."""
-        if any("clear" in frame.f_code.co_names for frame in self._walk_awaits()):
-            return False  # It may have cleared the event itself, to await a tool's next answer.
-        cleared = [event for event in events if not event.is_set()]
+        cleared = [
+            event
+            for event in events
+            if not event.is_set() and event.clearing_method != self.method_name
+        ]
         return any(
             frame.f_code is asyncio.Event.wait.__code__ and frame.f_locals.get("self") in cleared
             for frame in self._walk_awaits()
         )
 
-    def list_set_events(self) -> list[asyncio.Event]:
-        """Return the events among the attributes of the handler's object that are set."""
+    def watch_set_events(self) -> list[_WatchedEvent]:
+        """Watch and return the events among the attributes of the handler's object that are set."""
         handler_object = self.handler and getattr(self.handler.method.original, "__self__", None)
         values = list(getattr(handler_object, "__dict__", {}).values())
-        return [value for value in values if type(value) is asyncio.Event and value.is_set()]
+        for value in values:
+            if type(value) is asyncio.Event:
+                value.__class__ = _WatchedEvent
+        return [value for value in values if type(value) is _WatchedEvent and value.is_set()]
 
     def _walk_awaits(self) -> Iterator[FrameType]:
         assert self.handler is not None
@@ -126,13 +149,14 @@ class ModelReaders:
     One thread at a time may call `enter` and `leave`.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, gate: HandlerGate) -> None:
         self.wait_hint = 'see pause_mode="keep"'
         """What the description of a wait adds for the user."""
         self.may_lose_patience = True
         """False if a reader that may be stuck at a lock is awaited too, since it may compute."""
         self._name = name
-        self._readers: dict[Reader, list[asyncio.Event]] = {}
+        self._gate = gate
+        self._readers: dict[Reader, list[_WatchedEvent]] = {}
         """Each has the events that were set at its last call. Clearing one may pause it."""
         self._prune_above = 0
         self._update_calls = Counter[Reader]()
@@ -141,6 +165,7 @@ class ModelReaders:
         self._has_lost_patience = False
         self._has_waited_long = False
         """It stays True, so that a program which pauses its requests waits only once."""
+        self._has_overtaken_thread = False
         self._has_warned = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the latest call that had one."""
@@ -149,7 +174,7 @@ class ModelReaders:
         self._loop = find_running_loop() or self._loop
         self._have_calls_overlapped |= bool(self._update_calls)
         self._update_calls.update(readers)
-        self._readers.update({reader: reader.list_set_events() for reader in readers})
+        self._readers.update({reader: reader.watch_set_events() for reader in readers})
         if len(self._readers) > self._prune_above:
             self._readers = {
                 each: events
@@ -192,18 +217,57 @@ class ModelReaders:
             if reader.is_running and reader not in self._update_calls
         ]
 
-    def list_handlers(self) -> set[IncomingCall]:
-        """Return the handlers that read the model, themselves or in a task."""
+    def list_paused_handlers(self, includes_all: bool) -> set[IncomingCall]:
+        """Return the async handlers that read the model, or all that are not in `update`."""
+        handlers = self._list_handlers() if includes_all else self._list_reading_handlers()
+        return {handler for handler in handlers if handler.task is not None}
+
+    def _list_reading_handlers(self) -> set[IncomingCall]:
         return {reader.handler for reader in self._list_reading() if reader.handler is not None}
 
-    def pause(self, waiter: UpdateWaiter, thread_patience_s: float) -> AbstractContextManager[bool]:
-        """Try to pause the readers for a `with` block, which is told whether all are paused."""
-        loop = self._loop
-        tasks = [handler.task for handler in self.list_handlers()]
-        are_on_loop = all(task is not None and task.get_loop() is loop for task in tasks)
-        if loop is None or not loop.is_running() or not are_on_loop:
-            return nullcontext(False)
-        return pause_loop(loop, waiter, thread_patience_s if tasks else 0)
+    def _list_handlers(self) -> set[IncomingCall]:
+        updating = {reader.handler for reader in self._update_calls.copy()}
+        # A handler may update in one of its tasks, and read in another.
+        return self._list_reading_handlers() | (self._gate.list_running() - updating)
+
+    def _are_readers_on_loop(self) -> bool:
+        tasks = [reader.handler and reader.handler.task for reader in self._list_reading()]
+        return all(task is not None and task.get_loop() is self._loop for task in tasks)
+
+    @contextmanager
+    def pause(self, waiter: UpdateWaiter, *, may_overtake: bool) -> Iterator[bool]:
+        """Pause all requests for a `with` block, which is told whether it may write.
+
+        Readers go on with the new weights only with `may_overtake`, and if no thread can compute.
+        Otherwise they have to end first. Requests that have never called `update` cannot be drained
+        like that, since nothing holds back the next ones. So their threads are awaited here.
+        """
+        if self.are_reading() and not (may_overtake and self._are_readers_on_loop()):
+            yield False
+            return
+        pause = RequestPause(self._gate, waiter)
+        with pause.hold(self._loop):
+            has_requests = bool(self._list_handlers())
+            is_still = pause.wait_until_still(_THREAD_PATIENCE_S if has_requests else 0)
+            may_write = is_still or not self.are_reading()
+            if may_write and has_requests and not is_still:
+                self._wait_for_threads(pause)
+            if may_write:
+                self.warn_of_overtaken_reader(are_paused=is_still and may_overtake)
+            yield may_write
+
+    def _wait_for_threads(self, pause: RequestPause) -> None:
+        # A thread that never ends must not hold up each update.
+        first_patience_s = 0 if self._has_overtaken_thread else _PATIENCE_S
+        have_ended = pause.wait_for_forward_passes(first_patience_s, _PATIENCE_S)
+        if not have_ended and not self._has_overtaken_thread:
+            self._has_overtaken_thread = True
+            logger.warning(
+                "the weights %r are replaced while a thread still works for a request. If it uses "
+                "the model without a lock of yours, its result mixes two versions: begin each such "
+                "request with update()",
+                self._name,
+            )
 
     @advisory
     def warn_of_overtaken_reader(self, *, are_paused: bool = False) -> None:
@@ -249,5 +313,8 @@ class ModelReaders:
                     self._has_lost_patience = any(reader.may_wait_for_lock for reader in readers)
 
     def _can_pause(self, waiter: UpdateWaiter) -> bool:
-        with self.pause(waiter, 0) as are_paused:
-            return are_paused
+        if not self._are_readers_on_loop():
+            return False
+        pause = RequestPause(self._gate, waiter)
+        with pause.hold(self._loop):
+            return pause.wait_until_still(0)

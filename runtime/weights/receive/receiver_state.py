@@ -26,6 +26,7 @@ from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.process_groups.side_group import SideGroup, describe_participant
 from runtime.weights.receive.connections import SourceConnections
 from runtime.weights.receive.destinations import WeightLoader
+from runtime.weights.receive.half_written import HalfWrittenGuard
 from runtime.weights.receive.kept_plans import KeptPlans
 from runtime.weights.receive.update_waits import AttemptWaiter, tell_master
 from runtime.weights.send.source import SourceServer
@@ -51,6 +52,8 @@ class ReceiverOptions(NamedTuple):
     on_behalf_of: str = ""
     updates_in_flight: bool = False
     """True if running requests may be paused for an update, and then go on."""
+    guarded_model: Weights | None = None
+    """What must not compute while it is half written. Only `pause_mode="keep"` promises that."""
     # `DelegateReceiver` explains these two.
     choose_slices: Callable[[RankLayout], LocalTensors | None] | None = None
     before_slices: Callable[[], None] = lambda: None
@@ -96,6 +99,7 @@ class ReceiverState:
         """The name under which senders call `unmap_callers_copy`."""
         self.held: HeldVersion | None = None
         """What this rank has. It is None from before the first write until all have confirmed."""
+        self.half_written = HalfWrittenGuard(options.name)
         self.adapter: AdapterDescription | None = None
         """The adapter that the senders offer, or None while they offer whole models."""
         self.received_bytes = 0
@@ -209,6 +213,7 @@ class ReceiverState:
             self._source_server.close()
         self.closing_notice = tell_master(self.context, CloseReceiver(self.options.name))
         self.plans.clear()
+        self.half_written.allow()
         # The garbage collector may call this on any thread, also on one that holds the lock.
         start_daemon("runtime-weights-cleanup", self._close_connections)
 

@@ -101,11 +101,11 @@ class SharedUpdates:
     """
 
     def __init__(self, name: str, *, takes_turns: bool, is_interruptible: bool) -> None:
-        self.readers = ModelReaders(name)
         self._name = name
         self._takes_turns = takes_turns
         self._is_interruptible = is_interruptible
         self._context = context.get_current()
+        self.readers = ModelReaders(name, self._context.endpoint.gate)
         self._stall_timeout_s = read_config().weights.stall_timeout_s
         self._lock = threading.RLock()
         """It is reentrant, since the garbage collector may close a coroutine at any time."""

@@ -33,8 +33,6 @@ _HARMLESS_FAILURES = 2
 """How often a publication may fail without a warning: the model may just have been moved."""
 _RETRY_OVERTIME_S = 1.0
 """How long failed attempts are repeated beyond the timeout, so that `timeout=0` survives one."""
-_THREAD_PATIENCE_S = 1.0
-"""How long paused requests are held up for work on threads, which may be one forward pass."""
 
 
 class ReplicaUpdate:
@@ -98,27 +96,41 @@ class ReplicaUpdate:
         """Run an attempt, or return None if a request could use the model meanwhile."""
         with ExitStack() as stack:
             try:
-                are_paused = may_pause and stack.enter_context(
-                    self._readers.pause(self._waiter, _THREAD_PATIENCE_S)
-                )
+                may_write = self._keep_requests_out(stack, may_pause)
             except BaseException:
                 self._give_up_attempt("was interrupted")
                 raise
-            if are_paused:
-                stack.callback(self._fail_requests_if_half_written)
-            elif self._readers.are_reading():
+            if not may_write:
                 return None
-            self._readers.warn_of_overtaken_reader(are_paused=are_paused)
-            return UpdateAttempt(self._state, order, self._waiter).run()
+            attempt = UpdateAttempt(self._state, order, self._waiter)
+            stack.callback(self._guard_if_half_written, attempt)
+            with self._state.half_written.exempt_writer():
+                return attempt.run()
 
-    def _fail_requests_if_half_written(self) -> None:
-        """Keep the paused requests from answering with a mix of two versions.
+    def _keep_requests_out(self, stack: ExitStack, may_pause: bool) -> bool:
+        """Return whether no request computes until `stack` is closed."""
+        if self._state.options.updates_in_flight:
+            return stack.enter_context(self._readers.pause(self._waiter, may_overtake=may_pause))
+        if self._readers.are_reading():
+            return False
+        self._readers.warn_of_overtaken_reader()
+        return True
+
+    def _guard_if_half_written(self, attempt: UpdateAttempt) -> None:
+        """Keep paused and later requests from answering with a mix of two versions.
 
         They cannot stay paused, since the next version may take as long as a trainer's restart.
         """
-        if self._state.find_whole_version() is None:
+        options = self._state.options
+        if self._state.held is not None:
+            self._state.half_written.allow()
+            return
+        # Before the first version, requests may rightly use the weights that the model came with.
+        if attempt.has_begun_writing and options.guarded_model is not None:
+            self._state.half_written.refuse(options.guarded_model)
+        if options.updates_in_flight:
             reason = f"an update of the weights {self._name!r} broke off in this call: repeat it"
-            for handler in self._readers.list_handlers():
+            for handler in self._readers.list_paused_handlers(attempt.has_begun_writing):
                 self._state.context.endpoint.fail_call(handler, PeerLostError(reason))
 
     def _begin(self, held: HeldVersion | None) -> UpdateOrder | None:

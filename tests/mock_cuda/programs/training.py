@@ -103,7 +103,7 @@ def die_in_a_transfer():
     last_round = common.ME.restart_count % 3
 
     def finish_round_or_die(attempt):
-        if attempt._has_begun_writing and next(rounds) == last_round:
+        if attempt.has_begun_writing and next(rounds) == last_round:
             print("killed in a transfer", flush=True)
             os.kill(os.getpid(), signal.SIGKILL)
 

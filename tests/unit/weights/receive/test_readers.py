@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from runtime.base import waits
+from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import RUNNING, IncomingCall
 from runtime.calls.serving.stream_producer import StreamProducer
 from runtime.errors import Timeout
@@ -33,7 +34,7 @@ def update(model, calling):
 
 
 def test_a_task_waits_for_the_other_episodes_of_its_handler_but_not_for_its_parents(caplog):
-    model = ModelReaders("policy")
+    model = ModelReaders("policy", HandlerGate(list))
 
     async def take_turn():
         return update(model, list_calling_readers())
@@ -61,7 +62,7 @@ def test_a_task_waits_for_the_other_episodes_of_its_handler_but_not_for_its_pare
 
 def test_weights_that_overtake_a_long_request_give_one_warning(monkeypatch, caplog):
     monkeypatch.setattr(readers, "_PATIENCE_S", 0)
-    model = ModelReaders("policy")
+    model = ModelReaders("policy", HandlerGate(list))
     update(model, [Reader(make_handler(thread=1))])
     assert update(model, [Reader(None)])
 
@@ -75,7 +76,7 @@ def test_weights_that_overtake_a_long_request_give_one_warning(monkeypatch, capl
 @pytest.mark.parametrize("has_own_lock", [False, True])
 async def test_a_long_async_request_is_overtaken_only_at_a_lock(monkeypatch, has_own_lock):
     monkeypatch.setattr(readers, "_PATIENCE_S", 0)
-    model = ModelReaders("policy")
+    model = ModelReaders("policy", HandlerGate(list))
     lock = asyncio.Lock()
 
     async def take_second_turn():
@@ -104,11 +105,15 @@ async def test_a_long_async_request_is_overtaken_only_at_a_lock(monkeypatch, has
 async def test_only_requests_that_another_method_has_paused_are_overtaken(
     monkeypatch, updating_method, awaited_events, is_overtaken
 ):
+    async def generate(event):
+        [].clear()  # That is not the event's `clear`.
+        await event.wait()
+
     monkeypatch.setattr(readers, "_PATIENCE_S", 0)
-    model = ModelReaders("policy")
+    model = ModelReaders("policy", HandlerGate(list))
     worker = SimpleNamespace(may_run=asyncio.Event(), tool_has_answered=asyncio.Event())
     worker.may_run.set()
-    requests = [asyncio.create_task(getattr(worker, name).wait()) for name in awaited_events]
+    requests = [asyncio.create_task(generate(getattr(worker, name))) for name in awaited_events]
     for request in requests:
         update(model, [Reader(make_handler("generate", worker, task=request))])
     worker.may_run.clear()
@@ -126,11 +131,12 @@ async def test_only_requests_that_another_method_has_paused_are_overtaken(
 
 async def test_a_request_that_reuses_an_event_for_its_tool_is_awaited(monkeypatch):
     async def ask_tool():
+        waits.current_handler.set(make_handler("generate", worker))
         worker.answered.clear()
         await worker.answered.wait()
 
     monkeypatch.setattr(readers, "_PATIENCE_S", 0)
-    model = ModelReaders("policy")
+    model = ModelReaders("policy", HandlerGate(list))
     worker = SimpleNamespace(answered=asyncio.Event())
     worker.answered.set()
     request = asyncio.create_task(ask_tool())
@@ -145,7 +151,7 @@ async def test_a_request_that_reuses_an_event_for_its_tool_is_awaited(monkeypatc
 
 
 def test_weights_that_overtake_a_plain_generator_give_a_warning(caplog):
-    model = ModelReaders("policy")
+    model = ModelReaders("policy", HandlerGate(list))
     for is_finished in (True, False):
         assert not caplog.records
         handler = make_handler(stream=StreamProducer(), thread=1)

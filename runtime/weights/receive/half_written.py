@@ -1,0 +1,69 @@
+"""Refuse forward passes while a transfer that has broken off leaves two versions in a model.
+
+A request that begins with `update` waits there for whole weights. Others would just compute. Their
+calls are not refused as such, since most handlers never touch the model, and a restarted trainer
+may need them before it can publish.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from runtime.base.tensors.tensor_shards import list_tensor_shards
+from runtime.errors import PeerLostError
+from runtime.weights.shards import Weights
+
+
+class HalfWrittenGuard:
+    """Guards the modules that hold the weights `name`. It has a hook only while it refuses."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._hook: RemovableHandle | None = None
+        self._module_ids: set[int] = set()
+        self._addresses: set[int] = set()
+        self._writing_thread: int | None = None
+
+    def refuse(self, weights: Weights) -> None:
+        """Make each call of a module raise if it computes with `weights`."""
+        if isinstance(weights, torch.nn.Module):
+            self._module_ids = set(map(id, weights.modules()))
+        else:
+            tensors = [value for value in weights.values() if isinstance(value, torch.Tensor)]
+            for value in weights.values():
+                tensors += [shard.local for shard in list_tensor_shards(value)]
+            # Empty tensors and wrappers, such as DTensors, have the address 0.
+            self._addresses = {tensor.data_ptr() for tensor in tensors} - {0}
+        if self._hook is None:
+            # A state dict does not name its modules, so the hook is for all of the process.
+            self._hook = torch.nn.modules.module.register_module_forward_pre_hook(self._check)
+
+    def allow(self) -> None:
+        """End the refusal, if there is one."""
+        hook, self._hook = self._hook, None
+        if hook is not None:
+            hook.remove()
+
+    @contextmanager
+    def exempt_writer(self) -> Iterator[None]:
+        """Let this thread call the modules in a `with` block, as a `load` function may."""
+        self._writing_thread = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._writing_thread = None
+
+    def _check(self, module: torch.nn.Module, inputs: Any) -> None:
+        addresses = (parameter.data_ptr() for parameter in module.parameters(recurse=False))
+        is_affected = id(module) in self._module_ids or not self._addresses.isdisjoint(addresses)
+        if is_affected and threading.get_ident() != self._writing_thread:
+            raise PeerLostError(
+                f"an update of the weights {self._name!r} broke off, and they are half written: "
+                "repeat this call after the next update"
+            )

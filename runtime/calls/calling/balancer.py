@@ -29,7 +29,7 @@ from runtime.calls.calling.affinity import Affinity, AffinityTable
 from runtime.calls.calling.caller import Caller
 from runtime.calls.calling.routes import MemberState, Route, SpawnFunction
 from runtime.calls.discovery.directory import PeerAddress
-from runtime.calls.handlers.readiness import LOST_WEIGHTS, PROBE_METHOD
+from runtime.calls.handlers.readiness import PROBE_METHOD, ProbeAnswer
 from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.errors import Closed, RuntimeFault
 from runtime.wire import codec
@@ -128,7 +128,7 @@ class CallBalancer:
         is_ready = not address.incarnation or address.peer == route.ready_peer
         if route.is_watched or not is_ready:
             try:
-                reason, route.concurrency = await self._ask(address, 0.0, _PROBE_TIMEOUT_S)
+                reason, _, route.concurrency = await self._ask(address, 0.0, _PROBE_TIMEOUT_S)
                 is_ready = not reason
             except RuntimeFault as error:
                 logger.debug("%s has not answered the readiness probe: %s", address.peer, error)
@@ -145,16 +145,16 @@ class CallBalancer:
         wait_s = 0.0
         while route.address is address and route.state is MemberState.UNREADY:
             try:
-                reason, route.concurrency = await self._ask(address, wait_s, None)
+                reason, is_lasting, route.concurrency = await self._ask(address, wait_s, None)
             except RuntimeFault:
                 await asyncio.sleep(_GRACE_S)
                 continue
             # A member that is starting gets time. Lost weights stay lost until the program acts.
-            is_lasting = wait_s > 0 or LOST_WEIGHTS in reason
+            is_overdue = is_lasting or wait_s > 0
             wait_s = _WARN_AFTER_S
             if not reason:
                 self._mark_ready(route, address)
-            elif is_lasting and may_warn:
+            elif is_overdue and may_warn:
                 may_warn = False
                 logger.warning("%s is passed over for other workers, since %s", route.name, reason)
 
@@ -163,14 +163,11 @@ class CallBalancer:
         route.ready_peer = address.peer
         self._move_calls_soon()
 
-    async def _ask(
-        self, address: PeerAddress, wait_s: float, timeout: float | None
-    ) -> tuple[str, dict[str, int]]:
+    async def _ask(self, address: PeerAddress, wait_s: float, timeout: float | None) -> ProbeAnswer:
         payload = codec.encode_arguments((wait_s,), None)
         # With a parent, the probe passes a send window that the user's calls have filled.
         options = CallOptions(timeout, parent="readiness probe")
-        answer: tuple[str, dict[str, int]]
-        answer = await self._caller.call_async(address, PROBE_METHOD, payload, options)
+        answer: ProbeAnswer = await self._caller.call_async(address, PROBE_METHOD, payload, options)
         return answer
 
     # -- choosing -------------------------------------------------------------------------------

@@ -13,11 +13,9 @@ from runtime.calls.handlers.method_table import MethodTable
 from runtime.calls.method import RESERVED_PREFIX
 
 PROBE_METHOD = RESERVED_PREFIX + "readiness"
-LOST_WEIGHTS = (
-    "its restart has lost the weights that were broadcast to it. Broadcast again, or if the "
-    "program restores them in another way, write broadcast(..., warn_after_restart=False)"
-)
-"""The one reason that does not pass by itself."""
+
+ProbeAnswer = tuple[str, bool, dict[str, int]]
+"""Why a process is not ready or "", whether that lasts, and each limited method's concurrency."""
 
 
 class Readiness:
@@ -26,23 +24,27 @@ class Readiness:
     def __init__(self, methods: MethodTable) -> None:
         self._methods = methods
         self._reasons: list[str] = []
+        self._lasting_reasons: set[str] = set()
         self._became_ready = Future[None]()
         methods.add(PROBE_METHOD, self._answer_probe)
 
-    def add_reason(self, reason: str) -> None:
-        """Count this process as not ready. Call this before it joins its job."""
+    def add_reason(self, reason: str, *, is_lasting: bool = False) -> None:
+        """Count this process as not ready. Call this before it joins its job.
+
+        A reason that `is_lasting` does not pass by itself, so callers warn of it at once.
+        """
         self._reasons.append(reason)
+        if is_lasting:
+            self._lasting_reasons.add(reason)
 
     def remove_reason(self, reason: str) -> None:
         self._reasons.remove(reason)
+        self._lasting_reasons.discard(reason)
         if not self._reasons:
             self._became_ready.set_result(None)
 
-    async def _answer_probe(self, wait_s: float) -> tuple[str, dict[str, int]]:
-        """Wait up to `wait_s` seconds to become ready.
-
-        Return why this process is not ready, or "", and the concurrency of each limited method.
-        """
+    async def _answer_probe(self, wait_s: float) -> ProbeAnswer:
+        """Wait up to `wait_s` seconds to become ready, and say whether this process is."""
         if self._reasons and wait_s:
             await asyncio.wait([asyncio.wrap_future(self._became_ready)], timeout=wait_s)
 
@@ -51,4 +53,4 @@ class Readiness:
             method = self._methods.find(name)
             if method.concurrency or not method.is_async:
                 concurrency[name] = method.concurrency or 1
-        return " and ".join(self._reasons), concurrency
+        return " and ".join(self._reasons), bool(self._lasting_reasons), concurrency

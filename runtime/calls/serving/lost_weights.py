@@ -14,9 +14,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from runtime.calls.handlers.readiness import LOST_WEIGHTS, Readiness
+from runtime.calls.handlers.readiness import Readiness
 
 logger = logging.getLogger(__name__)
+
+_REASON = (
+    "its restart has lost the weights that were broadcast to it. Broadcast again, or if the "
+    "program restores them in another way, write broadcast(..., warn_after_restart=False)"
+)
 
 
 class LostWeights:
@@ -33,7 +38,7 @@ class LostWeights:
         """Count the weights as lost until each of `load_methods` has run."""
         self.load_methods = set(load_methods)
         if self.load_methods:
-            self._readiness.add_reason(LOST_WEIGHTS)
+            self._readiness.add_reason(_REASON, is_lasting=True)
 
     def note_result(self, method: str) -> None:
         """Record that a user's handler has returned a result, and warn once if weights are missing.
@@ -44,7 +49,7 @@ class LostWeights:
         if method in self.load_methods:
             self.load_methods.remove(method)
             if not self.load_methods:
-                self._readiness.remove_reason(LOST_WEIGHTS)
+                self._readiness.remove_reason(_REASON)
         elif self.load_methods and not self._has_warned:
             self._has_warned = True
             logger.warning(

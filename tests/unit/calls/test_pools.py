@@ -392,7 +392,7 @@ async def test_a_key_stays_with_a_restarted_member_that_is_slow_after_a_broken_l
 
     async def answer_late(wait_s):
         await asyncio.sleep(5)
-        return "", {}
+        return "", False, {}
 
     pool.endpoints[rank].unexport(PROBE_METHOD)
     pool.endpoints[rank].export(PROBE_METHOD, answer_late)

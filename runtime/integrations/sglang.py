@@ -10,6 +10,7 @@ routes of SGLang's own server do.
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 from asyncio import run_coroutine_threadsafe
 from collections import defaultdict
@@ -31,6 +32,8 @@ from runtime.weights.receive.update_waits import UpdateWaiter
 from runtime.weights.receiver import WeightReceiver
 from runtime.worker.identity import current_worker
 
+logger = logging.getLogger(__name__)
+
 _REQUIRED_OPTIONS = {
     # These add processes, which an update may not reach.
     "dp_size": 1,
@@ -40,13 +43,24 @@ _REQUIRED_OPTIONS = {
     "disaggregation_mode": "null",
     # These convert, move or discard weights.
     "quantization": None,
+    "modelopt_quant": None,
     "speculative_algorithm": None,
     "enable_lora": None,
     "enable_eplb": False,
     "enable_memory_saver": False,
+    # These compute with copies of the weights, which an update does not write. `cpu_offload_gb`
+    # is safe, since it copies the parameters anew in each forward pass.
+    "offload_group_size": -1,
+    "enable_paged_experts": False,
+    "kt_weight_path": None,
+    "dwdp_size": 1,
+    "dense_dwdp_size": 1,
+    "shared_experts_dwdp_size": 1,
+    "weight_cache_mode": "off",
     # These keep what old weights have computed outside of the radix cache.
     "enable_hierarchical_cache": False,
     "enable_lmcache": False,
+    "enable_flexkv": False,
     "enable_unified_cache_external_linker": False,
 }
 """The only value that each of these options of SGLang may have, if it is set."""
@@ -71,8 +85,8 @@ class SglangWeightReceiver(WeightReceiver):
       transformers has them in memory or in its files. For LoRA, they need `merge_lora=True`.
     - These are not supported: a server's URL, a model that transformers cannot build, several nodes
       or tokenizer workers, data and pipeline parallelism, disaggregation, quantization, speculative
-      decoding, `enable_lora`, `enable_eplb`, `enable_memory_saver`, and hierarchical or external
-      caches.
+      decoding, `enable_lora`, `enable_eplb`, `enable_memory_saver`, `weight_cache_mode`, DWDP,
+      offloading other than by `cpu_offload_gb`, and hierarchical or external caches.
     - An engine that you have paused stays so. In mode "in_place", its requests fail the update.
     """
 
@@ -288,3 +302,15 @@ def _check_engine(engine: Any) -> None:
         value = getattr(manager.model_config, option, getattr(engine.server_args, option, None))
         if value and value != required:
             raise MisuseError(f"SGLang cannot be updated with {option}={value!r}: start it without")
+
+    backend = getattr(engine.server_args, "radix_cache_backend", None)
+    if backend == "flexkv":
+        raise MisuseError(
+            f"SGLang cannot be updated with radix_cache_backend={backend!r}: start it without"
+        )
+    if backend:  # It is a plug-in, of which nothing is known.
+        logger.warning(
+            "SGLang has radix_cache_backend=%r. Unless its reset() drops all stored prefixes, "
+            "requests reuse what older weights have computed",
+            backend,
+        )

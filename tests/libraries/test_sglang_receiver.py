@@ -247,3 +247,31 @@ def test_other_kinds_of_engine_are_refused(engine):
     engine.server_args.dp_size = 2
     with pytest.raises(MisuseError, match="dp_size=2"):
         SglangWeightReceiver("policy", engine)
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [
+        ("enable_flexkv", True),
+        ("radix_cache_backend", "flexkv"),
+        ("offload_group_size", 4),
+        ("enable_paged_experts", True),
+        ("kt_weight_path", "experts"),
+        ("dwdp_size", 2),
+        ("weight_cache_mode", "daemon"),
+    ],
+)
+def test_an_option_that_would_keep_old_weights_or_prefixes_is_refused(engine, option, value):
+    setattr(engine.server_args, option, value)
+    with pytest.raises(MisuseError, match=f"{option}={value!r}"):
+        SglangWeightReceiver("policy", engine)
+
+
+def test_safe_offloading_is_accepted_and_an_unknown_cache_is_named(job, engine, caplog):
+    vars(engine.server_args).update(
+        cpu_offload_gb=4, offload_group_size=-1, weight_cache_mode="off", radix_cache_backend="own"
+    )
+    with job["engine-0"].current():
+        SglangWeightReceiver("policy", engine).close()
+    [warning] = caplog.messages
+    assert "radix_cache_backend='own'" in warning

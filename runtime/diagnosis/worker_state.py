@@ -26,7 +26,7 @@ class LoopBottleneck:
     """What limits a loop over `rollouts`. This is stored with a job's times."""
 
     cause: str
-    """One of "draining", "oldest", "prefetch", "repeats", "engines" and "trainer"."""
+    """One of "draining", "oldest", "prefetch", "repeats", "engines", "evaluation" and "trainer"."""
     seconds: float
     """For how long the loop was measured."""
     waiting_share: float

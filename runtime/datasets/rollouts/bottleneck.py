@@ -1,8 +1,8 @@
 """Measure what a loop waits for, and work out the setting that would end the wait.
 
-A *step* is the time from one batch until the loop asks for the next. To have a batch after each
-step, `prefetch` must cover the mean call, counted in steps (Little's law). `max_staleness` must
-cover the long calls on top of that.
+A *step* is the time from one batch until the loop asks for the next, without the waits for loops
+inside it, which are *evaluations*. To have a batch after each step, `prefetch` must cover the mean
+call, counted in steps (Little's law). `max_staleness` must cover the long calls on top of that.
 
 Whether engines drain for their updates is known only to them. `status/history/loop_limits.py`
 adds that.
@@ -49,6 +49,7 @@ class BottleneckMeter:
         self._calls = deque[_EndedCall](maxlen=_KEPT_CALLS)
         self._step_count = 0
         self._training_s = 0.0
+        self._evaluating_s = 0.0
         self._workers_idle_s = 0.0
         self._waiting_s = defaultdict[str, float](float)
         """By what was awaited: "repeats", the "oldest" prompt, or any "results"."""
@@ -62,11 +63,12 @@ class BottleneckMeter:
         seconds = prompt.answered_at - prompt.called_at
         self._calls.append(_EndedCall(prompt.called_at, seconds, prompt.calls_ahead, is_kept))
 
-    def record_step(self, seconds: float, workers_idle_s: float) -> None:
-        """Note a step, and for how much of it no call was in flight."""
+    def record_step(self, seconds: float, workers_idle_s: float, evaluating_s: float = 0) -> None:
+        """Note the time between two batches, and its parts without a call and in evaluations."""
         self._step_count += 1
-        self._training_s += seconds
-        self._workers_idle_s += workers_idle_s
+        self._training_s += seconds - evaluating_s
+        self._evaluating_s += evaluating_s
+        self._workers_idle_s += max(workers_idle_s - evaluating_s, 0)
 
     def record_wait(self, seconds: float) -> None:
         """Note that the loop has waited with the window as it is now."""
@@ -85,13 +87,21 @@ class BottleneckMeter:
         """Return what limits the loop, or None if it is too early to tell."""
         if self._step_count < _MIN_STEPS or not self._training_s or not self._calls:
             return None
-        waiting_s = sum(self._waiting_s.values())
+        own_waits_s = sum(self._waiting_s.values())
+        waiting_s = own_waits_s + self._evaluating_s
         total_s = self._training_s + waiting_s
         if waiting_s < _MIN_WAITING_SHARE * total_s:
             advice = "To go faster, shorten its step or give it more GPUs"
             idle_share = self._workers_idle_s / total_s
             return LoopBottleneck("trainer", total_s, waiting_s / total_s, idle_share, advice)
-        cause, advice = self._explain_waits(total_s, failed_prompts)
+        if self._evaluating_s > own_waits_s:
+            cause = "evaluation"
+            advice = (
+                f"Loops inside its steps take {100 * self._evaluating_s / total_s:.0f} %. "
+                "Evaluate in a role of its own, or less often"
+            )
+        else:
+            cause, advice = self._explain_waits(total_s - self._evaluating_s, failed_prompts)
         return LoopBottleneck(cause, total_s, waiting_s / total_s, waiting_s / total_s, advice)
 
     def _explain_waits(self, total_s: float, failed_prompts: str) -> tuple[str, str]:

@@ -6,7 +6,9 @@ import atexit
 import copy
 import logging
 import math
+import threading
 import time
+import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable
 from contextlib import suppress
@@ -62,6 +64,16 @@ _skipped_by_method: dict[str, int] = {}
 """The counts of skipped prompts that no launcher shows."""
 
 
+class _ThreadLoops(threading.local):
+    """The loops that one thread has begun."""
+
+    def __init__(self) -> None:
+        self.collectors = weakref.WeakSet["RolloutCollector"]()
+
+
+_this_thread = _ThreadLoops()
+
+
 class RolloutCollector:
     """Collects the batches of one loop. Only the loop's thread changes it."""
 
@@ -94,11 +106,16 @@ class RolloutCollector:
         self._last_failed = deque[Prompt](maxlen=_MAX_NAMED_PROMPTS)
         self._step_began_at: float | None = None
         self._next_bottleneck_at = 0.0
+        self._created_at = time.monotonic()
+        self._evaluating_s = 0.0
+        """For how long the current step has waited for loops that it has begun."""
+        _this_thread.collectors.add(self)
 
     def collect(self) -> RolloutBatch:
         """Wait for the next batch, and keep the window full meanwhile."""
         self._record_step()
-        counted_until = time.monotonic()
+        began_at = time.monotonic()
+        counted_until = began_at
         while True:
             while not self._answered.empty():
                 self._settle(self._answered.get())
@@ -118,6 +135,8 @@ class RolloutCollector:
         batch = self._window.take_batch()
         self._report()
         self._step_began_at = time.monotonic()
+        self._evaluating_s = 0.0
+        self._charge_outer_loops(self._step_began_at - began_at)
         return batch
 
     def close(self) -> None:
@@ -319,7 +338,18 @@ class RolloutCollector:
         idle_since = now
         if self._answered.qsize() == len(self._calls):
             idle_since = max([self._step_began_at, *(each.answered_at for each in self._calls)])
-        self._meter.record_step(now - self._step_began_at, max(now - idle_since, 0))
+        self._meter.record_step(
+            now - self._step_began_at, max(now - idle_since, 0), self._evaluating_s
+        )
+
+    def _charge_outer_loops(self, seconds: float) -> None:
+        """Count a wait of this loop as an evaluation in each step during which the loop has begun.
+
+        Two loops that only alternate, as under `zip`, are not inside each other's steps.
+        """
+        for other in _this_thread.collectors:
+            if other._step_began_at is not None and other._step_began_at <= self._created_at:
+                other._evaluating_s += seconds
 
     @advisory
     def _report_bottleneck(self) -> None:

@@ -104,6 +104,18 @@ def test_full_engines_are_not_given_more_prompts(settings):
     assert bottleneck.advice.endswith("Use 2.0 times as many engines")
 
 
+@pytest.mark.parametrize(("evaluating_s", "cause"), [(0.5, "trainer"), (5, "evaluation")])
+def test_a_wait_for_an_evaluation_is_no_part_of_the_step(evaluating_s, cause):
+    window = PromptWindow(WindowLimits(100, 1, 0, 0), PromptLedger())
+    meter = BottleneckMeter(window)
+    call = SimpleNamespace(called_in_batch=1, called_at=0, answered_at=1, calls_ahead=0)
+    meter.record_call(call, is_kept=True)
+    for _ in range(3):
+        meter.record_step(STEP_S, workers_idle_s=0, evaluating_s=evaluating_s)
+    bottleneck = meter.find_bottleneck("")
+    assert (bottleneck.cause, bottleneck.waiting_share) == (cause, evaluating_s / STEP_S)
+
+
 def test_short_calls_are_not_rounded_to_nothing():
     assert _compare(0.0281, 0.02) == "0.028 s, or 1.4 steps"
     assert _compare(90, 10) == "1 min 30 s, or 9.0 steps"

@@ -43,6 +43,22 @@ def make_rollouts(prompts=range(5), **options):
     return loop.rollouts(prompts, RoleGroup("engine"), "generate", **options)
 
 
+def test_only_a_loop_that_begins_within_a_step_is_its_evaluation(job):
+    serve(job, lambda prompt: prompt)
+    training, other = make_rollouts(range(10)), make_rollouts(range(10))
+    alternating = zip(training, other, strict=True)
+    next(alternating)
+    next(alternating)
+    assert training._collector._evaluating_s == other._collector._evaluating_s == 0
+
+    list(make_rollouts())
+    evaluating_s = training._collector._evaluating_s
+    counted_s = training._collector._meter._evaluating_s
+    next(alternating)
+    assert training._collector._meter._evaluating_s == counted_s + evaluating_s > counted_s
+    assert training._collector._evaluating_s == 0
+
+
 def test_a_resume_trains_each_prompt_once_in_each_epoch(job):
     serve(job, lambda prompt: None if prompt == 1 else prompt)
     batches = make_rollouts(epochs=2)

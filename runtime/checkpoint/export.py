@@ -176,9 +176,10 @@ class Export:
                 raise CheckpointError(
                     f"step {self._step.number}: ranks {first.ranks[0]} and {second.ranks[0]} have "
                     f"different tensors at {format_path(first.path)}, "
-                    "as pipeline stages or experts do "
-                    "that number their parts from 0. Save them under their names in the whole "
-                    "model, or export another entry with --key",
+                    "as pipeline stages or experts do that number their parts from 0. Save those "
+                    "under their names in the whole model, or export another entry with --key. If "
+                    "the ranks are replicas, they have drifted apart, as when a loop calls "
+                    "model.module, which skips DDP's averaging of the gradients",
                     self._step.number,
                 )
         if differing:

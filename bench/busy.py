@@ -2,12 +2,15 @@
 
 `busy_work.py` defines the workloads, `busy_job.py` is our real job, and `busy_model.py` models the
 rules of other systems. Each turn has another seed.
+
+`python -m bench.busy [SEED]` runs only the jobs with evaluations, once.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -35,6 +38,11 @@ _UNTUNED_CASES = {
         "agent", max_staleness=1, prefetch=1, pause_mode="wait", steps=14
     ),
 }
+_EVALUATION_CASES = {
+    "agents, with evaluations in the loop": Case("agent", evaluation="inside"),
+    "agents, with an evaluator on the same engines": Case("agent", evaluation="beside"),
+    "agents, with an evaluator and its own engine": Case("agent", evaluation="apart"),
+}
 _MAX_AGE_BY_RULE = {"our model of AReaL's rule": math.inf, "our model of prime-rl's rule": 8}
 
 
@@ -44,8 +52,13 @@ def measure_job(case: Case, speedup: float = SPEEDUP) -> float:
     config = f"[config]\ncase = {json.dumps(case)}\nslots = {slots}\nspeedup = {speedup}\n"
     trainer = common.format_role("trainer", "bench.busy_job:train", driver=True)
     engines = common.format_role("engine", "bench.busy_job:Engine", total=work.ENGINES)
+    roles = trainer + engines
+    if case.evaluation in ("beside", "apart"):
+        roles += common.format_role("evaluator", "bench.busy_job:Evaluator")
+    if case.evaluation == "apart":
+        roles += common.format_role("evaluation_engine", "bench.busy_job:EvaluationEngine")
     limit_s = 300 + 10 * case.steps * work.STEP_S / speedup
-    return float(common.run_job(config + trainer + engines, limit_s=limit_s)["busy"])
+    return float(common.run_job(config + roles, limit_s=limit_s)["busy"])
 
 
 def _prepare_turn(cases: dict[str, Case], seed: int) -> dict[str, Case]:
@@ -56,8 +69,14 @@ def _prepare_turn(cases: dict[str, Case], seed: int) -> dict[str, Case]:
 
 
 def _measure_jobs(seeds: Iterator[int]) -> common.Metrics:
-    """Run the jobs of one seed. They mostly sleep, so they run together."""
-    cases = _prepare_turn(CASES | _UNTUNED_CASES, next(seeds))
+    """Run the jobs of one seed, in two groups so that two cores are enough."""
+    seed = next(seeds)
+    return _run_together(CASES | _UNTUNED_CASES, seed) | _run_together(_EVALUATION_CASES, seed)
+
+
+def _run_together(cases: dict[str, Case], seed: int) -> common.Metrics:
+    """Run jobs at the same time, since they mostly sleep."""
+    cases = _prepare_turn(cases, seed)
     with ThreadPoolExecutor(len(cases)) as threads:
         return dict(zip(cases, threads.map(measure_job, cases.values()), strict=True))
 
@@ -74,4 +93,12 @@ def measure_rows(turns: int = 3) -> list[Row]:
     figures = common.take_turns("busy", sides, turns)
 
     rows = [Row(name, figures, name, "% busy", list(_MAX_AGE_BY_RULE)) for name in CASES]
-    return rows + [Row(name, figures, name, "% busy") for name in _UNTUNED_CASES]
+    cases_without_baseline = _UNTUNED_CASES | _EVALUATION_CASES
+    return rows + [Row(name, figures, name, "% busy") for name in cases_without_baseline]
+
+
+if __name__ == "__main__":
+    common.exit_on_sigterm()
+    chosen_seed = int(sys.argv[1]) if sys.argv[1:] else 0
+    for case_name, share in _run_together(_EVALUATION_CASES, chosen_seed).items():
+        print(f"{case_name}: {share:.1f} % busy")

@@ -12,6 +12,8 @@ import runtime
 from bench import busy_work as work
 from bench import timing
 
+_PROMPTS = 10**7
+
 
 class Engine:
     def __init__(self) -> None:
@@ -28,13 +30,42 @@ class Engine:
         return prompt, version
 
 
+class EvaluationEngine(Engine):
+    """An engine that updates only between two evaluations."""
+
+    @runtime.rpc
+    async def update(self) -> None:
+        self._version = await self._weights.update_async()
+
+    @runtime.rpc
+    async def play(self, prompt: int) -> tuple[int, int]:
+        await self._engine.play_group(prompt, self._version)
+        return prompt, self._version
+
+
+class Evaluator:
+    @runtime.rpc
+    def evaluate(self) -> None:
+        case = work.Case(*runtime.current_worker().job_info.user_config["case"])
+        engines = runtime.RoleGroup("evaluation_engine" if case.evaluation == "apart" else "engine")
+        if case.evaluation == "apart":
+            engines.call("update").result()
+        _play_held_out_prompts(engines)
+
+
+def _play_held_out_prompts(engines: runtime.RoleGroup) -> None:
+    held_out = range(_PROMPTS, _PROMPTS + work.HELD_OUT_PROMPTS)
+    [results] = runtime.data.rollouts(held_out, engines, "play", global_batch_size=len(held_out))
+    assert len(results) == len(held_out), "a held-out prompt was dropped"
+
+
 def train(config: dict[str, Any]) -> None:
     case = work.Case(*config["case"])
     speedup = config["speedup"]
     engines = runtime.RoleGroup("engine")
     engines.wait_ready(300)
     batches = runtime.data.rollouts(
-        range(10**7),
+        range(_PROMPTS),
         engines.options(timeout=work.TIMEOUT_S / speedup),
         "play",
         global_batch_size=work.BATCH_SIZE,
@@ -46,6 +77,7 @@ def train(config: dict[str, Any]) -> None:
 
     trained = []
     step_ends = []
+    evaluations = []
     for step, batch in enumerate(islice(batches, case.steps)):
         for prompt, version in batch:
             assert step - version <= case.max_staleness, f"prompt {prompt} is too old"
@@ -53,6 +85,14 @@ def train(config: dict[str, Any]) -> None:
         time.sleep(work.STEP_S / speedup)
         weights.publish(step + 1)
         step_ends.append(time.monotonic() * speedup)
+        # With this offset, three whole evaluations fall into the measured steps of 70.
+        is_evaluation_due = step % work.STEPS_PER_EVALUATION == work.STEPS_PER_EVALUATION // 2
+        if is_evaluation_due and case.evaluation == "inside":
+            _play_held_out_prompts(engines)
+        elif is_evaluation_due and case.evaluation:
+            evaluations.append(runtime.RoleGroup("evaluator").call_any("evaluate"))
+    for evaluation in evaluations:
+        evaluation.result()
 
     state = batches.state_dict()
     finished = set(range(state["position"])) - set(state["owed"])

@@ -21,6 +21,8 @@ STEP_S = 120
 UPDATE_S = 3
 TIMEOUT_S = 1800
 BAD_SHARE = 0.01
+HELD_OUT_PROMPTS = 64
+STEPS_PER_EVALUATION = 20
 _TICK_S = 2
 
 
@@ -34,6 +36,8 @@ class Case(NamedTuple):
     pause_mode: str = "keep"
     steps: int = 70
     seed: int = 0
+    evaluation: str = ""
+    """Empty, or "inside" the loop, "beside" it on the same engines, or "apart" on another."""
 
     def is_bad(self, prompt: int) -> bool:
         return bool(self.trouble) and Random(f"fate/{self.seed}/{prompt}").random() < BAD_SHARE

@@ -22,6 +22,9 @@ class Trainer:
     def setup(self) -> None:
         self.config = runtime.current_worker().job_info.user_config
         self.agents = runtime.RoleGroup("agent").options(timeout=self.config["prompt_timeout"])
+        # If the evaluator dies, its next process gets the call again.
+        self.evaluator = runtime.RoleGroup("evaluator").options(retry=3, idempotent=True)
+        self.evaluations: list[runtime.Future[None]] = []
         torch.manual_seed(0)
         mesh = init_device_mesh(choose_own_device().type, (dist.get_world_size(),))
         self.model = fully_shard(Policy(), mesh=mesh)
@@ -46,7 +49,8 @@ class Trainer:
             checkpoints.restore(state)
         weights = runtime.WeightSender("policy", self.model)
         weights.publish(state["step"])
-        self.evaluate(state["step"])
+        self.start_evaluation(state["step"])
+        self.wait_for_evaluations()  # The baseline is to measure these weights alone.
 
         for step, groups in enumerate(batches, start=state["step"] + 1):
             self.train(step, groups)
@@ -54,7 +58,8 @@ class Trainer:
             state["step"] = step
             checkpoints.save(state, step, durable=step % config["write_every"] == 0)
             if step % config["evaluate_every"] == 0:
-                self.evaluate(step)
+                self.start_evaluation(step)
+        self.wait_for_evaluations()  # The job ends with its trainers.
         checkpoints.wait_sync()
 
     def train(self, step: int, groups: list[list[Episode]]) -> None:
@@ -69,11 +74,10 @@ class Trainer:
         reward = mean(episode.reward for group in groups for episode in group)
         runtime.current_worker().report(step=step, reward=reward)
 
-    def evaluate(self, step: int) -> None:
-        """Print the mean reward of the newest weights on prompts that are never trained on."""
-        count = self.config["held_out_prompts"]
-        held_out = range(self.config["prompts"], self.config["prompts"] + count)
-        [episodes] = runtime.data.rollouts(held_out, self.agents, "play", global_batch_size=count)
+    def start_evaluation(self, step: int) -> None:
         if dist.get_rank() == 0:
-            reward = mean(episode.reward for episode in episodes)
-            print(f"step {step}: held-out reward {reward:.2f}", flush=True)
+            self.evaluations.append(self.evaluator.call_any("evaluate", step))
+
+    def wait_for_evaluations(self) -> None:
+        while self.evaluations:
+            self.evaluations.pop(0).result()

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import textwrap
 from typing import NamedTuple
 
 import pytest
@@ -149,3 +150,56 @@ def test_commands_for_other_hosts_have_options_that_exist():
     assert len(commands) > 8
     for command in commands:
         assert parse_options(shlex.split(command, comments=True), {}).entry
+
+
+def find_fragment(page, words):
+    [fragment] = [code for kind, code in list_blocks(page) if kind == "py" and words in code]
+    return fragment
+
+
+RECIPE_PROGRAM = """
+import time
+from contextlib import suppress
+
+import torch
+
+import runtime
+
+def build_model():
+    return torch.nn.Linear(1, 1, bias=False)
+
+def compute_score(model):
+    return model.weight.item()
+
+def train():
+    model = build_model()
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    state = {{"model": model, "optimizer": optimizer, "step": 0, "is_last": False}}
+    checkpoints = runtime.CheckpointManager("checkpoints")
+    for last_step in (40, 60):  # The second round stands for the launch after the spike.
+        with suppress(FileNotFoundError):
+            checkpoints.restore(state)
+{going_back}
+        while state["step"] < last_step:
+            model.weight.grad = -torch.ones(1, 1)
+            optimizer.step()
+            state["step"] += 1
+            state["is_last"] = state["step"] == 60
+            if state["step"] % 10 == 0:
+                checkpoints.save(state, state["step"])
+        checkpoints.wait_sync()
+
+{evaluating}
+"""
+
+
+def test_the_evaluator_sees_the_last_checkpoint_of_a_run_that_went_back(write, shell):
+    going_back = textwrap.indent(find_fragment("checkpoints.md", "step=20"), 8 * " ")
+    evaluating = find_fragment("checkpoints.md", "def evaluate")
+    write("recipe.py", RECIPE_PROGRAM.format(going_back=going_back, evaluating=evaluating))
+    trainer = '[roles.trainer]\nentry = "recipe:train"\nkind = "elastic"\ntotal = 2\n'
+    write("job.toml", trainer + '[roles.evaluator]\nentry = "recipe:evaluate"\n')
+    output = shell("peer-runtime launch --job job.toml")
+    assert_quiet(output)
+    assert "step 60 has the score 40.0" in output

@@ -267,11 +267,10 @@ def test_an_option_that_would_keep_old_weights_or_prefixes_is_refused(engine, op
         SglangWeightReceiver("policy", engine)
 
 
-def test_safe_offloading_is_accepted_and_an_unknown_cache_is_named(job, engine, caplog):
+def test_safe_offloading_is_accepted_and_an_unknown_cache_is_named(engine, publish, caplog):
     vars(engine.server_args).update(
         cpu_offload_gb=4, offload_group_size=-1, weight_cache_mode="off", radix_cache_backend="own"
     )
-    with job["engine-0"].current():
-        SglangWeightReceiver("policy", engine).close()
+    SglangWeightReceiver("policy", engine).close()
     [warning] = caplog.messages
     assert "radix_cache_backend='own'" in warning

@@ -55,11 +55,11 @@ class _WatchedEvent(asyncio.Event):
     to await a tool's next answer. Nothing else shows the difference.
     """
 
-    clearing_method: str | None = None
-    """The name of the handler that has cleared it last, or None for other code."""
+    clearing_methods: frozenset[str | None] = frozenset()
+    """The names of the handlers that have cleared it. None stands for other code."""
 
     def clear(self) -> None:
-        self.clearing_method = Reader(waits.current_handler.get()).method_name
+        self.clearing_methods |= {Reader(waits.current_handler.get()).method_name}
         super().clear()
 
 
@@ -94,7 +94,7 @@ class Reader(NamedTuple):
         cleared = [
             event
             for event in events
-            if not event.is_set() and event.clearing_method != self.method_name
+            if not event.is_set() and self.method_name not in event.clearing_methods
         ]
         return any(
             frame.f_code is asyncio.Event.wait.__code__ and frame.f_locals.get("self") in cleared

@@ -231,7 +231,7 @@ class ModelReaders:
         return self._list_reading_handlers() | (self._gate.list_running() - updating)
 
     def _are_readers_on_loop(self) -> bool:
-        tasks = [reader.handler and reader.handler.task for reader in self._list_reading()]
+        tasks = [handler.task for handler in self._list_reading_handlers()]
         return all(task is not None and task.get_loop() is self._loop for task in tasks)
 
     @contextmanager

@@ -145,3 +145,12 @@ def test_a_restarted_gang_does_not_meet_the_failure_of_the_one_before():
     rig.machine.handle_event(RankExited("t", 1, "SIGKILL", is_clean=False), 0)
     rig.machine.handle_event(MemberChanged("t-1", "t", "starting", "t-1.1", gone=False), 0)
     assert rig.begin(1, 1) == rig.begin(0, 1) != old
+
+
+def test_a_save_is_told_of_the_other_open_saves_in_its_folder():
+    """It would otherwise sweep their parts as leftovers."""
+    rig = Rig(world=1)
+    own = rig.begin(0, 1)
+    rig.ask("begin", 0, "beside", path="p", role="other", step=2, world=1)
+    rig.ask("begin", 0, "elsewhere", path="q", role="other", step=3, world=1)
+    assert rig.ask("others", 0, own)["steps"] == [2]

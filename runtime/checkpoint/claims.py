@@ -256,7 +256,8 @@ def _read_claim(store: Store) -> Claim | None:
 
 def _describe_place(store: Store) -> str:
     """Return a text that is equal where the pids are the same, and the folder is no copy."""
-    return f"{os.uname().nodename} {os.readlink('/proc/self/ns/pid')} {store.path}"
+    place = f"{os.uname().nodename} {os.readlink('/proc/self/ns/pid')} {store.path}"
+    return place.encode(errors="backslashreplace").decode()  # A path need not be UTF-8.
 
 
 def _build_takeover_error(store: Store, claim: Claim) -> CheckpointError:

@@ -228,5 +228,6 @@ def _is_safetensors(out: str) -> bool:
 
 
 def _print_output_line(line: str) -> None:
-    sys.stdout.write(line + "\n")
+    printable = line.encode(errors="backslashreplace").decode()  # A path need not be UTF-8.
+    sys.stdout.write(printable + "\n")
     sys.stdout.flush()

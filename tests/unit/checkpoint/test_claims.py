@@ -276,3 +276,10 @@ def test_no_error_ends_the_heartbeat(become, monkeypatch):
     monkeypatch.setattr(claims, "_renew_claims", fail)
     with pytest.raises(SystemExit):
         claims._keep_renewing()
+
+
+def test_a_folder_whose_name_is_not_utf8_can_be_claimed(tmp_path, become):
+    store = FolderStore(tmp_path / os.fsdecode(b"caf\xe9"))
+    become("first")
+    claims.claim_folder(store)
+    assert read_claim(store)["place"].endswith(r"caf\udce9")

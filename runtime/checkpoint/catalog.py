@@ -16,7 +16,7 @@ from runtime.checkpoint.format import manifests
 from runtime.checkpoint.format.layout import PARTS_FOLDER_NAME, name_manifest
 from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.restore.draws import warn_of_repeated_draws
-from runtime.checkpoint.restore.settings import describe_changes, read_built_settings
+from runtime.checkpoint.restore.settings import describe_changes, read_replaced_settings
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError
 
@@ -167,7 +167,7 @@ class Catalog:
 
         notes = manifest.get("notes", {})
         self.restored_settings = notes.get("settings", {})
-        built_settings = read_built_settings(state) or {}
+        built_settings = read_replaced_settings(state) or {}
         changes = describe_changes(self.restored_settings, built_settings, place="after restore()")
         # The notes are those of one rank, and another pipeline stage has other optimizers.
         if changes and notes["rank"] % world == rank:

@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import torch
 
 from runtime.base.tensors.local_shards import TENSOR_SHARD_MESH
-from runtime.base.tensors.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
+from runtime.base.tensors.tensor_names import DDP_PREFIX, PEFT_PREFIX, strip_wrapper_names
 from runtime.checkpoint import safetensors_files
 from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.export_dtypes import DtypeConverter
 from runtime.checkpoint.format.index import DICTS, Path, format_path, open_node, walk
 from runtime.checkpoint.format.saved import SavedStep, SavedTensor
 from runtime.checkpoint.output import replace_atomically
@@ -33,9 +34,6 @@ _BATCH_BYTES_PER_READ = 8 << 20
 _MEMORY_TO_BATCH_RATIO = 32
 """In a small container, a batch takes at most this part of the memory."""
 
-_WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
-"""The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
-_DDP_PREFIX = "module."
 _ZERO_PARTITIONS = {"single_partition_of_fp32_groups", "fp32_flat_groups"}
 """The keys under which DeepSpeed's optimizers have a rank's master weights."""
 _PREFERRED_FILES = {
@@ -64,7 +62,7 @@ class Export:
         self._catalog = catalog
         self._action = f"export step {step}"
         self._manifest = catalog.read_manifest(step)
-        self._dtype: torch.dtype | None = getattr(torch, dtype) if isinstance(dtype, str) else dtype
+        dtype = getattr(torch, dtype) if isinstance(dtype, str) else dtype
         with catalog.use_store(self._action) as store:
             self._step = SavedStep(store, self._manifest)
             self._batch_bytes = min(
@@ -75,10 +73,12 @@ class Export:
             if key:
                 self._selection = _find_key(self._step, key)
             by_path = self._step.list_tensors(self._selection.path)
-        self._tensors_by_path = {
-            path: copies for path, copies in by_path.items() if self._is_selected(path)
-        }
-        """The different tensors that the ranks have saved at each path."""
+            self._tensors_by_path = {
+                path: copies for path, copies in by_path.items() if self._is_selected(path)
+            }
+            """The different tensors that the ranks have saved at each path."""
+            first_copies = [copies[0] for copies in self._tensors_by_path.values()]
+            self._converter = DtypeConverter(self._step, first_copies, dtype)
 
     def write_folder(self, folder: str, max_shard_bytes: int) -> None:
         """Write the weights of one model as `from_pretrained` reads them."""
@@ -90,8 +90,8 @@ class Export:
                 keys = keys[1:]
             self._require_flat_state_dict(keys, tensor)
             named.append((_join_keys(keys), tensor))
-        if all(name.startswith(_DDP_PREFIX) for name, _ in named):
-            named = [(name.removeprefix(_DDP_PREFIX), tensor) for name, tensor in named]
+        if all(name.startswith(DDP_PREFIX) for name, _ in named):
+            named = [(name.removeprefix(DDP_PREFIX), tensor) for name, tensor in named]
         if named and all(name.startswith(PEFT_PREFIX) for name, _ in named):
             raise MisuseError(
                 "these are the weights of a peft model, and from_pretrained would pass over all "
@@ -105,6 +105,7 @@ class Export:
         safetensors_files.write_folder(
             tensors, self._read_converted_tensors, folder, max_shard_bytes
         )
+        self._converter.warn_of_rounding()
 
     def write_safetensors(self, path: str) -> None:
         """Write all tensors, also tied ones, so that `load_state_dict` misses none."""
@@ -115,6 +116,7 @@ class Export:
         tensors = self._make_lazy_tensors(named)
         with replace_atomically(path) as file:
             safetensors_files.write_file(tensors, self._read_converted_tensors, file)
+        self._converter.warn_of_rounding()
 
     def write_torch_file(self, path: str) -> None:
         """Write tensors and plain data for `torch.load`. All of it is in memory at once."""
@@ -128,8 +130,12 @@ class Export:
         with replace_atomically(path) as file:
             try:
                 torch.save(value, file)
-            except RuntimeError as error:  # This is how torch tells of a full disk.
+            except RuntimeError as error:
+                # After a failed write, as to a full disk, torch fails again at closing the archive.
+                if isinstance(error.__context__, OSError):
+                    raise error.__context__ from None
                 raise CheckpointError(f"cannot write {path}: {error}") from None
+        self._converter.warn_of_rounding()
 
         folder, name = os.path.split(path)
         for preferred in _PREFERRED_FILES.get(name, ()):
@@ -216,7 +222,7 @@ class Export:
                     "export one of them with --key"
                 )
             paths[name] = tensor.path
-            dtype = self._choose_dtype(getattr(torch, tensor.dtype))
+            dtype = self._converter.choose_dtype(getattr(torch, tensor.dtype), tensor.path)
             planned[name] = LazyTensor(dtype, tensor.shape, tensor)
         if not planned:
             raise MisuseError("there is no tensor in that: export to a .pt file")
@@ -232,26 +238,7 @@ class Export:
 
     def _read_converted_tensors(self, tensors: list[SavedTensor]) -> Iterator[torch.Tensor]:
         paths = [tensor.path for tensor in tensors]
-        return map(self._convert_to_export_dtype, self._read_tensors(tensors), paths)
-
-    def _choose_dtype(self, saved: torch.dtype) -> torch.dtype:
-        # Weights of 8 bits mean nothing without their scales.
-        if self._dtype is not None and name_dtype(saved) in PLAIN_FLOATS:
-            return self._dtype
-        return saved
-
-    def _convert_to_export_dtype(self, tensor: torch.Tensor, path: Path) -> torch.Tensor:
-        """Convert a tensor to the dtype of the export, and refuse values that would overflow."""
-        converted = tensor.to(self._choose_dtype(tensor.dtype))
-        if converted is tensor:
-            return tensor
-        overflowed = converted.isinf()
-        if overflowed.any() and tensor[overflowed].isfinite().any():
-            raise MisuseError(
-                f"{format_path(path)} has values that are too large for {converted.dtype}: "
-                "choose another --dtype"
-            )
-        return converted
+        return map(self._converter.convert, self._read_tensors(tensors), paths)
 
     # The file for torch.load
 
@@ -285,7 +272,7 @@ class Export:
     def _rename_and_convert(self, value: Any, path: Path) -> Any:
         """Give the entries of a value their plain names, and its tensors the export's dtype."""
         if isinstance(value, torch.Tensor):
-            return self._convert_to_export_dtype(value, path)
+            return self._converter.convert(value, path)
         if type(value) in (list, tuple):
             return type(value)(
                 self._rename_and_convert(item, (*path, number)) for number, item in enumerate(value)
@@ -317,9 +304,7 @@ class Export:
 
 def _join_keys(keys: Iterable[Any]) -> str:
     """Name a tensor by its keys, with dots between and without the wrappers of modules."""
-    *modules, last = ".".join(map(str, keys)).split(".")
-    unwrapped_modules = [word for word in modules if word not in _WRAPPER_MODULE_NAMES]
-    return ".".join([*unwrapped_modules, last]) or "tensor"
+    return strip_wrapper_names(".".join(map(str, keys))) or "tensor"
 
 
 def _count_saved_bytes(tensor: SavedTensor) -> int:

@@ -170,6 +170,7 @@ class CheckpointManager:
         self._saves = SaveQueue(self._path)
         self._has_checked_lone_shards = False
         self._has_checked_weights = False
+        self._module_notes: dict[Any, bytes | None] = {}
 
     def __repr__(self) -> str:
         return f"CheckpointManager({self._path!r})"
@@ -214,7 +215,9 @@ class CheckpointManager:
         `save` and `restore` wait only for the current CUDA stream, so finish work on other streams
         first.
         """
-        from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
+        # These import numpy.
+        from runtime.checkpoint.restore import unsaved_buffers, wrapped_optimizers
+        from runtime.checkpoint.snapshot import Snapshot
 
         step = check_int("step", step, 0)
         saver = identify_saver()
@@ -230,7 +233,8 @@ class CheckpointManager:
             self._stager.note_step(step)
             return make_held_handle(step)
 
-        snapshot = Snapshot(state)
+        unsaved_buffers.warn_of_suspects()  # A compiled optimizer step has not done so.
+        snapshot = Snapshot(state, notes_cache=self._module_notes)
         if step > 0 and isinstance(state, Mapping):
             stale_copies.warn_of_early_optimizer_dicts(state)
         is_alone = alone or saver.world == 1
@@ -238,6 +242,7 @@ class CheckpointManager:
             unsaved_weights.refuse_placeholders(snapshot)
             if is_alone or saver.rank == 0:
                 unsaved_weights.warn_of_unsaved_weights(snapshot)
+            wrapped_optimizers.warn_of_hidden_optimizers(snapshot)
             self._has_checked_weights = True
         partial_tensor = snapshot.first_partial_tensor
         if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:
@@ -311,8 +316,13 @@ class CheckpointManager:
         Values are converted to the dtype of their target, with a warning if they are rounded.
         Subclasses of containers come back as plain ones. A checkpoint that does not fit raises an
         error before anything changes. An error can leave the state half restored if bytes are
-        damaged, if an object's own `load_state_dict()` raises, or if the read fails midway, as when
-        a writer's `keep_last_n` deletes the step.
+        damaged, if an object's own `load_state_dict()` raises, if 4-bit layers were quantized from
+        other weights, or if the read fails or is interrupted midway, as when a writer's
+        `keep_last_n` deletes the step. Restore again before you use such a state.
+
+        Non-persistent buffers, such as rotary frequencies, are not restored. If one looks
+        uninitialized, a warning names it before the first optimizer step, or at once if no
+        optimizer is restored.
 
         The GPU needs memory for the state and its largest tensor. To that end, a large object gets
         its own tensors back, already filled, so whatever shares their memory changes too. A tensor
@@ -374,6 +384,10 @@ class CheckpointManager:
         `torch.load`. Any other is a folder of weights for `from_pretrained`. `dtype`, such as
         `torch.bfloat16`, converts floating-point tensors. `step` is by default the one that this
         process has saved last, which must be durable, or else the highest.
+
+        What a model of transformers keeps in float32, such as its routers, is not converted. A
+        warning names other rounded tensors that may need their bits: the buffers of your own
+        modules, and likely routers if the step has no note on their module.
 
         Rank 0 waits for the saves in the background, and writes. Other ranks may call this too:
         they write nothing, and do not wait for rank 0.

@@ -33,9 +33,9 @@ from runtime.base.tensors.local_shards import (
 )
 from runtime.base.tensors.tensor_names import name_dtype
 from runtime.base.tensors.tensor_shards import list_tensor_shards
-from runtime.checkpoint import quantized_state
+from runtime.checkpoint import module_notes, quantized_state
 from runtime.checkpoint.format.blobs import compute_stored_size
-from runtime.checkpoint.format.index import INDEX, LOCATED, Path, format_path
+from runtime.checkpoint.format.index import INDEX, LOCATED, MODULES, Path, format_path
 from runtime.checkpoint.tensors import (
     is_plain_tensor,
     list_parts,
@@ -53,6 +53,7 @@ _MAX_KEYS_WITH_OWN_BLOBS = 16
 
 A state with more keys is one group, or the manifest would grow with ranks × tensors.
 """
+_MAX_CACHED_NOTES = 16
 
 _MODULE_VERSIONS = Feature(
     "saving the versions of modules",
@@ -99,9 +100,14 @@ class Snapshot:
 
     The constructor raises `MisuseError` for what cannot be saved. `prefix` begins each blob's name.
     With one, the state is only a piece of what is saved, and the caller stores the index.
+
+    With `notes_cache`, the notes on the state's modules are added. The cache keeps them from one
+    save to the next, so that they are made once for each kind of state.
     """
 
-    def __init__(self, state: Any, prefix: str = "") -> None:
+    def __init__(
+        self, state: Any, prefix: str = "", notes_cache: dict[Any, bytes | None] | None = None
+    ) -> None:
         self._blob_name_prefix = prefix
         self._groups_by_key = isinstance(state, Mapping) and len(state) <= _MAX_KEYS_WITH_OWN_BLOBS
         self._blob_sizes = Counter[str]()
@@ -114,6 +120,8 @@ class Snapshot:
         """The tensors outside of optimizers, among which these find their parameters."""
         self.objects: list[tuple[Path, Any]] = []
         """The objects whose `state_dict()` is saved."""
+        self.other_states: list[tuple[Path, Any, Any]] = []
+        """Those that are restored as neither modules nor optimizers, each with its state."""
         self._optimizers: list[tuple[Any, dict[str, Any]]] = []
         """Each optimizer with its node."""
         self._is_in_optimizer = False
@@ -130,6 +138,8 @@ class Snapshot:
         if not prefix:
             index = json.dumps(self.tree, separators=(",", ":"), check_circular=False).encode()
             self._assign_blob_offset(INDEX, np.frombuffer(index, np.uint8))
+        if notes_cache is not None:
+            self._add_module_notes(state, notes_cache)
 
         # Now that their sizes are known, lay the blobs out one after the other.
         self.blobs: dict[str, tuple[int, int]] = {}
@@ -177,6 +187,20 @@ class Snapshot:
     def list_source_tensors(self) -> list[Any]:
         """Return all tensors that `copy_into` reads."""
         return [copy.source for copy in self._planned_copies if is_tensor(copy.source)]
+
+    def _add_module_notes(self, state: Any, cache: dict[Any, bytes | None]) -> None:
+        if not self.tensors:
+            return
+        top_level_keys = tuple(state) if isinstance(state, Mapping) else ()
+        object_kinds = tuple((path, type(owner).__name__) for path, owner in self.objects)
+        outline = (top_level_keys, object_kinds)
+        if outline not in cache:
+            if len(cache) == _MAX_CACHED_NOTES:
+                cache.clear()
+            cache[outline] = module_notes.encode_notes(self.tensors, self.objects)
+        notes = cache[outline]
+        if notes is not None:
+            self._assign_blob_offset(MODULES, np.frombuffer(notes, np.uint8))
 
     def _encode_value(self, value: Any, path: Path) -> Any:
         """Return the node of the index for a value, and assign places to the tensors in it."""
@@ -234,7 +258,10 @@ class Snapshot:
                 (strip_compile_prefix(name), item) for name, item in state.items()
             )
             return self._encode_value(entries, path) | _encode_versions(state)
-        if not (is_torch_instance(owner, "Optimizer") and isinstance(state, Mapping)):
+        is_optimizer = is_torch_instance(owner, "Optimizer") and isinstance(state, Mapping)
+        if not (is_optimizer and "param_groups" in state):
+            self.other_states.append((path, owner, state))
+        if not is_optimizer:
             return self._encode_value(state, path)
 
         known_count = len(self.tensors)

@@ -9,8 +9,6 @@ copy is refused.
 
 from __future__ import annotations
 
-import functools
-import re
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -18,17 +16,14 @@ import torch
 from torch.nn.utils import parametrize
 
 from runtime.base.private_names import Feature
-from runtime.base.tensors.local_shards import (
-    WRAPPED_MODULE_ATTRIBUTES,
-    find_storage,
-    is_storage_freed,
-)
+from runtime.base.tensors import module_facts
+from runtime.base.tensors.local_shards import find_storage
+from runtime.base.tensors.module_facts import Submodule, walk_modules
 from runtime.errors import MisuseError
 from runtime.weights import fsdp
 
 _EXTRA_STATE_KEY = "_extra_state"
 """The last part of the key under which a state dict has the result of `get_extra_state()`."""
-_ACTIVATION_WRAPPER_ATTRIBUTE = "_checkpoint_wrapped_module"
 
 _CACHE_CLEARING = Feature(
     "clearing the cache of parametrizations",
@@ -45,7 +40,7 @@ class NamedWeights(NamedTuple):
 
     values: dict[str, Any]
     buffer_names: set[str]
-    float32_names: dict[torch.dtype, set[str]]
+    float32_names: dict[str, set[str]]
     """By dtype, the tensors that the model keeps in float32 when it is loaded in that dtype."""
     unsent_buffers: dict[str, torch.Tensor]
     """The small buffers of floats that the state dict leaves out, such as Llama's `inv_freq`."""
@@ -65,14 +60,6 @@ class NamedWeights(NamedTuple):
             {dtype: rename_all(names) for dtype, names in self.float32_names.items()},
             rename_keys(self.unsent_buffers),
         )
-
-
-class _Submodule(NamedTuple):
-    """A module in a model, with the prefix of its keys in the state dict and of its names."""
-
-    module: torch.nn.Module
-    key_prefix: str
-    name_prefix: str
 
 
 def list_weights(weights: object, *, writable: bool) -> NamedWeights:
@@ -114,7 +101,7 @@ def _list_dict(weights: Mapping[Any, Any], writable: bool) -> NamedWeights:
 
 
 def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
-    submodules = _walk_modules(_Submodule(root, "", ""))
+    submodules = walk_modules(Submodule(root))
     modules = [submodule.module for submodule in submodules]
     fsdp.reshard_modules(modules)
 
@@ -135,13 +122,13 @@ def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
         _refuse_copies(values, [*parameters, *buffers])
     buffer_ids = set(map(id, buffers))
     buffer_names = {name for name, value in values.items() if id(value) in buffer_ids}
-    unsent_buffers: dict[str, Any] = {
-        submodule.name_prefix + attribute: buffer
-        for submodule in submodules
-        for attribute, buffer in submodule.module._buffers.items()
-        if submodule.name_prefix + attribute not in values and _is_small_and_readable(buffer)
+    unsent_buffers = {
+        name: buffer
+        for name, buffer in module_facts.find_unsaved_buffers(submodules, values).items()
+        if buffer.is_floating_point() and buffer.numel() <= _MAX_COMPARED_ELEMENTS
     }
-    float32_names = {} if writable else _find_float32_names(modules, values)  # Only senders cast.
+    # Only senders cast.
+    float32_names = {} if writable else module_facts.find_float32_names(submodules, values)
     return NamedWeights(values, buffer_names, float32_names, unsent_buffers)
 
 
@@ -152,62 +139,8 @@ def list_submodules(
 
     Children whose attribute is in `skipped` are left out, with all that is in them.
     """
-    submodules = _walk_modules(_Submodule(root, "", ""), skipped)
+    submodules = walk_modules(Submodule(root), skipped)
     return [(each.name_prefix, each.module) for each in submodules]
-
-
-def _is_small_and_readable(buffer: Any) -> bool:
-    if type(buffer) is not torch.Tensor or buffer.is_meta or buffer.layout != torch.strided:
-        return False
-    is_small = buffer.is_floating_point() and buffer.numel() <= _MAX_COMPARED_ELEMENTS
-    return is_small and not is_storage_freed(buffer)
-
-
-def _find_float32_names(
-    modules: list[torch.nn.Module], names: Iterable[str]
-) -> dict[torch.dtype, set[str]]:
-    """Find the tensors that `from_pretrained` of transformers does not cast, such as routers."""
-    always: set[str] = set()
-    beside_float16: set[str] = set()
-    for module in modules:
-        always.update(vars(module).get("_keep_in_fp32_modules_strict") or ())
-        beside_float16.update(vars(module).get("_keep_in_fp32_modules") or ())
-
-    names_by_dtype = {}
-    for dtype, globs in ((torch.bfloat16, always), (torch.float16, always | beside_float16)):
-        if globs:
-            pattern = re.compile("|".join(sorted(globs)).replace("*", ".*"))
-            names_by_dtype[dtype] = set(filter(pattern.search, names))
-    return names_by_dtype
-
-
-def _walk_modules(parent: _Submodule, skipped: Container[str] = ()) -> list[_Submodule]:
-    """List a module and all modules in it. One that has several names comes once for each."""
-    found = [parent]
-    kind: type = type(parent.module)
-    wrapped_attribute = _find_wrapped_attribute(kind)
-    for attribute, child in parent.module._modules.items():
-        if child is None or attribute in skipped:
-            continue
-        key_prefix = f"{parent.key_prefix}{attribute}."
-        name_prefix = f"{parent.name_prefix}{attribute}."
-        if attribute == wrapped_attribute:
-            name_prefix = parent.name_prefix
-            if attribute == _ACTIVATION_WRAPPER_ATTRIBUTE:
-                # This wrapper takes itself out of the keys of the state dict.
-                key_prefix = parent.key_prefix
-        found += _walk_modules(_Submodule(child, key_prefix, name_prefix), skipped)
-    return found
-
-
-@functools.lru_cache(maxsize=1024)
-def _find_wrapped_attribute(kind: type) -> str | None:
-    """Return the attribute that holds the wrapped module, if `kind` is one of torch's wrappers."""
-    attributes = {**WRAPPED_MODULE_ATTRIBUTES, "ActivationWrapper": _ACTIVATION_WRAPPER_ATTRIBUTE}
-    for base in kind.__mro__:
-        if base.__module__.startswith("torch.") and base.__name__ in attributes:
-            return attributes[base.__name__]
-    return None
 
 
 def _remove_wrappers(key: str, name_prefixes: dict[str, str]) -> str:
@@ -234,5 +167,6 @@ def _refuse_copies(values: dict[str, Any], own_tensors: list[torch.Tensor | None
             raise MisuseError(
                 f"the module's state_dict() computes {name!r} instead of returning a parameter or "
                 "a buffer, as hooks and quantized layers do, so a write to it would be lost: "
-                "receive with WeightReceiver(load=...), or pass dict(model.named_parameters())"
+                "receive with WeightReceiver(load=...), or send and receive only the parameters "
+                "that are trained. Quantized weights are wrong without their scales"
             )

@@ -45,7 +45,7 @@ class LocalTensors:
     def __init__(self, layout: RankLayout, views: Mapping[str, Sequence[torch.Tensor]]) -> None:
         self.layout = layout
         self.views = {tensor.name: views[tensor.tied_to or tensor.name] for tensor in layout}
-        self.float32_names: Mapping[torch.dtype, set[str]] = {}
+        self.float32_names: Mapping[str, set[str]] = {}
         self.unsent_buffers: Mapping[str, torch.Tensor] = {}
         """These two are those of `NamedWeights`, if the tensors are a module's."""
         self.adapter: AdapterDescription | None = None

@@ -17,6 +17,7 @@ import torch
 
 from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import is_sharded, is_storage_freed
+from runtime.base.tensors.module_facts import are_buffers_alike
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.text.phrases import format_count
 from runtime.base.thread_frames import get_current_frames
@@ -32,8 +33,6 @@ _VERSIONS_PER_OVERFLOW_CHECK = 16
 """That check takes nearly as long as the conversion, and a weight that overflows stays large."""
 _WATCHED_TENSORS = 8
 """How many of a receiver's tensors are sampled, to notice that its program has discarded them."""
-_BUFFER_TOLERANCE = 0.01
-"""The relative error of a buffer that one side has cast to bfloat16."""
 
 
 class _Checks:
@@ -149,7 +148,7 @@ class ReceiverChecks(_Checks):
             values = read_buffer(own.unsent_buffers[name])
             if len(values) != len(offered[name]):
                 continue  # A cache grows with its use.
-            if not np.allclose(values, offered[name], rtol=_BUFFER_TOLERANCE, equal_nan=True):
+            if not are_buffers_alike(values, offered[name]):
                 self._warn(
                     "buffer",
                     f"the buffer {name!r} differs from the sender's, and is not sent, since no "

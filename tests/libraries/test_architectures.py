@@ -9,6 +9,7 @@ CHECKS = [
     "architectures.check_rounding_of_lora",
     "architectures.check_publish_takes_new_tensors",
     "architectures.check_routers_stay_in_float32",
+    "architectures.check_exports_keep_the_routers",
     "architectures.check_trainer_resumes_experts",
     "adapters.check_bfloat16_keeps_a_young_adapter",
     "adapters.check_senders_refuse_by_name",

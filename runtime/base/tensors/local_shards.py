@@ -302,7 +302,8 @@ def _get_dense_tensor(tensor: Any, label: str, verb: str) -> Any:
         )
     if local.is_meta:
         raise MisuseError(
-            f"{label} is on the meta device: give it memory first, as with to_empty()"
+            f"{label} is on the meta device: give the model memory first, as with to_empty(), "
+            "and initialize it, since no state dict has buffers such as rotary frequencies"
         )
     if local.layout != sys.modules["torch"].strided or local.is_quantized or local.is_nested:
         raise MisuseError(

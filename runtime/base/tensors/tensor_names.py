@@ -11,6 +11,10 @@ PLAIN_FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
 
 PEFT_PREFIX = "base_model.model."
 """What a model of peft puts in front of the names of its base model."""
+DDP_PREFIX = "module."
+
+_WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+"""The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
 
 
 @functools.cache
@@ -22,3 +26,10 @@ def name_dtype(dtype: Any) -> str:
 def get_dtype(name: str) -> Any:
     """Return the dtype of torch that `name_dtype` calls `name`. Only this imports torch."""
     return getattr(import_module("torch"), name)
+
+
+def strip_wrapper_names(name: str) -> str:
+    """Remove from the name of a weight what the wrappers of modules have added, except DDP."""
+    *modules, last = name.split(".")
+    unwrapped_modules = [word for word in modules if word not in _WRAPPER_MODULE_NAMES]
+    return ".".join([*unwrapped_modules, last])

@@ -13,6 +13,8 @@ from runtime.base.tensors.tensor_names import get_dtype
 
 INDEX = "index"
 """The name of the blob that holds a rank's index."""
+MODULES = "modules"
+"""The name of the blob that holds a rank's notes on its modules, if it has any."""
 
 Path = tuple[Any, ...]
 """The keys and positions that lead to a value of a state."""

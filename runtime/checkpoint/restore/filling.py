@@ -19,6 +19,7 @@ from runtime.checkpoint.format.saved import SavedStep, TensorChunk
 from runtime.checkpoint.restore import aliases, optimizers
 from runtime.checkpoint.restore.conversion import Conversion
 from runtime.checkpoint.restore.devices import DeviceMemory, LiveValue, can_be_filled
+from runtime.checkpoint.restore.objects import OPTIMIZER_ADVICE
 from runtime.checkpoint.restore.optimizers import ParameterTarget
 from runtime.checkpoint.restore.reading import list_shard_ranges
 from runtime.checkpoint.restore.sources import ChunkChooser
@@ -120,7 +121,7 @@ class TensorFiller:
             self.warn_later(
                 "whole",
                 f"{format_path(self._gathered_path)} was sharded, and is a whole plain tensor now; "
-                "for an optimizer, pass the object",
+                f"if it belongs to an optimizer, {OPTIMIZER_ADVICE}",
             )
         for warning in [*self._warnings.values(), *self._chunk_chooser.list_warnings()]:
             log.warning("step %d: %s", self._step.number, warning)

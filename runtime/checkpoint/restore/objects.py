@@ -9,11 +9,18 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from runtime.base import private_names
+from runtime.base.annotations import read_signature
 from runtime.base.tensors.local_shards import is_tensor, is_torch_instance, is_wrapper
+from runtime.base.tensors.tensor_names import DDP_PREFIX, strip_wrapper_names
 from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.checkpoint.format.index import SCALARS, MisfitError, Path, format_path, is_flat_list
 from runtime.checkpoint.snapshot import find_stateful, make_empty_module_state, strip_compile_prefix
-from runtime.errors import join_names
+from runtime.errors import CheckpointError, join_names
+
+OPTIMIZER_ADVICE = (
+    "put each optimizer itself into the state, in place of its state_dict() or of an object that "
+    "wraps it"
+)
 
 _BUFFERS_IN_PLACE = private_names.Feature(
     "restoring buffers in place", "torch", "a restore holds a second copy of a module's buffers"
@@ -110,7 +117,7 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
         own_state.clear()
         for saved_name, value in state.items():
             own_state[own_names.get(strip_compile_prefix(saved_name), saved_name)] = value
-        module.load_state_dict(own_state)
+        _load_module(module, own_state)
 
     in_place = Template()
     live = {}
@@ -121,6 +128,50 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
             if is_fixed(own_name):
                 in_place[saved_name] = own_state[own_name]
     return ObjectPlan(in_place, live, load)
+
+
+def _load_module(module: Any, state: Mapping[str, Any]) -> None:
+    """Load a state strictly, except for entries that the module lists and does not take back.
+
+    The 4-bit layers of bitsandbytes do that with their scales, which have been filled in place.
+    """
+    try:
+        module.load_state_dict(state)
+    except RuntimeError as error:
+        if "strict" not in read_signature(module.load_state_dict).parameters:
+            raise
+        missing, unexpected = module.load_state_dict(state, strict=False) or ((), ())
+        present = module.state_dict()
+        if missing or not unexpected or not all(is_tensor(present.get(key)) for key in unexpected):
+            raise
+        differing = [key for key in unexpected if not present[key].cpu().equal(state[key].cpu())]
+        if differing:
+            raise CheckpointError(
+                f"the module does not load {join_names(differing, 3)}, and has other values there "
+                "than were saved: build and quantize it from the same weights as the saved one"
+            ) from error
+
+
+def match_wrapped_names(own: Mapping[Any, Any], saved: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the keys of `own` by the saved ones, if only the wrappers of modules set them apart.
+
+    The names of `named_parameters()` change with DDP, `torch.compile` and activation checkpointing.
+    """
+    if own.keys() == saved.keys() or len(own) != len(saved):
+        return {}
+    if not all(isinstance(key, str) and is_tensor(value) for key, value in own.items()):
+        return {}
+    own_keys, saved_keys = _map_plain_names(own), _map_plain_names(saved)
+    if own_keys.keys() != saved_keys.keys() or len(own_keys) != len(own):
+        return {}
+    return {saved_keys[name]: key for name, key in own_keys.items()}
+
+
+def _map_plain_names(entries: Mapping[Any, Any]) -> dict[str, Any]:
+    keys = {strip_wrapper_names(str(key)): key for key in entries}
+    if all(name.startswith(DDP_PREFIX) for name in keys):
+        return {name.removeprefix(DDP_PREFIX): key for name, key in keys.items()}
+    return keys
 
 
 def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> None:
@@ -153,14 +204,16 @@ def _is_defined_in_package(method: Any, package: str) -> bool:
     return str(getattr(method, "__module__", "")).startswith(package)
 
 
-def plan_other_object(owner: Any) -> ObjectPlan:
-    """Plan to restore an object of which nothing is known but its `state_dict()`."""
-    own = owner.state_dict()
+def plan_other_object(owner: Any, own: Any, templates: Mapping[int, Template]) -> ObjectPlan:
+    """Plan to restore an object of which little is known but its `state_dict()`, which is `own`.
+
+    `templates` are those of certain dicts in `own`, by their ids.
+    """
 
     def load(state: Any) -> None:
         owner.load_state_dict(_restore_nested_integer_keys(state, own))
 
-    return ObjectPlan(_select_entries_restored_in_place(own), own, load)
+    return ObjectPlan(select_entries_restored_in_place(own, templates), own, load)
 
 
 def restore_integer_keys(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
@@ -183,7 +236,7 @@ def _restore_nested_integer_keys(state: Any, own: Any) -> Any:
     return state
 
 
-def _select_entries_restored_in_place(value: Any) -> Any:
+def select_entries_restored_in_place(value: Any, templates: Mapping[int, Template]) -> Any:
     """Return the parts of a state that are restored in place, or None if there are none.
 
     These are stateful objects, `TensorShard`s, DTensors and other tensor subclasses. All else may
@@ -198,11 +251,15 @@ def _select_entries_restored_in_place(value: Any) -> Any:
     ):
         return value
     if isinstance(value, Mapping):
-        entries = {key: _select_entries_restored_in_place(item) for key, item in value.items()}
+        if id(value) in templates:
+            return templates[id(value)]
+        entries = {
+            key: select_entries_restored_in_place(item, templates) for key, item in value.items()
+        }
         template = Template((key, kept) for key, kept in entries.items() if kept is not None)
         return template or None
     if isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
-        items = [_select_entries_restored_in_place(item) for item in value]
+        items = [select_entries_restored_in_place(item, templates) for item in value]
         if any(item is not None for item in items):
             return items
     return None

@@ -109,6 +109,19 @@ def plan_optimizer(
     return ObjectPlan(Template(state=targets), _read_live_state(optimizer, flat_keys), load)
 
 
+def make_state_template(optimizer: Any, groups: Sequence[Mapping[str, Any]]) -> Template:
+    """Return the template for the "state" of an optimizer's dict, whose `param_groups` are given.
+
+    The parameters are matched by position, since another object will give it that dict.
+    """
+    moments = _MOMENT_KEYS if _is_torch_optimizer(optimizer) else ()
+    pairs = zip(_list_params(groups), _list_params(optimizer.param_groups), strict=False)
+    return Template(
+        (key, ParameterTarget(parameter, moments, is_cast=False, find_ranks=None))
+        for key, parameter in pairs
+    )
+
+
 def _list_params(groups: Sequence[Mapping[str, Any]]) -> list[Any]:
     """Return the "params" of all groups: tensors in an optimizer, and keys in its state dict."""
     return list(chain.from_iterable(group["params"] for group in groups))

@@ -23,7 +23,7 @@ from runtime.base.tensors.local_shards import (
     is_torch_instance,
 )
 from runtime.base.tensors.tensor_shards import TensorShard, list_tensor_shards
-from runtime.checkpoint import quantized_state, stale_copies
+from runtime.checkpoint import module_notes, quantized_state, stale_copies
 from runtime.checkpoint.format import positions
 from runtime.checkpoint.format.index import (
     ARRAYS,
@@ -40,12 +40,13 @@ from runtime.checkpoint.format.index import (
     open_node,
 )
 from runtime.checkpoint.format.saved import SavedStep
-from runtime.checkpoint.restore import objects, optimizers
+from runtime.checkpoint.restore import objects, optimizers, wrapped_optimizers
 from runtime.checkpoint.restore.devices import LiveValue, ObjectLoadPlan
 from runtime.checkpoint.restore.filling import Finish, TensorFiller
 from runtime.checkpoint.restore.objects import ObjectPlan, Template
 from runtime.checkpoint.restore.optimizers import ParameterTarget, SavedOptimizer
 from runtime.checkpoint.restore.sources import ChunkChooser
+from runtime.checkpoint.restore.unsaved_buffers import BufferCheck
 from runtime.checkpoint.snapshot import find_stateful, name_tensor
 from runtime.checkpoint.tensors import list_parts, locate_shards, name_shards
 from runtime.errors import CheckpointError, join_names
@@ -70,12 +71,15 @@ class StateRestorer:
         """The tensors that are filled in place, among which optimizers find their parameters."""
         self._postponed_optimizer_plans: list[Callable[[], None]] = []
         """The functions that plan the optimizers, once all other tensors are known."""
+        self._buffer_check = BufferCheck({})
 
     def restore(self, target: Any) -> Any:
         """Restore the step into `target`, as `CheckpointManager.restore` describes."""
         if self._world != len(self._step.ranks):
             self._select_index_of_own_pipeline_stage(target)
             positions.mark_differing(self.tree, self._step.list_positions)
+        if target is not None:
+            self._buffer_check = BufferCheck(module_notes.read_notes(self._step, self._index_rank))
 
         # A dict as the target selects the top-level keys that are read.
         kind, saved = open_node(self.tree)
@@ -89,7 +93,9 @@ class StateRestorer:
             else:
                 finish = self._plan_node(self.tree, target, (), LiveValue(target))
         self.fetch()
-        return finish()
+        state = finish()
+        self._buffer_check.run()
+        return state
 
     def plan_value(self, node: Any, path: Path, live: LiveValue) -> Finish:
         """Plan to read one node into new memory. Its tensors go to the devices of `live`."""
@@ -159,6 +165,7 @@ class StateRestorer:
         if list_tensor_shards(target):
             return self._plan_tensor_shards(kind, content, target, path)
         if kind == "tensor":
+            self._buffer_check.add_tensor(path, live.value)
             if is_tensor(target):
                 _refuse_tensor_subclass_target(target, path)
                 self._target_tensors.append((path, target))
@@ -232,14 +239,20 @@ class StateRestorer:
         self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue
     ) -> Finish:
         """Plan to restore a dict, in place if the target is mutable, and else as a new one."""
-        if isinstance(target, Mapping):
+        self._buffer_check.has_optimizer |= "param_groups" in saved
+        is_kept = isinstance(target, MutableMapping) and not isinstance(target, Template)
+        own_keys = objects.match_wrapped_names(target, saved) if is_kept else {}
+        own: Mapping[Any, Any]
+        if own_keys:
+            own = {saved_key: target[key] for saved_key, key in own_keys.items()}
+            live = LiveValue(own)
+        elif isinstance(target, Mapping):
             own = target
         else:
             # All entries of a parameter's state belong to that parameter.
             shared_target = target if isinstance(target, ParameterTarget) else None
             own = dict.fromkeys(saved, shared_target)
         parts = self._plan_children(objects.restore_integer_keys(own, saved), own, path, live)
-        is_kept = isinstance(target, MutableMapping) and not isinstance(target, Template)
 
         # This is no refusal, since a newer program may have added an entry with its default.
         unsaved = [repr(key) for key in own if key not in parts]
@@ -255,7 +268,7 @@ class StateRestorer:
             values = {key: part() for key, part in parts.items()}
             into = target if is_kept else make_dict(node)
             for key, value in values.items():
-                into[key] = value
+                into[own_keys.get(key, key)] = value
             return into
 
         return finish
@@ -326,6 +339,7 @@ class StateRestorer:
                 f"but is a {type(owner).__name__} here: "
                 "leave it out of the state that you restore"
             )
+        self._buffer_check.add_object(path, owner)
         pending: list[Callable[[], None]] = []
 
         def plan(make_plan: Callable[[], ObjectPlan]) -> None:
@@ -347,7 +361,7 @@ class StateRestorer:
                 partial(plan, lambda: self._plan_optimizer_by_parameter_names(node, owner, path))
             )
         else:
-            plan(lambda: objects.plan_other_object(owner))
+            plan(lambda: wrapped_optimizers.plan_wrapper(owner))
 
         def finish() -> Any:
             # The call is dropped once it is made, since it holds the object's old tensors.
@@ -394,7 +408,7 @@ def _add_note_to_errors(note: str) -> Iterator[None]:
 def _describe_node_kind(kind: str, content: Any) -> str:
     """Name the kind of a node for a message."""
     if kind:
-        return kind
+        return "dict" if kind in DICTS else kind
     return "None" if content is None else type(content).__name__
 
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from itertools import takewhile
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from runtime.base.annotations import read_signature
 from runtime.base.logs import advisory
 from runtime.base.tensors.local_shards import is_torch_instance
+from runtime.checkpoint.restore.optimizer_search import FoundObject, find_optimizers_and_schedulers
 
 _DERIVED_SETTINGS = ("base_lrs", "min_lrs", "schedule_phases")
 """The attributes in which torch's schedulers keep an argument that has another name."""
@@ -50,8 +50,12 @@ def read_settings(owner: Any, name: str, *, is_new: bool = True) -> dict[str, st
 @advisory
 def read_built_settings(state: Any, *, is_new: bool = False) -> dict[str, str]:
     """Return the settings that the entries of a state had when this function first saw them."""
+    return _read_built_settings(find_optimizers_and_schedulers(state), is_new)
+
+
+def _read_built_settings(owners: list[FoundObject], is_new: bool = False) -> dict[str, str]:
     settings: dict[str, str] = {}
-    for name, owner in _find_owners(state).items():
+    for name, owner, _ in owners:
         if owner not in _built_settings:
             _built_settings[owner] = read_settings(owner, name, is_new=is_new) or {}
         settings |= _built_settings[owner]
@@ -59,9 +63,24 @@ def read_built_settings(state: Any, *, is_new: bool = False) -> dict[str, str]:
 
 
 @advisory
+def read_replaced_settings(state: Any) -> dict[str, str]:
+    """Return the settings with which those objects were built that a restore has loaded."""
+    loaded = [
+        found
+        for found in find_optimizers_and_schedulers(state)
+        # An object may refer to an optimizer without saving it, and then an edit has its effect.
+        if not found.attribute_depth
+        or read_settings(found.value, found.expression) != _built_settings.get(found.value)
+    ]
+    return _read_built_settings(loaded)
+
+
+@advisory
 def read_settings_in_effect(state: Any, restored: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that a checkpoint of `state` records."""
-    return keep_ignored_settings(read_built_settings(state) or {}, restored, _find_owners(state))
+    found = find_optimizers_and_schedulers(state)
+    owners = {each.expression: each.value for each in found}
+    return keep_ignored_settings(_read_built_settings(found), restored, owners)
 
 
 def keep_ignored_settings(
@@ -109,22 +128,6 @@ def describe_changes(saved: Mapping[str, str], built: Mapping[str, str], place: 
 
 def _list_changed(saved: Mapping[str, str], built: Mapping[str, str]) -> list[str]:
     return [name for name, text in built.items() if saved.get(name, text) != text]
-
-
-def _find_owners(state: Any) -> dict[str, Any]:
-    """Return the optimizers and schedulers among a state's entries, by their expressions."""
-    owners = {}
-    for key, entry in state.items() if isinstance(state, Mapping) else ():
-        if _has_settings(entry):
-            owners[f"state[{key!r}]"] = entry
-        elif isinstance(entry, list | tuple):
-            for number, item in enumerate(takewhile(_has_settings, entry)):
-                owners[f"state[{key!r}][{number}]"] = item
-    return owners
-
-
-def _has_settings(entry: Any) -> bool:
-    return is_torch_instance(entry, "Optimizer") or is_torch_instance(entry, "LRScheduler")
 
 
 def _read_param_groups(optimizer: Any, name: str, is_new: bool) -> dict[str, Any]:

@@ -53,7 +53,7 @@ def cast_layout(model: LocalTensors, dtype: torch.dtype | None) -> RankLayout:
     """
     if dtype is None:
         return model.layout
-    float32_names = model.float32_names.get(dtype, set())
+    float32_names = model.float32_names.get(name_dtype(dtype), set())
     spared_memories = {
         tensor.tied_to or tensor.name
         for tensor in model.layout

@@ -17,6 +17,7 @@ import tiny
 import torch
 import torch.distributed as dist
 import transformers
+from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from with_transformers import SETTINGS
@@ -325,6 +326,27 @@ def check_routers_stay_in_float32():
     assert {tensor.dtype for tensor in expected.values()} == {torch.float32, torch.bfloat16}
     send("routers", trainer, engine, dtype=torch.bfloat16)
     torch.testing.assert_close(engine.state_dict(), expected, atol=0, rtol=0)
+
+
+def check_exports_keep_the_routers():
+    model = build("glm4_moe")
+    config = model.config
+    router = model.model.layers[0].mlp.gate
+    router.e_score_correction_bias.uniform_(6.8, 7.1)
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    checkpoints = runtime.CheckpointManager("routers")
+    checkpoints.save({"module": model, "dict": get_model_state_dict(model)}, 1)
+    for key in ("module", "dict"):
+        checkpoints.export(key, key=key, dtype=torch.bfloat16)
+        if dist.get_rank() == 0:
+            config.save_pretrained(key)
+        dist.barrier()
+        exported = safetensors.torch.load_file(f"{key}/model.safetensors")
+        loaded = transformers.AutoModelForCausalLM.from_pretrained(key, dtype=torch.bfloat16)
+        expected = {name: loaded.state_dict()[name] for name in exported}
+        torch.testing.assert_close(exported, expected, atol=0, rtol=0)  # This compares dtypes too.
+        bias = exported["model.layers.0.mlp.gate.e_score_correction_bias"]
+        assert bias.equal(router.e_score_correction_bias)
 
 
 def check_trainer_resumes_experts():

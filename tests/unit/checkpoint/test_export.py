@@ -262,3 +262,16 @@ def test_two_exports_to_one_path_do_not_mix():
         last.write(b"last")
         first.write(b"the first")
     assert Path("model.pt").read_bytes() == b"last"
+
+
+def test_a_full_disk_is_named_for_a_file_of_torch(monkeypatch, capsys):
+    save_ranks({"weight": torch.ones(1 << 16)})
+    monkeypatch.setattr(module, "replace_atomically", lambda _: open("/dev/full", "wb", 0))  # noqa: SIM115
+    assert run_export("model.pt") != 0
+    assert "cannot write model.pt: No space left on device" in capsys.readouterr().err
+
+
+def test_a_name_that_is_not_utf8_is_printed_with_escapes(capsys):
+    save_ranks({"weight": torch.ones(2)})
+    assert run_export(os.fsdecode(b"caf\xe9.pt")) == 0
+    assert r"caf\udce9.pt" in capsys.readouterr().out

@@ -1,0 +1,109 @@
+"""Find what a torch module knows about its tensors, and its state dict does not say.
+
+That is which tensors must keep float32, and which buffers are in no state dict. Checkpoints and
+weight sync both ask here. Nothing in this file imports torch.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+from collections.abc import Collection, Container, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from runtime.base.tensors.local_shards import WRAPPED_MODULE_ATTRIBUTES, is_storage_freed
+
+_ACTIVATION_WRAPPER_ATTRIBUTE = "_checkpoint_wrapped_module"
+
+_BUFFER_TOLERANCE = 0.01
+"""The relative error of a buffer that one side has cast to bfloat16."""
+
+
+class Submodule(NamedTuple):
+    """A module in a model, with the prefix of its keys in the state dict and of its names.
+
+    The names are those that it would have without DDP, `torch.compile` and activation
+    checkpointing.
+    """
+
+    module: Any
+    key_prefix: str = ""
+    name_prefix: str = ""
+
+
+def walk_modules(parent: Submodule, skipped: Container[str] = ()) -> list[Submodule]:
+    """List a module and all modules in it. One that has several names comes once for each."""
+    found = [parent]
+    kind: type = type(parent.module)
+    wrapped_attribute = find_wrapped_attribute(kind)
+    for attribute, child in parent.module._modules.items():
+        if child is None or attribute in skipped:
+            continue
+        key_prefix = f"{parent.key_prefix}{attribute}."
+        name_prefix = f"{parent.name_prefix}{attribute}."
+        if attribute == wrapped_attribute:
+            name_prefix = parent.name_prefix
+            if attribute == _ACTIVATION_WRAPPER_ATTRIBUTE:
+                # This wrapper takes itself out of the keys of the state dict.
+                key_prefix = parent.key_prefix
+        found += walk_modules(Submodule(child, key_prefix, name_prefix), skipped)
+    return found
+
+
+@functools.lru_cache(maxsize=1024)
+def find_wrapped_attribute(kind: type) -> str | None:
+    """Return the attribute that holds the wrapped module, if `kind` is one of torch's wrappers."""
+    attributes = {**WRAPPED_MODULE_ATTRIBUTES, "ActivationWrapper": _ACTIVATION_WRAPPER_ATTRIBUTE}
+    for base in kind.__mro__:
+        if base.__module__.startswith("torch.") and base.__name__ in attributes:
+            return attributes[base.__name__]
+    return None
+
+
+def find_float32_names(
+    submodules: Iterable[Submodule], names: Collection[str]
+) -> dict[str, set[str]]:
+    """Find the tensors that `from_pretrained` of transformers does not cast, such as routers.
+
+    Return their names by the name of the dtype in which the model is loaded.
+    """
+    always: set[str] = set()
+    beside_float16: set[str] = set()
+    for submodule in submodules:
+        attributes = vars(submodule.module)
+        always.update(attributes.get("_keep_in_fp32_modules_strict") or ())
+        beside_float16.update(attributes.get("_keep_in_fp32_modules") or ())
+
+    names_by_dtype = {}
+    for dtype, globs in (("bfloat16", always), ("float16", always | beside_float16)):
+        if globs:
+            pattern = re.compile("|".join(sorted(globs)).replace("*", ".*"))
+            names_by_dtype[dtype] = set(filter(pattern.search, names))
+    return names_by_dtype
+
+
+def find_unsaved_buffers(
+    submodules: Iterable[Submodule], saved_names: Container[str]
+) -> dict[str, Any]:
+    """Return the readable buffers that are not among `saved_names`, such as Llama's `inv_freq`."""
+    return {
+        submodule.name_prefix + attribute: buffer
+        for submodule in submodules
+        for attribute, buffer in submodule.module._buffers.items()
+        if submodule.name_prefix + attribute not in saved_names and _is_readable(buffer)
+    }
+
+
+def _is_readable(buffer: Any) -> bool:
+    torch = sys.modules["torch"]
+    if type(buffer) is not torch.Tensor or buffer.is_meta or buffer.layout != torch.strided:
+        return False
+    return not (buffer.is_quantized or buffer.is_nested or is_storage_freed(buffer))
+
+
+def are_buffers_alike(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return whether the values of two buffers differ by no more than rounding."""
+    return bool(np.allclose(first, second, rtol=_BUFFER_TOLERANCE, equal_nan=True))

@@ -1,0 +1,108 @@
+"""Choose the dtype of each tensor of an export, convert it, and tell of harmful rounding."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from functools import cache, partial
+
+import torch
+
+from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype, strip_wrapper_names
+from runtime.checkpoint.format.index import Path, format_path
+from runtime.checkpoint.format.saved import SavedStep, SavedTensor
+from runtime.checkpoint.module_notes import read_notes
+from runtime.errors import MisuseError, join_names
+
+log = logging.getLogger(__name__)
+
+_HALF_DTYPES = ("bfloat16", "float16")
+_ROUTER_NAME = re.compile(r"(e_score_correction_bias|expert_bias|\b(gate|router)\.(weight|bias))$")
+"""The usual names of the tensors that choose the experts of a mixture."""
+
+
+class DtypeConverter:
+    """Converts `tensors` to `dtype`, except for those that their module keeps in float32.
+
+    The constructor reads from the step's store.
+    """
+
+    def __init__(
+        self, step: SavedStep, tensors: Sequence[SavedTensor], dtype: torch.dtype | None
+    ) -> None:
+        self._step_number = step.number
+        self._dtype = dtype
+        self._kept: set[Path] = set()
+        self._doubtful: set[Path] = set()
+        """The tensors that may need their float32, though no module has said so."""
+        self._rounded: list[Path] = []
+        """Those of them whose values the conversion has changed."""
+        if dtype is not None and name_dtype(dtype) in _HALF_DTYPES:
+            self._classify(step, tensors, name_dtype(dtype))
+
+    def _classify(self, step: SavedStep, tensors: Sequence[SavedTensor], dtype: str) -> None:
+        read_notes_of_rank = cache(partial(read_notes, step))
+        without_note = []
+        for tensor in tensors:
+            if not tensor.path or not isinstance(tensor.path[-1], str):
+                continue
+            *parent, key = tensor.path
+            note = read_notes_of_rank(tensor.ranks[0]).get(format_path(tuple(parent)))
+            if note is None:
+                without_note.append(tensor)
+            elif key in note.float32.get(dtype, ()):
+                self._kept.add(tensor.path)
+            elif key in note.buffers:
+                self._doubtful.add(tensor.path)
+        self._doubtful.update(_find_likely_float32(without_note))
+
+    def choose_dtype(self, saved: torch.dtype, path: Path) -> torch.dtype:
+        """Return the dtype in which the tensor at `path` is exported."""
+        # Weights of 8 bits mean nothing without their scales.
+        if self._dtype is None or name_dtype(saved) not in PLAIN_FLOATS or path in self._kept:
+            return saved
+        return self._dtype
+
+    def convert(self, tensor: torch.Tensor, path: Path) -> torch.Tensor:
+        """Convert a tensor to the dtype of the export, and refuse values that would overflow."""
+        converted = tensor.to(self.choose_dtype(tensor.dtype, path))
+        if converted is tensor:
+            return tensor
+        overflowed = converted.isinf()
+        if overflowed.any() and tensor[overflowed].isfinite().any():
+            raise MisuseError(
+                f"{format_path(path)} has values that are too large for {converted.dtype}: "
+                "choose another --dtype"
+            )
+        if path in self._doubtful and not converted.to(tensor.dtype).equal(tensor):
+            self._rounded.append(path)
+        return converted
+
+    def warn_of_rounding(self) -> None:
+        """Name the converted tensors that have lost bits which their model may need."""
+        if self._rounded:
+            log.warning(
+                "step %d: the export has rounded %s to %s. A model may need such tensors in "
+                "float32, as a mixture of experts needs its routers: if so, export without dtype",
+                self._step_number,
+                join_names(list(map(format_path, self._rounded)), 3),
+                name_dtype(self._dtype),
+            )
+
+
+def _find_likely_float32(tensors: Sequence[SavedTensor]) -> list[Path]:
+    """Find the routers among weights of an unknown module, and float32 beside 16 bits."""
+    weights = [tensor for tensor in tensors if "." in tensor.path[-1]]
+    mixtures = {weight.path[:-1] for weight in weights if "expert" in weight.path[-1]}
+    half_models = {weight.path[:-1] for weight in weights if weight.dtype in _HALF_DTYPES}
+
+    paths = []
+    for weight in weights:
+        model, name = weight.path[:-1], strip_wrapper_names(weight.path[-1])
+        is_router = model in mixtures and _ROUTER_NAME.search(name)
+        # peft has its adapters in float32 only to train them.
+        is_exception = model in half_models and "lora_" not in name
+        if weight.dtype == "float32" and (is_router or is_exception):
+            paths.append(weight.path)
+    return paths

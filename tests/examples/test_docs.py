@@ -149,7 +149,8 @@ def test_commands_for_other_hosts_have_options_that_exist():
     )
     assert len(commands) > 8
     for command in commands:
-        assert parse_options(shlex.split(command, comments=True), {}).entry
+        options = parse_options(shlex.split(command, comments=True), {})
+        assert options.entry or options.job_file
 
 
 def find_fragment(page, words):

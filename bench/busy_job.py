@@ -64,9 +64,11 @@ def train(config: dict[str, Any]) -> None:
     speedup = config["speedup"]
     engines = runtime.RoleGroup("engine")
     engines.wait_ready(300)
+    # An evaluation on the same engines lengthens healthy calls, so the manual raises their timeout.
+    timeout_s = 2 * work.TIMEOUT_S if case.evaluation == "beside" else work.TIMEOUT_S
     batches = runtime.data.rollouts(
         range(_PROMPTS),
-        engines.options(timeout=work.TIMEOUT_S / speedup),
+        engines.options(timeout=timeout_s / speedup),
         "play",
         global_batch_size=work.BATCH_SIZE,
         max_staleness=case.max_staleness,

@@ -24,6 +24,7 @@ PARTS = {
     "hosts": "bench.hosts",
     "rollouts": "bench.rollouts",
     "busy": "bench.busy",
+    "long-run": "bench.long_run",
     "workers": "bench.workers",
     "saves": "bench.saves",
     "s3": "bench.s3",

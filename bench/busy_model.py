@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Coroutine
 from itertools import count
 from selectors import SelectSelector
-from typing import Any
+from typing import Any, TypeVar
 
 from bench import busy_work as work
+
+T = TypeVar("T")
 
 
 class ModelledLoop:
@@ -100,6 +103,10 @@ class _VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._clock.now
 
 
-def model_busy_share(case: work.Case, max_age: float) -> float:
+def run_in_virtual_time(coroutine: Coroutine[Any, Any, T]) -> T:
     with asyncio.Runner(loop_factory=_VirtualTimeLoop) as runner:
-        return runner.run(ModelledLoop(case, max_age).train())
+        return runner.run(coroutine)
+
+
+def model_busy_share(case: work.Case, max_age: float) -> float:
+    return run_in_virtual_time(ModelledLoop(case, max_age).train())

@@ -13,6 +13,7 @@ from bench import (
     calls,
     common,
     endurance,
+    long_run,
     recovery,
     rollouts,
     watching,
@@ -57,6 +58,12 @@ def test_the_busy_share_is_measured_in_a_job_and_in_the_model():
     assert 0 < busy.measure_job(case, speedup=200) <= 100
     on_policy = busy_model.model_busy_share(case._replace(prefetch=0), max_age=8)
     assert 0 < on_policy < busy_model.model_busy_share(case, max_age=8) <= 100
+
+
+def test_a_long_run_with_failures_is_played_in_virtual_time():
+    figures = long_run.measure_run("single", steps=100, seed=0)
+    assert 0 < figures["last"] <= 100
+    assert figures["tries"] >= 7
 
 
 def test_the_row_of_a_leaking_process_shows_what_grows():

@@ -25,7 +25,7 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.datasets.rollouts.bottleneck import BottleneckMeter
 from runtime.datasets.rollouts.ledger import COUNT_NAMES
-from runtime.datasets.rollouts.retries import Prompt
+from runtime.datasets.rollouts.retries import LOST_WORKER, Prompt
 from runtime.datasets.rollouts.unreachable import is_unreachable
 from runtime.datasets.rollouts.window import PromptWindow, RolloutBatch
 from runtime.datasets.source import SampleSource
@@ -33,6 +33,7 @@ from runtime.errors import (
     Closed,
     MisuseError,
     NotExposedError,
+    PeerLostError,
     RemoteError,
     ValueLostError,
     join_names,
@@ -100,6 +101,10 @@ class RolloutCollector:
         self._losses = Counter[int]()
         """By position, how often a `put` value has died while its batch was not complete."""
         self._warned_of: set[object] = set()
+        # Each evaluation is a new loop, which must not take the same bad prompts for an outage.
+        skipped_before = _skipped_by_loop[method].get(len(source), 0)
+        if skipped_before and not window.rates.past.finished_count:
+            window.rates.record_outcomes(max(len(source), skipped_before), skipped_before)
         self._next_report_at = 0.0
 
         self._meter = BottleneckMeter(window)
@@ -214,6 +219,8 @@ class RolloutCollector:
                 return
             self._window.record_failure(prompt, time.monotonic(), error_type=_name_type(error))
             self._warn_of_failure(prompt, error)
+            if may_strike:
+                self._warn_of_surge(error)
         # Any other end of a retest, or a success after failures, shows that the outage is over.
         has_recovered = prompt.failures > 0 and error is None
         if may_strike or has_recovered:
@@ -266,6 +273,19 @@ class RolloutCollector:
                 self._describe(prompt),
                 exc_info=error,
             )
+
+    def _warn_of_surge(self, error: BaseException) -> None:
+        surge = self._window.retries.surge
+        if not surge.is_waiting:
+            self._warned_of.discard("surge")
+            return
+        self._warn_once(
+            "surge",
+            f"{self._name} keeps failing for {len(surge.suspects)} prompts, which is more than "
+            "usual, so something that they need may be down. The loop waits for up to half an hour "
+            "before it skips them. If the prompts are at fault, let the handler return None for "
+            f"them. The last error was {_summarize(error)}",
+        )
 
     def _check_outage(self, is_failing: bool) -> None:
         """Warn when the canaries keep failing, and raise the last error when there is no hope."""
@@ -415,10 +435,14 @@ def _holds_lost_value(result: Any) -> bool:
 
 
 def _name_type(error: BaseException) -> str | None:
-    """Return the name of an error's type, or None if a process or a connection was lost."""
+    """Return the name of an error's type, or None if a connection or a value was lost."""
     if isinstance(error, BaseExceptionGroup):
         return _name_type(error.exceptions[0])
-    if isinstance(error, ConnectionError | ValueLostError):
+    if isinstance(error, ValueLostError):
+        return None
+    if isinstance(error, PeerLostError):
+        return LOST_WORKER
+    if isinstance(error, ConnectionError):
         return None
     return error.type_name if isinstance(error, RemoteError) else type(error).__name__
 

@@ -92,6 +92,10 @@ def rollouts(
     within half a minute if all calls fail from the start and the error is no `OSError`. A wrong
     method raises at once. All ranks get the error.
 
+    If more prompts keep failing than is usual for the loop, it waits before it skips them: for the
+    time of 20 calls for each prompt too many, and for at most half an hour. A new loop takes 1 % as
+    usual, and waits for at most about 100 calls. A resume knows the usual share from its position.
+
     These errors show that something was unreachable:
 
     - a `PeerLostError` in the handler, unless the worker has died with the call and is restarted;

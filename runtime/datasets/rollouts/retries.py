@@ -10,11 +10,13 @@ raise anything, and a prompt can kill its worker. So a prompt is compared with o
   end of the data. So another prompt is called as a *canary*, and its result is thrown away.
 - A retest that fails gives a *strike*, and enough strikes skip the prompt. One that could not reach
   what it needs gives none. The other prompts may not need that.
+- Nor does one in a *surge*, when more prompts keep failing than is usual for the loop.
 
 Retests run together, so that many bad prompts take little longer than one. But one prompt may make
-others fail. So a prompt is *isolated* if a process has died, if most prompts fail, and before its
-last strike. Isolated prompts take turns. One gets a strike only if it has run without the others,
-and has failed right after a result, or beside a canary that then succeeds.
+others fail. So a prompt is *isolated* if a process has died, in a surge, and before its last
+strike. Isolated prompts take turns, and after a turn has failed the workers must show anew that
+they work. One gets a strike only if it has run without the others. For its last strike, all other
+retests pause.
 
 Once isolation has confirmed a type of error in several prompts, and has cleared no prompt, the
 others with that error get their last strike together.
@@ -27,9 +29,13 @@ from collections import Counter, deque
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from runtime.datasets.rollouts.failure_rates import NO_PAST, FailureRates, PastOutcomes
+from runtime.datasets.rollouts.surge import SurgeWatch
+
 PAUSE_S = 1.0
 """The time between a prompt's pairs of tries, and between two canaries."""
-_STRIKES_TO_SKIP = 3
+LOST_WORKER = "PeerLostError"
+"""The error type of a call during which a worker has died."""
 _SKIPS_TO_CONFIRM_ERROR = 2
 
 
@@ -50,19 +56,20 @@ class Prompt:
     failed_at: float = 0.0
     failures: int = 0
     strikes: int = 0
-    results_before: int = 0
-    """How many results the loop had got when this prompt was first called."""
+    past: PastOutcomes = NO_PAST
+    """The loop's past when this prompt was first called."""
     error_type: str | None = None
-    """The type of its last error, or None if that was the loss of a process or a connection."""
-    is_suspect: bool = False
+    """The type of its last error, or None if that was the loss of a connection or a value."""
+    is_on_last_strike: bool = False
     """True once one more strike would have skipped it."""
 
 
 class Retries:
     """The prompts that have failed. `end` is the number of all, and `first` is the first called."""
 
-    def __init__(self, first: int, end: int) -> None:
+    def __init__(self, first: int, end: int, rates: FailureRates) -> None:
         self._end = end
+        self._rates = rates
         self._second_tries: list[Prompt] = []
         self._quarantined = deque[Prompt]()
         self._retests = set[Prompt]()
@@ -76,14 +83,12 @@ class Retries:
 
         That isolates a prompt which kills its worker, without running thousands one by one.
         """
-        self._strikes_to_skip = _STRIKES_TO_SKIP
         self._skips_by_error = Counter[str | None]()
         self.failing: dict[Prompt, None] = {}
         """The prompts that have failed and have no outcome yet, by their first failure."""
-        self.result_count = 0
+        self.surge = SurgeWatch(rates)
         self._workers_were_well_at = -math.inf
-        self._last_pair_failed_at = -math.inf
-        self._failed_beside_canary: list[Prompt] = []
+        self._last_turn_failed_at = -math.inf
         self._next_canary_position = first - 1
         self._next_canary_at = -math.inf
         self.canary: Prompt | None = None
@@ -94,23 +99,24 @@ class Retries:
         """Return the prompts that are to be called again now, and the canary if one is needed."""
         if not self.failing:
             return []
+        oldest = next(iter(self.failing))
+        self.surge.update(now, oldest.past, len(self.failing))
         due = self._second_tries
         self._second_tries = []
-        while self._quarantined and self._may_retest(self._quarantined[0], now):
+        while self._isolated and not self._needs_isolation(self._isolated[0]):
+            self._quarantined.append(self._isolated.popleft())
+        while self._has_shared_retest() and self._may_retest(self._quarantined[0], now):
             prompt = self._quarantined.popleft()
             self._retests.add(prompt)
             due.append(prompt)
-
-        needs_evidence = bool(self._quarantined) and _has_paused(self._quarantined[0], now)
-        while self._isolated and len(self._isolated_retests) < self._max_isolated_retests:
-            prompt = self._isolated[0]
-            needs_evidence |= _has_paused(prompt, now) and self._are_workers_in_doubt()
-            if not self._may_retest(prompt, now):
-                break
+        while self._has_free_turn() and self._may_retest(self._isolated[0], now):
+            prompt = self._isolated.popleft()
             self._lone_retest = None if self._isolated_retests else prompt
             self._isolated_retests.add(prompt)
-            due.append(self._isolated.popleft())
+            due.append(prompt)
 
+        needs_evidence = self._has_shared_retest() and _has_paused(self._quarantined[0], now)
+        needs_evidence |= self._has_free_turn() and _has_paused(self._isolated[0], now)
         if needs_evidence and self.canary is None and now >= self._next_canary_at:
             self.canary = Prompt(self._next_canary_position % self._end)
             due.insert(0, self.canary)
@@ -119,51 +125,45 @@ class Retries:
     def may_strike(self, prompt: Prompt) -> bool:
         """Return whether a failure of the prompt's call in flight may be held against it."""
         if prompt in self._retests:
-            return self._is_one_of_few(prompt)
+            return not self.surge.is_waiting
         return prompt is self._lone_retest
 
     def list_bad_prompts(self) -> list[Prompt]:
         """Return the prompts that keep failing while the workers seem to be well."""
-        if self.failed_canaries:
+        if self.failed_canaries or self.surge.is_waiting:
             return []
-        return [
-            each for each in list(self.failing) if each.failures > 1 and self._is_one_of_few(each)
-        ]
+        return [each for each in list(self.failing) if each.failures > 1]
 
-    def record_answer(self, prompt: Prompt, has_result: bool) -> None:
+    def record_answer(self, prompt: Prompt, has_result: bool, now: float) -> None:
         """Note that a call has returned. A None shows nothing: it may have needed no engine."""
         if has_result:
             self._workers_were_well_at = max(self._workers_were_well_at, prompt.called_at)
             self._next_canary_position = prompt.position
             self.failed_canaries = 0
-            if prompt is not self.canary:
-                self.result_count += 1
-        if not prompt.failures:
+            self._rates.record_call(now - prompt.called_at)
+        if prompt is self.canary:
             return
-        del self.failing[prompt]
+        if has_result:
+            self._rates.record_result(prompt.failures, prompt.strikes)
+        self._finish(prompt, is_skipped=False)
         self._retests.discard(prompt)
         if prompt in self._isolated_retests:
             self._isolated_retests.remove(prompt)
             self._max_isolated_retests += 1
-        if prompt.is_suspect:
+        if prompt.is_on_last_strike:
             del self._skips_by_error[prompt.error_type]
-        # Where good prompts get strikes, calls fail by chance, and it takes more to prove a fault.
-        self._strikes_to_skip = max(self._strikes_to_skip, _STRIKES_TO_SKIP + 2 * prompt.strikes)
 
     def record_canary(self, has_result: bool, now: float) -> None:
         """Note the end of the canary."""
         assert self.canary is not None
-        self.record_answer(self.canary, has_result)
+        self.record_answer(self.canary, has_result, now)
         self.canary = None
         if has_result:
             self._workers_were_well_at = now
-            for prompt in self._failed_beside_canary:
-                prompt.strikes += 1
         else:
             self.failed_canaries += 1
             self._next_canary_at = now + PAUSE_S
             self._next_canary_position -= 1  # This prompt may be a bad one, too.
-        self._failed_beside_canary.clear()
 
     def record_failure(
         self, prompt: Prompt, now: float, is_unreachable: bool, error_type: str | None
@@ -176,38 +176,38 @@ class Retries:
         prompt.failed_at = now
         prompt.error_type = None if is_unreachable else error_type
         is_first_of_pair = prompt.failures % 2 == 1
-        if is_first_of_pair and not is_unreachable:
-            self._strike_if_proven(prompt)
-        is_at_fault = prompt.strikes >= self._strikes_to_skip
+        if is_first_of_pair and not is_unreachable and self._deserves_strike(prompt):
+            prompt.strikes += 1
+        is_at_fault = prompt.strikes >= self._rates.count_strikes_to_skip()
         if is_first_of_pair and not is_at_fault:
             self._second_tries.append(prompt)
             return True
 
-        self._last_pair_failed_at = now
         self._retests.discard(prompt)
         if prompt in self._isolated_retests:
             self._isolated_retests.remove(prompt)
             self._max_isolated_retests = 1
+            self._last_turn_failed_at = now
         if is_at_fault:
-            self._record_skip(prompt, now)
+            self._skips_by_error[prompt.error_type] += 1
+            self._finish(prompt, is_skipped=True)
         else:
             self._quarantine(prompt)
         return not is_at_fault
 
-    def _strike_if_proven(self, prompt: Prompt) -> None:
+    def _deserves_strike(self, prompt: Prompt) -> bool:
+        # Waiting would let a prompt that kills workers use up their restarts.
+        if self.surge.is_waiting and prompt.error_type != LOST_WORKER:
+            return False
         if prompt in self._retests:
-            if len(self.failing) == 1 or not self._needs_isolation(prompt):
-                prompt.strikes += 1
-        elif prompt is self._lone_retest:
-            if not self._are_workers_in_doubt():
-                prompt.strikes += 1
-            elif self.canary is not None:
-                self._failed_beside_canary.append(prompt)
+            return len(self.failing) == 1 or not self._needs_isolation(prompt)
+        return prompt is self._lone_retest
 
     def _quarantine(self, prompt: Prompt) -> None:
-        prompt.is_suspect |= prompt.strikes >= self._strikes_to_skip - 1
+        prompt.is_on_last_strike = prompt.strikes >= self._rates.count_strikes_to_skip() - 1
         # No first retest is isolated, so that after an outage the whole window runs at once.
         has_had_retest = prompt.failures > 2
+        self.surge.add_suspect(prompt.position, has_had_retest)
         if has_had_retest and self._needs_isolation(prompt):
             if not self._isolated and not self._isolated_retests:
                 self._max_isolated_retests = 1
@@ -215,33 +215,36 @@ class Retries:
         else:
             self._quarantined.append(prompt)
 
-    def _record_skip(self, prompt: Prompt, now: float) -> None:
-        """Forget a prompt. If that confirms its error, end the isolation of the others with it."""
-        del self.failing[prompt]
-        self._skips_by_error[prompt.error_type] += 1
-        if self._skips_by_error[prompt.error_type] == _SKIPS_TO_CONFIRM_ERROR:
-            waiting = self._isolated
-            self._isolated = deque()
-            for other in waiting:
-                other.failed_at = now  # The skipped prompt may just have broken the workers.
-                self._quarantine(other)
+    def _finish(self, prompt: Prompt, is_skipped: bool) -> None:
+        self.failing.pop(prompt, None)
+        self.surge.discard_suspect(prompt.position)
+        self._rates.record_outcomes(finished=1, skipped=is_skipped)
 
     def _needs_isolation(self, prompt: Prompt) -> bool:
-        if prompt.error_type is None or not self._is_one_of_few(prompt):
+        if self.surge.is_waiting or prompt.error_type in (None, LOST_WORKER):
             return True
         is_confirmed = self._skips_by_error[prompt.error_type] >= _SKIPS_TO_CONFIRM_ERROR
-        return prompt.is_suspect and not is_confirmed
+        return prompt.is_on_last_strike and not is_confirmed
 
-    def _is_one_of_few(self, prompt: Prompt) -> bool:
-        """Return whether as many other prompts have succeeded since its first call as fail now."""
-        return self.result_count - prompt.results_before >= len(self.failing) - 1
+    def _has_shared_retest(self) -> bool:
+        """Return whether a quarantined prompt is next, and no last strike is at stake."""
+        if not self._quarantined:
+            return False
+        lone = self._lone_retest
+        is_running = lone is not None and lone in self._isolated_retests and lone.is_on_last_strike
+        is_next = bool(self._isolated) and self._isolated[0].is_on_last_strike
+        return not is_running and not is_next
+
+    def _has_free_turn(self) -> bool:
+        """Return whether an isolated prompt is next, and the calls in flight leave room for it."""
+        if not self._isolated or len(self._isolated_retests) >= self._max_isolated_retests:
+            return False
+        return not (self._isolated[0].is_on_last_strike and self._retests)
 
     def _may_retest(self, prompt: Prompt, now: float) -> bool:
-        return _has_paused(prompt, now) and self._workers_were_well_at > prompt.failed_at
-
-    def _are_workers_in_doubt(self) -> bool:
-        """Return whether an outage may have begun since the workers last showed that they work."""
-        return self._workers_were_well_at <= self._last_pair_failed_at
+        # The prompt whose turn has failed last may have broken the workers.
+        failed_at = max(prompt.failed_at, self._last_turn_failed_at)
+        return _has_paused(prompt, now) and self._workers_were_well_at > failed_at
 
 
 def _has_paused(prompt: Prompt, now: float) -> bool:

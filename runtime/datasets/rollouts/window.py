@@ -19,6 +19,7 @@ from collections import Counter, OrderedDict
 from itertools import islice
 from typing import Any, NamedTuple
 
+from runtime.datasets.rollouts.failure_rates import FailureRates
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.retries import Prompt, Retries
 
@@ -68,7 +69,9 @@ class PromptWindow:
         self._dropped_positions: list[int] = []
         self._batch_counts = Counter[str]()
 
-        self.retries = Retries(ledger.position, limits.end)
+        self.rates = FailureRates(self.capacity)
+        self.rates.record_outcomes(ledger.position, ledger.counts["skipped"])
+        self.retries = Retries(ledger.position, limits.end, self.rates)
         self.counts = ledger.counts.copy()
         """Unlike the ledger's, these include the prompts that no batch has passed yet."""
         self._streak = 0
@@ -83,8 +86,7 @@ class PromptWindow:
         capacity = max(self.capacity, self._get_batch_size())
         room = max(capacity - self._live_count, 0)
         new_prompts = [
-            Prompt(position, results_before=self.retries.result_count)
-            for position in islice(self._unbegun, room)
+            Prompt(position, past=self.rates.past) for position in islice(self._unbegun, room)
         ]
         self._unbegun_count -= len(new_prompts)
         self._live_count += len(new_prompts)
@@ -106,7 +108,7 @@ class PromptWindow:
         if prompt is self.retries.canary:
             self.retries.record_canary(has_result, now)
             return
-        self.retries.record_answer(prompt, has_result)
+        self.retries.record_answer(prompt, has_result, now)
         prompt.result = result
         prompt.outcome = "kept" if has_result else "filtered"
         self._make_ready(prompt)
@@ -120,7 +122,7 @@ class PromptWindow:
     ) -> None:
         """Note that a call has failed. The prompt's outcome tells whether that skips it.
 
-        `error_type` is None if a process or a connection was lost, perhaps through another prompt.
+        `error_type` is None if a connection or a value was lost, perhaps through another prompt.
         """
         if prompt is self.retries.canary:
             self.retries.record_canary(False, now)
@@ -137,7 +139,7 @@ class PromptWindow:
         """Take a result out of the next batch since it cannot be read, and repeat its prompt."""
         del self.batch[position]
         self._open_count += 1
-        prompt = Prompt(position)
+        prompt = Prompt(position, past=self.rates.past)
         self._line[prompt] = None
         self._line.move_to_end(prompt, last=False)
         self.record_failure(prompt, now, error_type=None)

@@ -14,7 +14,7 @@ from runtime import MisuseError, RemoteError, RoleGroup, ShardedDataset
 from runtime.calls import context
 from runtime.calls.calling import failing
 from runtime.data import blend
-from runtime.datasets.rollouts import collector, loop, ranks, retries, unreachable
+from runtime.datasets.rollouts import collector, loop, ranks, retries, surge, unreachable
 from runtime.errors import NotExposedError, PeerLostError, ValueLostError
 from runtime.wire import codec
 from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, find_wait
@@ -114,6 +114,36 @@ def test_wrong_arguments_and_states_are_refused(job):
             call()
     with pytest.raises(NotExposedError):
         list(batches)
+
+
+@pytest.fixture
+def patient_loops(monkeypatch):
+    """Make the wait for a surge outlast the test, though its calls take no time."""
+    monkeypatch.setattr(surge, "_CALLS_TO_WAIT_PER_PROMPT", 10**9)
+    monkeypatch.setattr(surge, "_CALLS_TO_WAIT_AT_FIRST", 10**9)
+
+
+def test_the_outage_of_a_tool_is_named_once_and_waited_out(job, caplog, patient_loops):
+    tries = Counter()
+
+    def generate(prompt):
+        tries[prompt] += 1
+        if prompt % 2 and max(tries[each] for each in range(1, 16, 2)) < 10:
+            raise RuntimeError("the judge has answered 503")
+        return prompt
+
+    serve(job, generate)
+    assert list(make_rollouts(range(16), global_batch_size=16)) == [list(range(16))]
+    assert caplog.text.count("keeps failing for 8 prompts, which is more than usual") == 1
+
+
+def test_a_second_evaluation_does_not_wait_for_the_same_bad_prompts(job, caplog, request):
+    serve(job, lambda prompt: prompt // (prompt % 2))
+    first = list(make_rollouts(range(16), global_batch_size=16))
+    request.getfixturevalue("patient_loops")
+    caplog.clear()
+    assert list(make_rollouts(range(16), global_batch_size=16)) == first == [[*range(1, 16, 2)]]
+    assert "more than usual" not in caplog.text
 
 
 def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):

@@ -8,7 +8,6 @@ inspected for its methods, and is never instantiated here.
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
@@ -19,7 +18,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.method import find_rpc_methods, is_generator_function
 from runtime.errors import MisuseError, NotExposedError, suggest_name
-from runtime.job import ActorInfo
+from runtime.job import ActorInfo, parse_actor_name
 
 C = TypeVar("C")
 
@@ -101,8 +100,7 @@ def create_rpc_proxy(owner: str | RoleActor | ActorInfo, name: str | None, cls: 
         actor = RoleActor(owner, node.endpoint)
     else:
         # The role may be newer than what this process knows of the job.
-        role = re.sub(r"-\d+$", "", str(owner))
-        context.fetch_roles(role)
+        context.fetch_roles(parse_actor_name(str(owner)).role)
         actor = RoleActor(find_actor(node.directory, owner), node.endpoint)
     return cast(C, UserRpcProxy(actor, name, cls, node.endpoint))
 

@@ -26,6 +26,7 @@ from runtime.calls.loops.peer_loop import refuse_blocking
 from runtime.calls.outgoing import OutgoingCall, measure_size
 from runtime.calls.serving.stream_producer import MAX_UNFETCHED_BYTES, NEXT_ITEMS_METHOD
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
+from runtime.job import parse_actor_name
 from runtime.wire import codec, messages
 
 T = TypeVar("T")
@@ -234,7 +235,7 @@ class StreamSource:
 
         Until its first answer, the call may go to a restarted actor `opening_retries` times.
         """
-        self.role = target.rpartition("-")[0]
+        self.role = parse_actor_name(target).role
         self._buffer.endpoint.mailbox.run(self._open_on_loop, target, prepared, opening_retries)
 
     def _open_on_loop(self, target: str, prepared: submit.PreparedCall, retries: int) -> None:

@@ -12,6 +12,7 @@ from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.serving.relay import RELAY
 from runtime.errors import PeerLostError, join_names
+from runtime.job import parse_actor_name
 from runtime.wire import messages
 
 logger = logging.getLogger(__name__)
@@ -31,7 +32,7 @@ def list_calls(endpoint: Endpoint, roles: Collection[str]) -> list[OutgoingCall]
     return [
         call
         for call in endpoint.caller.list_open_calls()
-        if call.target.rpartition("-")[0] in roles and _is_worth_waiting_for(call)
+        if parse_actor_name(call.target).role in roles and _is_worth_waiting_for(call)
     ]
 
 
@@ -71,8 +72,8 @@ async def finish_calls(
         if callback is None:  # It was abandoned together with an earlier call.
             continue
         endpoint.caller.abandon(call)
-        role, _, rank = call.target.rpartition("-")
-        error = PeerLostError(f"{call!r}: {cause}", role=role, rank=int(rank), cause=cause)
+        role, rank = parse_actor_name(call.target)
+        error = PeerLostError(f"{call!r}: {cause}", role=role, rank=rank, cause=cause)
         callback(call, None, error)
     return late_calls
 

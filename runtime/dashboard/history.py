@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any
 
 from runtime.base.text.phrases import fold_names
-from runtime.job import format_actor_name
+from runtime.job import format_actor_name, parse_actor_name
 from runtime.status.history.curves import Curve, JobCurves
 from runtime.status.history.event_log import JobEvent
 from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
@@ -101,7 +101,7 @@ def rebuild_roles(
 
     for event in events:
         if event.kind in _STATE_BY_KIND:
-            rank = int(event.worker.rpartition("-")[2])
+            rank = parse_actor_name(event.worker).rank
             workers[event.worker] = _make_ended_worker(event.role, rank, event.host)._replace(
                 state=_STATE_BY_KIND[event.kind],
                 exit_code=event.exit_code,

@@ -11,6 +11,7 @@ from runtime.base.wait_records import OpenWait, ServedCall
 from runtime.diagnosis.activity import is_pulse_stale
 from runtime.diagnosis.looks import ChildLook, JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import Collective, ProcessGroupState, ThreadStack, WorkerState
+from runtime.job import parse_actor_name
 
 EXITED = "has exited"
 HOST_IS_SILENT = "its host does not answer"
@@ -202,8 +203,8 @@ def observe_workers(looks: Sequence[JobLook]) -> dict[str, ObservedWorker]:
 
 
 def _make_absent_worker(name: str, host: str, absence: str) -> ObservedWorker:
-    role, _, rank = name.rpartition("-")
-    activity = WorkerActivity(name, role, int(rank) if rank.isdecimal() else 0, host, pid=0)
+    role, rank = parse_actor_name(name)
+    activity = WorkerActivity(name, role, max(rank, 0), host, pid=0)
     return ObservedWorker([WorkerLook(activity, "gone")], absence)
 
 

@@ -23,6 +23,7 @@ from runtime.diagnosis.step_boundaries import (
     select_large_shapes,
 )
 from runtime.diagnosis.worker_state import Arrivals
+from runtime.job import parse_actor_name
 
 
 class WorkerOnHost(NamedTuple):
@@ -34,7 +35,7 @@ class WorkerOnHost(NamedTuple):
     @property
     def role(self) -> str:
         """Return the worker's role."""
-        return self.worker.rpartition("-")[0]
+        return parse_actor_name(self.worker).role
 
 
 @dataclass(frozen=True)

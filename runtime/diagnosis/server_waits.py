@@ -10,6 +10,7 @@ from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.stalls import MIN_LEARNED_LIMIT_S, Stall
 from runtime.diagnosis.verdicts import MAX_NAME_RANGES, Verdict, WorkerWait
+from runtime.job import parse_actor_name
 
 
 def mention_starting_servers(verdict: Verdict, server_waits: Mapping[str, OpenWait]) -> Verdict:
@@ -29,7 +30,7 @@ def mention_starting_servers(verdict: Verdict, server_waits: Mapping[str, OpenWa
 def list_stalls_of_servers(server_waits: Mapping[str, OpenWait]) -> list[Stall]:
     """Return a stall for each role with a server that has been starting for long."""
     seconds_by_role = {
-        name.rpartition("-")[0]: wait.seconds
+        parse_actor_name(name).role: wait.seconds
         for name, wait in server_waits.items()
         if not wait.on and wait.seconds >= MIN_LEARNED_LIMIT_S
     }

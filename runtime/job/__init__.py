@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from importlib import import_module
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.text import toml
@@ -24,6 +24,9 @@ Policy = Literal["gang", "one", "never"]
 
 WITNESS = "@witness"
 """The role of a host that runs no workers, and only votes in the election of the master."""
+
+NO_RANK = -1
+"""The rank of a name that has none, as in `PeerLostError.rank`."""
 
 LOCAL_RANK_MACRO = "${local_rank}"
 """In the arguments of an elastic role, each worker's local rank replaces this, as in torchrun."""
@@ -454,9 +457,24 @@ class JobInfo:
     accelerator_type: Literal["CPU", "GPU"] = "CPU"
 
 
+class ActorName(NamedTuple):
+    """The parts of an actor's name."""
+
+    role: str
+    rank: int
+
+
 def format_actor_name(role: str, rank: int) -> str:
     """Return the name of an actor, such as "trainer-3"."""
     return f"{role}-{rank}"
+
+
+def parse_actor_name(name: str) -> ActorName:
+    """Split a name such as "trainer-3". A name without a rank is taken for that of a role."""
+    role, dash, rank = name.rpartition("-")
+    if dash and rank.isdecimal():
+        return ActorName(role, int(rank))
+    return ActorName(name, NO_RANK)
 
 
 def build_actor_infos(role: str, hosts: Sequence[str], spec: RoleSpec | None) -> list[ActorInfo]:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 
 from runtime.errors import ConfigError, suggest_name
-from runtime.job import JobSpec, OpenJob, Policy, RoleSpec
+from runtime.job import NO_RANK, JobSpec, OpenJob, Policy, RoleSpec, parse_actor_name
 from runtime.job.restarts import find_partner_problems, resolve_restart
 from runtime.job.servers import find_server_problems
 
@@ -70,7 +70,7 @@ def raise_problems(problems: list[str], source: str = "") -> None:
 
 
 def is_role_name(text: str) -> bool:
-    looks_like_an_actor = re.search(r"-\d+$", text)
+    looks_like_an_actor = parse_actor_name(text).rank != NO_RANK
     return bool(_ROLE_NAME_PATTERN.fullmatch(text)) and not looks_like_an_actor
 
 

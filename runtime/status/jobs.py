@@ -33,6 +33,7 @@ from typing import IO, TYPE_CHECKING, Any
 from runtime.base.messages import decode
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.errors import ConfigError, MisuseError, WireError
+from runtime.job import parse_actor_name
 from runtime.processes.disks import find_log_folder, list_homes, replace_file
 from runtime.status.outcome import read_stored_outcome, store_outcome
 from runtime.status.records import EndedJob, JobHost, JobRecord, LogFolderHost, RemoteShell
@@ -252,8 +253,8 @@ def apply_nodes(job: JobRecord, nodes: Sequence[JobNode | Any]) -> JobRecord:
     for index, node in enumerate(nodes):
         ranks = []
         for worker_name in node.started:
-            role, _, rank = worker_name.rpartition("-")
-            ranks.append((role, int(rank)))
+            role, rank = parse_actor_name(worker_name)
+            ranks.append((role, rank))
         hosts[index] = hosts[index]._replace(
             name=node.name,
             ranks=tuple(ranks),

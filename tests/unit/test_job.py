@@ -11,7 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
-from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec, format_actor_name
+from runtime.job import (
+    NO_RANK,
+    Entry,
+    JobSpec,
+    Resource,
+    Restart,
+    RoleSpec,
+    format_actor_name,
+    parse_actor_name,
+)
 from runtime.job.entry_text import ENTRY_FORMS, parse_entry
 from runtime.job.validation import validate
 from runtime.job_toml import job_from_toml
@@ -549,3 +558,9 @@ def test_a_role_that_was_pickled_before_it_had_a_memory_limit_has_none() -> None
     old_role = role()
     del vars(old_role)["memory_limit"]
     assert pickle.loads(pickle.dumps(old_role)) == role(memory_limit=None)
+
+
+@pytest.mark.parametrize("role", ["trainer", "reward-model", "v1.5", "a-1b"])
+def test_a_name_is_parsed_into_its_role_and_its_rank(role: str) -> None:
+    assert parse_actor_name(format_actor_name(role, 12)) == (role, 12)
+    assert parse_actor_name(role) == (role, NO_RANK)

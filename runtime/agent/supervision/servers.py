@@ -24,6 +24,7 @@ from runtime.base.text.phrases import format_duration
 from runtime.control.client import Ask
 from runtime.control.membership.messages import ReportServerState
 from runtime.errors import ResourceInsufficientError
+from runtime.job import parse_actor_name
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.awake import timeout_awake
@@ -79,8 +80,7 @@ class ServerPorts:
     def forget_removed_roles(self, remaining_roles: Collection[str]) -> None:
         """Free the ports of the servers whose roles are no longer part of the job."""
         for name in list(self._ports):
-            role, _, _ = name.rpartition("-")
-            if role not in remaining_roles:
+            if parse_actor_name(name).role not in remaining_roles:
                 del self._ports[name]
 
     def _choose_unassigned_port(self, name: str) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from runtime.base.wait_records import OpenWait, unite_workers
 from runtime.calls.discovery.locator import PING
 from runtime.calls.outgoing import OutgoingCall
+from runtime.job import NO_RANK, format_actor_name, parse_actor_name
 
 
 def list_awaited_calls(method: str, calls: Sequence[OutgoingCall]) -> list[OpenWait]:
@@ -45,10 +46,8 @@ def _group_by_role(targets: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """Return the names of the workers that `targets` stand for, by role and without repetition."""
     names_by_role: dict[str, dict[str, None]] = {}
     for target in targets:
-        role, _, rank = target.rpartition("-")
-        if rank.isdecimal():
-            names_by_role.setdefault(role, {})[target] = None
-        else:
-            # A role's name means its rank 0.
-            names_by_role.setdefault(target, {})[f"{target}-0"] = None
+        role, rank = parse_actor_name(target)
+        # A role's name means its rank 0.
+        name = format_actor_name(role, 0) if rank == NO_RANK else target
+        names_by_role.setdefault(role, {})[name] = None
     return {role: tuple(names) for role, names in names_by_role.items()}

@@ -81,7 +81,7 @@ from runtime.control.state_machine import (
     StateMachine,
 )
 from runtime.errors import join_names
-from runtime.job import format_actor_name
+from runtime.job import NO_RANK, format_actor_name, parse_actor_name
 
 BEGIN_TIMEOUT_S = 300.0
 """A save fails if some rank has not begun it this long after the first rank."""
@@ -412,7 +412,9 @@ class Commits(StateMachine):
 
     def _set_latest_checkpoint(self, checkpoint: LatestCheckpoint, given_path: str) -> None:
         self._state.latest = checkpoint
-        role, _, _ = checkpoint.worker_id.rpartition("-")
+        role, rank = parse_actor_name(checkpoint.worker_id)
+        if rank == NO_RANK:
+            role = ""  # The workers of a coordinator choose their own names.
         committed = SaveCommitted(role, checkpoint.step, checkpoint.path, given_path)
         self._pending_effects.append(Emit(committed))
 
@@ -497,9 +499,9 @@ class Commits(StateMachine):
         exits = state.exits.get(event.role)
         if exits is None:
             return
-        _, _, rank = event.name.rpartition("-")
+        rank = parse_actor_name(event.name).rank
         # A process that has been starting for a while may be announced again.
-        if exits.pop(int(rank), None) is not None:
+        if exits.pop(rank, None) is not None:
             self._give_up_held_steps(event.role)
         if not exits:
             del state.exits[event.role]

@@ -49,7 +49,7 @@ from runtime.control.membership.state import (
 from runtime.control.packing import pack
 from runtime.control.state_machine import Later
 from runtime.errors import MisuseError, PeerLostError, join_names
-from runtime.job import format_actor_name
+from runtime.job import NO_RANK, format_actor_name, parse_actor_name
 
 SummaryT = TypeVar("SummaryT", bound=ActorSummary)
 
@@ -260,21 +260,21 @@ def _wait_for_pending_actor(job: JobState, name: str) -> Later:
     """Wait for an actor of a pending role. Raise if the name is that of no such actor."""
     if name in job.pending_roles:
         name = format_actor_name(name, 0)
-    role_name, _, rank = name.rpartition("-")
+    role_name, rank = parse_actor_name(name)
     role = job.pending_roles.get(role_name)
-    if role is None or not rank.isdecimal() or int(rank) >= role.total:
+    if role is None or rank >= role.total:
         raise _explain_missing_actor(job, name)
     return Later(make_actor_topic(name), f"waiting for room for {name}")
 
 
 def _explain_missing_actor(job: JobState, name: str) -> Exception:
     """Return the error for an actor that was removed, or that the job has never had."""
-    role, _, rank = name.rpartition("-")
+    role, rank = parse_actor_name(name)
     cause = job.removed.get(name)
-    if not cause and rank.isdecimal() and temporary_roles.was_removed(job, role):
+    if not cause and rank != NO_RANK and temporary_roles.was_removed(job, role):
         cause = "its role was removed"  # That was so long ago that the cause is forgotten.
     if cause:
-        return PeerLostError(f"{name} is gone: {cause}", role=role, rank=int(rank), cause=cause)
+        return PeerLostError(f"{name} is gone: {cause}", role=role, rank=rank, cause=cause)
     names = [actor.name for actor in job.iter_actors()]
     return MisuseError(f"the job has no actor {name!r}; it has {join_names(names)}")
 

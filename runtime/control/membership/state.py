@@ -36,7 +36,7 @@ from runtime.control.membership.records import (
 from runtime.control.membership.role_index import RoleIndex
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.errors import Closed, MisuseError
-from runtime.job import WITNESS, format_actor_name
+from runtime.job import NO_RANK, WITNESS, format_actor_name, parse_actor_name
 from runtime.plan.job_setup import JobSettings
 
 _EXIT_HISTORY_LENGTH = 8192
@@ -230,11 +230,11 @@ class JobState:
 
     def find_actor(self, name: str) -> Actor | None:
         """Return the actor with a name such as "trainer-0"."""
-        role_name, _, rank = name.rpartition("-")
+        role_name, rank = parse_actor_name(name)
         role = self.roles.get(role_name)
-        if role is None or not rank.isdecimal() or int(rank) >= len(role.actors):
+        if role is None or rank == NO_RANK or rank >= len(role.actors):
             return None
-        return role.actors[int(rank)]
+        return role.actors[rank]
 
     def find_actor_by_peer(self, peer: str) -> Actor | None:
         """Return the actor whose newest process is `peer`."""
@@ -592,7 +592,7 @@ class JobState:
         kept_roles = {*self.roles, *islice(reversed(self.removed_roles), _REMOVED_ROLES_IN_RECORD)}
         for node in self.nodes:
             for name in list(node.started):
-                if name.rpartition("-")[0] not in kept_roles:
+                if parse_actor_name(name).role not in kept_roles:
                     del node.started[name]
                     node.has_forgotten_workers = True
 

@@ -24,6 +24,7 @@ from typing import NamedTuple
 import msgspec
 
 from runtime.base.text.phrases import fold_names
+from runtime.job import parse_actor_name
 from runtime.launcher.session import LaunchEvent
 from runtime.processes.stdio.screen import remove_escape_sequences
 
@@ -211,8 +212,7 @@ class TracebackFolder:
             self._release(event.name)
 
     def _keeps_crashing(self, worker: str) -> bool:
-        role, _, _ = worker.rpartition("-")
-        return role in self._roles_that_keep_crashing
+        return parse_actor_name(worker).role in self._roles_that_keep_crashing
 
     def _release_if_whole(self, worker: str) -> None:
         """Release a traceback, or wait a little longer for its end, as a busy host needs."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from runtime.base.text.phrases import fold_names
 from runtime.control.state_machine import CallId, WaitReason
 from runtime.errors import join_names
+from runtime.job import parse_actor_name
 from runtime.weights.control import attempts
 from runtime.weights.control.deliveries import DeliveryProgress
 from runtime.weights.control.messages import describe_delivery_wait, describe_update_wait
@@ -190,7 +191,7 @@ def _explain_open_set(weights: Weights, roster: Roster, number: int, version: in
 
     have_only_some_published = 0 < len(publications.senders) < len(publications.workers)
     if have_only_some_published and publications.newest is None:
-        ranks = sorted(int(worker.rpartition("-")[2]) for worker in publications.senders)
+        ranks = sorted(parse_actor_name(worker).rank for worker in publications.senders)
         text += (
             f"; if only {_fold(publications.senders)} should publish, write "
             f"WeightSender(..., ranks=[{join_names([str(rank) for rank in ranks])}])"

@@ -9,9 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from runtime.job import format_actor_name
+from runtime.job import format_actor_name, parse_actor_name
 
-_NAME = re.compile(r"(.+)-(0|[1-9][0-9]*)")
 _RANGE = re.compile(r"(.+)-\[([0-9]+)-([0-9]+)\]")
 
 
@@ -24,8 +23,10 @@ def shorten_names(names: Iterable[str]) -> tuple[str, ...]:
             groups[-1].append(name)
         else:
             groups.append([name])
-        match = _NAME.fullmatch(name)
-        next_name = format_actor_name(match[1], int(match[2]) + 1) if match else ""
+        role, rank = parse_actor_name(name)
+        # A run could not give back a name such as "trainer-01".
+        can_begin_run = bool(role) and name == format_actor_name(role, rank)
+        next_name = format_actor_name(role, rank + 1) if can_begin_run else ""
     return tuple(_format_run(group) for group in groups)
 
 
@@ -46,9 +47,9 @@ def includes_worker(runs: tuple[str, ...], worker: str) -> bool:
     """Return whether a worker is among `runs`, without expanding them."""
     if worker in runs:
         return True
-    role, _, rank = worker.rpartition("-")
+    role, rank = parse_actor_name(worker)
     for match in map(_RANGE.fullmatch, runs):
-        if match and match[1] == role and int(match[2]) <= int(rank) <= int(match[3]):
+        if match and match[1] == role and int(match[2]) <= rank <= int(match[3]):
             return True
     return False
 
@@ -56,6 +57,6 @@ def includes_worker(runs: tuple[str, ...], worker: str) -> bool:
 def _format_run(names: list[str]) -> str:
     if len(names) == 1:
         return names[0]
-    role, _, first_rank = names[0].rpartition("-")
-    _, _, last_rank = names[-1].rpartition("-")
+    role, first_rank = parse_actor_name(names[0])
+    last_rank = parse_actor_name(names[-1]).rank
     return f"{role}-[{first_rank}-{last_rank}]"

@@ -36,6 +36,7 @@ from runtime.calls.discovery.directory import CAUSE_UNKNOWN, get_actor_name
 from runtime.calls.endpoint import Endpoint
 from runtime.config import read_config
 from runtime.errors import MisuseError, PeerLostError
+from runtime.job import parse_actor_name
 from runtime.weights.control.messages import Participant, SideGroupSpec
 from runtime.weights.process_groups.gloo_backend import GlooBackend
 from runtime.weights.process_groups.group_backend import PostedWork, SideGroupBackend, TensorMessage
@@ -369,10 +370,8 @@ class SideGroup:
 
 def build_loss_error(member: Participant, reason: str, cause: str) -> PeerLostError:
     """Build the error that says that `member` is gone or out of reach."""
-    rank = get_actor_name(member.peer).rpartition("-")[2]
-    return PeerLostError(
-        reason, member.peer, member.role, int(rank) if rank.isdecimal() else -1, member.host, cause
-    )
+    rank = parse_actor_name(get_actor_name(member.peer)).rank
+    return PeerLostError(reason, member.peer, member.role, rank, member.host, cause)
 
 
 def _close_groups_of_dead_peer(peer: str, cause: str) -> None:

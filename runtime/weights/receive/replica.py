@@ -12,7 +12,7 @@ from runtime.base.tensors import local_shards
 from runtime.calls import context
 from runtime.calls.identity import is_process_group_as_launched
 from runtime.errors import MisuseError, suggest_name
-from runtime.job import ActorInfo, format_actor_name
+from runtime.job import ActorInfo, format_actor_name, parse_actor_name
 
 _GROUP_WORKER_ENTRY = "runtime.cluster.group_worker:GroupWorker"
 
@@ -66,7 +66,7 @@ def _find_member(worker: ActorInfo, member: int | str) -> ActorInfo:
     if name == worker.name:
         return worker
 
-    roles = context.fetch_roles(needed_role=name.rpartition("-")[0], needed_actor=name)
+    roles = context.fetch_roles(needed_role=parse_actor_name(name).role, needed_actor=name)
     actor_by_name = {actor.name: actor for actors in roles.values() for actor in actors}
     if name not in actor_by_name:
         suggestion = suggest_name(name, actor_by_name) if isinstance(member, str) else ""

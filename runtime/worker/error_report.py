@@ -229,8 +229,20 @@ def trim_traceback(error: BaseException) -> TracebackType | None:
 
     trimmed: TracebackType | None = None
     for entry in reversed(kept):
-        trimmed = TracebackType(trimmed, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
+        trimmed = TracebackType(trimmed, entry.tb_frame, entry.tb_lasti, _find_line(entry))
     return trimmed
+
+
+def _find_line(entry: TracebackType) -> int:
+    """Return the line of a traceback's entry, or else that of the nearest instruction before it.
+
+    A signal's handler may raise at an instruction that has no line, such as the jump of a loop.
+    """
+    if entry.tb_lineno:  # It is None there, despite its annotation.
+        return entry.tb_lineno
+    code = entry.tb_frame.f_code
+    earlier_lines = [line for start, _, line in code.co_lines() if line and start <= entry.tb_lasti]
+    return earlier_lines[-1] if earlier_lines else code.co_firstlineno
 
 
 def _is_user_code(entry: TracebackType) -> bool:

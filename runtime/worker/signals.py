@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 import time
 from _thread import start_new_thread
@@ -85,6 +86,8 @@ class StopRequest:
         self.is_agreed_among_ranks = False
         """Whether the program decides by a collective when to stop, as `agree_to_stop` does."""
         self._has_handler_run = False
+        self._is_exit_dropped = False
+        """Whether Python has dropped the exit that the handler raised, so that it is due again."""
         self._has_resent_signal = False
         self._stop_note_wait_lock = threading.Lock()
         self._stop_callback: Callable[[], None] | None = None
@@ -175,7 +178,8 @@ class StopRequest:
         if signal_number == signal.SIGTERM and self._may_be_scheduler_sigterm():
             start_new_thread(self._resend_sigterm_unless_agent_objects, ())
             return
-        is_first = not self._has_handler_run
+        is_first = not self._has_handler_run or self._is_exit_dropped
+        self._is_exit_dropped = False
         self._has_handler_run = True
         self._record_stop_request()
         if self._stop_callback is not None:
@@ -184,7 +188,29 @@ class StopRequest:
             # pdb would catch a KeyboardInterrupt, and prompt again.
             is_interrupt = self._is_from_ctrl_c() and not _is_in_pdb(frame)
             exit_class = _CtrlC if is_interrupt else SystemExit
-            raise_or_delay(exit_class(STOPPED_EXIT_CODE))
+            request = exit_class(STOPPED_EXIT_CODE)
+            self._repeat_exit_if_dropped(request)
+            raise_or_delay(request)
+
+    def _repeat_exit_if_dropped(self, request: SystemExit) -> None:
+        """Have the signal sent again if `request` is raised in a destructor or a callback of the
+        garbage collector. Python would only print it there, and let the program go on.
+        """
+        earlier_hook = sys.unraisablehook
+
+        def send_again() -> None:
+            time.sleep(_POLL_INTERVAL_S)  # The main thread must have left the hook.
+            self._is_exit_dropped = True
+            _send_sigterm_to_main_thread()
+
+        def handle_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
+            if unraisable.exc_value is not request:
+                earlier_hook(unraisable)
+                return
+            sys.unraisablehook = earlier_hook
+            start_new_thread(send_again, ())
+
+        sys.unraisablehook = handle_unraisable
 
     def _may_be_scheduler_sigterm(self) -> bool:
         """Return whether a SIGTERM may be a scheduler's, which this worker must outlive."""

@@ -335,6 +335,22 @@ def test_a_program_that_ignores_should_stop_gets_a_system_exit(tmp_path: Path) -
     assert ended.error is None
 
 
+def test_a_stop_that_arrives_in_a_destructor_still_ends_the_program(tmp_path: Path) -> None:
+    text = """
+        import signal, time
+        class Batch:
+            def __del__(self):
+                signal.raise_signal(signal.SIGTERM)
+        try:
+            Batch()
+            time.sleep(60)
+        finally:
+            print("cleaned up")
+    """
+    ended = run_script(tmp_path, text)
+    assert (ended.code, ended.stdout, ended.stderr) == (143, "cleaned up\n", "")
+
+
 def test_a_sleeping_program_cleans_up_although_another_thread_got_the_signal(
     tmp_path: Path,
 ) -> None:

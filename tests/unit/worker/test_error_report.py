@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
+from types import FrameType, TracebackType
 
 import pytest
 
@@ -144,3 +145,20 @@ def test_the_error_file_says_at_which_stage_a_process_group_has_failed(
     error_report.report_error(raised.value, str(tmp_path / "error.json"))
     record = json.loads((tmp_path / "error.json").read_text())
     assert record["details"] == {"stage": "store", "timed_out": False}
+
+
+def test_an_error_at_any_instruction_has_a_line() -> None:
+    def filter_rows(rows: list[int]) -> FrameType:
+        for row in rows:
+            if row < 0:
+                rows.remove(row)
+        return sys._getframe()
+
+    frame = filter_rows([])
+    lines = {line for _, _, line in frame.f_code.co_lines() if line}
+    for offset, _, line in frame.f_code.co_lines():
+        # With -1, Python looks the line up. It finds none for the loop's jump.
+        entry = TracebackType(None, frame, offset, line or -1)
+        trimmed = error_report.trim_traceback(SystemExit(143).with_traceback(entry))
+        assert trimmed is not None
+        assert trimmed.tb_lineno in lines

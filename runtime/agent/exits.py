@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from runtime.base.messages import Payload, decode, encode
+from runtime.base.text.excerpts import shorten_texts
 from runtime.base.wall_clock import read_wall_clock
 from runtime.control.failures import Death, is_rank_missing_in, put_real_error_first
 from runtime.diagnosis.worker_state import StackFrame
@@ -137,7 +138,7 @@ def add_error_file(death: Death, path: str) -> Death:
         with suppress(WireError):
             error["first"] = encode(decode(record.get("first"), _FirstError))
         step = _read_training_step(record.get("step"))
-        death = replace(death, error=put_real_error_first(error), step=step)
+        death = replace(death, error=put_real_error_first(shorten_texts(error)), step=step)
 
         if "monotonic" in record:
             return _backdate_death_to_error(death, float(record["monotonic"]))
@@ -160,7 +161,7 @@ def add_exit_note(death: Death, address: str) -> Death:
             note = json.load(file)
     except (OSError, ValueError):  # It has left none, or was killed while it wrote it.
         return death
-    death = replace(death, exit_trace=put_real_error_first(note["trace"]))
+    death = replace(death, exit_trace=put_real_error_first(shorten_texts(note["trace"])))
     if note["code"] != death.exit_code:
         return death  # Something else has ended it after all, such as a kill.
     return _backdate_death_to_error(death, note["monotonic"])

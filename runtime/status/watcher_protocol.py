@@ -19,6 +19,8 @@ import json
 import signal
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from runtime.base.text.excerpts import shorten_texts
+
 if TYPE_CHECKING:
     from runtime.diagnosis.worker_state import Arrivals, WorkerState
     from runtime.plan.worker_spec import WorkerSpec
@@ -69,4 +71,6 @@ def decode_answer(answer: bytes, answer_type: type[T]) -> T:
 
 
 def _convert_record_to_dict(record: Any) -> dict[str, Any]:
-    return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
+    """Return a record's fields, with long texts cut. Names of threads and keys are the user's."""
+    fields = dataclasses.fields(record)
+    return {field.name: shorten_texts(getattr(record, field.name)) for field in fields}

@@ -38,15 +38,13 @@ from contextlib import suppress
 from typing import Any
 
 import runtime.errors
+from runtime.base.text.excerpts import shorten_text
 from runtime.errors import CallGroupError, MisuseError, RemoteError, RuntimeFault, WireError
 from runtime.wire.frames import Buffer
 from runtime.wire.unsendable import format_class_name
 from runtime.wire.value_decoding import decode
 from runtime.wire.value_format import USER_CODE_ERRORS, Encoded
 from runtime.wire.values import encode, encode_as_pickle
-
-MAX_TEXT_LENGTH = 32 * 1024
-"""The most characters of a message or a traceback. The middle of a longer one is left out."""
 
 _PACKAGE_FOLDER = os.path.dirname(runtime.errors.__file__) + os.sep
 _NEVER_REBUILT_CLASSES = (StopIteration, StopAsyncIteration, concurrent.futures.CancelledError)
@@ -221,10 +219,7 @@ def _format_message(error: BaseException) -> str:
 
 def _shorten_error_text(text: str) -> str:
     """Leave out the middle of a text that is too long, and escape what UTF-8 cannot encode."""
-    if len(text) > MAX_TEXT_LENGTH:
-        half = MAX_TEXT_LENGTH // 2
-        text = f"{text[:half]}\n… {len(text) - 2 * half} characters left out …\n{text[-half:]}"
-    return text.encode("utf-8", "backslashreplace").decode()
+    return shorten_text(text).encode("utf-8", "backslashreplace").decode()
 
 
 # -- receiving --------------------------------------------------------------------------------

@@ -163,7 +163,7 @@ class OutputTail:
 
         `unfinished` is output that follows all that was fed. Undecodable bytes become escapes.
         """
-        output = remove_escape_sequences(b"".join([*self._chunks, unfinished]))
+        output = remove_escape_sequences(b"".join([*self._chunks, unfinished[-_TAIL_BYTES:]]))
         raw_lines = output.rstrip().split(b"\n")
         lines = [_apply_carriage_returns(line) for line in raw_lines]
         texts = [line.decode(errors="backslashreplace") for line in lines if line]

@@ -127,3 +127,33 @@ def test_restart_refuses_an_edit_that_has_not_reached_every_host(
     assert "--sync has copied the files" in away.run("runtime", "restart").stderr
     assert away.run("runtime", "stop").returncode == 0
     hosts.assert_empty()
+
+
+def test_a_login_that_needs_a_shared_connection_is_told_the_option_that_serves_all_commands(
+    hosts: Hosts, away: Away, tmp_path: Path
+) -> None:
+    # A key that ssh is not told of stands for the second factor.
+    settings = hosts.exec("host1", "ssh", "-G", "host2").stdout.splitlines()
+    key = next(line.split()[1] for line in settings if line.startswith("identityfile "))
+    config = tmp_path / "config"
+    config.write_text(
+        f"IdentitiesOnly yes\nIdentityFile {tmp_path}/none\nControlPath /tmp/shared-%n\n"
+        "StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n"
+    )
+    ssh = ["ssh", "-F", config]
+    master = hosts.popen("host1", *ssh, "-i", key, "-MN", "host2")
+    while hosts.exec("host1", *ssh, "-O", "check", "host2", check=False).returncode:
+        assert master.poll() is None
+
+    options = ["--hosts", "host1,host2", "--ssh-config", str(config)]
+    (tmp_path / "t.py").touch()
+    assert "--ssh-args='-S PATH'" in away.run("runtime.launch", *options, "t.py").stderr
+
+    away.detach(STEPS, *options, "--ssh-args=-S /tmp/shared-%n")
+    assert [host["problem"] for host in away.status()["hosts"]] == ["", ""]
+    assert "host2] begins 1" in away.run("runtime", "logs", "--stdout").stdout
+    stopped = away.run("runtime", "stop")
+    assert (stopped.returncode, "left on host1, host2" in stopped.stdout) == (0, True), stopped
+    hosts.exec("host1", *ssh, "-O", "exit", "host2")
+    master.wait(30)
+    hosts.assert_empty()

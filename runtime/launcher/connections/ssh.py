@@ -33,7 +33,11 @@ _FIXED_SSH_OPTIONS = (
     "RemoteCommand=none",
     "ClearAllForwardings=yes",
 )
-"""The user's `--ssh-args` cannot override these options."""
+"""The user's `--ssh-args` cannot override these options, except `ControlPath` by ssh's `-S`.
+
+A shared connection is used only on request: its end would cut off an agent, and the keep-alives
+that reveal a dead host are up to whoever has opened it.
+"""
 
 _ADVICE_BY_SSH_ERROR_PATTERN = {
     r"REMOTE HOST IDENTIFICATION HAS CHANGED": (
@@ -44,7 +48,9 @@ _ADVICE_BY_SSH_ERROR_PATTERN = {
         "its host key is not known here: run `ssh {host}` once, or add it to known_hosts"
     ),
     r"(?P<denial>(\S+: )?Permission denied \(.*\))": (
-        "no key opens it ({denial}): use ssh-agent or a key without a passphrase"
+        "no key opens it ({denial}): use ssh-agent or a key without a passphrase. If your login "
+        "needs a shared connection (ControlMaster), open it and give its ControlPath: "
+        "--ssh-args='-S PATH'"
     ),
 }
 """Common errors of ssh, and the advice that we give for each."""

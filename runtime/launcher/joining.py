@@ -26,6 +26,7 @@ from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
+from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
 from runtime.launcher import per_node, slurm_step, step_key
 from runtime.launcher.admin import job_client
@@ -410,7 +411,8 @@ async def build_session(
     node.record = job.hosts[0]._asdict()
     assignment = replace(assignment, entry=node)
     notice = (
-        f"{link.host.name} joins job {job.job_id} ({job.name}) of {common.first_host}; "
+        f"{link.host.name} joins job {job.job_id} ({escape_for_terminal(job.name)}) "
+        f"of {common.first_host}; "
         f"logs in {job.log_dir}"
     )
     if not options.slurm_step:  # `srun` merges the output of all nodes, and the first says it too.

@@ -32,6 +32,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from runtime.base.messages import decode
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
+from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import ConfigError, MisuseError, WireError
 from runtime.job import parse_actor_name
 from runtime.processes.disks import find_log_folder, list_homes, replace_file
@@ -136,7 +137,8 @@ def find_matching(id_or_name: str | None) -> list[JobRecord]:
 def describe_ambiguity(id_or_name: str | None, matches: list[JobRecord]) -> str:
     """Return the error message for an id or name that could mean any of several jobs."""
     problem = f"{id_or_name!r} means several jobs" if id_or_name else "several jobs run"
-    lines = [f"  {job.job_id}  {job.name}  {job.command}".rstrip() for job in matches]
+    rows = [f"  {job.job_id}  {job.name}  {job.command}".rstrip() for job in matches]
+    lines = map(escape_for_terminal, rows)
     advice = "name one by its id (for `restart`, write --job ID)"
     return "\n".join([f"{problem}; {advice}:", *lines])
 

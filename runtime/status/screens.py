@@ -77,7 +77,7 @@ def describe_start(job: JobRecord) -> str:
         else:
             workers.append(f"{count} × {role}")
     hosts = join_names([host.name for host in job.hosts if host.ranks], 3)
-    return (
+    return escape_for_terminal(
         f"job {job.job_id} ({job.name}): starting {', '.join(workers)} on {hosts}; "
         f"logs in {job.log_dir}"
     )

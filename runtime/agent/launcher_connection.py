@@ -26,6 +26,7 @@ from runtime.agent.messages import (
     LogEvent,
     MessageEvent,
     OpenRowsEvent,
+    OutputTakenCommand,
     OwnVariablesEvent,
     PingCommand,
     PongEvent,
@@ -33,12 +34,13 @@ from runtime.agent.messages import (
     SuspendedCommand,
     VerdictEvent,
 )
+from runtime.base.concurrency.aio import wait_for_first
 from runtime.control.membership.events import ActorsRestarting
 from runtime.errors import WireError
 from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
 from runtime.processes.awake import timeout_awake
-from runtime.processes.channel import Channel, FrameKind, pack_output
+from runtime.processes.channel import OUTPUT_WINDOW_BYTES, Channel, FrameKind, pack_output
 from runtime.processes.disks import run_on_disk
 from runtime.processes.stdio.records import OpenRows, StreamId, StreamName
 from runtime.status.report import describe_restart
@@ -67,6 +69,13 @@ class LauncherConnection:
         """True while the launcher's silence means that it is gone."""
         self._silence_timeout_s = 30.0
         self._is_launcher_suspended = False
+        self._has_been_pinged = False
+        self._is_launcher_gone = False
+        self._untaken_bytes = 0
+        """The size of the output that has been sent, and that the console has not taken yet."""
+        self.has_room = asyncio.Event()
+        """This is set while more output may be sent."""
+        self.has_room.set()
 
     @classmethod
     async def take_standard_streams(cls) -> LauncherConnection:
@@ -83,9 +92,27 @@ class LauncherConnection:
         """Return whether the launcher is suspended. Workers that print will then have to wait."""
         return self._is_launcher_suspended
 
-    async def close(self) -> None:
-        """Flush the events that are queued, and close the pipe."""
+    async def close(self, stall_timeout_s: float | None = None) -> None:
+        """Wait until the launcher has read what is queued, and close the pipe.
+
+        Give up if the launcher is gone, or reads nothing for `stall_timeout_s`. Nobody else may
+        be receiving commands.
+        """
+        if self._channel.has_backlog() and self._has_launcher:
+            # Only missing pings reveal a broken network, which would keep us here for hours.
+            self._expects_pings = self._has_been_pinged and not self._is_launcher_suspended
+            await wait_for_first(self._channel.flush(stall_timeout_s), self._ignore_commands())
         await self._channel.close()
+
+    @property
+    def _has_launcher(self) -> bool:
+        return not (self.is_detached or self._is_launcher_gone)
+
+    async def _ignore_commands(self) -> None:
+        """Answer pings until the launcher is gone."""
+        with suppress(WireError):  # The last receiver may have been cancelled within a frame.
+            while await self.receive_command(are_pings_vital=True) is not None:
+                pass
 
     # -- receiving --------------------------------------------------------------------------------
 
@@ -131,10 +158,11 @@ class LauncherConnection:
             self.send_event(OwnVariablesEvent(overridden_names))
         return replace(assignment, env=env, default_env={})
 
-    async def receive_command(self) -> JobCommand | None:
+    async def receive_command(self, *, are_pings_vital: bool = False) -> JobCommand | None:
         """Return the launcher's next command, and answer its pings meanwhile.
 
         Return None if the launcher has ended, or its pings have stopped for the heartbeat timeout.
+        The launcher says whether its pings are vital, unless `are_pings_vital` is set.
         """
         while True:
             limit = timeout_awake(self._silence_timeout_s) if self._expects_pings else nullcontext()
@@ -143,8 +171,10 @@ class LauncherConnection:
                     frame = await self._channel.receive()
             except TimeoutError:
                 logger.error("no sign of life of the launcher for %g s", self._silence_timeout_s)
-                return None
+                frame = None
             if frame is None:
+                self._is_launcher_gone = True
+                self._update_room()
                 return None
 
             try:
@@ -154,8 +184,12 @@ class LauncherConnection:
                 continue
             match command:
                 case PingCommand():
-                    self._expects_pings = command.vital
+                    self._has_been_pinged = True
+                    self._expects_pings = command.vital or are_pings_vital
                     self.send_event(PongEvent())
+                case OutputTakenCommand():
+                    self._untaken_bytes -= command.size
+                    self._update_room()
                 case SuspendedCommand():
                     self._expects_pings = False
                     self._is_launcher_suspended = True
@@ -204,11 +238,20 @@ class LauncherConnection:
             with suppress(RuntimeError):  # The loop has ended.
                 self._loop.call_soon_threadsafe(self.send_event, event)
 
-    async def send_output(self, stream: StreamId, lines: bytes, prefix_size: int) -> None:
-        """Send lines that a worker has printed, and wait until the pipe has room for more."""
+    def send_output(self, stream: StreamId, lines: bytes, prefix_size: int) -> None:
+        """Send lines that a worker has printed. The caller should then wait for `has_room`."""
+        if not self._has_launcher:
+            return
         body = pack_output(format_actor_name(stream.role, stream.rank), prefix_size, lines)
         self._channel.send(_FRAME_KIND_BY_STREAM[stream.name], body)
-        await self._channel.drain()
+        self._untaken_bytes += len(body)
+        self._update_room()
+
+    def _update_room(self) -> None:
+        if self._has_launcher and self._untaken_bytes >= OUTPUT_WINDOW_BYTES:
+            self.has_room.clear()
+        else:
+            self.has_room.set()
 
     def offer_open_rows(self, open_rows: OpenRows) -> bool:
         """Send the state of a worker's progress bars, and return whether it was sent.
@@ -233,6 +276,7 @@ class LauncherConnection:
         os.close(fd)
         self.send_event(DetachedEvent())
         self.is_detached = True
+        self._update_room()
 
 
 def _format_event_for_log(event: AgentEvent) -> str:

@@ -140,12 +140,19 @@ class PingCommand(AgentCommand, tag="ping"):
 
 class SuspendedCommand(AgentCommand, tag="suspended"):
     """Tell the agent that the launcher is being suspended, so that the agent does not take the
-    missing pings for the launcher's death.
+    missing pings for the launcher's death, or waiting workers for hung ones. The latter is also why
+    a launcher sends this while its console is not being read.
     """
 
 
 class ResumedCommand(AgentCommand, tag="resumed"):
     """Tell the agent that the launcher runs again after a `SuspendedCommand`."""
+
+
+class OutputTakenCommand(AgentCommand, tag="output taken"):
+    """Tell the agent that the console has taken `size` more bytes of its frames of output."""
+
+    size: int
 
 
 class ResizeCommand(AgentCommand, tag="resize"):
@@ -202,6 +209,7 @@ JobCommand = (
     | PingCommand
     | SuspendedCommand
     | ResumedCommand
+    | OutputTakenCommand
     | ResizeCommand
     | LeaveCommand
     | StopCommand

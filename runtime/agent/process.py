@@ -35,7 +35,7 @@ from runtime.base.logs import LogSpec, configure_logging
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.events import AgentJoined, MasterElected, VotersChanged
-from runtime.control.failures import Death
+from runtime.control.failures import STOPPED, Death
 from runtime.control.membership.events import (
     ActorsRestarting,
     HostsChanged,
@@ -69,6 +69,9 @@ _DRAIN_PIPES_TIMEOUT_S = 1.0
 _FLUSH_LOGS_TIMEOUT_S = 2.5
 _STORE_OUTCOME_TIMEOUT_S = 1.0
 
+_STALLED_LAUNCHER_TIMEOUT_S = 5.0
+"""How long the agent of a stopped job stays for a launcher that reads nothing, as after Ctrl-Z."""
+
 _SIGTERM_REACTION_DELAY_S = 0.2
 """The time that a launcher, which got the same SIGTERM, has to stop the job before we react."""
 
@@ -99,6 +102,7 @@ async def _run_agent(timeout_s: int, start: reaper.AgentStart | None) -> None:
     starter = Starter()
     launcher = await LauncherConnection.take_standard_streams()
     configure_logging(LogSpec(), launcher.send_log_line)
+    stall_timeout_s = None
     try:
         assignment = await launcher.receive_assignment(timeout_s or None)
         if assignment is None:
@@ -113,9 +117,11 @@ async def _run_agent(timeout_s: int, start: reaper.AgentStart | None) -> None:
         else:
             final_report = await agent.run_job()
         launcher.send_final_report(final_report)
+        if agent.was_job_stopped:  # Whoever has stopped it waits for this process to end.
+            stall_timeout_s = _STALLED_LAUNCHER_TIMEOUT_S
     finally:
         _kill_all_processes(starter)
-        await launcher.close()
+        await launcher.close(stall_timeout_s)
 
 
 class _Agent:
@@ -138,6 +144,7 @@ class _Agent:
         self._event_log = EventLog()
         self._history: HostHistory | None = None
         self._monitor: HangMonitor | None = None
+        self.was_job_stopped = False
 
     async def adopt_ranks(self) -> EndEvent | RefusedEvent:
         """Serve workers that another launcher has started, and return the final report."""
@@ -189,6 +196,7 @@ class _Agent:
                 await outputs.flush(_FLUSH_LOGS_TIMEOUT_S)
                 if end is None:
                     return EndEvent()
+                self.was_job_stopped = end.code == STOPPED
                 return await self._make_final_report(end, local_failures, outputs.first_loss)
         except ConfigError as error:  # The logs or sockets cannot be made. No worker has started.
             return RefusedEvent(str(error))

@@ -35,6 +35,10 @@ class AgentState(msgspec.Struct, eq=False):
     """Whether the launcher is waiting for the agent's next frame, and is not still handling the
     last one.
     """
+    output_bytes: int = 0
+    """The size of all frames of output that have come from the agent."""
+    confirmed_bytes: int = 0
+    """The part of `output_bytes` that an `OutputTakenCommand` has confirmed, or is about to."""
     final_report: EndEvent | RefusedEvent | None = None
     link_failure: str = ""
     """Why the link to the agent has ended, or was given up, without a final report."""

@@ -32,7 +32,7 @@ from runtime.launcher.connections.ssh import DialSettings
 from runtime.launcher.first_node import FirstNode
 from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.prepare import build_dial_settings, prepare_plan
-from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
+from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession, WaitForRoom
 from runtime.plan import unused
 from runtime.plan.entries import check_plan
 from runtime.plan.hostinfo import list_interfaces
@@ -88,6 +88,7 @@ class Launcher:
         self._facts = facts
         self._job_id = options.join or options.job_id or facts.job_id
         self._start_local_agent = start_local_agent
+        self._wait_for_room: WaitForRoom | None = None
         self._open_files = ExitStack()
         self._links: list[AgentLink] = []
         self._setup_timeout: asyncio.Timeout | None = None
@@ -119,12 +120,15 @@ class Launcher:
             return True
         return not self._session.has_outcome_from_other_master
 
-    async def run(self, listener: EventListener) -> Outcome | None:
+    async def run(
+        self, listener: EventListener, wait_for_room: WaitForRoom | None = None
+    ) -> Outcome | None:
         """Run the job to its end. Return None if it is detached and goes on. Cancelling kills it.
 
         `ConfigError`, `HostsFailed` and `step_key.Dismissed` are raised only before any worker has
         been started.
         """
+        self._wait_for_room = wait_for_room
         try:
             outcome = await self._run_session(listener)
             session = self._session
@@ -158,7 +162,7 @@ class Launcher:
         async with asyncio.timeout(delay_s) as self._setup_timeout:
             self._session = await self._set_up_session(listener)
         self._setup_timeout = None
-        return self._outcome_before_session or await self._session.run()
+        return self._outcome_before_session or await self._session.run(self._wait_for_room)
 
     def stop(
         self, reason: str, code: int = STOPPED, *, force: bool = False, grace_s: float | None = None

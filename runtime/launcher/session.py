@@ -19,7 +19,7 @@ import asyncio
 import math
 import os
 import pickle
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -44,6 +44,7 @@ from runtime.agent.messages import (
     MasterEvent,
     MessageEvent,
     OpenRowsEvent,
+    OutputTakenCommand,
     OwnVariablesEvent,
     PingCommand,
     RefusedEvent,
@@ -68,7 +69,7 @@ from runtime.launcher.agent_state import AgentState, describe_link_exit, explain
 from runtime.launcher.connections.link import AgentLink
 from runtime.launcher.repeated_restarts import RestartLines
 from runtime.plan.assignment import Assignment
-from runtime.processes.channel import Frame, FrameKind, unpack_output
+from runtime.processes.channel import OUTPUT_WINDOW_BYTES, Frame, FrameKind, unpack_output
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
 from runtime.processes.stdio.records import OpenRows, StreamId
@@ -83,7 +84,7 @@ _KILL_TIMEOUT_S = 3.0
 _AGENT_EXIT_TIMEOUT_S = 5.0
 """How long an agent's process gets to exit after its final report."""
 _AGENT_LEAVE_TIMEOUT_S = 3.0
-"""How long the other agents get to leave once the job has ended."""
+"""How long the other agents get to leave once the job has ended, and their output is here."""
 _WAIT_FOR_MASTER_OUTCOME_S = 2.0
 """How long the remaining agents may wait for the master to tell them the job's outcome.
 
@@ -92,6 +93,9 @@ It is a part of `_AGENT_LEAVE_TIMEOUT_S`.
 _STOP_MARGIN_S = 8.0
 """How long an agent may take to stop beyond the time that its workers were given."""
 _PING_INTERVAL_S = 1.0
+_MIN_CONFIRMED_BYTES = OUTPUT_WINDOW_BYTES // 4
+"""An agent is told that its output was taken only in steps of this size."""
+_CONSOLE_STALLED_AFTER_S = 1.0
 _DISK_TIMEOUT_S = 2.0
 """The time limit for writing to the home directory, whose file server may hang."""
 
@@ -124,7 +128,9 @@ class LaunchEvent(NamedTuple):
 
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
-"""A receiver of events. A host's next event waits until it returns, which throttles output."""
+"""A receiver of events. A host's next event waits until it returns."""
+WaitForRoom = Callable[[], Coroutine[None, None, None]]
+"""A wait until the listener can take more output. It holds up the workers, but no event."""
 InvitationHandler = Callable[[tuple[str, int]], Awaitable[None]]
 """This is told where a running job lets this host in, while the session's job has not begun."""
 
@@ -152,6 +158,7 @@ class LaunchSession(aio.Service):
         self.job = job
         self._on_invitation = on_invitation
         self._listener = listener
+        self._wait_for_room: WaitForRoom | None = None
         self._agents: list[AgentState] = []
         now = asyncio.get_running_loop().time()
         for node, (link, assignment) in enumerate(zip(links, assignments, strict=True)):
@@ -178,6 +185,8 @@ class LaunchSession(aio.Service):
             self._expected_workers.update(format_actor_name(*worker) for worker in host.ranks)
         self._first_stop_request: tuple[int, str] | None = None
         """The exit code and the reason of the first call of `stop`."""
+        self._is_stop_overdue = False
+        self._is_console_stalled = False
         self._job_over = asyncio.Event()
         self._open_rows: list[dict[StreamId, OpenRows]] = [{} for _ in self._agents]
         """The progress bars that the terminal shows, for each agent."""
@@ -193,11 +202,12 @@ class LaunchSession(aio.Service):
         self._master_commands: dict[tuple[type, int | None], _MasterCommand] = {}
         """The commands that were sent to the master. A new master gets them again."""
 
-    async def run(self) -> Outcome | None:
+    async def run(self, wait_for_room: WaitForRoom | None = None) -> Outcome | None:
         """Send the assignments, and wait for the job's end. The caller then closes the links.
 
         Return None if the job is detached and goes on without us.
         """
+        self._wait_for_room = wait_for_room
         async with self:
             for agent in self._agents:
                 agent.link.channel.send(FrameKind.JOB, pickle.dumps(agent.assignment, protocol=5))
@@ -276,6 +286,7 @@ class LaunchSession(aio.Service):
         # The master may extend its wait meanwhile.
         while not force and (left_s := self._drain_end - clock()) > 0:  # noqa: ASYNC110
             await asyncio.sleep(left_s)
+        self._is_stop_overdue = True
         for agent in self._agents:
             agent.link.kill()
         await asyncio.sleep(_KILL_TIMEOUT_S)
@@ -302,7 +313,7 @@ class LaunchSession(aio.Service):
         clock = asyncio.get_running_loop().time
         try:
             while (frame := await agent.link.channel.receive()) is not None:
-                # Time that we spend on a full console must not count as the agent's silence.
+                # Time that we spend in a slow listener must not count as the agent's silence.
                 agent.is_awaited = False
                 await self._handle_frame(agent, frame)
                 agent.is_awaited = True
@@ -324,6 +335,11 @@ class LaunchSession(aio.Service):
             await self._listener(
                 LaunchEvent(stream, name=worker, data=lines, prefix_size=prefix_size)
             )
+            agent.output_bytes += len(frame.body)
+            unconfirmed_bytes = agent.output_bytes - agent.confirmed_bytes
+            if unconfirmed_bytes >= _MIN_CONFIRMED_BYTES:
+                agent.confirmed_bytes = agent.output_bytes
+                self.spawn(self._confirm_output(agent, unconfirmed_bytes), "confirm output")
             return
         data = frame.unpack()
         try:
@@ -333,6 +349,23 @@ class LaunchSession(aio.Service):
             await self._show_message(f"{self._format_host_prefix(agent)}event ignored: {error}")
             return
         await self._handle_event(agent, event)
+
+    async def _confirm_output(self, agent: AgentState, size: int) -> None:
+        """Let an agent send `size` more bytes of output, once the listener has room for them."""
+        if self._wait_for_room is not None:
+            await aio.wait_for_first(self._wait_for_room(), self._announce_stalled_console())
+        if self._is_console_stalled:
+            self._is_console_stalled = False
+            self._send_to_all_agents(ResumedCommand())
+        agent.send(OutputTakenCommand(size))
+
+    async def _announce_stalled_console(self) -> None:
+        """Keep workers that wait long in a `print` from counting as hung, until cancelled."""
+        await asyncio.sleep(_CONSOLE_STALLED_AFTER_S)
+        if not self._is_console_stalled:
+            self._is_console_stalled = True
+            self._send_to_all_agents(SuspendedCommand())
+        await asyncio.Event().wait()
 
     async def _handle_event(self, agent: AgentState, event: AgentEvent) -> None:
         """Update the session's state from one event, and tell the listener what concerns it."""
@@ -587,12 +620,19 @@ class LaunchSession(aio.Service):
                 agent.link.kill()
             agent.send(command)
 
-        waits = [self.spawn(agent.done.wait(), f"end of {agent.name}") for agent in remaining]
-        if waits:
-            await asyncio.wait(waits, timeout=_AGENT_LEAVE_TIMEOUT_S)
-        for agent in remaining:
-            if not agent.done.is_set():
+        await asyncio.gather(*map(self._wait_until_agent_leaves, remaining))
+
+    async def _wait_until_agent_leaves(self, agent: AgentState) -> None:
+        """Wait for an agent for as long as its last output keeps coming, and then kill its link."""
+        while True:
+            earlier_bytes = agent.output_bytes
+            await aio.wait_at_most(_AGENT_LEAVE_TIMEOUT_S, agent.done.wait())
+            if agent.done.is_set():
+                return
+            is_sending = agent.output_bytes > earlier_bytes or not agent.is_awaited
+            if not is_sending or self._is_stop_overdue:
                 agent.link.kill()
+                return
 
     def _build_outcome(self) -> Outcome:
         """Return the job's outcome as the agents have reported it, or else an outcome that explains

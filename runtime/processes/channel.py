@@ -7,6 +7,8 @@ The job's assignment and commands go down to the agent. Events and the workers' 
 up. `agent/messages.py` declares the commands and events. To both sides, the end of input means
 that the other side is gone. The same frames travel over ssh, so the launcher never unpickles what
 comes up. The admin endpoint uses them as well.
+
+Output has a window of its own, so that events never queue behind a console that is not being read.
 """
 
 from __future__ import annotations
@@ -22,12 +24,15 @@ from typing import Any, NamedTuple, TypeVar, overload
 import msgpack
 
 from runtime.base import messages
+from runtime.base.concurrency.aio import wait_at_most
 from runtime.errors import WireError
 
 T = TypeVar("T")
 
 LIMIT = 256 * 1024 * 1024
 """The longest body, in bytes. A worker's line has at most 16 MiB, and a plan is far smaller."""
+OUTPUT_WINDOW_BYTES = 2 * 1024 * 1024
+"""How far an agent's output may be ahead of the launcher's console before its workers wait."""
 
 _FRAME_HEADER = struct.Struct("!BI")
 _READ_BUFFER_BYTES = 1024 * 1024
@@ -158,6 +163,18 @@ class Channel:
         """Wait until the write buffer has room, or the other side is gone."""
         with suppress(ConnectionError):
             await self._writer.drain()
+
+    async def flush(self, stall_timeout_s: float | None) -> None:
+        """Wait until the other side has read all queued frames, or is gone.
+
+        Give up if it reads nothing for `stall_timeout_s`.
+        """
+        transport = self._writer.transport
+        transport.set_write_buffer_limits(high=0)
+        while queued_bytes := transport.get_write_buffer_size():
+            await wait_at_most(stall_timeout_s, self.drain())
+            if transport.get_write_buffer_size() >= queued_bytes:
+                return
 
     async def receive(self) -> Frame | None:
         """Return the next frame, or None once the other side has ended in any way."""

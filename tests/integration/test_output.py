@@ -8,6 +8,7 @@ read.
 from __future__ import annotations
 
 import re
+import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -260,3 +261,53 @@ def test_the_console_can_be_narrowed_and_the_files_have_everything(
     assert lines_by_rank(job.out_bytes) == shown
     assert log(job, 0) == log(job, 1) == b"hello\n"
     assert_no_noise(job)
+
+
+ENDLESS = """
+import itertools, pathlib
+for number in itertools.count():
+    print(number, "word " * 2000, flush=True)
+    if number == 500:  # The console is full, and the agent's window is filling.
+        pathlib.Path("full").touch()
+"""
+
+
+def test_a_job_ends_before_its_output_is_read_and_keeps_its_code_and_last_lines(
+    write: Write, launch: Launch
+) -> None:
+    script = """
+        import sys
+        for number in range(500):
+            print(number, "word " * 2000)
+        sys.exit(3)
+        """
+    job = launch(*ONE, write("train.py", script), read_output=False)
+    job.wait_until((job.logs / "latest" / "outcome.json").exists, "the end of the job")
+    assert log(job, 0).count(b"\n") == 500
+
+    out, err = job.popen.communicate(timeout=60)
+    assert job.popen.returncode == 3
+    assert len(lines_by_rank(out)[0]) == 500
+    assert "══ job" in err.decode()
+
+
+@pytest.mark.parametrize("is_read", [True, False], ids=["late reader", "no reader"])
+def test_a_job_that_waits_for_its_reader_is_stopped(
+    write: Write, launch: Launch, is_read: bool
+) -> None:
+    job = launch(*ONE, write("train.py", ENDLESS), read_output=False)
+    job.wait_for_files("full")
+    job.signal(signal.SIGTERM)
+    job.wait_until((job.logs / "latest" / "outcome.json").exists, "the end of the job")
+    if is_read:
+        out, _ = job.popen.communicate(timeout=60)
+        assert lines_by_rank(out)[0] == log(job, 0).splitlines()
+    assert job.popen.wait(60) == 143
+    job.assert_nothing_left()
+
+
+def test_the_escapes_in_a_jobs_name_are_spelled_out(write: Write, launch: Launch) -> None:
+    job = launch(*ONE, "--name", "a\x1b[2Jb", write("train.py", "pass"))
+    assert job.wait() == 0
+    assert "\x1b" not in job.err
+    assert job.err.count(r"a\x1b[2Jb") == 2

@@ -166,7 +166,6 @@ class Supervisor(aio.Service):
         self._assignment = assignment
         self._ask_control_plane = control.ask
         self.starter = starter
-        self._outputs = outlets.outputs
         self._history = outlets.history
         self._send_event = outlets.send_event
         self._offer_held_steps = offer_held_steps
@@ -469,6 +468,7 @@ class Supervisor(aio.Service):
         if name in self._processes:
             process = self._processes[name]
             process.ask_to_stop(grace_s, code)
+            process.capture.read_rest()  # Its time to save must not pass in a `print`.
             process.kill_timer = asyncio.get_running_loop().call_later(
                 grace_s, self._kill_overdue_worker, name, limit_s or grace_s
             )
@@ -544,6 +544,7 @@ class Supervisor(aio.Service):
         del self._processes[process.spec.info.name]
         self._process_exited.set()
         process.clean_up()
+        process.capture.read_rest()
         self._worker_factory.release(process.spec)
         if not self._new_exits:
             loop.call_soon(self._queue_new_exits)
@@ -597,7 +598,6 @@ class Supervisor(aio.Service):
         is_rank = process.spec.job.roles[death.role].kind == "elastic"
         if not is_rank and (not death.exit_code or (was_stopped and death.killed)):
             self._ended_captures.discard(death)
-        self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 
         if orphans_ending is not None and process.dismissed:
             # Whoever has removed a role takes the report to mean that its GPUs are free.
@@ -625,10 +625,6 @@ class Supervisor(aio.Service):
             sent=time.monotonic(),
         )
         await self._ask_control_plane(report)
-
-    async def _read_last_output(self, capture: Capture) -> None:
-        await capture.wait(_PIPE_CLOSE_TIMEOUT_S)
-        self._outputs.forget(capture)
 
     def _report_unstarted_workers(
         self, workers: Sequence[DesiredWorker], error: Exception | None = None

@@ -249,6 +249,15 @@ async def wait_at_most(timeout_s: float | None, work: Awaitable[object]) -> None
             await work
 
 
+async def wait_for_first(*works: Coroutine[Any, Any, object]) -> None:
+    """Run `works` until one of them has ended, and cancel the others."""
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(work) for work in works]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+
+
 class Backoff:
     """The doubling delays between attempts, from `first` up to `limit` seconds.
 

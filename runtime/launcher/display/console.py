@@ -18,12 +18,14 @@ import time
 from collections import deque
 from typing import Literal
 
-from runtime.base.concurrency import aio
+from runtime.base.concurrency.aio import wait_at_most
 from runtime.processes.stdio.ptys import can_redraw, measure_terminal
 from runtime.processes.stdio.records import OpenRows
 from runtime.status.bar_area import BarArea
 
 _MAX_BACKLOG_BYTES = 4 * 1024 * 1024
+_MAX_WRITE_BYTES = 16 * 1024
+"""A write blocks until it is whole, so only short ones tell a slow reader from a stalled one."""
 _MIN_REDRAW_INTERVAL_S = 0.05
 _PIPE_READER_DELAY_S = 0.02
 """The time that a reader such as `tee` gets to print a line before the bars come back."""
@@ -36,6 +38,7 @@ class Console:
         self._fds = {"stdout": stdout, "stderr": stderr}
         self._loop = asyncio.get_running_loop()
         self._broken_fds: set[int] = set()
+        self._write_count = 0
 
         self._bars_fd = stderr if can_redraw(stderr) else stdout
         self._pipe_fds = {fd for fd in (stdout, stderr) if stat.S_ISFIFO(os.fstat(fd).st_mode)}
@@ -86,21 +89,18 @@ class Console:
         """Wait until the backlog is small enough to take more output."""
         await self._backlog_has_space.wait()
 
-    async def close(self, hurry: asyncio.Event, grace_s: float = 1.0) -> None:
+    async def close(self, stall_timeout_s: float | None = None) -> None:
         """Wait until everything is written, however slow the reader is.
 
-        Once `hurry` is set, wait only `grace_s` more seconds, and drop the rest.
+        Drop the rest if the reader takes nothing for `stall_timeout_s`.
         """
         with self._backlog_changed:
             self._closed = True
             self._backlog_changed.notify()
-        async with aio.background(self._stop_waiting(hurry, grace_s), "console"):
-            await self._writer_finished.wait()
-
-    async def _stop_waiting(self, hurry: asyncio.Event, grace_s: float) -> None:
-        await hurry.wait()
-        await asyncio.sleep(grace_s)
-        self._writer_finished.set()
+        earlier_count = None
+        while self._write_count != earlier_count:
+            earlier_count = self._write_count
+            await wait_at_most(stall_timeout_s, self._writer_finished.wait())
 
     def _write_backlog(self) -> None:
         """Write queued output until the console is closed. This runs on the console's thread."""
@@ -146,11 +146,15 @@ class Console:
 
     def _write_all(self, fd: int, data: bytes) -> None:
         """Block until all of `data` is written, or until the descriptor fails."""
-        unwritten = memoryview(data)
-        while unwritten and fd not in self._broken_fds:
+        start = 0
+        while start < len(data) and fd not in self._broken_fds:
+            end = start + _MAX_WRITE_BYTES
+            if end < len(data):
+                # Others may write to the same place, so a write ends with a line if it can.
+                end = data.rfind(b"\n", start, end) + 1 or end
             try:
-                written_count = os.write(fd, unwritten)
-                unwritten = unwritten[written_count:]
+                start += os.write(fd, data[start:end])
+                self._write_count += 1
             except BlockingIOError:
                 # Another process that shares the descriptor has made it non-blocking.
                 select.select([], [fd], [])

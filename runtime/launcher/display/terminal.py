@@ -1,6 +1,8 @@
 """Runs a `Launcher` in a terminal: shows its events and its outcome, and handles signals.
 
 The first signal asks the job to stop, the second kills it, and the third does not wait for that.
+The job ends however far the console is behind. The launcher then stays until all has been read,
+unless it gets a further signal, or the job was stopped and the reader has stalled.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from dataclasses import replace
 from runtime.base.concurrency import aio
 from runtime.base.logs import configure_logging
 from runtime.base.text.phrases import format_count, format_duration
+from runtime.control.failures import STOPPED
+from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import RuntimeFault, join_names
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.display.cause_first import CauseFirstQueue
@@ -39,6 +43,10 @@ _REMAINING_WORKERS_INTERVAL_S = 2.0
 """While the job stops, the workers that still run are listed at most this often."""
 _ERASE_BARS_S = 0.1
 """The time that the console's thread gets to erase the bars before Ctrl-Z stops the process."""
+_STALLED_READER_TIMEOUT_S = 5.0
+"""How long the launcher of a stopped job stays for a reader that takes nothing."""
+_LAST_OUTPUT_TIMEOUT_S = 1.0
+"""The time that the reader gets once the user has insisted on the end."""
 _CTRL_C_EXIT_CODE = 128 + signal.SIGINT
 _LONG_JOB_S = 600.0
 """The last screen of a longer job says where its time went."""
@@ -96,9 +104,10 @@ class _Terminal:
         configure_logging(self._launcher.config.log, lambda line: self._print(f"runtime: {line}"))
         started_at = loop.time()
         self._install_signal_handlers(loop)
+        outcome = None
         try:
             async with aio.background(self._report_remaining_workers(), "remaining workers"):
-                outcome = await self._launcher.run(self._handle_event)
+                outcome = await self._launcher.run(self._handle_event, self._console.drain)
             self._show_held_events()
             if outcome is None:
                 self._console.write("stdout", f"{self._launcher.job.job_id}\n".encode())
@@ -120,10 +129,24 @@ class _Terminal:
             return 0
         finally:
             self._show_held_events()
-            # The job is over, so a signal now only ends the wait for a slow reader.
-            for number in _STOP_SIGNALS:
-                loop.add_signal_handler(number, self._signal_received.set)
-            await self._console.close(hurry=self._signal_received)
+            await self._close_console(outcome)
+
+    async def _close_console(self, outcome: report.Outcome | None) -> None:
+        """Wait until the reader has all output, or until there is a reason to drop the rest."""
+        has_insisted = asyncio.Event()
+        if self._signal_count > 1:
+            has_insisted.set()
+        # The job is over, so a signal now only ends the wait for a slow reader.
+        for number in _STOP_SIGNALS:
+            asyncio.get_running_loop().add_signal_handler(number, has_insisted.set)
+
+        async def give_up() -> None:
+            await has_insisted.wait()
+            await asyncio.sleep(_LAST_OUTPUT_TIMEOUT_S)
+
+        was_stopped = self._signal_count > 0 or (outcome is not None and outcome.code == STOPPED)
+        stall_timeout_s = _STALLED_READER_TIMEOUT_S if was_stopped else None
+        await aio.wait_for_first(self._console.close(stall_timeout_s), give_up())
 
     async def _show_times(self) -> None:
         """Print where each role's time has gone, unless the hosts take long to tell."""
@@ -153,10 +176,7 @@ class _Terminal:
             loop.add_signal_handler(signal.SIGWINCH, self._handle_resize)
 
     async def _handle_event(self, event: LaunchEvent) -> None:
-        """Have an event shown, and wait if it has filled the console with output."""
         self._tracebacks.put(event)
-        if event.data:
-            await self._console.drain()
 
     def _show_held_events(self) -> None:
         self._tracebacks.flush()
@@ -260,7 +280,8 @@ class _Terminal:
 
 
 def _describe_finished_job(outcome: report.Outcome, duration: str) -> str:
-    text = f"runtime: job {outcome.job_id} ({outcome.job_name}) finished in {duration}"
+    name = escape_for_terminal(outcome.job_name)
+    text = f"runtime: job {outcome.job_id} ({name}) finished in {duration}"
     if outcome.restarts:
         text += f", {format_count(outcome.restarts, 'restart')}"
     return text + "\n"

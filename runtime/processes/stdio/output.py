@@ -4,7 +4,8 @@ Each worker has two pipes, which `streams.py` copies. If the launcher shows a st
 a pseudo-terminal takes the place of that pipe.
 
 Nothing is buffered without bound. While the console or the disk cannot take more, the pipes are not
-read, and in the end the worker itself waits in its `print`.
+read, and in the end the worker itself waits in its `print`. What a worker has left in its pipes at
+its exit does not wait for the console, so its log and its last lines are complete at once.
 """
 
 from __future__ import annotations
@@ -55,7 +56,9 @@ class Capture:
         settings: OutputSettings,
         sink: ConsoleSink,
         open_log_file: Callable[[str], BufferedLogFile],
+        on_closed: Callable[[Capture], None],
     ) -> None:
+        self._on_closed = on_closed
         self._source = source
         self._settings = settings
         self._console_sink = sink
@@ -112,8 +115,16 @@ class Capture:
         for copier in self._copiers.values():
             copier.resize(self._compute_pty_size())
 
+    def read_rest(self) -> None:
+        """Copy the rest of the output without waiting for the console. The worker is ending."""
+        for copier in self._copiers.values():
+            copier.read_rest()
+
     async def wait(self, timeout: float) -> bool:
-        """Wait until both pipes are closed. Return False if one is still open after `timeout`."""
+        """Read the rest, and wait until both pipes are closed. Return False if one is still open
+        after `timeout`.
+        """
+        self.read_rest()
         if not self._readers:
             return True
         _, pending = await asyncio.wait(self._readers, timeout=timeout)
@@ -152,6 +163,7 @@ class Capture:
         for copier in self._copiers.values():
             copier.other_stream = None
         self._copiers = {}
+        self._on_closed(self)
 
     def _compute_pty_size(self) -> TerminalSize:
         """Return the room that the prefix leaves for the worker's text."""
@@ -204,7 +216,9 @@ class Outputs(aio.Service):
         """Return a new `Capture` for the output of a worker that is to be started. Call its `open`
         and `run` next.
         """
-        capture = Capture(source, self._settings, self._console_sink, self._open_log_file)
+        capture = Capture(
+            source, self._settings, self._console_sink, self._open_log_file, self._captures.discard
+        )
         self._captures.add(capture)
         return capture
 
@@ -213,10 +227,6 @@ class Outputs(aio.Service):
         self._settings = replace(self._settings, terminal_size=terminal_size)
         for capture in self._captures:
             capture.resize(terminal_size)
-
-    def forget(self, capture: Capture) -> None:
-        """Drop the capture of a process that has exited and whose pipes have been read."""
-        self._captures.discard(capture)
 
     async def drain(self, timeout: float) -> bool:
         """Wait until all pipes are closed. Return False if one is still open after `timeout`."""

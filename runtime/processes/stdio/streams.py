@@ -13,7 +13,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Protocol
 
-from runtime.base.concurrency.aio import wait_until_readable
+from runtime.base.concurrency.aio import wait_for_first, wait_until_readable
 from runtime.processes.stdio.lines import BAR_SAMPLE_MARK, LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.stdio.logfile import BufferedLogFile
 from runtime.processes.stdio.probe_lines import ProbeLineFilter
@@ -26,13 +26,18 @@ _MAX_READS_PER_CHUNK = 64
 _FILE_UPDATE_INTERVAL_S = 1.0
 """How often the open rows are written to the log folder, where `logs -f` finds them."""
 _NESTED_BAR_WAIT_S = 0.03
+_MAX_REST_BYTES = 2 * 1024 * 1024
+"""More than a pipe holds. A process that goes on printing beyond that has to wait again."""
 
 
 class ConsoleSink(Protocol):
     """Takes the output that is to appear on the launcher's console."""
 
-    async def send_output(self, stream: StreamId, lines: bytes, prefix_size: int) -> None:
-        """Send whole lines with prefixes of `prefix_size` bytes, and wait for room for more."""
+    has_room: asyncio.Event
+    """This is set while the console is not too far behind."""
+
+    def send_output(self, stream: StreamId, lines: bytes, prefix_size: int) -> None:
+        """Send whole lines with prefixes of `prefix_size` bytes."""
 
     def offer_open_rows(self, open_rows: OpenRows) -> bool:
         """Send the open rows of a stream, unless the console is behind. Return whether it did."""
@@ -62,6 +67,9 @@ class StreamCopier:
         self._file: BufferedLogFile | None = None
         self._write_lock = asyncio.Lock()
         """Keeps the lines in order, since the task of `other_stream` writes some of them."""
+        self._rest_bytes = 0
+        """How much may still be read without waiting for the console."""
+        self._is_reading_rest = asyncio.Event()
 
         # What has been written of the open rows so far.
         self._text_in_file = b""
@@ -84,6 +92,11 @@ class StreamCopier:
         """Set the size that the worker sees, if the stream is a pseudo-terminal."""
         if self._is_terminal and not self._is_closed:
             resize_pty(self._read_fd, size)
+
+    def read_rest(self) -> None:
+        """Copy the last output of a worker that is ending, however far the console is behind."""
+        self._rest_bytes = _MAX_REST_BYTES
+        self._is_reading_rest.set()
 
     async def run(self, file: BufferedLogFile | None) -> None:
         """Copy the stream until all of its writers have closed it. Then close it, and `file`."""
@@ -108,6 +121,7 @@ class StreamCopier:
         while (data := await _read_before(self._read_fd, next_tick_at)) != b"":
             if data is not None:
                 await self._handle_output(data)
+                await self._wait_for_console(len(data))
             if next_tick_at is not None and loop.time() >= next_tick_at:
                 await self._tick(loop.time())
                 next_tick_at = None
@@ -118,6 +132,15 @@ class StreamCopier:
                 next_tick_at = None
             elif next_tick_at is None:
                 next_tick_at = loop.time() + TICK_INTERVAL_S
+
+    async def _wait_for_console(self, read_bytes: int) -> None:
+        """Hold the next read back while the console is behind, and with it the worker."""
+        self._rest_bytes -= read_bytes
+        if self._rest_bytes > 0:
+            return
+        self._is_reading_rest.clear()
+        if self._console is not None and not self._console.has_room.is_set():
+            await wait_for_first(self._console.has_room.wait(), self._is_reading_rest.wait())
 
     async def _handle_output(self, data: bytes) -> None:
         self.output_at = monotonic()
@@ -166,7 +189,7 @@ class StreamCopier:
             if not self._is_terminal:
                 text = self._sampler.take_text(now)
                 self._text_on_console = text or self._text_on_console
-                await self._write_to_console(bars or text, is_last=True)
+                self._write_to_console(bars or text, is_last=True)
 
     async def _write_finished(self, lines: bytes, *, is_last: bool = False) -> None:
         """Write finished lines to the tail, the log file and the console."""
@@ -177,7 +200,7 @@ class StreamCopier:
                 await self._write_to_file(lines)
                 # At the stream's end, the console may have this very text from a sample.
                 if lines != self._text_on_console:
-                    await self._write_to_console(shown_lines, is_last=is_last)
+                    self._write_to_console(shown_lines, is_last=is_last)
                 self._text_on_console = b""
         if self._rows_on_terminal and (lines or is_last):
             self._update_terminal()  # Otherwise the lines would be there twice for a moment.
@@ -197,10 +220,10 @@ class StreamCopier:
         if new_text:
             await self._file.write(self._clean_for_file(new_text))
 
-    async def _write_to_console(self, lines: bytes, *, is_last: bool) -> None:
+    def _write_to_console(self, lines: bytes, *, is_last: bool) -> None:
         if self._console is not None and lines:
             formatted = self._formatter.format_lines(lines, is_last=is_last)
-            await self._console.send_output(self._stream, formatted, self._formatter.prefix_size)
+            self._console.send_output(self._stream, formatted, self._formatter.prefix_size)
 
     def _update_terminal(self) -> None:
         """Send the open rows to the launcher's terminal, if they have changed."""

@@ -40,7 +40,7 @@ async def test_both_streams_get_their_own_in_order(pipe: tuple[int, int]) -> Non
     console.write("stdout", b"one\n")
     console.write("stderr", b"two\n")
     console.write("stdout", b"three\n")
-    await console.close(asyncio.Event())
+    await console.close()
     assert os.read(pipe[0], 100) == b"one\nthree\n"
     assert os.read(other[0], 100) == b"two\n"
     for fd in other:
@@ -59,7 +59,7 @@ async def test_a_sender_waits_while_nobody_reads_and_nothing_is_lost(
             await console.drain()
     reading = asyncio.create_task(read(pipe[0], 8_000_000))
     await console.drain()
-    await console.close(asyncio.Event())
+    await console.close()
     assert await reading == b"".join(blocks)
 
 
@@ -68,17 +68,15 @@ async def test_closing_waits_for_a_slow_reader(pipe: tuple[int, int]) -> None:
     console.write("stdout", bytes(500_000))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.05):
-            await console.close(asyncio.Event())
+            await console.close()
     assert len(await read(pipe[0], 500_000)) == 500_000
 
 
-async def test_closing_in_a_hurry_drops_what_nobody_takes(pipe: tuple[int, int]) -> None:
+async def test_closing_with_a_timeout_drops_what_nobody_takes(pipe: tuple[int, int]) -> None:
     console = Console(pipe[1], pipe[1])
     console.write("stdout", bytes(500_000))
-    hurry = asyncio.Event()
-    hurry.set()
     async with asyncio.timeout(5):
-        await console.close(hurry, grace_s=0.05)
+        await console.close(stall_timeout_s=0.05)
     await read(pipe[0], 500_000)  # lets the thread end
 
 
@@ -92,7 +90,7 @@ async def test_a_stream_whose_reader_is_gone_is_given_up_and_the_other_is_not(
         console.write("stdout", bytes(1_000_000))
     console.write("stderr", b"still here\n")
     await console.drain()
-    await console.close(asyncio.Event())
+    await console.close()
     assert os.read(other[0], 100) == b"still here\n"
     for fd in other:
         os.close(fd)

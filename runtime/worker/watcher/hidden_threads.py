@@ -10,6 +10,7 @@ import signal
 import threading
 from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Callable
+from queue import SimpleQueue
 
 from runtime.base.private_names import PYTHON, Feature
 
@@ -52,6 +53,33 @@ class HiddenThread:
         finally:
             hide_again()
             self._running.release()
+
+
+class LastingThread(HiddenThread):
+    """A hidden thread that runs one function after another, until `finish`."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        """Start the thread with a first function. Raises `RuntimeError` as `HiddenThread` does."""
+        self.is_busy = False
+        self._functions: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.submit(function)
+        super().__init__(self._run_functions)
+
+    def submit(self, function: Callable[[], None]) -> None:
+        """Run `function` on the thread, which must not be busy."""
+        self.is_busy = True
+        self._functions.put(function)
+
+    def finish(self) -> None:
+        """End the thread after its current function."""
+        self._functions.put(None)
+
+    def _run_functions(self) -> None:
+        # If a function raises, the thread ends and stays busy, so that it is given no other.
+        while (function := self._functions.get()) is not None:
+            function()
+            hide_again()
+            self.is_busy = False
 
 
 def hide_again() -> None:

@@ -1,7 +1,7 @@
 """Run a worker's watcher: write a pulse once a second, and accept the agent's questions.
 
-Each question is answered on a thread of its own, so that a slow answer never delays a pulse. An
-error in the watcher is logged, and never reaches the program.
+Questions are answered on other threads, so that a slow answer never delays a pulse. An error in the
+watcher is logged, and never reaches the program.
 
 Every worker imports this module as it starts, so it must stay light.
 """
@@ -15,6 +15,7 @@ import select
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,7 @@ from runtime.status.pulse import (
     shorten_description,
 )
 from runtime.worker.watcher import frames
-from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
+from runtime.worker.watcher.hidden_threads import HiddenThread, LastingThread, hide_again
 from runtime.worker.watcher.local_waits import find_local_wait
 from runtime.worker.watcher.stack_signal import StackSignalHandler
 from runtime.worker.watcher.time_sampler import TimeSampler, draw_chance
@@ -122,6 +123,7 @@ class Watcher:
         self._listener_identity: tuple[int, int] | None = None
         self._threads: list[HiddenThread] = []
         """The watcher's own thread, and then those that answer."""
+        self._answering_thread: LastingThread | None = None
         self._counters = PulseCounters()
         self._time_sampler = TimeSampler(time.monotonic(), time.process_time())
         self._started_at = time.time()  # noqa: TID251 - it is compared with the times of files
@@ -155,6 +157,8 @@ class Watcher:
         if self._listener is not None:
             with suppress(OSError):
                 self._listener.shutdown(socket.SHUT_RDWR)  # This wakes the thread.
+        if self._answering_thread is not None:
+            self._answering_thread.finish()
         deadline = time.monotonic() + _STOP_TIMEOUT_S
         for thread in self._threads:
             thread.join(max(deadline - time.monotonic(), 0))
@@ -254,7 +258,7 @@ class Watcher:
     # -- questions ----------------------------------------------------------------------------
 
     def _accept_question(self) -> None:
-        """Accept a connection, and start a thread that answers it."""
+        """Accept a connection, and have a thread answer it."""
         self._abandon_closed_descriptors()
         listener = self._listener
         if listener is None:
@@ -271,9 +275,23 @@ class Watcher:
             connection.close()
             return
         try:
-            self._threads.append(HiddenThread(functools.partial(self._answer, connection)))
+            self._start_answering(functools.partial(self._answer, connection))
         except RuntimeError:  # The process may start no more threads.
             connection.close()
+
+    def _start_answering(self, answer: Callable[[], None]) -> None:
+        """Run `answer` on the lasting thread, or on a new one while that is busy or hangs.
+
+        Reading the flight recorder leaves megabytes of free memory in malloc's arena. New threads
+        get varying arenas, and would leave that much in each of them.
+        """
+        if self._answering_thread is None:
+            self._answering_thread = LastingThread(answer)
+            self._threads.append(self._answering_thread)
+        elif self._answering_thread.is_busy:
+            self._threads.append(HiddenThread(answer))
+        else:
+            self._answering_thread.submit(answer)
 
     def _answer(self, connection: socket.socket) -> None:
         with connection, suppress(OSError):  # The agent may have given up.

@@ -29,10 +29,10 @@ def check_thread_is_hidden():
     watchers.fetch_state(spec)
     known_tasks = {os.getpid(), *(thread.native_id for thread in threading.enumerate())}
     assert [thread.name for thread in threading.enumerate()] == ["MainThread"]
-    # The thread that has answered ends by itself. One stays to watch, and one to wait for signals.
+    # One thread watches, one answers, and one waits for signals.
     hidden_tasks = watchers.wait_for(
         lambda: set(map(int, os.listdir("/proc/self/task"))) - known_tasks,
-        lambda tasks: len(tasks) == 2,
+        lambda tasks: len(tasks) == 3,
     )
     wanted = {signal.SIGTERM, signal.SIGINT, signal.SIGALRM, signal.SIGCHLD, STACK_SIGNAL}
     for task in hidden_tasks:

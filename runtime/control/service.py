@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from runtime.base.awake_clock import AwakeClock
 from runtime.base.concurrency.aio import Service
 from runtime.base.messages import Message, decode, encode
 from runtime.calls.discovery.directory import PeerAddress
@@ -52,31 +53,6 @@ _DISCONNECT_DELAY_S = 0.02
 """How long the connection to a lost process stays open, so that a last answer gets out."""
 _SEND_TIMEOUT_S = 10.0
 """How long a message to another replica may take."""
-_STALL_HEARTBEAT_INTERVALS = 3
-"""A gap of more than this many heartbeat intervals means that this process did not run."""
-
-
-class LogClock:
-    """A clock that leaves out the time during which this process was stopped or suspended.
-
-    So no agent loses its lease because the master slept. Read it at least every `interval` seconds.
-    """
-
-    def __init__(self, read_time: Callable[[], float], interval: float) -> None:
-        self._read_time = read_time
-        self._interval = interval
-        self._last_reading: float | None = None
-        self._skipped_s = 0.0
-
-    def __call__(self) -> float:
-        """Return the time in seconds."""
-        reading = self._read_time()
-        gap = 0.0 if self._last_reading is None else reading - self._last_reading
-        if gap > _STALL_HEARTBEAT_INTERVALS * self._interval:
-            self._skipped_s += gap - self._interval
-            logger.warning("the control plane did not run for %.1f s; leases are extended", gap)
-        self._last_reading = reading
-        return reading - self._skipped_s
 
 
 class ControlService(Service):
@@ -96,7 +72,7 @@ class ControlService(Service):
         super().__init__("control")
         self.steps: Callable[[], Mapping[str, Any]] = dict
         """Returns the progress of the hosting agent's workers. It is called for each heartbeat."""
-        self.clock = LogClock(lambda: asyncio.get_running_loop().time(), heartbeat_interval)
+        self._awake_clock = AwakeClock(heartbeat_interval, on_pause=_warn_of_pause)
         self._endpoint = endpoint
         self._master = master
         self._replica = master if isinstance(master, Replica) else None
@@ -110,6 +86,10 @@ class ControlService(Service):
         self._plane_runner: StateMachineRunner | None = None
         self._outcome_futures: dict[CallId, list[asyncio.Future[Outcome]]] = {}
         """The futures that wait for each command. A command that was sent again has several."""
+
+    def clock(self) -> float:
+        """Return the time without this process's pauses, in which no agent may lose its lease."""
+        return self._awake_clock.tick(asyncio.get_running_loop().time())
 
     # -- start and close --------------------------------------------------------------------------
 
@@ -271,3 +251,7 @@ class ControlService(Service):
                 )
         if self._on_event is not None:
             self._on_event(event)
+
+
+def _warn_of_pause(seconds: float) -> None:
+    logger.warning("the control plane did not run for %.1f s; leases are extended", seconds)

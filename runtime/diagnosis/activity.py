@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from runtime.base.awake_clock import AwakeClock
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.worker_state import Pulse
 
@@ -19,9 +20,6 @@ SAMPLE_INTERVAL_S = 1.0
 
 IDLE_CPU_PERCENT = 5.0
 """A worker that uses less than this of a core does not compute."""
-
-_SUSPENSION_S = 3 * SAMPLE_INTERVAL_S
-"""An agent that has taken no sample for this long was suspended, or could not run."""
 
 _STALE_PULSE_S = 2.5
 """A watcher that has missed its pulse for this long cannot run."""
@@ -32,7 +30,6 @@ _SILENT_SERVER_S = 5.0
 SET_UP_PROGRESS_COUNT = 10
 """A worker without steps may still be setting up until it has made progress this often."""
 
-_REMEMBERED_SUSPENSIONS = 64
 _REMEMBERED_GAPS = 64
 
 _UNUSUAL_STEP_FACTOR = 3.0
@@ -101,32 +98,6 @@ def measure_own_standstill(worker: WorkerActivity) -> float:
     if has_work_of_its_own(worker):
         return still_s
     return min(still_s, worker.serving_s or 0.0)
-
-
-class AwakeClock:
-    """Measures durations without the times in which the agent was suspended.
-
-    A scheduler that suspends a job stops the agent together with the workers. When they go on, the
-    workers must not seem to have hung.
-    """
-
-    def __init__(self) -> None:
-        self._last_tick: float | None = None
-        self._suspensions: deque[tuple[float, float]] = deque(maxlen=_REMEMBERED_SUSPENSIONS)
-
-    def tick(self, now: float) -> None:
-        """Note that the agent runs. It must call this at least once per `SAMPLE_INTERVAL_S`."""
-        if self._last_tick is not None and now - self._last_tick > _SUSPENSION_S:
-            self._suspensions.append((self._last_tick, now))
-        self._last_tick = now
-
-    def measure(self, start: float, end: float) -> float:
-        """Return for how many seconds the agent was awake between two times."""
-        seconds = end - start
-        for suspended_at, resumed_at in self._suspensions:
-            overlap = min(end, resumed_at) - max(start, suspended_at)
-            seconds -= max(overlap, 0.0)
-        return max(seconds, 0.0)
 
 
 class _StepChange(NamedTuple):

@@ -57,6 +57,7 @@ from runtime.agent.messages import (
     VerdictEvent,
     VotersEvent,
 )
+from runtime.base.awake_clock import AwakeClock
 from runtime.base.concurrency import aio
 from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, USAGE
@@ -494,34 +495,25 @@ class LaunchSession(aio.Service):
         # If we run on a host of the job, the pipe to that agent reveals our death. Our silence then
         # means nothing: the launching program may just be in a debugger.
         is_silence_fatal = not any(agent.link.local for agent in self._agents)
-        clock = asyncio.get_running_loop().time
-        last_round_at = clock()
+        # While this process is paused, the silence is not the agents' fault.
+        clock = AwakeClock(_PING_INTERVAL_S)
         while True:
-            now = clock()
-            # If this process did not run, the silence is not the agents' fault.
-            was_paused = now - last_round_at > 3 * _PING_INTERVAL_S
-            last_round_at = now
-            if not was_paused:
-                was_paused = await self._is_suspended_by_slurm(silent_since=now - timeout_s / 2)
+            now = asyncio.get_running_loop().time()
+            clock.tick(now)
+            are_all_silent = all(
+                clock.measure(agent.last_message_at, now) >= timeout_s / 2 for agent in self._agents
+            )
+            are_suspended = are_all_silent and await _is_suspended_by_slurm()
 
             for agent in self._agents:
                 agent.send(PingCommand(vital=is_silence_fatal))
-                if was_paused or not agent.is_awaited:
+                if are_suspended or not agent.is_awaited:
                     agent.last_message_at = max(agent.last_message_at, now)
-                if now - agent.last_message_at > timeout_s and not agent.link_failure:
+                silence_s = clock.measure(agent.last_message_at, now)
+                if silence_s > timeout_s and not agent.link_failure:
                     agent.link_failure = f"no sign of life for {timeout_s:g} s"
                     agent.link.kill()
             await asyncio.sleep(_PING_INTERVAL_S)
-
-    async def _is_suspended_by_slurm(self, silent_since: float) -> bool:
-        """Return whether all agents are silent because Slurm has suspended their nodes.
-
-        A launcher under `salloc` runs on a login node, and is not suspended with them.
-        """
-        slurm_id = os.environ.get("SLURM_JOB_ID")
-        if not slurm_id or any(agent.last_message_at > silent_since for agent in self._agents):
-            return False
-        return await facts.is_slurm_job_suspended(slurm_id)
 
     # The job's record
 
@@ -676,3 +668,14 @@ class LaunchSession(aio.Service):
         if has_ended or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
             return []
         return [host.name for host in self.job.hosts if host.joined and not host.lost]
+
+
+async def _is_suspended_by_slurm() -> bool:
+    """Return whether Slurm has suspended the nodes of the job.
+
+    A launcher under `salloc` runs on a login node, and is not suspended with them.
+    """
+    slurm_id = os.environ.get("SLURM_JOB_ID")
+    if not slurm_id:
+        return False
+    return await facts.is_slurm_job_suspended(slurm_id)

@@ -1,8 +1,4 @@
-"""Provide a timeout that leaves out the time in which this process has stood still.
-
-A program stands still while it is suspended, sits in a debugger, or one of its threads holds the
-interpreter lock. A plain timeout fires when it goes on, although the answer may be there.
-"""
+"""Provide a timeout for asyncio that leaves out this process's pauses (`base/awake_clock.py`)."""
 
 from __future__ import annotations
 
@@ -10,12 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-_TIMERS_PER_TIMEOUT = 50
-"""The number of timers into which a timeout is divided. A standstill of any length uses up one.
-
-Reading an answer takes a few passes of the loop, and a program that is busy again and again may
-stand still before each of them.
-"""
+from runtime.base.awake_clock import split_timeout
 
 
 @asynccontextmanager
@@ -24,18 +15,19 @@ async def timeout_awake(seconds: float) -> AsyncIterator[None]:
     loop was blocked or the process was suspended.
     """
     loop = asyncio.get_running_loop()
-    step_s = seconds / _TIMERS_PER_TIMEOUT
+    steps = split_timeout(seconds, loop.time)
     timer: asyncio.TimerHandle
 
-    def count_down(steps_left: int) -> None:
+    def wait_or_expire() -> None:
         nonlocal timer
-        if steps_left:
-            timer = loop.call_later(step_s, count_down, steps_left - 1)
-        else:
+        step_s = next(steps, None)
+        if step_s is None:
             timeout.reschedule(loop.time())
+        else:
+            timer = loop.call_later(step_s, wait_or_expire)
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_later(step_s, count_down, _TIMERS_PER_TIMEOUT - 1)
+        timer = loop.call_later(next(steps), wait_or_expire)
         try:
             yield
         finally:

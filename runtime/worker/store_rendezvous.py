@@ -27,6 +27,7 @@ from datetime import timedelta
 from itertools import cycle, islice, product
 from typing import Any, TypeVar
 
+from runtime.base.awake_clock import AwakeClock
 from runtime.base.concurrency.threads import run_with_timeout
 from runtime.errors import RendezvousError
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation
@@ -36,6 +37,8 @@ T = TypeVar("T")
 _THREAD_NAME = "runtime-store"
 _FIRST_POLL_INTERVAL_S = 0.02
 _MAX_POLL_INTERVAL_S = 0.25
+_CLOCK_INTERVAL_S = 1.0
+"""Every wait reads the clock this often: polls, and calls of `run_with_timeout`."""
 _PROBE_TIMEOUT_S = 1.0
 _CONNECT_TIMEOUT_S = 20.0
 """It is long because torch looks up the names of addresses, and the resolver may not answer."""
@@ -59,8 +62,8 @@ class StoreRendezvous:
         _import_distributed()  # This may take seconds, which must not count towards the timeout.
         self._own_rank = me
         self._timeout = timeout
-        self._deadline_checked_at = time.monotonic()
-        self._deadline = self._deadline_checked_at + timeout
+        self._clock = AwakeClock(_CLOCK_INTERVAL_S)
+        self._deadline = self._read_clock() + timeout
         if me.rank != 0:
             self._deadline += _WAIT_PAST_DEADLINE_S
         self._key_prefix = f"runtime/{me.run_id}/"
@@ -123,7 +126,7 @@ class StoreRendezvous:
         """Wait a few seconds at most for all ranks to `finish`, if the store ends with this one."""
         if not self._is_server:
             return
-        self._deadline = time.monotonic() + _WAIT_PAST_DEADLINE_S
+        self._deadline = self._read_clock() + _WAIT_PAST_DEADLINE_S
         with suppress(RendezvousError):
             while (
                 self._add_to_finished_rank_count(0) < self._own_rank.world_size
@@ -195,14 +198,16 @@ class StoreRendezvous:
 
     # -- the store ----------------------------------------------------------------------------
 
-    def _is_past_deadline(self, longest_step_s: float = _WAIT_PAST_DEADLINE_S) -> bool:
-        """Return whether the time is up. What has passed since the last check beyond
-        `longest_step_s` is taken for a pause of the job, and does not count.
-        """
-        now = time.monotonic()
-        self._deadline += max(0.0, now - self._deadline_checked_at - longest_step_s)
-        self._deadline_checked_at = now
-        return now > self._deadline
+    def _read_clock(self) -> float:
+        """Return the time without the pauses of the job, which must not use up the timeout."""
+        return self._clock.tick(time.monotonic())
+
+    def _is_past_deadline(self) -> bool:
+        return self._read_clock() > self._deadline
+
+    def _run_with_timeout(self, timeout: float, function: Callable[..., T], *args: Any) -> T:
+        """Run `function` on a thread. The clock ticks meanwhile, so that the wait is no pause."""
+        return run_with_timeout(_THREAD_NAME, timeout, function, *args, read_time=self._read_clock)
 
     def _write_key(self, name: str, text: str) -> None:
         self._call_store(self._store.set, self._key_prefix + name, text)
@@ -224,9 +229,9 @@ class StoreRendezvous:
         """Run an operation of the store on a thread, since torch would wait for ever if the store's
         host has lost power.
         """
-        timeout = max(self._deadline - time.monotonic(), 0.0) + _WAIT_PAST_DEADLINE_S
+        timeout = max(self._deadline - self._read_clock(), 0.0) + _WAIT_PAST_DEADLINE_S
         try:
-            return run_with_timeout(_THREAD_NAME, timeout, function, *args)
+            return self._run_with_timeout(timeout, function, *args)
         except (RuntimeError, TimeoutError) as error:
             location = f"{self.store_address}:{self._store.port}"
             reason = str(error) or "no answer"
@@ -236,9 +241,9 @@ class StoreRendezvous:
 
     def _run_opening_step(self, function: Callable[..., T], *args: Any) -> T:
         """Take one step of opening the store. Raises `TimeoutError` if it hangs."""
-        time_left = max(self._deadline - time.monotonic(), _MIN_ATTEMPT_TIMEOUT_S)
+        time_left = max(self._deadline - self._read_clock(), _MIN_ATTEMPT_TIMEOUT_S)
         timeout = min(time_left, 2 * _CONNECT_TIMEOUT_S)
-        return run_with_timeout(_THREAD_NAME, timeout, function, *args)
+        return self._run_with_timeout(timeout, function, *args)
 
     def _serve_store(self) -> Any:
         """Serve the store at the first port that is free, and return it."""
@@ -258,7 +263,7 @@ class StoreRendezvous:
         location = self._own_rank.store
         problem = ""
         for host, port in _iterate_store_addresses(location):
-            if problem and self._is_past_deadline(longest_step_s=2 * _CONNECT_TIMEOUT_S):
+            if problem and self._is_past_deadline():
                 break
             try:
                 self.own_address, self.store_address = self._run_opening_step(

@@ -24,11 +24,12 @@ from runtime.agent.inspection.inspected import InspectedWorker, ServerHealth, Wo
 from runtime.agent.inspection.outside_stacks import OutsideStackReader, read_process_state
 from runtime.agent.inspection.worker_looks import look_at_worker, look_through_watcher
 from runtime.agent.inspection.wrapped_pythons import find_watched_python
+from runtime.base.awake_clock import AwakeClock
 from runtime.base.concurrency import aio
 from runtime.base.messages import decode, encode
 from runtime.base.wall_clock import read_wall_clock
 from runtime.calls.endpoint import Endpoint
-from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, AwakeClock, Sample
+from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, Sample
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.rank_waits import select_newest
@@ -62,7 +63,7 @@ class HostInspector(aio.Service):
         self._supervisor = supervisor
         self._on_sample = on_sample
         """This gets each sample, with the spec of its worker."""
-        self._clock = AwakeClock()
+        self._clock = AwakeClock(SAMPLE_INTERVAL_S)
         self._trackers: dict[tuple[str, int], ActivityTracker] = {}
         """The tracker of each running process, by its peer name and its pid."""
         self._sampling_paused_until = 0.0

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 from runtime.agent.inspection.inspected import InspectedWorker, WorkerSupervisor
 from runtime.agent.inspection.signal_stacks import collect_stacks
+from runtime.base.awake_clock import AwakeClock
 from runtime.base.user_program.user_code import is_user_file
-from runtime.diagnosis.activity import AwakeClock
 from runtime.diagnosis.stack_clues import format_place, is_in_debugger
 from runtime.diagnosis.worker_state import ThreadStack
 from runtime.processes import limited_calls
@@ -25,7 +25,8 @@ _STACK_TIMEOUT_S = 1.0
 
 async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
     """Watch the limited calls of this host's workers, until this is cancelled."""
-    clock = AwakeClock()  # A job that its scheduler has suspended is not running.
+    # A job that its scheduler has suspended is not running. A round may wait for stacks.
+    clock = AwakeClock(max(_CHECK_INTERVAL_S, _STACK_TIMEOUT_S))
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         now = time.monotonic()

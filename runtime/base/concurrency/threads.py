@@ -14,11 +14,13 @@ import logging
 import math
 import queue
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import Protocol, TypeVar, TypeVarTuple
 
 from runtime.base import limits
+from runtime.base.awake_clock import split_timeout
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +29,6 @@ Args = TypeVarTuple("Args")
 
 _IDLE_THREAD_TIMEOUT_S = 10.0
 """How long a thread of an `ElasticThreadPool` waits for more work before it ends."""
-
-_STEPS_PER_TIMEOUT = 10
 
 
 def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -> threading.Thread:
@@ -53,15 +53,23 @@ def run_on_thread(name: str, function: Callable[[*Args], T], *args: *Args) -> Fu
     return future
 
 
-def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], *args: *Args) -> T:
+def run_with_timeout(
+    name: str,
+    timeout: float,
+    function: Callable[[*Args], T],
+    *args: *Args,
+    read_time: Callable[[], float] = time.monotonic,
+) -> T:
     """Return the result of `function(*args)`, which may hang in C code or in a system call.
 
-    Raises `TimeoutError` after `timeout` seconds. The function then goes on, on its daemon thread.
-    The time passes in steps, of which a pause of this process uses up only one.
+    Raises `TimeoutError` after `timeout` seconds, not counting pauses of this process. The function
+    then goes on, on its daemon thread. `read_time` is called at least once a second.
     """
     future = run_on_thread(name, function, *args)
-    for _ in range(_STEPS_PER_TIMEOUT):
-        wait([future], timeout / _STEPS_PER_TIMEOUT)
+    for step_s in split_timeout(timeout, read_time):
+        wait([future], step_s)
+        if future.done():
+            break
     try:
         return future.result(0)
     finally:

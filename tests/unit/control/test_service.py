@@ -17,7 +17,6 @@ from runtime.control.directory import LookUpName
 from runtime.control.events import ProcessLost
 from runtime.control.kv import GetKey, PutAnswer, PutKey, WatchKey
 from runtime.control.messages import Failed, decode_error
-from runtime.control.service import LogClock
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import BarrierBroken, Closed, MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
@@ -324,9 +323,3 @@ async def test_a_resolve_that_is_given_up_leaves_the_others_waiting() -> None:
                 await one.client.resolve("b-0")
         two = await stack.enter_async_context(made.worker("b-0"))
         assert (await found)[0].peer == two.peer
-
-
-def test_the_clock_of_the_log_leaves_out_what_the_process_slept() -> None:
-    raw = iter([0.0, 1.0, 2.0, 62.0, 63.0])
-    clock = LogClock(lambda: next(raw), interval=1.0)
-    assert [clock() for _ in range(5)] == [0.0, 1.0, 2.0, 3.0, 4.0]

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
+from runtime.base.awake_clock import AwakeClock
 from runtime.diagnosis.activity import (
+    SAMPLE_INTERVAL_S,
     ActivityTracker,
-    AwakeClock,
     Sample,
     has_work_of_its_own,
     is_pulse_stale,
@@ -22,7 +23,7 @@ class Sampler:
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self._clock = AwakeClock()
+        self._clock = AwakeClock(SAMPLE_INTERVAL_S)
         identity = WorkerActivity("trainer-0", "trainer", 0, "h1", 7)
         self._tracker = ActivityTracker(identity, self.now, self._clock)
 

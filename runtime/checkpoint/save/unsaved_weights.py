@@ -20,22 +20,36 @@ _DEEPSPEED_ENTRY = "runtime.integrations.deepspeed.DeepSpeedState(engine)"
 
 
 def refuse_placeholders(snapshot: Snapshot) -> None:
-    """Raise `MisuseError` for a parameter that ZeRO-3 has emptied. Warn if a resume works."""
+    """Raise `MisuseError` for a trained parameter that ZeRO-3 has emptied, unless a resume works.
+
+    Warn of the first other placeholder, since an export would have empty weights.
+    """
     empty = {path: tensor for path, tensor in snapshot.tensors if tensor.shape == (0,)}
-    parameters = _find_parameters(snapshot) if empty else {}
-    for path, tensor in empty.items():
-        parameter = parameters.get(path, tensor)
-        # The entries of a `state_dict()` have lost DeepSpeed's attributes.
-        is_weight = format_path(path).endswith("weight']")
-        if hasattr(parameter, "ds_shape") or (is_weight and "deepspeed" in sys.modules):
-            problem = (
-                f"{format_path(path)} is only a placeholder, since ZeRO-3 has partitioned it: "
-                f"save {_DEEPSPEED_ENTRY} in place of the model and the optimizer"
-            )
-            if not _has_partition(snapshot, parameter):
+    if not empty:
+        return
+    module_tensors = _find_parameters(snapshot) | _find_buffers(snapshot)
+    advice = f"save {_DEEPSPEED_ENTRY} in place of the model and the optimizer"
+    problems = []
+    for path, entry in empty.items():
+        name = format_path(path)
+        tensor = module_tensors.get(path, entry)
+        if hasattr(tensor, "ds_shape"):
+            problem = f"{name} is only a placeholder, since ZeRO-3 has partitioned it: {advice}"
+            if not tensor.requires_grad:
+                # The script may load it at each start, as it does the base model of an adapter.
+                problem += ", or leave out the frozen parameters"
+            elif not _has_partition(snapshot, tensor):
                 raise MisuseError(problem)
-            warn_once(log, problem)  # An export would still have empty weights.
-            return
+            problems.append(problem)
+        elif path not in module_tensors and _is_named_like_placeholder(name):
+            problems.append(f"{name} is empty. If ZeRO-3 has partitioned it, {advice}")
+    if problems:
+        warn_once(log, problems[0])
+
+
+def _is_named_like_placeholder(name: str) -> bool:
+    """Judge an empty entry of a `state_dict()`, which has lost DeepSpeed's attributes."""
+    return name.endswith("weight']") and "deepspeed" in sys.modules
 
 
 def _has_partition(snapshot: Snapshot, parameter: Any) -> bool:
@@ -94,4 +108,14 @@ def _find_parameters(snapshot: Snapshot) -> dict[Path, Any]:
         for path, owner in snapshot.objects
         if is_torch_instance(owner, "Module")
         for name, parameter in owner.named_parameters(remove_duplicate=False)
+    }
+
+
+def _find_buffers(snapshot: Snapshot) -> dict[Path, Any]:
+    """Return the buffers of the state's modules by their paths."""
+    return {
+        (*path, name): buffer
+        for path, owner in snapshot.objects
+        if is_torch_instance(owner, "Module")
+        for name, buffer in owner.named_buffers(remove_duplicate=False)
     }

@@ -1,5 +1,8 @@
 """A state that cannot resume its training is named, and other states are left alone."""
 
+import sys
+from types import ModuleType
+
 import pytest
 import torch
 
@@ -70,3 +73,29 @@ def test_placeholders_beside_their_partitions_are_saved_with_a_warning(caplog):
         warn_once.cache_clear()
         refuse_placeholders(Snapshot({"model": model, "zero": partitions}))
     assert caplog.text.count("is only a placeholder") == 2
+
+
+def test_frozen_placeholders_get_one_warning_and_do_not_hide_a_trained_one(caplog):
+    warn_once.cache_clear()
+    base = torch.nn.LayerNorm(0).requires_grad_(False)
+    base.weight.ds_shape = base.bias.ds_shape = (4,)
+    adapter = torch.nn.LayerNorm(0)
+    state = {"model": torch.nn.Sequential(base, adapter)}
+    refuse_placeholders(Snapshot(state))
+    assert caplog.text.count("leave out the frozen parameters") == 1
+
+    adapter.bias.ds_shape = (4,)
+    with pytest.raises(MisuseError, match=r"1\.bias'\] is only a placeholder"):
+        refuse_placeholders(Snapshot(state))
+
+
+def test_the_name_of_an_empty_tensor_gives_a_warning_only_without_its_module(caplog, monkeypatch):
+    warn_once.cache_clear()
+    monkeypatch.setitem(sys.modules, "deepspeed", ModuleType("deepspeed"))
+    model = torch.nn.LayerNorm(0)
+    model.register_buffer("class_weight", torch.empty(0))
+    refuse_placeholders(Snapshot({"model": model}))
+    assert not caplog.text
+
+    refuse_placeholders(Snapshot({"model": model.state_dict()}))
+    assert caplog.text.count("is empty. If ZeRO-3 has partitioned it") == 1

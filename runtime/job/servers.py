@@ -18,6 +18,8 @@ PORT_VARIABLE = "RUNTIME_PORT"
 READY_BY_TCP = "tcp"
 """The `ready` of a server that counts as ready as soon as it accepts connections."""
 
+_DOLLAR_VARIABLE = "RUNTIME_DOLLAR"
+"""This stands for a dollar sign. `$$` and a backslash already have a meaning in scripts."""
 _REFERENCE_PATTERN = r"\$(RUNTIME_\w+)|\$\{(RUNTIME_\w+)\}"
 """This matches `$NAME` and `${NAME}`. Any other dollar sign belongs to the program."""
 _SERVER_VARIABLE_PATTERN = r"RUNTIME_(?:IP|PORT|URLS?_\w+)"
@@ -65,15 +67,17 @@ def expand_variables(role: RoleSpec, worker_env: Mapping[str, str]) -> RoleSpec:
     """Return the role with a worker's `RUNTIME_` variables filled into its arguments and `env`.
 
     Raise `ConfigError` if a server's variable is missing, as when that server is gone for good.
-    Any other name that the worker lacks stays as it is.
+    Any other name that the worker lacks stays as it is. What is filled in is not expanded again,
+    so `${RUNTIME_DOLLAR}RUNTIME_PORT` gives a literal `$RUNTIME_PORT`.
     """
-    env = {name: _expand(text, worker_env) for name, text in role.env.items()}
+    escape = {} if _DOLLAR_VARIABLE in worker_env else {_DOLLAR_VARIABLE: "$"}
+    env = {name: _expand(text, {**worker_env, **escape}) for name, text in role.env.items()}
     values = {**worker_env, **env}
     command_line = " ".join([role.entry.target, *role.entry.args])
     if re.search(_SHELL_WITH_SCRIPT_PATTERN, command_line):
         # The shell expands the others. If we pasted their text into its script, it would run that.
         values = {name: values[name] for name in values if _is_server_variable(name)}
-    args = tuple(_expand(argument, values) for argument in role.entry.args)
+    args = tuple(_expand(argument, values | escape) for argument in role.entry.args)
     return replace(role, entry=replace(role.entry, args=args), env=env)
 
 

@@ -47,6 +47,20 @@ def test_all_runtime_variables_of_the_worker_are_replaced():
     assert role.entry.args == ("serve.sh", "-c", "3", "a-1.log", "out/a-1")
 
 
+@pytest.mark.parametrize("program", ["t.py", "sh -c"])
+def test_an_escaped_dollar_sign_gives_a_literal_name(program):
+    text = "${RUNTIME_DOLLAR}{RUNTIME_ACTOR}:${RUNTIME_DOLLAR}RUNTIME_PORT"
+    job = job_from_toml(f'[roles.a]\nentry = "{program} {text}"\nenv.TEMPLATE = "{text}"')
+    role = expand_variables(job.roles["a"], {"RUNTIME_ACTOR": "a-1"})
+    assert role.entry.args[-1] == role.env["TEMPLATE"] == "${RUNTIME_ACTOR}:$RUNTIME_PORT"
+
+
+def test_the_escape_takes_no_text_that_has_another_meaning():
+    job = job_from_toml('[roles.a]\nentry = "t.py $$RUNTIME_ACTOR $RUNTIME_DOLLAR"')
+    role = expand_variables(job.roles["a"], {"RUNTIME_ACTOR": "a-1", "RUNTIME_DOLLAR": "USD"})
+    assert role.entry.args == ("$a-1", "USD")
+
+
 @pytest.mark.parametrize("shell", ["sh -c", "/bin/bash -o pipefail -ec", "env A=1 bash -c"])
 def test_no_text_is_pasted_into_the_script_of_a_shell(shell):
     entry = f"{shell} 'serve $RUNTIME_PORT $RUNTIME_NOTE'"

@@ -77,7 +77,7 @@ def replace_file(path: str, content: bytes, *, mode: int = 0o666, suffix: str = 
 def list_homes() -> list[str]:
     """Return the folders for logs and job records: `~/.runtime`, and a temporary fallback."""
     home = _expand_home()
-    temp_folder = choose_temp_folder(os.environ.get("TMPDIR", ""), "/tmp")
+    temp_folder = choose_temp_folder([os.environ.get("TMPDIR", ""), "/tmp"])
     fallback = f"{temp_folder}/runtime-home-{os.getuid()}-{crc32(os.fsencode(home)):x}"
     if not os.path.isabs(home):  # The user has no home directory, so "~" was not expanded.
         return [fallback]

@@ -6,7 +6,7 @@ import errno
 import os
 import shutil
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Literal, get_args
 
@@ -40,15 +40,39 @@ def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
     """Return a path for a job's folder that is short enough for unix sockets.
 
     It lies in the folder runtime-<uid> of `$RUNTIME_TMPDIR`, or else of /tmp, unless that is
-    read-only. `$XDG_RUNTIME_DIR` would not do: systemd removes it when the user logs out.
+    read-only or another user has taken the name. `$XDG_RUNTIME_DIR` is the last resort, since
+    systemd removes it when the user logs out.
     """
-    suffix = f"/runtime-{os.getuid()}/{token}"
+    own_name = f"runtime-{os.getuid()}"
+    suffix = f"/{own_name}/{token}"
     room = MAX_SOCKET_PATH_BYTES - len(suffix) - _MAX_FILE_NAME_LENGTH
-    candidates = (env.get("RUNTIME_TMPDIR", ""), "/tmp", env.get("TMPDIR", ""), "/var/tmp")
-    return choose_temp_folder(*(path for path in candidates if len(path) < room)) + suffix
+    candidates = (
+        env.get("RUNTIME_TMPDIR", ""),
+        "/tmp",
+        env.get("TMPDIR", ""),
+        "/var/tmp",
+        "/dev/shm",
+        env.get("XDG_RUNTIME_DIR", ""),
+    )
+    usable = (
+        path for path in candidates if len(path) < room and not _is_taken(f"{path}/{own_name}")
+    )
+    return choose_temp_folder(usable) + suffix
 
 
-def choose_temp_folder(*candidates: str) -> str:
+def _is_taken(path: str) -> bool:
+    """Return whether something is at `path` that `make_private` would refuse."""
+    try:
+        return not _is_private(os.lstat(path))
+    except OSError:
+        return False
+
+
+def _is_private(status: os.stat_result) -> bool:
+    return status.st_uid == os.getuid() and not status.st_mode & 0o077
+
+
+def choose_temp_folder(candidates: Iterable[str]) -> str:
     """Return the first of these folders that is writable, or else /dev/shm."""
     for path in candidates:
         if os.path.isabs(path) and os.access(path, os.W_OK | os.X_OK):
@@ -68,7 +92,7 @@ def make_private(path: str) -> None:
     """
     os.makedirs(path, mode=0o700, exist_ok=True)
     status = os.lstat(path)
-    if status.st_uid != os.getuid() or status.st_mode & 0o077:
+    if not _is_private(status):
         raise ConfigError(
             f"{path} is not a private folder of ours (owner {status.st_uid}, mode "
             f"{status.st_mode & 0o777:o}); remove it, or set RUNTIME_TMPDIR and TMPDIR"

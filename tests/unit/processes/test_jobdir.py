@@ -28,6 +28,21 @@ def test_else_a_short_one_of_our_own(base: str) -> None:
     assert choose_job_dir("abcd1234", {"RUNTIME_TMPDIR": base}) == FALLBACK
 
 
+def test_a_name_that_another_user_has_taken_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    login_folder = os.environ["RUNTIME_TMPDIR"]
+    env = {"XDG_RUNTIME_DIR": login_folder}
+    own_name = f"runtime-{os.getuid()}"
+    foreign_status = os.stat_result((0o40700, 0, 0, 1, os.getuid() + 1, 0, 0, 0, 0, 0))
+    taken = [f"/tmp/{own_name}"]
+    lstat = os.lstat
+    # The real folders are shared with the machine's other jobs.
+    monkeypatch.setattr(os, "lstat", lambda path: foreign_status if path in taken else lstat(path))
+    assert choose_job_dir("a", env) == f"/var/tmp/{own_name}/a"
+
+    taken += [f"/var/tmp/{own_name}", f"/dev/shm/{own_name}"]
+    assert choose_job_dir("a", env) == f"{login_folder}/{own_name}/a"
+
+
 def test_a_folder_is_private_and_removed_with_what_is_in_it(tmp_path: Path) -> None:
     path = tmp_path / "runtime-1" / "job"
     make_job_dir(str(path))

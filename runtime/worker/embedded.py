@@ -89,7 +89,8 @@ def init(
     All ranks must call it, before or after `init_process_group`. It returns when the agents of all
     hosts are there. A second call returns the same worker, and so does a call in a worker that
     `runtime.launch` has started. Under `python train.py`, the process becomes the only worker of a
-    job of its own, which has no hang reports and no in-memory checkpoints.
+    job of its own, and says so on stderr. That job has no hang reports and no in-memory
+    checkpoints.
 
     Args:
         config: For tests of a role's code. The process becomes a job of its own, whose
@@ -153,6 +154,7 @@ def init(
         me = _identify_rank()
         if me is None:
             _start_job_of_one(None, settings)
+            _announce_job_of_one()
             return current_worker()
         rendezvous = StoreRendezvous(me, timeout)
         set_identity(_form_job(me, settings, rendezvous))
@@ -218,6 +220,13 @@ def _start_job_of_one(config: Any, settings: InitSettings) -> None:
         )
     _init_state.job_of_one = start_job_of_one(config, settings)
     atexit.register(end_job_of_one)
+
+
+def _announce_job_of_one() -> None:
+    """Tell a user who may expect more ranks. It is no warning, since scripts are debugged so."""
+    notice = "runtime: this script has no launcher, so it runs as a job of one worker"
+    with suppress(OSError, ValueError):  # The script may have closed its stderr.
+        print(notice, file=sys.stderr)  # noqa: T201 - a log record below a warning is not shown
 
 
 def end_job_of_one() -> None:

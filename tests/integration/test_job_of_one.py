@@ -165,4 +165,6 @@ print(runtime.RoleGroup("default").call("last_step").result(timeout=60))
 
 def test_a_script_that_calls_init_runs_in_plain_python(write, shell):
     write("train.py", SCRIPT)
-    assert shell("python train.py").strip() == "[3]"
+    assert shell("python train.py 2>stderr").strip() == "[3]"
+    [notice] = shell("cat stderr").splitlines()
+    assert notice.endswith("runs as a job of one worker")

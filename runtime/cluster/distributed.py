@@ -10,7 +10,8 @@ from runtime.cluster import compression
 from runtime.cluster.messages import GroupSettings, GroupSetup
 from runtime.errors import MisuseError
 from runtime.worker import process_group
-from runtime.worker.rank_setup import describe_rank, find_device_type
+from runtime.worker.gpu_probe import sees_gpus
+from runtime.worker.rank_setup import describe_rank
 
 _POWERSGD_RANK = 4
 """The rank of the matrices with which PowerSGD approximates a gradient."""
@@ -84,7 +85,10 @@ def ensure_connected() -> None:
 def may_use_gpus() -> bool:
     """Return False if the job or its host is known to compute on the CPU. This imports no torch."""
     spec = context.get_identity()
-    return spec is None or find_device_type(spec.job) == "GPU"
+    if spec is None:
+        return True
+    device_type = spec.job.device_type
+    return sees_gpus() if device_type is None else device_type == "GPU"
 
 
 def _uses_nccl() -> bool:

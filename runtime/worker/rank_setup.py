@@ -24,6 +24,7 @@ from runtime.base.logs import advisory
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
+from runtime.worker.gpu_probe import is_driver_unusable, sees_gpus
 
 if TYPE_CHECKING:
     from runtime.job import ActorInfo, JobSpec
@@ -71,17 +72,7 @@ def find_device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
     """
     if job.device_type is not None:
         return job.device_type
-    torch = get_imported("torch")
-    if torch is not None:
-        # This asks NVML. `is_available` would initialize CUDA's driver, after which no forked
-        # child can use a GPU, and vLLM forks its engine.
-        has_gpus = torch.cuda.device_count() > 0
-    else:
-        # This question is not worth an import of torch.
-        from runtime.plan.hostinfo import count_gpus
-
-        has_gpus = count_gpus() > 0
-    return "GPU" if has_gpus else "CPU"
+    return "GPU" if sees_gpus() and not is_driver_unusable() else "CPU"
 
 
 def describe_rank(info: ActorInfo) -> str:

@@ -1,0 +1,28 @@
+"""A GPU that NVML counts is tried in a child process, so that this one can still fork."""
+
+import os
+
+import pytest
+import torch
+
+from runtime.job import JobSpec
+from runtime.worker.rank_setup import find_device_type
+
+
+@pytest.mark.parametrize(
+    ("works_in_child", "works_here", "found"),
+    [(True, True, "GPU"), (False, False, "CPU"), (False, True, "GPU")],
+    ids=["healthy", "too old", "initialized by another library"],
+)
+def test_a_gpu_counts_if_its_driver_works(monkeypatch, works_in_child, works_here, found):
+    own_pid = os.getpid()
+    questions_here = []
+
+    def is_available():
+        questions_here.append("is_available")
+        return works_here if os.getpid() == own_pid else works_in_child
+
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "is_available", is_available)
+    assert find_device_type(JobSpec("demo", {})) == found
+    assert bool(questions_here) != works_in_child

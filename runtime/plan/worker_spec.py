@@ -85,8 +85,10 @@ class WorkerSpec:
     """The `shipping.get_import_path` of the program that has started the job."""
     changed_variables: VariableChanges = field(default_factory=dict)
     """In an added role, the changes of its maker. They are in `env` already."""
-    home: tuple[str, str, float] | None = None
-    """The name and address of this host's agent, and the heartbeat timeout.
+    heartbeat_timeout_s: float = 30.0
+    """How long a host may be silent before the master declares it lost."""
+    home: tuple[str, str] | None = None
+    """The name and address of this host's agent.
 
     It is set only if the master can move. The worker then asks that agent where the master is.
     """

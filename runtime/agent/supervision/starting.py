@@ -302,6 +302,7 @@ def make_basic_spec(
         accept_from=assignment.accept_from,
         path=assignment.path,
         changed_variables=assignment.changed_variables,
+        heartbeat_timeout_s=assignment.settings.coordinator.heartbeat_timeout_ms / 1000,
         home=control.home,
         is_adopted=assignment.embedded is not None,
     )

@@ -79,6 +79,8 @@ class DeepSpeedState:
                 "the engine has accumulated gradients, which no checkpoint holds or replaces: "
                 "finish the step, and save or restore when engine.global_steps has changed"
             )
+        if engine.zero_optimization_partition_weights():
+            _clear_padding_of_master_weights(engine.optimizer)
         optimizer = engine.optimizer.state_dict()
         # These objects serve only DeepSpeed's converters.
         optimizer.pop("param_slice_mappings", None)
@@ -158,7 +160,7 @@ class DeepSpeedState:
 
     def _collect_untrained(self) -> dict[str, Any]:
         """Return the tensors that have no master weights."""
-        frozen = {name: get_partition(parameter) for name, parameter in self._frozen.items()}
+        frozen = {name: take_partition(parameter) for name, parameter in self._frozen.items()}
         return frozen | self._collect_buffers()
 
     def _collect_buffers(self) -> dict[str, Any]:
@@ -193,9 +195,38 @@ def _has_gradients(engine: Any) -> bool:
     return bool(optimizer.micro_step_id >= 0)
 
 
-def get_partition(parameter: Any) -> Any:
-    """Return this rank's partition of a parameter of ZeRO-3, and any other tensor as it is."""
-    return getattr(parameter, "ds_tensor", parameter)
+def take_partition(parameter: Any) -> Any:
+    """Return this rank's partition of a parameter of ZeRO-3, after clearing its padding.
+
+    Any other tensor is returned as it is.
+    """
+    if not hasattr(parameter, "ds_tensor"):
+        return parameter
+    _clear_padding(parameter.ds_tensor, parameter)
+    return parameter.ds_tensor
+
+
+def _clear_padding_of_master_weights(optimizer: Any) -> None:
+    """Clear the padding in ZeRO-3's flat tensors, which consist of the parameters' partitions."""
+    groups = zip(optimizer.fp32_partitioned_groups_flat, optimizer.fp16_groups, strict=True)
+    for master_weights, parameters in groups:
+        sizes = [parameter.partition_numel() for parameter in parameters]
+        partitions = master_weights.detach().split(sizes)
+        for partition, parameter in zip(partitions, parameters, strict=True):
+            _clear_padding(partition, parameter)
+
+
+def _clear_padding(partition: Any, parameter: Any) -> None:
+    """Write zeros into the part of this rank's partition that lies beyond the parameter's end.
+
+    DeepSpeed 0.19 leaves it uninitialized. A NaN there would look like a diverged training, and
+    other values like a changed weight.
+    """
+    size = partition.numel()
+    start = size * dist.get_rank(parameter.ds_process_group)
+    value_count = max(parameter.ds_numel - start, 0)
+    if value_count < size:
+        partition.detach()[value_count:].zero_()
 
 
 def name_obstacle(engine: Any) -> str | None:

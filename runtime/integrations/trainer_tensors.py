@@ -14,7 +14,7 @@ from runtime.base.tensors import fsdp_groups
 from runtime.base.tensors.local_shards import is_sharded, unwrap_subclasses
 from runtime.checkpoint.snapshot import strip_compile_prefix
 from runtime.checkpoint.tensors import list_parts
-from runtime.integrations.deepspeed import get_partition
+from runtime.integrations.deepspeed import take_partition
 
 _SAMPLED_VALUES = 64
 
@@ -54,7 +54,7 @@ def find_changed(tensors: Mapping[str, Any], fingerprints: Mapping[str, int]) ->
 
 
 def _take_fingerprint(tensor: Any) -> int:
-    local = get_partition(tensor).detach()
+    local = take_partition(tensor).detach()
     if is_sharded(local):
         local = local.to_local()
     if local.is_meta:  # It is offloaded, and has no values here.

@@ -12,12 +12,14 @@ import sys
 from dataclasses import dataclass, replace
 
 import pytest
+import released_entries
 import torch
 import torch.distributed as dist
 from megatron.core import parallel_state
 from megatron.core.distributed import DistributedDataParallelConfig
 from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
+from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 import gpt
 from counting import make_batch
@@ -28,6 +30,7 @@ from runtime.integrations.megatron import (
     MegatronOptimizerState,
     MegatronRandomState,
 )
+from tests.support.gpus import are_gpus_real
 
 STEPS_AFTER_KILL = 3
 
@@ -128,6 +131,13 @@ class Training:
         self.state["model"].state_dict()  # This waits for an overlapped gather.
         return [weight.detach().cpu() for chunk in self.chunks for weight in chunk.parameters()]
 
+    def list_restored_values(self):
+        values = [*self.copy_weights(), self.scheduler.num_steps, self.optimizer.get_loss_scale()]
+        for optimizer in self.optimizer.chained_optimizers:
+            values += optimizer.get_parameters()
+            values += released_entries.list_moments(optimizer.optimizer)
+        return [*values, *get_cuda_rng_tracker().get_states().values()]
+
     def finish(self):
         """Return the losses of some more steps, and the weights after them."""
         losses = [self.step() for _ in range(STEPS_AFTER_KILL)]
@@ -156,6 +166,22 @@ def check_resume(name, last_step):
     CheckpointManager(name).restore(training.state)
     assert training.state["step"] == last_step
     assert_same_bits(training.finish(), torch.load(f"{name}-{dist.get_rank()}.pt"))
+
+
+def check_released_entries():
+    """Call this last, since it shrinks the model to keep the sample small."""
+    if are_gpus_real():
+        return  # The sample has the states of the stand-in's generators.
+    gpt.LLAMA.update({"hidden_size": 8, "intermediate_size": 8, "head_dim": 4})
+    gpt.LLAMA.update({"num_attention_heads": 2, "num_key_value_heads": 2})
+    case = replace(CASES["tensor"], dtype=torch.float16)
+    if released_entries.IS_STORING:
+        trained = Training(case)
+        for _ in range(3):
+            trained.step()
+        released_entries.store("megatron", trained.state, trained.list_restored_values())
+    training = Training(case, seed=1)
+    released_entries.check_restore("megatron", training.state, training.list_restored_values)
 
 
 def check_going_back_to_before_the_first_step():
@@ -241,6 +267,7 @@ def main():
     check_other_layouts_are_refused()
     check_weights_move_to_another_layout()
     check_misuse()
+    check_released_entries()
     dist.barrier()
     print("all checks have passed")
     dist.destroy_process_group()

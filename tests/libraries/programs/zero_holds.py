@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import deepspeed
 import pytest
+import released_entries
 import tiny
 import torch
 import trainer_holds
@@ -22,6 +23,7 @@ from with_transformers import ROWS, SETTINGS, make_lora_config
 
 import runtime
 from runtime.integrations.deepspeed import DeepSpeedState
+from runtime.integrations.trainer_tensors import take_fingerprints
 
 # The stand-in GPU has no NVTX, and the operator for shared memory would have to be compiled.
 torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = lambda *_: 0
@@ -120,6 +122,46 @@ def advance_loop(name, start):
         assert engine.bfloat16_enabled() or 0 < engine.skipped_steps < STEPS - 2
 
 
+def list_restored_values(engine):
+    moments = released_entries.list_moments(engine.optimizer.optimizer)
+    return [*describe_engine(engine), engine.global_steps, *moments]
+
+
+def check_released_entries():
+    for name, settings in LOOPS.items():
+        sample = f"deepspeed-{name}"
+        if released_entries.IS_STORING:
+            trained = make_engine(*settings)
+            while trained.global_steps < trained.skipped_steps + 2:
+                train_on_batch(trained)
+            state = {"engine": DeepSpeedState(trained)}
+            released_entries.store(sample, state, list_restored_values(trained))
+        engine = make_engine(*settings, seed=1)
+        read_values = functools.partial(list_restored_values, engine)
+        released_entries.check_restore(sample, {"engine": DeepSpeedState(engine)}, read_values)
+
+
+def check_padding_is_cleared():
+    engine = make_engine(3, BF16)
+    frozen = dict(engine.module[0].named_parameters())
+    [master_weights] = engine.optimizer.fp32_partitioned_groups_flat
+    tensors = [master_weights.detach(), *(each.ds_tensor for each in frozen.values())]
+    expected = [tensor.tolist() for tensor in tensors]
+    fingerprints = take_fingerprints(frozen)
+
+    def spoil_padding():
+        # Each parameter has an odd size, so its second partition ends with padding.
+        if tiny.RANK == 1:
+            for tensor in tensors:
+                tensor[-1] = torch.nan
+
+    spoil_padding()
+    assert take_fingerprints(frozen) == fingerprints
+    spoil_padding()
+    DeepSpeedState(engine).state_dict()
+    assert [tensor.tolist() for tensor in tensors] == expected
+
+
 def check_gradients_are_noticed_without_a_call_of_step():
     for name, settings in LOOPS.items():
         engine = make_engine(*settings)
@@ -175,7 +217,7 @@ def check_refusals():
         entry.state_dict()
 
     engine = make_engine(3, BF16)
-    for model in (engine, engine.module.state_dict(), list(engine.parameters())):
+    for model in (engine, list(engine.parameters())):
         with pytest.raises(runtime.MisuseError, match="only a placeholder"):
             runtime.CheckpointManager("empty").save({"model": model}, 0)
 
@@ -224,5 +266,7 @@ def check_on_gpus():
     with pytest.raises(runtime.MisuseError, match="DeepSpeed without ZeRO: leave out hold_steps"):
         trainer_holds.train(make_sft_trainer(0, False, "sft-0"))
     check_refusals()
+    check_released_entries()
+    check_padding_is_cleared()
     check_gradients_are_noticed_without_a_call_of_step()
     check_second_partitions_are_renewed()

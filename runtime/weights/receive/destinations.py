@@ -134,9 +134,13 @@ class LoaderDestination:
 def check_load_has_run(result: object) -> None:
     """Raise if a loader has returned a failure or undone work, and so has left old weights."""
     match result:
+        case False:
+            raise RuntimeFault(
+                "the weights were not loaded: load= has returned False. If that only means that "
+                "nothing has changed, return None"
+            )
         case (
-            False
-            | (False, str(), *_)  # SGLang's engine
+            (False, str(), *_)  # SGLang's engine
             | [(False, str()), *_]  # the same, called for each tensor
             | {"success": False}  # its server
             | object(success=False)  # its scheduler

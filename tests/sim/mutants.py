@@ -26,7 +26,7 @@ def mutated(function: Any, old: str, new: str) -> Any:
     """Return the code of `function` with `old` replaced by `new`."""
     source = textwrap.dedent(inspect.getsource(function))
     namespace = {}
-    assert old in source, f"{function.__qualname__} has changed"
+    assert old in source, f"{function.__qualname__} no longer has {old!r}: update its mutant"
     exec(source.replace(old, new), function.__globals__, namespace)
     return namespace[function.__name__].__code__
 

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
+from runtime.base.concurrency.aio import wait_at_most
 from runtime.calls.context import Context
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.control.directory import LookUpName, RegisterName
+from runtime.control.membership.messages import WaitForDrivers
 from runtime.control.public import get_client
-from runtime.errors import MisuseError
+from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.queues.messages import build_drained_error
 from runtime.queues.server import QueueServer
 
 logger = logging.getLogger(__name__)
+
+_ABANDONED = "abandoned"
+"""The last value of a queue whose owner has left with items in it. A drained one has None."""
+_RELEASE_TIMEOUT_S = 1.0
+"""How long the release of a name may delay an owner that has to leave."""
 
 
 class QueueName:
@@ -31,6 +39,8 @@ class QueueName:
         if record.value is None:
             text = f"queue {self._name!r} is closed and empty, and its owner has returned"
             raise build_drained_error(text)
+        if record.value == _ABANDONED:
+            raise Closed(f"queue {self._name!r} is closed: its owner has ended with the job")
         return PeerAddress(*record.value)
 
     async def register(self) -> None:
@@ -65,4 +75,13 @@ class QueueName:
                     lost_count,
                     self._name,
                 )
+            last_value = None if owner.drained.is_set() else _ABANDONED
+            await wait_at_most(_RELEASE_TIMEOUT_S, self._release_if_job_ends(last_value))
             raise
+
+    async def _release_if_job_ends(self, last_value: str | None) -> None:
+        """Release the name if no restart can bring a new owner, for which clients would wait."""
+        client = get_client(self._context)
+        with suppress(RuntimeFault):  # A `Timeout` means that the job goes on.
+            await client.ask(WaitForDrivers(), timeout=0)
+            await client.ask(RegisterName(self._directory_name, last_value, last=True))

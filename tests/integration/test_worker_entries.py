@@ -399,6 +399,36 @@ def test_a_helper_that_fills_the_queue_of_a_driver_ends_quietly_with_the_job(
     assert _lines(job) == ["torn down"]
 
 
+def test_a_helper_that_comes_after_the_driver_s_exit_finds_its_queue_closed(write, launch):
+    write(
+        "app.py",
+        """
+        import os, psutil
+        from runtime import DataQueue, current_worker
+        from runtime.errors import Closed
+        def come_late():
+            current_worker().should_stop
+            samples = DataQueue("samples")
+            driver = psutil.Process(samples.get(1)[0])
+            DataQueue("ready").put(True)
+            driver.wait()
+            for use in (lambda: samples.put(1), lambda: list(samples)):
+                try:
+                    use()
+                except Closed:
+                    print("closed")
+        def drive():
+            ready = DataQueue("ready", is_master=True)
+            DataQueue("samples", is_master=True).put(os.getpid(), "left over")
+            ready.get()
+        """,
+    )
+    write("job.toml", _role("app:come_late", name="late", driver=False) + _role("app:drive"))
+    job = launch("--job", "job.toml")
+    assert job.wait() == 0, job.describe()
+    assert _lines(job) == ["closed", "closed"]
+
+
 def test_an_entry_that_yields_is_refused_instead_of_doing_nothing(
     write: Write, launch: Launch
 ) -> None:

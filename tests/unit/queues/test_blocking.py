@@ -242,6 +242,17 @@ def test_lost_items_are_counted_unless_their_owner_has_left_them(
     assert ("2 items of queue 'q' are lost" in caplog.text) != is_read_by_owner
 
 
+def test_clients_wait_for_the_next_owner_if_one_leaves_a_job_that_goes_on(job, queue):
+    queue.put("a")
+    (draining,) = job.end_program("owner-0")
+    job.settle()
+    draining.cancel()
+    job.settle()
+    job.kill("owner-0")
+    with pytest.raises(Timeout, match="no owner"):
+        queue.get(timeout=0.05)
+
+
 @pytest.mark.parametrize("method", [DataQueue.get, DataQueue.get_async])
 def test_the_overloads_show_the_true_defaults(method):
     true_parameters = inspect.signature(method).parameters

@@ -21,6 +21,7 @@ from runtime.base.wait_records import DRAINING, OpenWait
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
+from runtime.weights.receive import cleared_events
 from runtime.weights.receive.loop_pause import RequestPause
 from runtime.weights.receive.update_waits import UpdateWaiter
 
@@ -46,21 +47,6 @@ _TaskReference = weakref.ref[asyncio.Task[Any]]
 
 _updating_tasks = ContextVar[frozenset[_TaskReference]]("updating_tasks", default=frozenset())
 """The tasks that have called `update`, among the current one and those that have started it."""
-
-
-class _WatchedEvent(asyncio.Event):
-    """The class that an event of a handler's object gets, so that it tells who has cleared it.
-
-    A handler that awaits a cleared event was either paused by other code, or has cleared it itself
-    to await a tool's next answer. Nothing else shows the difference.
-    """
-
-    clearing_methods: frozenset[str | None] = frozenset()
-    """The names of the handlers that have cleared it. None stands for other code."""
-
-    def clear(self) -> None:
-        self.clearing_methods |= {Reader(waits.current_handler.get()).method_name}
-        super().clear()
 
 
 class Reader(NamedTuple):
@@ -89,26 +75,26 @@ class Reader(NamedTuple):
         is_thread = self.task is None and self.handler.thread != 0
         return is_thread or any(frame.f_code in _LOCK_CODES for frame in self._walk_awaits())
 
-    def is_stopped_at(self, events: list[_WatchedEvent]) -> bool:
+    def is_stopped_at(self, events: list[asyncio.Event]) -> bool:
         """Return whether this awaits one of `events` that other code has cleared."""
         cleared = [
             event
             for event in events
-            if not event.is_set() and self.method_name not in event.clearing_methods
+            if not event.is_set() and not cleared_events.was_cleared_by(event, self.method_name)
         ]
         return any(
             frame.f_code is asyncio.Event.wait.__code__ and frame.f_locals.get("self") in cleared
             for frame in self._walk_awaits()
         )
 
-    def watch_set_events(self) -> list[_WatchedEvent]:
+    def watch_set_events(self) -> list[asyncio.Event]:
         """Watch and return the events among the attributes of the handler's object that are set."""
         handler_object = self.handler and getattr(self.handler.method.original, "__self__", None)
         values = list(getattr(handler_object, "__dict__", {}).values())
-        for value in values:
-            if type(value) is asyncio.Event:
-                value.__class__ = _WatchedEvent
-        return [value for value in values if type(value) is _WatchedEvent and value.is_set()]
+        events = [value for value in values if type(value) is asyncio.Event]
+        for event in events:
+            cleared_events.watch(event)
+        return [event for event in events if event.is_set()]
 
     def _walk_awaits(self) -> Iterator[FrameType]:
         assert self.handler is not None
@@ -156,7 +142,7 @@ class ModelReaders:
         """False if a reader that may be stuck at a lock is awaited too, since it may compute."""
         self._name = name
         self._gate = gate
-        self._readers: dict[Reader, list[_WatchedEvent]] = {}
+        self._readers: dict[Reader, list[asyncio.Event]] = {}
         """Each has the events that were set at its last call. Clearing one may pause it."""
         self._prune_above = 0
         self._update_calls = Counter[Reader]()

@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import math
+import pickle
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
@@ -148,6 +149,15 @@ async def test_a_request_that_reuses_an_event_for_its_tool_is_awaited(monkeypatc
         model.wait(UpdateWaiter(None, 0.05, math.inf))
     worker.answered.set()
     await request
+
+
+def test_a_watched_event_stays_a_plain_one():
+    worker = SimpleNamespace(may_run=asyncio.Event())
+    before = pickle.dumps(worker.may_run)
+    update(ModelReaders("policy", HandlerGate(list)), [Reader(make_handler("generate", worker))])
+    worker.may_run.clear()
+    assert type(worker.may_run) is asyncio.Event
+    assert pickle.dumps(worker.may_run) == before
 
 
 def test_weights_that_overtake_a_plain_generator_give_a_warning(caplog):

@@ -30,6 +30,7 @@ from runtime.weights.receive.loader_use import NamedTensors
 from runtime.weights.receive.readers import ModelReaders
 from runtime.weights.receive.update_waits import UpdateWaiter
 from runtime.weights.receiver import WeightReceiver
+from runtime.weights.shards import Weights
 from runtime.worker.identity import current_worker
 
 logger = logging.getLogger(__name__)
@@ -270,7 +271,7 @@ class _EngineReaders(ModelReaders):
     """Leaves it to the engine to pause the handlers' requests for an in-flight update."""
 
     @contextmanager
-    def pause(self, waiter: UpdateWaiter, *, may_overtake: bool) -> Iterator[bool]:
+    def pause(self, waiter: UpdateWaiter, weights: Weights, *, may_overtake: bool) -> Iterator[bool]:
         may_write = may_overtake or not self.are_reading()
         if may_write:
             self.warn_of_overtaken_reader(are_paused=may_overtake)

@@ -65,9 +65,10 @@ class WeightReceiver:
             continue with the new weights after their current `await`.
 
     **In-flight updates.** All handlers are paused, whoever calls `update`, and new ones wait. If a
-    transfer breaks off, the paused calls fail with `PeerLostError`, and so does each call of the
-    model's modules until an update succeeds. Forward passes must stay whole, so "keep" still waits
-    for the requests that have called `update`:
+    transfer breaks off, each call of the model's modules raises `PeerLostError` until an update
+    succeeds. So do the paused calls that have called `update`, and all paused calls if `tensors` is
+    a dict. Forward passes must stay whole, so "keep" still waits for the requests that have called
+    `update`:
 
     - while a sync handler or `asyncio.to_thread` runs, or the program has its own threads;
     - in a replica of several ranks, which would be paused at different tokens;
@@ -75,8 +76,8 @@ class WeightReceiver:
     - if the senders have gone back to a lower version.
 
     In the second and third case nothing is paused, so each request has to call `update`. In the
-    others, the threads of requests that have not called it are awaited while they call modules. One
-    that calls none for 5 s is overtaken, with a warning.
+    others, the threads of requests that have not called it get a second, and more while they call
+    the model. A warning says if one calls it during the transfer after all.
 
     **LoRA.** If the senders have `adapter_only`, `tensors` is a model of peft with their
     `LoraConfig` and their base model, which may be quantized. Only its active adapter is written. A

@@ -5,13 +5,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import torch
 import zmq
 
 import runtime
-from runtime.weights.receive import readers
+from runtime.weights.receive import half_written, readers
 from runtime.weights.receive.attempt import UpdateAttempt
 from runtime.weights.receive.update import ReplicaUpdate
 from runtime.weights.receive.update_waits import AttemptFailed
@@ -93,6 +94,11 @@ class Engine:
             return await asyncio.to_thread(self.model)
         with ThreadPoolExecutor(1) as pool:
             return await asyncio.wrap_future(pool.submit(self.model))
+
+    @runtime.rpc
+    async def generate_nothing(self):
+        self.at_gate = 1
+        await wait_until(lambda: not self.at_gate)
 
     @runtime.rpc
     def compute_in_sync_handler(self):
@@ -356,6 +362,47 @@ def check_a_pushed_update_tears_no_forward_pass(job, call):
     job.do(restore_patience)
 
 
+def check_a_slow_tool_is_overtaken_in_silence(job):
+    """Also check that a thread which turns to the model during the transfer is named."""
+
+    async def update_beside_tool(engine, calls_model):
+        class Judge(torch.nn.Module):
+            def forward(self):
+                is_judging.set()
+                assert is_writing.wait(WAIT_S)
+
+        def run_tool():
+            Judge()()
+            if calls_model:
+                engine.model()
+            has_ended.set()
+
+        def end_tool_and_receive(attempt, *arguments):
+            is_writing.set()
+            assert has_ended.wait(WAIT_S)
+            return receive(attempt, *arguments)
+
+        is_judging, is_writing, has_ended = (threading.Event() for _ in range(3))
+        receive = UpdateAttempt._receive
+        warnings = []
+        other_request = runtime.RoleGroup("engine")[0].call("generate_nothing")
+        tool = asyncio.create_task(asyncio.to_thread(run_tool))
+        await wait_until(lambda: is_judging.is_set() and engine.at_gate)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(UpdateAttempt, "_receive", end_tool_and_receive)
+            patch.setattr(readers, "_THREAD_PATIENCE_S", 0)
+            patch.setattr(half_written, "warn_once", lambda _, text: warnings.append(text))
+            await engine.policy.update_async()
+        engine.at_gate = 0
+        await tool
+        await other_request
+        return bool(warnings)
+
+    for calls_model in (False, True):
+        job.publish()
+        assert job.do(partial(update_beside_tool, calls_model=calls_model)) == calls_model
+
+
 def check_no_handler_begins_during_a_transfer(job):
     async def update_slowly(engine):
         receive = UpdateAttempt._receive
@@ -376,22 +423,23 @@ def check_no_handler_begins_during_a_transfer(job):
     assert job.do(update_slowly) == (new, new)
 
 
+async def break_update_off(engine):
+    def break_off(attempt, *arguments):
+        receive(attempt, *arguments)
+        raise ValueError("the loader has failed")
+
+    await wait_until(lambda: hasattr(engine, "is_waiting"))
+    receive = UpdateAttempt._receive
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(UpdateAttempt, "_receive", break_off)
+        with pytest.raises(ValueError, match="the loader has failed"):
+            await engine.policy.update_async()
+
+
 def check_no_request_is_answered_from_half_written_weights(job):
     async def wait_for_good(engine):
         engine.is_waiting = True
         await asyncio.Future()
-
-    async def break_update_off(engine):
-        def break_off(attempt, *arguments):
-            receive(attempt, *arguments)
-            raise ValueError("the loader has failed")
-
-        await wait_until(lambda: hasattr(engine, "is_waiting"))
-        receive = UpdateAttempt._receive
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(UpdateAttempt, "_receive", break_off)
-            with pytest.raises(ValueError, match="the loader has failed"):
-                await engine.policy.update_async()
 
     async def run_another_model(engine):
         return len(torch.nn.Linear(1, 3)(torch.ones(1)))
@@ -405,6 +453,26 @@ def check_no_request_is_answered_from_half_written_weights(job):
     assert job.do(run_another_model) == 3
     job.engine.call("generate").result()
     assert job.engine.call("compute", "loop").result() == (new, new)
+
+
+def check_a_tool_outlives_a_broken_transfer_into_a_module(job):
+    async def reopen_for_module(engine):
+        engine.policy.close()
+        engine.policy = runtime.WeightReceiver("policy", engine.model, pause_mode="keep")
+        await wait_until(lambda: engine.at_gate)
+
+    async def end_tool(engine):
+        engine.at_gate = 0
+
+    tool = job.engine.call("generate_nothing")
+    job.do(reopen_for_module)
+    job.publish()
+    job.do(break_update_off)
+    with pytest.raises(runtime.PeerLostError, match="half written"):
+        job.engine.call("compute", "loop").result()
+    job.do(end_tool)
+    tool.result()
+    job.engine.call("generate").result()
 
 
 def check_an_update_on_a_thread_does_not_wait_for_itself(job):
@@ -486,12 +554,14 @@ def main():
         for place in ("loop", "to_thread", "pool"):
             check_a_pushed_update_tears_no_forward_pass(job, ["compute", place])
         check_a_pushed_update_tears_no_forward_pass(job, ["compute_in_sync_handler"])
+        check_a_slow_tool_is_overtaken_in_silence(job)
         check_no_handler_begins_during_a_transfer(job)
         check_no_request_is_answered_from_half_written_weights(job)
         check_an_update_on_a_thread_does_not_wait_for_itself(job)
         check_a_request_never_goes_on_with_a_lower_version(job)
         check_a_queue_drops_an_item_that_went_on_with_an_undone_version(job)
         check_the_ranks_of_a_replica_are_not_paused(job)
+        check_a_tool_outlives_a_broken_transfer_into_a_module(job)
     print("all checks have passed")
 
 

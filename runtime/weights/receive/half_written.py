@@ -3,35 +3,36 @@
 A request that begins with `update` waits there for whole weights. Others would just compute. Their
 calls are not refused as such, since most handlers never touch the model, and a restarted trainer
 may need them before it can publish.
+
+The model is half written during a transfer too, so a thread that calls it then is named.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from runtime.base.logs import warn_once
 from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.errors import PeerLostError
 from runtime.weights.shards import Weights
 
+log = logging.getLogger(__name__)
 
-class HalfWrittenGuard:
-    """Guards the modules that hold the weights `name`. It has a hook only while it refuses."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._hook: RemovableHandle | None = None
+class ModelModules:
+    """The modules that compute with `weights`. A state dict shows them only by its memory."""
+
+    def __init__(self, weights: Weights) -> None:
         self._module_ids: set[int] = set()
         self._addresses: set[int] = set()
-        self._writing_thread: int | None = None
-
-    def refuse(self, weights: Weights) -> None:
-        """Make each call of a module raise if it computes with `weights`."""
         if isinstance(weights, torch.nn.Module):
             self._module_ids = set(map(id, weights.modules()))
         else:
@@ -40,9 +41,47 @@ class HalfWrittenGuard:
                 tensors += [shard.local for shard in list_tensor_shards(value)]
             # Empty tensors and wrappers, such as DTensors, have the address 0.
             self._addresses = {tensor.data_ptr() for tensor in tensors} - {0}
+
+    def __contains__(self, module: torch.nn.Module) -> bool:
+        if self._module_ids:
+            return id(module) in self._module_ids
+        return any(each.data_ptr() in self._addresses for each in module.parameters(recurse=False))
+
+
+@contextmanager
+def warn_of_forward_passes(name: str, model: ModelModules) -> Iterator[None]:
+    """Warn if another thread calls the model with the weights `name` during a `with` block."""
+    writing_thread = threading.get_ident()
+
+    def check(module: torch.nn.Module, inputs: Any) -> None:
+        if torch.compiler.is_compiling() or threading.get_ident() == writing_thread:
+            return
+        if module in model:
+            warn_once(
+                log,
+                f"a thread calls the model while the weights {name!r} are replaced, so its result "
+                "mixes two versions: begin each such request with update()",
+            )
+
+    with register_module_forward_pre_hook(check):
+        yield
+
+
+class HalfWrittenGuard:
+    """Guards the modules that hold the weights `name`. It has a hook only while it refuses."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._hook: RemovableHandle | None = None
+        self._model = ModelModules({})
+        self._writing_thread: int | None = None
+
+    def refuse(self, weights: Weights) -> None:
+        """Make each call of a module raise if it computes with `weights`."""
+        self._model = ModelModules(weights)
         if self._hook is None:
             # A state dict does not name its modules, so the hook is for all of the process.
-            self._hook = torch.nn.modules.module.register_module_forward_pre_hook(self._check)
+            self._hook = register_module_forward_pre_hook(self._check)
 
     def allow(self) -> None:
         """End the refusal, if there is one."""
@@ -60,9 +99,7 @@ class HalfWrittenGuard:
             self._writing_thread = None
 
     def _check(self, module: torch.nn.Module, inputs: Any) -> None:
-        addresses = (parameter.data_ptr() for parameter in module.parameters(recurse=False))
-        is_affected = id(module) in self._module_ids or not self._addresses.isdisjoint(addresses)
-        if is_affected and threading.get_ident() != self._writing_thread:
+        if module in self._model and threading.get_ident() != self._writing_thread:
             raise PeerLostError(
                 f"an update of the weights {self._name!r} broke off, and they are half written: "
                 "repeat this call after the next update"

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from traceback import walk_stack
 from types import FrameType
 
@@ -25,6 +26,7 @@ from runtime.base.thread_frames import get_current_frames
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.loops import user_loop
 from runtime.errors import Timeout
+from runtime.weights.receive.half_written import ModelModules
 from runtime.weights.receive.update_waits import UpdateWaiter
 
 _POLL_INTERVAL_S = 0.002
@@ -80,30 +82,37 @@ class RequestPause:
             _wait_for_gpu()
         return is_still
 
-    def wait_for_forward_passes(self, first_patience_s: float, patience_s: float) -> bool:
-        """Wait for the work on threads, and return False if some of it may go on.
+    def wait_for_forward_passes(
+        self, model: ModelModules, first_patience_s: float, patience_s: float
+    ) -> None:
+        """Wait for the work on threads, as long as it seems to compute with `model`.
 
-        The pause lets no further work begin. But work may never end, or may wait for the update.
+        The pause lets no further work begin. But work may be a slow tool, or wait for the update.
         So it gets `first_patience_s` to be seen in a forward pass, and `patience_s` after each.
         """
+
+        @cache
+        def uses_model(module: torch.nn.Module) -> bool:
+            return any(each in model for each in module.modules())
+
+        def is_in_forward_pass(innermost: FrameType) -> bool:
+            return any(map(uses_model, _list_running_torch_modules(innermost)))
+
         ends_at = time.monotonic() + first_patience_s
-        computing_threads: set[int] = set()
+        has_seen_pass = False
         while True:
             self._sleep()  # This comes first, so that a pool takes up what it was just given.
-            in_forward_pass = _find_threads(_is_in_forward_pass)
-            computing_threads |= in_forward_pass
-            is_working = self._has_known_work() or bool(_find_threads(_is_in_work_of_pool))
-            if in_forward_pass:
+            is_working = self._has_known_work() or _has_thread(_is_in_work_of_pool)
+            if _has_thread(is_in_forward_pass):
+                has_seen_pass = True
                 ends_at = time.monotonic() + patience_s
             elif not is_working or time.monotonic() >= ends_at:
                 break
-            if self._waiter.seconds_left == 0:
+            if has_seen_pass and self._waiter.seconds_left == 0:
                 waited_s = self._waiter.waited_s
                 reason = f"timed out after {waited_s:.1f} s: waiting for the threads of requests"
                 raise Timeout(reason, waited_s)
         _wait_for_gpu()
-        # A thread with a loop of its own may just be between two passes.
-        return not is_working and computing_threads.isdisjoint(_find_threads(_runs_on_its_own))
 
     def _has_known_work(self) -> bool:
         """Return whether a loop, a sync handler or `asyncio.to_thread` has not come to rest."""
@@ -130,10 +139,9 @@ def _wait_for_gpu() -> None:
         torch.cuda.synchronize()  # A forward pass may still be queued, on any stream.
 
 
-def _find_threads(matches: Callable[[FrameType], bool]) -> set[int]:
-    """Return the threads outside of `update` whose innermost frame `matches`."""
-    stacks = get_current_frames().items()
-    return {thread for thread, frame in stacks if matches(frame) and not _is_in_update(frame)}
+def _has_thread(matches: Callable[[FrameType], bool]) -> bool:
+    """Return whether the innermost frame of any thread outside of `update` `matches`."""
+    return any(not _is_in_update(each) and matches(each) for each in get_current_frames().values())
 
 
 def _list_modules(innermost: FrameType) -> set[str]:
@@ -149,8 +157,14 @@ def _is_in_update(innermost: FrameType) -> bool:
     return any(module.startswith(__package__) for module in _list_modules(innermost))
 
 
-def _is_in_forward_pass(innermost: FrameType) -> bool:
-    return torch.nn.Module.__module__ in _list_modules(innermost)
+def _list_running_torch_modules(innermost: FrameType) -> list[torch.nn.Module]:
+    """Return the modules that a thread is calling, or whose `forward` it runs directly."""
+    owners = [
+        frame.f_locals.get("self")
+        for frame, _ in walk_stack(innermost)
+        if frame.f_code is torch.nn.Module.__call__.__code__ or frame.f_code.co_name == "forward"
+    ]
+    return [owner for owner in owners if isinstance(owner, torch.nn.Module)]
 
 
 def _is_in_work_of_pool(innermost: FrameType) -> bool:
@@ -158,10 +172,6 @@ def _is_in_work_of_pool(innermost: FrameType) -> bool:
         frame.f_globals.get("__name__") == _POOL_MODULE and frame.f_code.co_name == "run"
         for frame, _ in walk_stack(innermost)
     )
-
-
-def _runs_on_its_own(innermost: FrameType) -> bool:
-    return not _is_idle(innermost) and _POOL_MODULE not in _list_modules(innermost)
 
 
 def _is_idle(innermost: FrameType) -> bool:

@@ -9,7 +9,7 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, NamedTuple
@@ -22,8 +22,10 @@ from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
 from runtime.weights.receive import cleared_events
+from runtime.weights.receive.half_written import ModelModules, warn_of_forward_passes
 from runtime.weights.receive.loop_pause import RequestPause
 from runtime.weights.receive.update_waits import UpdateWaiter
+from runtime.weights.shards import Weights
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +153,6 @@ class ModelReaders:
         self._has_lost_patience = False
         self._has_waited_long = False
         """It stays True, so that a program which pauses its requests waits only once."""
-        self._has_overtaken_thread = False
         self._has_warned = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the latest call that had one."""
@@ -221,8 +222,8 @@ class ModelReaders:
         return all(task is not None and task.get_loop() is self._loop for task in tasks)
 
     @contextmanager
-    def pause(self, waiter: UpdateWaiter, *, may_overtake: bool) -> Iterator[bool]:
-        """Pause all requests for a `with` block, which is told whether it may write.
+    def pause(self, waiter: UpdateWaiter, weights: Weights, *, may_overtake: bool) -> Iterator[bool]:
+        """Pause all requests for a `with` block, which is told whether it may write `weights`.
 
         Readers go on with the new weights only with `may_overtake`, and if no thread can compute.
         Otherwise they have to end first. Requests that have never called `update` cannot be drained
@@ -232,28 +233,16 @@ class ModelReaders:
             yield False
             return
         pause = RequestPause(self._gate, waiter)
-        with pause.hold(self._loop):
-            has_requests = bool(self._list_handlers())
-            is_still = pause.wait_until_still(_THREAD_PATIENCE_S if has_requests else 0)
+        with pause.hold(self._loop), ExitStack() as stack:
+            is_still = pause.wait_until_still(_THREAD_PATIENCE_S if self.are_reading() else 0)
             may_write = is_still or not self.are_reading()
-            if may_write and has_requests and not is_still:
-                self._wait_for_threads(pause)
+            if may_write and not is_still and self._list_handlers():
+                model = ModelModules(weights)
+                pause.wait_for_forward_passes(model, _THREAD_PATIENCE_S, _PATIENCE_S)
+                stack.enter_context(warn_of_forward_passes(self._name, model))
             if may_write:
                 self.warn_of_overtaken_reader(are_paused=is_still and may_overtake)
             yield may_write
-
-    def _wait_for_threads(self, pause: RequestPause) -> None:
-        # A thread that never ends must not hold up each update.
-        first_patience_s = 0 if self._has_overtaken_thread else _PATIENCE_S
-        have_ended = pause.wait_for_forward_passes(first_patience_s, _PATIENCE_S)
-        if not have_ended and not self._has_overtaken_thread:
-            self._has_overtaken_thread = True
-            logger.warning(
-                "the weights %r are replaced while a thread still works for a request. If it uses "
-                "the model without a lock of yours, its result mixes two versions: begin each such "
-                "request with update()",
-                self._name,
-            )
 
     @advisory
     def warn_of_overtaken_reader(self, *, are_paused: bool = False) -> None:

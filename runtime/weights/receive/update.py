@@ -11,6 +11,7 @@ from random import Random
 from runtime.base import weight_versions
 from runtime.base.concurrency.aio import Backoff
 from runtime.base.text.phrases import format_count
+from runtime.base.tensors.local_shards import is_torch_instance
 from runtime.errors import PeerLostError, RuntimeFault, Timeout
 from runtime.weights.control.messages import (
     UNKNOWN_ATTEMPT,
@@ -109,8 +110,11 @@ class ReplicaUpdate:
 
     def _keep_requests_out(self, stack: ExitStack, may_pause: bool) -> bool:
         """Return whether no request computes until `stack` is closed."""
-        if self._state.options.updates_in_flight:
-            return stack.enter_context(self._readers.pause(self._waiter, may_overtake=may_pause))
+        options = self._state.options
+        if options.updates_in_flight:
+            weights = {} if options.guarded_model is None else options.guarded_model
+            pause = self._readers.pause(self._waiter, weights, may_overtake=may_pause)
+            return stack.enter_context(pause)
         if self._readers.are_reading():
             return False
         self._readers.warn_of_overtaken_reader()
@@ -130,7 +134,10 @@ class ReplicaUpdate:
             self._state.half_written.refuse(options.guarded_model)
         if options.updates_in_flight:
             reason = f"an update of the weights {self._name!r} broke off in this call: repeat it"
-            for handler in self._readers.list_paused_handlers(attempt.has_begun_writing):
+            # A module refuses calls itself, so its tools may go on. Anybody may read bare tensors.
+            is_module = is_torch_instance(options.guarded_model, "Module")
+            includes_all = attempt.has_begun_writing and not is_module
+            for handler in self._readers.list_paused_handlers(includes_all):
                 self._state.context.endpoint.fail_call(handler, PeerLostError(reason))
 
     def _begin(self, held: HeldVersion | None) -> UpdateOrder | None:

@@ -49,14 +49,8 @@ _REQUIRED_OPTIONS = {
     "enable_lora": None,
     "enable_eplb": False,
     "enable_memory_saver": False,
-    # These compute with copies of the weights, which an update does not write. `cpu_offload_gb`
-    # is safe, since it copies the parameters anew in each forward pass.
-    "offload_group_size": -1,
+    # SGLang itself refuses updates with these.
     "enable_paged_experts": False,
-    "kt_weight_path": None,
-    "dwdp_size": 1,
-    "dense_dwdp_size": 1,
-    "shared_experts_dwdp_size": 1,
     "weight_cache_mode": "off",
     # These keep what old weights have computed outside of the radix cache.
     "enable_hierarchical_cache": False,
@@ -65,6 +59,12 @@ _REQUIRED_OPTIONS = {
     "enable_unified_cache_external_linker": False,
 }
 """The only value that each of these options of SGLang may have, if it is set."""
+
+_OPTIONS_THAT_COPY_EXPERTS = {"offload_group_size": -1, "kt_weight_path": None, "dwdp_size": 1}
+"""Their defaults. With other values, a result is right only if the experts are not trained.
+
+`cpu_offload_gb` is safe, since it copies the parameters anew in each forward pass.
+"""
 
 
 class SglangWeightReceiver(WeightReceiver):
@@ -86,8 +86,10 @@ class SglangWeightReceiver(WeightReceiver):
       transformers has them in memory or in its files. For LoRA, they need `merge_lora=True`.
     - These are not supported: a server's URL, a model that transformers cannot build, several nodes
       or tokenizer workers, data and pipeline parallelism, disaggregation, quantization, speculative
-      decoding, `enable_lora`, `enable_eplb`, `enable_memory_saver`, `weight_cache_mode`, DWDP,
-      offloading other than by `cpu_offload_gb`, and hierarchical or external caches.
+      decoding, `enable_lora`, `enable_eplb`, `enable_memory_saver`, `enable_paged_experts`,
+      `weight_cache_mode`, and hierarchical or external caches.
+    - Updates may miss the copies of experts that `offload_group_size`, `kt_weight_path` and
+      `dwdp_size` make, so these options cause a warning.
     - An engine that you have paused stays so. In mode "in_place", its requests fail the update.
     """
 
@@ -303,6 +305,16 @@ def _check_engine(engine: Any) -> None:
         value = getattr(manager.model_config, option, getattr(engine.server_args, option, None))
         if value and value != required:
             raise MisuseError(f"SGLang cannot be updated with {option}={value!r}: start it without")
+
+    for option, default in _OPTIONS_THAT_COPY_EXPERTS.items():
+        value = getattr(engine.server_args, option, None)
+        if value and value != default:
+            logger.warning(
+                "with %s=%r, SGLang computes with copies of its experts, which an update may miss. "
+                "Unless the experts are frozen, start it without",
+                option,
+                value,
+            )
 
     backend = getattr(engine.server_args, "radix_cache_backend", None)
     if backend == "flexkv":

@@ -254,10 +254,7 @@ def test_other_kinds_of_engine_are_refused(engine):
     [
         ("enable_flexkv", True),
         ("radix_cache_backend", "flexkv"),
-        ("offload_group_size", 4),
         ("enable_paged_experts", True),
-        ("kt_weight_path", "experts"),
-        ("dwdp_size", 2),
         ("weight_cache_mode", "daemon"),
     ],
 )
@@ -265,6 +262,19 @@ def test_an_option_that_would_keep_old_weights_or_prefixes_is_refused(engine, op
     setattr(engine.server_args, option, value)
     with pytest.raises(MisuseError, match=f"{option}={value!r}"):
         SglangWeightReceiver("policy", engine)
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [("offload_group_size", 4), ("kt_weight_path", "experts"), ("dwdp_size", 2)],
+)
+def test_an_option_that_is_right_for_frozen_experts_is_only_named(
+    engine, publish, caplog, option, value
+):
+    setattr(engine.server_args, option, value)
+    SglangWeightReceiver("policy", engine).close()
+    [warning] = caplog.messages
+    assert f"{option}={value!r}" in warning
 
 
 def test_safe_offloading_is_accepted_and_an_unknown_cache_is_named(engine, publish, caplog):

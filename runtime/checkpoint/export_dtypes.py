@@ -43,19 +43,19 @@ class DtypeConverter:
 
     def _classify(self, step: SavedStep, tensors: Sequence[SavedTensor], dtype: str) -> None:
         read_notes_of_rank = cache(partial(read_notes, step))
-        without_note = []
+        weights = []
+        undeclared = set()
         for tensor in tensors:
             if not tensor.path or not isinstance(tensor.path[-1], str):
                 continue
             *parent, key = tensor.path
             note = read_notes_of_rank(tensor.ranks[0]).get(format_path(tuple(parent)))
-            if note is None:
-                without_note.append(tensor)
-            elif key in note.float32.get(dtype, ()):
+            weights.append(tensor)
+            if note is not None and key in note.float32.get(dtype, ()):
                 self._kept.add(tensor.path)
-            elif key in note.buffers:
-                self._doubtful.add(tensor.path)
-        self._doubtful.update(_find_likely_float32(without_note))
+            elif note is None or key in note.buffers:
+                undeclared.add(tensor.path)
+        self._doubtful = undeclared.intersection(_find_likely_float32(weights))
 
     def choose_dtype(self, saved: torch.dtype, path: Path) -> torch.dtype:
         """Return the dtype in which the tensor at `path` is exported."""
@@ -92,7 +92,7 @@ class DtypeConverter:
 
 
 def _find_likely_float32(tensors: Sequence[SavedTensor]) -> list[Path]:
-    """Find the routers among weights of an unknown module, and float32 beside 16 bits."""
+    """Find the routers of mixtures of experts, and float32 in models of 16 bits."""
     weights = [tensor for tensor in tensors if "." in tensor.path[-1]]
     mixtures = {weight.path[:-1] for weight in weights if "expert" in weight.path[-1]}
     half_models = {weight.path[:-1] for weight in weights if weight.dtype in _HALF_DTYPES}

@@ -386,8 +386,8 @@ class CheckpointManager:
         process has saved last, which must be durable, or else the highest.
 
         What a model of transformers keeps in float32, such as its routers, is not converted. A
-        warning names other rounded tensors that may need their bits: the buffers of your own
-        modules, and likely routers if the step has no note on their module.
+        warning names a rounded buffer that is called like a router's, or was float32 in a model of
+        16 bits. If the step has no note on the module, it names such parameters too.
 
         Rank 0 waits for the saves in the background, and writes. Other ranks may call this too:
         they write nothing, and do not wait for rank 0.

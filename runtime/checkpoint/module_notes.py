@@ -28,9 +28,6 @@ _SAMPLED_VALUES = 32
 _LARGEST_VALUE = 1e38
 """This stands for NaN and infinity in a sample, since JSON has neither."""
 
-_PACKAGES_WITH_KNOWN_BUFFERS = ("torch.", "transformers.")
-"""Their modules work with buffers of 16 bits, unless they ask for float32."""
-
 
 class BufferSample(msgspec.Struct):
     """The shape of a buffer, and some of its values at even distances."""
@@ -47,7 +44,7 @@ class ModuleNote(msgspec.Struct, omit_defaults=True):
     float32: dict[str, list[str]] = {}
     """By dtype, the keys of the tensors that it keeps in float32 when it is loaded in that one."""
     buffers: list[str] = []
-    """The keys of the buffers of which it is not known whether they may be rounded."""
+    """The keys of its buffers. Code of the module may need one in float32 without saying so."""
     unsaved_buffers: dict[str, BufferSample] = {}
     """The buffers that no state dict has, by their names."""
 
@@ -102,7 +99,7 @@ def _describe_module(owners: list[Any], landmark: str, tensors: Mapping[str, Any
                 continue
             persistent_names.add(name_prefix + attribute)
             key = keys_by_name.get(strip_wrapper_names(key_prefix + attribute))
-            if key is not None and not _has_known_buffers(module):
+            if key is not None:
                 note.buffers.append(key)
 
     # Of several modules with the same names, any may be one that is not initialized yet.
@@ -120,15 +117,6 @@ def _add_tied_keys(keys: set[str], tensors: Mapping[str, Any]) -> list[str]:
     return [
         key for key, each in tensors.items() if key in keys or identify_memory(each) in memories
     ]
-
-
-def _has_known_buffers(module: Any) -> bool:
-    # FSDP2 and parametrizations put a class of torch in front of the module's own.
-    packages = [kind.__module__ for kind in type(module).__mro__[:-1]]
-    is_container = type(module).__name__ in ("Module", "Sequential")
-    return not is_container and all(
-        package.startswith(_PACKAGES_WITH_KNOWN_BUFFERS) for package in packages
-    )
 
 
 def sample_buffer(buffer: Any) -> BufferSample:

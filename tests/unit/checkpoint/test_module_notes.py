@@ -102,14 +102,14 @@ def test_a_tensor_that_is_tied_to_a_kept_one_is_kept(checkpoints):
     assert list_float32("out.safetensors") == {"0.gate.weight", "0.experts.weight"}
 
 
-def test_an_export_names_the_rounded_buffers_of_the_users_modules(checkpoints, caplog):
+def test_an_export_names_only_the_rounded_buffers_of_routers(checkpoints, caplog):
     model = build()
-    model[0].register_buffer("balance", torch.rand(4))
-    model[0].register_buffer("mask", torch.ones(4))
+    model[0].register_buffer("expert_bias", torch.rand(4))
+    model[0].register_buffer("positional_encoding", torch.rand(4))
     checkpoints.save(model, 1)
     checkpoints.export("out", dtype=torch.bfloat16)
     (message,) = caplog.messages
-    assert "has rounded state['0.balance'] to bfloat16" in message
+    assert "has rounded state['0.expert_bias'] to bfloat16" in message
 
 
 @pytest.mark.parametrize(

@@ -273,7 +273,9 @@ class _EngineReaders(ModelReaders):
     """Leaves it to the engine to pause the handlers' requests for an in-flight update."""
 
     @contextmanager
-    def pause(self, waiter: UpdateWaiter, weights: Weights, *, may_overtake: bool) -> Iterator[bool]:
+    def pause(
+        self, waiter: UpdateWaiter, weights: Weights, *, may_overtake: bool
+    ) -> Iterator[bool]:
         may_write = may_overtake or not self.are_reading()
         if may_write:
             self.warn_of_overtaken_reader(are_paused=may_overtake)

@@ -222,7 +222,9 @@ class ModelReaders:
         return all(task is not None and task.get_loop() is self._loop for task in tasks)
 
     @contextmanager
-    def pause(self, waiter: UpdateWaiter, weights: Weights, *, may_overtake: bool) -> Iterator[bool]:
+    def pause(
+        self, waiter: UpdateWaiter, weights: Weights, *, may_overtake: bool
+    ) -> Iterator[bool]:
         """Pause all requests for a `with` block, which is told whether it may write `weights`.
 
         Readers go on with the new weights only with `may_overtake`, and if no thread can compute.

@@ -10,8 +10,8 @@ from random import Random
 
 from runtime.base import weight_versions
 from runtime.base.concurrency.aio import Backoff
-from runtime.base.text.phrases import format_count
 from runtime.base.tensors.local_shards import is_torch_instance
+from runtime.base.text.phrases import format_count
 from runtime.errors import PeerLostError, RuntimeFault, Timeout
 from runtime.weights.control.messages import (
     UNKNOWN_ATTEMPT,

@@ -43,6 +43,12 @@ class ModuleFinder:
         return owners or [module for module, _ in namesakes]
 
 
+def is_known_as_shared(key: str, tensor: Any) -> bool:
+    """Return whether a search has found a module with `tensor` itself, so that it is no copy."""
+    storage = find_storage(tensor)
+    return storage is not None and bool(_owners_by_storage.get(storage, {}).get(key))
+
+
 def _list_live_modules() -> list[Any]:
     kinds = [sys.modules["torch"].nn.Module]
     for kind in kinds:

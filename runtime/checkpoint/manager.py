@@ -321,8 +321,8 @@ class CheckpointManager:
         `keep_last_n` deletes the step. Restore again before you use such a state.
 
         Non-persistent buffers, such as rotary frequencies, are not restored. If one looks
-        uninitialized, a warning names it before the first optimizer step, or at once if no
-        optimizer is restored.
+        uninitialized after `to_empty()`, a warning names it at the next optimizer step, save or
+        restore, or else when the program exits.
 
         The GPU needs memory for the state and its largest tensor. To that end, a large object gets
         its own tensors back, already filled, so whatever shares their memory changes too. A tensor

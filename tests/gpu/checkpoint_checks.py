@@ -193,8 +193,10 @@ def check_buffers_are_noted_once_on_their_own_gpu(checkpoints):
     sample_buffer.assert_not_called()
 
     model.table.zero_()
+    model.weight = torch.nn.Parameter(torch.empty_like(model.weight))
     with mock.patch("runtime.checkpoint.restore.unsaved_buffers.warn_once") as warn:
         checkpoints.restore(model)
+        checkpoints.restore(model)  # This one finds the buffer unchanged.
     assert "table" in warn.call_args.args[1]
     assert torch.cuda.max_memory_allocated(OTHER_GPU) == allocated
 

@@ -93,11 +93,12 @@ def find_unsaved_buffers(
         submodule.name_prefix + attribute: buffer
         for submodule in submodules
         for attribute, buffer in submodule.module._buffers.items()
-        if submodule.name_prefix + attribute not in saved_names and _is_readable(buffer)
+        if submodule.name_prefix + attribute not in saved_names and is_readable(buffer)
     }
 
 
-def _is_readable(buffer: Any) -> bool:
+def is_readable(buffer: Any) -> bool:
+    """Return whether a buffer is a plain tensor that has values."""
     torch = sys.modules["torch"]
     if type(buffer) is not torch.Tensor or buffer.is_meta or buffer.layout != torch.strided:
         return False

@@ -46,7 +46,7 @@ from runtime.checkpoint.restore.filling import Finish, TensorFiller
 from runtime.checkpoint.restore.objects import ObjectPlan, Template
 from runtime.checkpoint.restore.optimizers import ParameterTarget, SavedOptimizer
 from runtime.checkpoint.restore.sources import ChunkChooser
-from runtime.checkpoint.restore.unsaved_buffers import BufferCheck
+from runtime.checkpoint.restore.unsaved_buffers import BufferCheck, warn_of_suspects
 from runtime.checkpoint.snapshot import find_stateful, name_tensor
 from runtime.checkpoint.tensors import list_parts, locate_shards, name_shards
 from runtime.errors import CheckpointError, join_names
@@ -78,6 +78,7 @@ class StateRestorer:
         if self._world != len(self._step.ranks):
             self._select_index_of_own_pipeline_stage(target)
             positions.mark_differing(self.tree, self._step.list_positions)
+        warn_of_suspects()  # An evaluator has no optimizer step, and saves nothing.
         if target is not None:
             self._buffer_check = BufferCheck(module_notes.read_notes(self._step, self._index_rank))
 
@@ -92,9 +93,10 @@ class StateRestorer:
                 finish = self._plan_dict(self.tree, selected, target, (), LiveValue(target))
             else:
                 finish = self._plan_node(self.tree, target, (), LiveValue(target))
+        self._buffer_check.find_unwritten_models()
         self.fetch()
         state = finish()
-        self._buffer_check.run()
+        self._buffer_check.find_suspects()
         return state
 
     def plan_value(self, node: Any, path: Path, live: LiveValue) -> Finish:
@@ -239,7 +241,6 @@ class StateRestorer:
         self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue
     ) -> Finish:
         """Plan to restore a dict, in place if the target is mutable, and else as a new one."""
-        self._buffer_check.has_optimizer |= "param_groups" in saved
         is_kept = isinstance(target, MutableMapping) and not isinstance(target, Template)
         own_keys = objects.match_wrapped_names(target, saved) if is_kept else {}
         own: Mapping[Any, Any]

@@ -1,15 +1,18 @@
 """Notice that a restore leaves a buffer uninitialized, as it is after `to_empty()`.
 
 No state dict has such a buffer, so it is compared with the sample that the saving run has noted.
-A program may still fill it after the restore, and a forward pass changes a counter or a cache. So
-a training is warned only if the buffer is still the same just before its first optimizer step.
+Counters and caches differ from that too, so only a model whose weights were never written is looked
+at. A program may still fill the buffer after the restore. So it is warned only if the buffer is
+still the same at its next optimizer step, save or restore, or at its exit.
 """
 
 from __future__ import annotations
 
+import atexit
 import logging
 import sys
 import weakref
+from collections import defaultdict
 from collections.abc import Mapping
 from functools import cache
 from typing import Any, NamedTuple
@@ -20,7 +23,7 @@ from runtime.base.logs import advisory, warn_once
 from runtime.base.tensors import module_facts
 from runtime.base.tensors.local_shards import is_tensor, is_torch_instance
 from runtime.checkpoint.format.index import Path, format_path
-from runtime.checkpoint.live_modules import ModuleFinder
+from runtime.checkpoint.live_modules import ModuleFinder, is_known_as_shared
 from runtime.checkpoint.module_notes import BufferSample, ModuleNote, sample_buffer
 from runtime.errors import join_names
 
@@ -31,14 +34,25 @@ _MAX_SCALING = 1000
 
 
 class _Suspect(NamedTuple):
-    """A restored module, with the present samples of the buffers that look uninitialized."""
+    """A buffer that looked uninitialized after a restore."""
 
-    module: weakref.ref[Any]
-    place: str
-    samples: dict[str, BufferSample]
+    sample: BufferSample
+    model: weakref.ref[Any]
+    table: Mapping[str, Any]
+    """The buffers of its own module. They outlive the model, which may be gone at the exit."""
+
+    def is_unchanged(self, name: str) -> bool:
+        model = self.model()
+        if model is None:
+            return _sample_entry(self.table, name) == self.sample
+        module = _map_buffers_to_modules(model).get(name)
+        return module is not None and _sample_entry(module._buffers, name) == self.sample
 
 
-_suspects: list[_Suspect] = []
+_suspects: dict[tuple[str, str], _Suspect] = {}
+"""By the place of the model, and the name of the buffer."""
+_copied_landmarks: set[str] = set()
+"""Those of the dicts that had copies of weights. Their modules are searched once, as it is slow."""
 
 
 class BufferCheck:
@@ -46,69 +60,90 @@ class BufferCheck:
 
     def __init__(self, notes: Mapping[str, ModuleNote]) -> None:
         self._notes = {place: note for place, note in notes.items() if note.unsaved_buffers}
-        self._landmarks = {note.landmark for note in self._notes.values()}
-        self._targets: dict[str, Any] = {}
-        """By its place, each module, or else the landmark tensor of a dict of weights."""
-        self.has_optimizer = False
+        self._modules: dict[Path, Any] = {}
+        self._tensors = defaultdict[Path, dict[str, Any]](dict)
+        """The program's tensors, by the path of their module or dict, and by their key."""
+        self._unwritten: list[tuple[str, Any]] = []
+        """The place of each model that was never written, with its module or its landmark."""
 
     def add_object(self, path: Path, owner: Any) -> None:
         """Record an object that is being restored."""
-        self.has_optimizer |= is_torch_instance(owner, "Optimizer")
-        if is_torch_instance(owner, "Module"):
-            self._targets[format_path(path)] = owner
+        if self._notes and is_torch_instance(owner, "Module"):
+            self._modules[path] = owner
 
     def add_tensor(self, path: Path, present: Any) -> None:
         """Record the value that the program has in the place of a saved tensor."""
-        if path and path[-1] in self._landmarks and is_tensor(present):
-            place = format_path(path[:-1])
-            if place in self._notes and self._notes[place].landmark == path[-1]:
-                self._targets.setdefault(place, present)
+        if self._notes and path and is_tensor(present):
+            self._tensors[path[:-1]][path[-1]] = present
 
     @advisory
-    def run(self) -> None:
-        """Compare the buffers. Warn at once unless the program has restored an optimizer."""
-        finder = ModuleFinder()
-        for place, note in self._notes.items():
-            target = self._targets.pop(place, None)
-            owners = [] if target is None else [target]
-            if is_tensor(target):
-                owners = finder.find_owners(note.landmark, target)
-            if len(owners) != 1:
+    def find_unwritten_models(self) -> None:
+        """Look at the recorded tensors. Call this before they are filled."""
+        while self._tensors:
+            path, tensors = self._tensors.popitem()
+            place = format_path(path)
+            if place not in self._notes:
                 continue
-            samples = {
-                name: sample
-                for name, sample in _sample_buffers(owners[0], note.unsaved_buffers).items()
-                if _looks_uninitialized(sample, note.unsaved_buffers[name])
-            }
-            if samples:
-                _suspects.append(_Suspect(weakref.ref(owners[0]), place, samples))
+            # Each write in place raises a version. Small tensors may be made with their values.
+            largest = max(tensors.values(), key=lambda tensor: tensor.numel())
+            if not getattr(largest, "_version", 0):
+                landmark = tensors.get(self._notes[place].landmark)
+                self._unwritten.append((place, self._modules.get(path, landmark)))
 
-        if not self.has_optimizer:
-            warn_of_suspects()
-        elif _suspects:
-            _watch_optimizer_steps()
+    @advisory
+    def find_suspects(self) -> None:
+        """Compare the buffers of the unwritten models, once these are restored."""
+        finder = ModuleFinder()
+        while self._unwritten:
+            place, target = self._unwritten.pop()
+            note = self._notes[place]
+            owners = [target] if is_torch_instance(target, "Module") else []
+            if is_tensor(target) and note.landmark not in _copied_landmarks:
+                owners = finder.find_owners(note.landmark, target)
+                if not is_known_as_shared(note.landmark, target):
+                    _copied_landmarks.add(note.landmark)
+            if len(owners) == 1:
+                _add_suspects(owners[0], place, note)
+
+
+def _add_suspects(model: Any, place: str, note: ModuleNote) -> None:
+    reference = weakref.ref(model)
+
+    def forget_if_replaced(name: str) -> None:
+        # A module that dies before its model has been replaced, with all its buffers.
+        if reference() is not None:
+            _suspects.pop((place, name), None)
+
+    for name, module in _map_buffers_to_modules(model).items():
+        saved = note.unsaved_buffers.get(name)
+        sample = saved and _sample_entry(module._buffers, name)
+        if saved and sample and _looks_uninitialized(sample, saved):
+            _suspects[place, name] = _Suspect(sample, reference, module._buffers)
+            weakref.finalize(module, forget_if_replaced, name).atexit = False
+            _watch_steps_and_exit()
 
 
 @advisory
 def warn_of_suspects() -> None:
     """Warn of the buffers that looked uninitialized at a restore, and have not changed since."""
-    while _suspects:
-        reference, place, samples = _suspects.pop(0)
-        module = reference()
-        present = {} if module is None else _sample_buffers(module, samples)
-        unchanged = [name for name, sample in present.items() if sample == samples[name]]
-        if unchanged:
-            warn_once(
-                log,
-                f"{place} has buffers that are in no state dict, and whose values are unlike those "
-                f"of the run that saved it: {join_names(unchanged, 3)}. restore() does not fill "
-                "them, so unless they are caches or counters, the model computes something else. "
-                "After to_empty(), initialize it before every restore(), as with init_weights()",
-            )
+    names_by_place = defaultdict[str, list[str]](list)
+    suspects = _suspects.copy()
+    _suspects.clear()
+    for (place, name), suspect in suspects.items():
+        if suspect.is_unchanged(name):
+            names_by_place[place].append(name)
+    for place, names in names_by_place.items():
+        warn_once(
+            log,
+            f"{place} has buffers that are in no state dict, and whose values are unlike those "
+            f"of the run that saved it: {join_names(names, 3)}. restore() does not fill "
+            "them, so unless they are caches or counters, the model computes something else. "
+            "After to_empty(), initialize it before every restore(), as with init_weights()",
+        )
 
 
 @cache  # The hook stays, since torch fails if one is removed while the hooks run.
-def _watch_optimizer_steps() -> None:
+def _watch_steps_and_exit() -> None:
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
     def check_before_step(*_: Any) -> None:
@@ -116,12 +151,23 @@ def _watch_optimizer_steps() -> None:
             warn_of_suspects()
 
     register_optimizer_step_pre_hook(check_before_step)
+    atexit.register(warn_of_suspects)
 
 
-def _sample_buffers(module: Any, wanted: Mapping[str, Any]) -> dict[str, BufferSample]:
-    submodules = module_facts.walk_modules(module_facts.Submodule(module))
-    buffers = module_facts.find_unsaved_buffers(submodules, saved_names=())
-    return {name: sample_buffer(buffers[name]) for name in wanted if name in buffers}
+def _map_buffers_to_modules(model: Any) -> dict[str, Any]:
+    """Return, by the name of each buffer in a model, the module that has it."""
+    return {
+        name_prefix + attribute: module
+        for module, _, name_prefix in module_facts.walk_modules(module_facts.Submodule(model))
+        for attribute, _ in module._buffers.items()
+    }
+
+
+def _sample_entry(table: Mapping[str, Any], name: str) -> BufferSample | None:
+    """Sample a buffer among those of its module, given its name in the whole model."""
+    attribute = name.rpartition(".")[2]
+    buffer = dict(table.items()).get(attribute)  # The table of TorchScript has no `get`.
+    return sample_buffer(buffer) if module_facts.is_readable(buffer) else None
 
 
 def _looks_uninitialized(present: BufferSample, saved: BufferSample) -> bool:

@@ -10,7 +10,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 
 from runtime import CheckpointManager
 from runtime.base.logs import warn_once
-from runtime.checkpoint import manager, module_notes
+from runtime.checkpoint import live_modules, manager, module_notes
 from runtime.checkpoint.restore import unsaved_buffers
 from runtime.cli import main
 from tests.unit.checkpoint.test_writer import save
@@ -22,7 +22,8 @@ pytestmark = pytest.mark.usefixtures("writer_on_thread")
 def checkpoints(tmp_path, monkeypatch):
     warn_once.cache_clear()
     monkeypatch.setattr(manager, "_resumed_steps", {})
-    monkeypatch.setattr(unsaved_buffers, "_suspects", [])
+    monkeypatch.setattr(unsaved_buffers, "_suspects", {})
+    monkeypatch.setattr(unsaved_buffers, "_copied_landmarks", set())
     monkeypatch.chdir(tmp_path)
     return CheckpointManager("saved")
 
@@ -63,6 +64,15 @@ def build(base=10_000.0):
     model = torch.nn.Sequential(Layer(base))
     model._keep_in_fp32_modules_strict = {"gate.weight"}
     model._keep_in_fp32_modules = {"experts.bias"}
+    return model
+
+
+def build_empty(base=10_000.0):
+    """Build a model with new memory for its parameters, and with right buffers."""
+    model = build(base)
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False)):
+            setattr(module, name, torch.nn.Parameter(torch.empty_like(parameter)))
     return model
 
 
@@ -153,9 +163,9 @@ def resume(checkpoints, model, form=lambda model: model):
 
 @FORMS
 def test_empty_buffers_are_named_before_the_first_step(checkpoints, caplog, form):
-    model = build()
+    model = build().to("meta").to_empty(device="cpu")
     for buffer in model.buffers():
-        buffer.zero_()
+        buffer.data.zero_()
     optimizer = resume(checkpoints, model, form)
     seen = []
     optimizer.register_step_pre_hook(lambda *_: seen.extend(caplog.messages))
@@ -168,25 +178,61 @@ def test_empty_buffers_are_named_before_the_first_step(checkpoints, caplog, form
 
 
 @pytest.mark.parametrize("garbage", [torch.nan, 1.0, -3e32, torch.linspace(-0.02, 0.02, 16)])
-def test_an_evaluation_is_told_at_once(checkpoints, caplog, garbage):
+def test_an_evaluation_is_told_at_its_next_restore(checkpoints, caplog, garbage):
     checkpoints.save(build(), 1)
-    model = build()
+    model = build_empty()
     model[0].inv_freq[:] = garbage
     checkpoints.restore(model)
+    assert not caplog.messages
+    del model  # At the exit, too, it may be gone.
+    checkpoints.restore(build())
     assert "0.inv_freq" in caplog.text
 
 
 def test_a_buffer_may_be_filled_after_the_restore(checkpoints, caplog):
-    model = build()
+    checkpoints.save(build(), 1)
+    model = build_empty()
     model[0].inv_freq.zero_()
-    optimizer = resume(checkpoints, model)
+    checkpoints.restore(model)
     model[0].inv_freq = build()[0].inv_freq
-    train(model, optimizer)
+    unsaved_buffers.warn_of_suspects()
     assert not caplog.messages
 
 
+def test_a_module_may_be_replaced_after_the_restore(checkpoints, caplog):
+    checkpoints.save(build(), 1)
+    model = build_empty()
+    model[0].inv_freq.zero_()
+    checkpoints.restore(model)
+    model[0] = build()[0]
+    del model
+    unsaved_buffers.warn_of_suspects()
+    assert not caplog.messages
+
+
+@FORMS
+def test_a_model_that_was_initialized_may_have_counters(checkpoints, caplog, form):
+    model = build()
+    resume(checkpoints, model, form)
+    unsaved_buffers.warn_of_suspects()
+    assert "calls" not in caplog.text
+
+
+def test_the_module_of_copied_weights_is_searched_once(checkpoints, monkeypatch):
+    def copy_weights():
+        return {name: each.clone() for name, each in model.state_dict().items()}
+
+    model = build()
+    checkpoints.save(model.state_dict(), 1)
+    searches = []
+    monkeypatch.setattr(live_modules, "_list_live_modules", lambda: searches.append(1) or [model])
+    for _ in range(3):
+        checkpoints.restore(copy_weights())
+    assert len(searches) == 1
+
+
 def test_frequencies_may_be_changed_on_purpose(checkpoints, caplog):
-    model = build(base=5e6)
+    model = build_empty(base=5e6)
     model[0].inv_freq /= 8
     train(model, resume(checkpoints, model))
     assert not caplog.messages

@@ -180,7 +180,8 @@ def _warn_of_whole_columns(label: str, value: Any, size: int) -> None:
 def _list_entries(value: Any) -> list[Any]:
     """Return the values in a mapping, named tuple or dataclass, and in the mappings within it."""
     if isinstance(value, Mapping):
-        entries = list(value.values())
+        # A state dict has no rows, though an adapter's rank may equal the size of the batch.
+        entries = [entry for key, entry in value.items() if not str(key).endswith(".weight")]
     elif isinstance(value, tuple):
         entries = list(value)
     elif is_dataclass(value):

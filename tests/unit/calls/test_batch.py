@@ -151,6 +151,7 @@ class Inputs(NamedTuple):
         ({"ids": torch.ones(3, 5)}, 1, False),
         (Whole({"ids": torch.ones(3, 5)}), 2, False),
         ({"limit": 3, "stop": ["a", "b", "c"]}, 2, False),
+        ({"q.lora_A.weight": torch.ones(3, 5), "q.lora_B.weight": torch.ones(5, 3)}, 2, False),
         ({}, 2, False),
     ],
 )

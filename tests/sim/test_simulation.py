@@ -63,6 +63,10 @@ def test_rare_schedules_with_unfit_hosts_break_no_rule(seed: int) -> None:
     play(seed)
 
 
+def test_an_unfit_host_may_end_a_role_that_never_restarts_after_a_failure() -> None:
+    play(703458)
+
+
 def test_partners_whose_failures_are_reported_in_reverse_break_no_rule() -> None:
     play(11613)
 

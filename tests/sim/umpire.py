@@ -283,7 +283,7 @@ class Umpire:
     def _is_fatal(self, job: Any, role: Any) -> bool:
         for unit in {_unit(role, actor) for actor in role.actors}:
             causes = self._causes[unit]
-            if role.policy == "never" and causes & {"failed", "lost"}:
+            if role.policy == "never" and causes & {"failed", "lost", "unfit"}:
                 return True
             if role.only_killed and "failed" in causes and "killed" not in causes:
                 return True

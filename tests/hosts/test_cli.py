@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.integration.test_cli import STEPS
-from tests.support.hosts import Hosts
+from tests.support.hosts import Hosts, make_heartbeat_env
 
 
 class Away:
@@ -18,13 +18,9 @@ class Away:
 
     def __init__(self, hosts: Hosts, cwd: Path) -> None:
         self._hosts, self._cwd = hosts, cwd
-        self.heartbeat_timeout_ms = 8000
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        env = {
-            "HOME": str(self._cwd),
-            "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(self.heartbeat_timeout_ms),
-        }
+        env = {"HOME": str(self._cwd)}
         more: dict[str, Any] = {"env": env, "cwd": self._cwd, "check": False, "timeout": 120}
         return self._hosts.python("host1", "-m", *words, **more)
 
@@ -45,8 +41,6 @@ def away(hosts: Hosts, tmp_path: Path) -> Away:
 def test_a_detached_job_of_three_hosts_is_seen_and_killed_though_an_agent_hangs(
     hosts: Hosts, away: Away
 ) -> None:
-    # The job must not end by itself over the agent's silence before the command comes.
-    away.heartbeat_timeout_ms = 120_000
     away.detach(STEPS, "--hosts", "host1,host2,host3")
     status = away.status()
     assert [host["problem"] for host in status["hosts"]] == ["", "", ""]
@@ -89,7 +83,7 @@ sys.exit"""
 
 def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, away: Away) -> None:
     # The command must come before the host counts as lost, and takes 10 s on a busy machine.
-    away.heartbeat_timeout_ms = 25_000
+    hosts.env = make_heartbeat_env(25)
     away.detach(STEPS, "--hosts", "host1,host2,host3")
     hosts.cut("host3")
     stopped = away.run("runtime", "stop")

@@ -18,14 +18,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.hosts import Hosts
+from tests.support.hosts import LONG_HEARTBEAT_TIMEOUT_S, Hosts, make_heartbeat_env
 from tests.support.hosts_job import AGENT, LAUNCHER, SESSION, SSH, HostsJob
 from tests.support.programs import SLEEP_FOR_LONG, WRITE_PID
 
 Start = Callable[..., HostsJob]
 
 TIMEOUT_S = 2.0
-"""Of heartbeats."""
+"""The heartbeat timeout of the tests that wait for a loss."""
 WAITING = WRITE_PID + SLEEP_FOR_LONG
 ON_GO = WRITE_PID + (
     "import sys, time\n"
@@ -64,15 +64,12 @@ def start(hosts: Hosts, tmp_path: Path) -> Iterator[Start]:
         body: str = WAITING,
         *options: str,
         launcher: str = "host1",
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float = LONG_HEARTBEAT_TIMEOUT_S,
         running: bool = True,
     ) -> HostsJob:
         (tmp_path / "train.py").write_text(body)
         words = ("--hosts", "host1:2,host2:2,host3:2", "--role", "trainer", *options, "train.py")
-        env = {
-            "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
-            "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(int(timeout_s * 1000)),
-        }
+        env = make_heartbeat_env(timeout_s)
         job = HostsJob(hosts, *words, cwd=tmp_path, launcher=launcher, env=env)
         jobs.append(job)
         if running:
@@ -161,7 +158,7 @@ def test_a_killed_launcher_leaves_nothing_on_any_host(start: Start, launcher: st
 def test_a_host_that_is_lost_is_named_in_time_and_cleans_up_when_it_can(
     hosts: Hosts, start: Start, fault: str, host: str, launcher: str, words: str
 ) -> None:
-    job = start(launcher=launcher)
+    job = start(launcher=launcher, timeout_s=TIMEOUT_S)
     {"power": hosts.kill, "freeze": hosts.freeze, "cable": hosts.cut}[fault](host)
     # This ends before the default timeout of heartbeats would, and leaves room for a busy machine.
     assert job.wait(25) == 69, job.describe()
@@ -176,7 +173,7 @@ def test_a_host_that_is_lost_is_named_in_time_and_cleans_up_when_it_can(
 def test_without_the_launchers_host_every_host_ends_its_part(
     hosts: Hosts, start: Start, launcher: str
 ) -> None:
-    job = start(launcher=launcher)
+    job = start(launcher=launcher, timeout_s=TIMEOUT_S)
     hosts.cut(launcher)
     job.assert_nothing_left(TIMEOUT_S + 4, but=[launcher])
     assert job.wait() == 69, job.describe()
@@ -212,7 +209,7 @@ TALKING = WRITE_PID + (
 def test_a_cable_that_is_cut_for_3_s_disturbs_nobody(
     hosts: Hosts, start: Start, tmp_path: Path
 ) -> None:
-    job = start(TALKING, timeout_s=30)
+    job = start(TALKING)
     job.wait_until(lambda: job.out.count("ready") == 6, "ready")
     hosts.cut("host2")
     time.sleep(3)

@@ -15,13 +15,12 @@ import time
 
 import pytest
 
+from tests.support.hosts import make_heartbeat_env
 from tests.support.hosts_job import LAUNCHER, HostsJob
 from tests.support.job import ROOT
 
-BEATS = {
-    "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
-    "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "4000",
-}
+LOSS_AFTER_S = 4
+"""The heartbeat timeout of the tests that wait for a loss."""
 COUNTS = """
 import os, sys, time, runtime
 runtime.barrier("all")
@@ -41,7 +40,7 @@ def start(hosts, tmp_path):
     def start(line, on="host1", **env):
         (cwd := tmp_path / str(len(jobs) or "")).mkdir(exist_ok=True)
         words = line.replace("t.py", str(tmp_path / "t.py")).split()
-        jobs.append(HostsJob(hosts, *words, cwd=cwd, launcher=on, env=BEATS | env))
+        jobs.append(HostsJob(hosts, *words, cwd=cwd, launcher=on, env=env))
         return jobs[-1]
 
     yield start
@@ -70,6 +69,7 @@ def survivor(start, tmp_path, spares):
 
 @pytest.mark.parametrize("spares", [0, 1])
 def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path, spares):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     job = survivor(start, tmp_path, spares)
     says(job, "step 3 of 3")
     # Steps are printed on the launcher's host. They can overtake the first lines of the others,
@@ -88,6 +88,7 @@ def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path
 
 
 def test_a_spare_has_imported_the_preloads_before_it_is_needed(hosts, start, tmp_path):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     (tmp_path / "heavy.py").write_text(
         "import socket\n"
         f"with open('{tmp_path}/imports', 'a') as file:\n"
@@ -105,6 +106,7 @@ def test_a_spare_has_imported_the_preloads_before_it_is_needed(hosts, start, tmp
 
 @pytest.mark.parametrize("seed", range(1 + int(os.environ.get("RUNTIME_TEST_MOMENTS", "0"))))
 def test_the_power_may_fail_at_any_moment(hosts, start, tmp_path, seed):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     draw = random.Random(seed + 1)
     after, spares, host = (
         12 * draw.random() ** 1.5,
@@ -123,6 +125,7 @@ def test_the_power_may_fail_at_any_moment(hosts, start, tmp_path, seed):
 
 
 def test_a_host_joins_a_detached_job_and_commands_know_it(hosts, start, tmp_path):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     job = start("--hosts host1:1,host2:1 --join-timeout 100 --detach --name j t.py")
     assert job.wait() == 0, job.describe()
     env = {"HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}

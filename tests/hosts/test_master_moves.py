@@ -12,13 +12,12 @@ import time
 
 import pytest
 
+from tests.support.hosts import make_heartbeat_env
 from tests.support.hosts_job import HostsJob
 from tests.support.job import ROOT
 
-BEATS = {
-    "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
-    "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "6000",
-}
+LOSS_AFTER_S = 6
+"""The heartbeat timeout of the tests that wait for a loss."""
 WORKER = """
 import os, pathlib, runtime
 from runtime import kv
@@ -52,7 +51,7 @@ def start(hosts, tmp_path):
     (tmp_path / "t.py").write_text(WORKER)
     (tmp_path / "acked").mkdir()
 
-    def start(line, on="host5", **env):
+    def start(line, on="host5"):
         jobs.append(
             HostsJob(
                 hosts,
@@ -61,7 +60,6 @@ def start(hosts, tmp_path):
                 "t.py",
                 cwd=tmp_path,
                 launcher=on,
-                env=BEATS | env,
             )
         )
         return jobs[-1]
@@ -84,6 +82,7 @@ def runs(job, ranks, master="*"):
 
 @pytest.mark.parametrize("seed", range(1 + int(os.environ.get("RUNTIME_TEST_MOMENTS", "0"))))
 def test_a_detached_job_outlives_two_masters(hosts, start, tmp_path, seed):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     job, dice = (
         start(f"--hosts host[1-4] --nnodes 2:4 --max-restarts 2 --detach --name moves{seed}"),
         random.Random(seed),
@@ -121,9 +120,7 @@ def test_a_detached_job_outlives_two_masters(hosts, start, tmp_path, seed):
 
 
 def test_a_master_that_was_cut_off_comes_back_and_no_worker_restarts(hosts, start, tmp_path):
-    job = start(
-        "--hosts host1,host2 --witness host3", RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS="60000"
-    )
+    job = start("--hosts host1,host2 --witness host3")
     runs(job, 2)
     for other in ("host2", "host3"):
         hosts.cut("host1", other)
@@ -177,9 +174,7 @@ if os.environ["RANK"] == "2":
 
 def test_reservations_survive_a_move_of_the_master(hosts, start, tmp_path):
     (tmp_path / "t.py").write_text(CLUSTER)
-    job = start(
-        "--hosts host1:2,host2:2 --witness host3", RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS="60000"
-    )
+    job = start("--hosts host1:2,host2:2 --witness host3")
     job.wait_until((tmp_path / "reserved").exists, "the reservation", 90)
     for other in ("host2", "host3"):
         hosts.cut("host1", other)
@@ -190,6 +185,7 @@ def test_reservations_survive_a_move_of_the_master(hosts, start, tmp_path):
 
 
 def test_two_voters_at_once_end_the_job(hosts, start):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     job = start("--hosts host[1-3] --nnodes 1:3")
     runs(job, 3)
     hosts.freeze("host1")
@@ -203,6 +199,7 @@ def test_two_voters_at_once_end_the_job(hosts, start):
 def test_a_new_master_names_the_rank_that_hangs_in_the_log_of_a_detached_job(
     hosts, start, tmp_path
 ):
+    hosts.env = make_heartbeat_env(LOSS_AFTER_S)
     shutil.copy(ROOT / "tests/support/hang_program.py", tmp_path / "t.py")
     options = "--hosts host1,host2,host3 --nnodes 2:3 --max-restarts 1 --hang-timeout 2"
     job = start(f"{options} --detach --name hangs")

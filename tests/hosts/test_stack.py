@@ -32,8 +32,6 @@ def test_the_stacks_of_three_hosts_are_folded_and_a_silent_host_is_named(
     hosts: Hosts, tmp_path: Path
 ) -> None:
     away = Away(hosts, tmp_path)
-    # The stopped host must not count as lost, however long `stack` takes on a busy machine.
-    away.heartbeat_timeout_ms = 120_000
     away.detach(PROGRAM, "--hosts", "host1,host2,host3", "--nproc-per-node", "2")
     odd_one = ("default-3 on host2, pid ", "holds the GIL\n    t.py:5 in <module>    re.match(")
     assert wait_for_screen(away, *odd_one, "default-[0-2,4-5] (5 workers)", "t.py:6") == 0

@@ -14,6 +14,7 @@ FAULTS = [
 
 
 def test_each_prompt_is_trained_once_in_each_epoch_with_the_right_weights(tmp_path, hosts):
+    hosts.env = {}  # The run waits for the loss of hosts, with the timeout that users get.
     with StruckRun(tmp_path, hosts, seed=1, gpus=3) as run:
         for fault in FAULTS:
             run.inject(fault)

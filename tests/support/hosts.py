@@ -29,12 +29,23 @@ from tests.support.testbed.rack import Rack
 OWN_HOME = "/tmp/own-home"
 """The home that the fixture `own_homes` gives to each host."""
 
+LONG_HEARTBEAT_TIMEOUT_S = 120
+"""The timeout in a test that waits for no loss. However busy the machine is, no host misses it."""
+
 _COUNT = 5
 _SYSTEM_PROCESSES = ("/bin/sh -e ", "sshd: /usr/sbin/sshd", "sleep 86400")
 _PACKAGES = {"sshd": "openssh-server", "ip": "iproute2", "iptables": "iptables"}
 
 HAS_FAILED = pytest.StashKey[bool]()
 """Whether the body of a test has failed. `conftest.py` stores this on the test."""
+
+
+def make_heartbeat_env(timeout_s: float) -> dict[str, str]:
+    """Return the variables with which a job counts a silent host as lost after `timeout_s`."""
+    return {
+        "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
+        "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(int(timeout_s * 1000)),
+    }
 
 
 class Hosts:
@@ -45,6 +56,8 @@ class Hosts:
         self.names = tuple(rack.hosts)
         # The folder with the keys and the settings of ssh.
         self.state = rack.state
+        self.env: dict[str, str] = {}
+        """Variables for all programs that are started from now on. Their own `env` wins."""
         self._changed_hosts: set[str] = set()
         self._mounts: list[tuple[str, Path | str]] = []
         self._is_cut = False
@@ -61,7 +74,7 @@ class Hosts:
     ) -> subprocess.CompletedProcess[str]:
         """Run a program on a host. `more` may hold `env` (added to ours), `cwd` and `input`."""
         command = self._hosts[host].wrap(argv)
-        env = _make_environment(host, more.pop("env", None))
+        env = _make_environment(host, {**self.env, **(more.pop("env", None) or {})})
         done = subprocess.run(
             command, text=True, capture_output=True, timeout=timeout, env=env, **more
         )
@@ -71,7 +84,7 @@ class Hosts:
 
     def popen(self, host: str, *argv: object, **more: Any) -> subprocess.Popen[bytes]:
         """Start a program on a host. It dies with the returned process. `more` is for `Popen`."""
-        env = _make_environment(host, more.pop("env", None))
+        env = _make_environment(host, {**self.env, **(more.pop("env", None) or {})})
         process = subprocess.Popen(self._hosts[host].wrap(argv), env=env, **more)
         self._started.append(process)
         return process
@@ -224,12 +237,12 @@ class Hosts:
             time.sleep(0.02)
 
 
-def _make_environment(host: str, added: Mapping[str, str] | None) -> dict[str, str]:
+def _make_environment(host: str, added: Mapping[str, str]) -> dict[str, str]:
     env = {k: v for k, v in os.environ.items() if not k.startswith(("RUNTIME_", "PET_"))}
     for name in select_variables(env, VariableKind.SECRET):
         del env[name]  # Each launch would name the secrets of whoever runs the tests.
     env.update(PYTHONPATH=str(ROOT), HOSTNAME=host, AWS_EC2_METADATA_DISABLED="true")
-    env.update(added or {})
+    env.update(added)
     return env
 
 
@@ -267,6 +280,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 @pytest.fixture
 def hosts(testbed: Hosts, request: pytest.FixtureRequest) -> Iterator[Hosts]:
     """Provide the hosts as they were when the test run began."""
+    testbed.env = {"RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(LONG_HEARTBEAT_TIMEOUT_S * 1000)}
     before = testbed.list_all_pids()
     folders_before = {folder.name for folder in testbed.list_job_folders()}
     yield testbed

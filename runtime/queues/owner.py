@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -25,8 +25,8 @@ from typing import Any
 import msgspec
 
 from runtime.base.wait_records import QueueLevel
-from runtime.base.weight_versions import PublicationId
 from runtime.errors import Closed, LeaseLost, MisuseError
+from runtime.queues.held_items import HeldItems, ItemGroup
 from runtime.queues.messages import (
     GetItems,
     GetResult,
@@ -53,36 +53,6 @@ _DROP_GROWTH_TO_WARN_AGAIN = 10
 
 _GetId = tuple[str, int]
 """Identifies a get by the consumer's process and the id of its call."""
-
-
-class ItemGroup:
-    """Items that enter and leave the queue together. Most groups have one item."""
-
-    __slots__ = ("items", "number", "origin", "size", "version")
-
-    def __init__(
-        self,
-        number: int,
-        items: list[Encoded],
-        version: int | None,
-        origin: PublicationId | None = None,
-    ) -> None:
-        self.number = number
-        """The place of the first item among all items that were ever put into the queue."""
-        self.items = items
-        self.version = version
-        self.origin = origin
-        self.size = sum(map(_count_item_bytes, items))
-
-    def is_outdated_for(self, request: GetItems) -> bool:
-        """Return whether the items are too old for a get, or come from undone weights."""
-        if self.version is None or request.min_version is None:
-            return False
-        if self.version < request.min_version:
-            return True
-        if self.origin is None or not request.resumes:
-            return False
-        return any(resume.undoes(self.origin) for resume in request.resumes)
 
 
 class _WaitingPut(msgspec.Struct, eq=False):
@@ -164,21 +134,18 @@ class QueueOwner:
         self._max_bytes = max_bytes
         self._lease_s = lease_s
 
-        self._groups: deque[ItemGroup] = deque()
-        self._depth = 0
-        """The number of items in `_groups`."""
-        self._bytes = 0
+        self._held = HeldItems()
         self._deliveries: dict[_GetId, _Delivery] = {}
 
-        # These four dicts serve as ordered sets.
-        self._waiting_puts: dict[_WaitingPut, None] = {}
-        self._waiting_gets: dict[_WaitingGet, None] = {}
-        self._dead_peers: dict[str, None] = {}
-        self._recent_lease_settlements: dict[tuple[str, int, int, bool], None] = {}
+        # These four dicts serve as ordered sets. A plain one finds its first key ever more slowly.
+        self._waiting_puts = OrderedDict[_WaitingPut, None]()
+        self._waiting_gets = OrderedDict[_WaitingGet, None]()
+        self._dead_peers = OrderedDict[str, None]()
+        self._recent_lease_settlements = OrderedDict[tuple[str, int, int, bool], None]()
         """The latest calls of `settle_lease`, so that a repeated one is recognized."""
 
         self._unmet_min_size = 0
-        """That of the last get, if it has timed out. Its consumer may be about to ask again."""
+        """The `min_size` of the last get, if that has timed out. Its consumer may ask again."""
         self._drops_to_warn = _DROPS_TO_WARN
 
         self._put_total = 0
@@ -242,9 +209,9 @@ class QueueOwner:
             )
 
     def _describe_full_queue(self) -> str:
-        text = f"queue {self._name!r} has no room: {self._depth} of {self._size} items"
+        text = f"queue {self._name!r} has no room: {self._held.count} of {self._size} items"
         if self._max_bytes is not None:
-            text += f", {self._bytes} of {self._max_bytes} bytes"
+            text += f", {self._held.bytes} of {self._max_bytes} bytes"
         return text
 
     # -- getting ----------------------------------------------------------------------------------
@@ -283,7 +250,7 @@ class QueueOwner:
         awaited = f"{request.min_size} items" if request.min_size > 1 else "1 item"
         if request.min_version is not None:
             awaited += f" of version {request.min_version} or newer"
-        text = f"queue {self._name!r}: waiting for {awaited}; {self._depth} there"
+        text = f"queue {self._name!r}: waiting for {awaited}; {self._held.count} there"
         leased_count = self._count_leased_items()
         if leased_count:
             text += f", {leased_count} on lease"
@@ -362,8 +329,8 @@ class QueueOwner:
     def compute_statistics(self) -> QueueStatistics:
         """Return what the queue holds, who waits, and how fast items pass."""
         return QueueStatistics(
-            depth=self._depth,
-            bytes=self._bytes,
+            depth=self._held.count,
+            bytes=self._held.bytes,
             leased=self._count_leased_items(),
             waiting_producers=len(self._waiting_puts),
             waiting_consumers=len(self._waiting_gets),
@@ -383,7 +350,7 @@ class QueueOwner:
         return QueueLevel(
             self._name,
             owner,
-            self._depth,
+            self._held.count,
             self._size,
             producers,
             consumers,
@@ -404,9 +371,9 @@ class QueueOwner:
         while self._waiting_gets or self._waiting_puts:
             if not self._serve_gets() and not self._admit_puts():
                 break
-        if self.closed and not self._groups:
+        if self.closed and not self._held.count and self._waiting_gets:
             self._fail_gets_if_drained()
-        if self._groups or self._deliveries or self._waiting_puts:
+        if self._held.count or self._deliveries or self._waiting_puts:
             self.drained.clear()
         else:
             self.drained.set()
@@ -431,15 +398,17 @@ class QueueOwner:
     def _admit_puts(self) -> bool:
         """Add items of waiting puts, in order, while there is room. Return whether any fitted."""
         total_before = self._put_total
-        for put in list(self._waiting_puts):
+        while self._waiting_puts:
+            put = next(iter(self._waiting_puts))
             if put.answer.cancelled():
-                continue  # It is withdrawn in the next turn of the loop.
+                del self._waiting_puts[put]
+                continue
             while put.groups and self._has_room_for(put.groups[0]):
                 group = put.groups.popleft()
                 group.number = self._put_total
                 self._put_total += len(group.items)
                 put.taken += len(group.items)
-                self._append_group(group)
+                self._held.append(group)
             if put.groups:
                 break
             del self._waiting_puts[put]
@@ -447,36 +416,36 @@ class QueueOwner:
         return self._put_total > total_before
 
     def _has_room_for(self, group: ItemGroup) -> bool:
-        has_places = self._depth + len(group.items) <= self._size
-        has_bytes = self._max_bytes is None or self._bytes + group.size <= self._max_bytes
+        has_places = self._held.count + len(group.items) <= self._size
+        has_bytes = self._max_bytes is None or self._held.bytes + group.size <= self._max_bytes
         if has_places and has_bytes:
             return True
         # The bounds yield to a get that lacks items, or it and the put would wait for each other.
-        if self._depth < self._unmet_min_size:
+        if self._held.count < self._unmet_min_size:
             return True
-        return any(self._depth < get.request.min_size for get in self._waiting_gets)
+        return any(self._held.count < get.request.min_size for get in self._waiting_gets)
 
     def _serve_gets(self) -> bool:
         """Serve the waiting gets in order, and return whether any was served.
 
         A get that needs more items than there are lets later ones pass.
         """
-        if not self._groups:
-            return False
-        is_any_served = False
-        for get in list(self._waiting_gets):
+        served = []
+        for get in self._waiting_gets:
+            if not self._held.count:
+                break
             request = get.request
-            if request.min_version is not None:
-                self._drop_outdated_items(request)
-            has_enough = self._depth >= request.min_size or self.closed
-            if self._groups and has_enough and not get.answer.cancelled():
-                del self._waiting_gets[get]
+            self._drop_outdated_items(request)
+            has_enough = self._held.count >= request.min_size or self.closed
+            if self._held.count and has_enough and not get.answer.cancelled():
+                served.append(get)
                 self._unmet_min_size = 0
                 groups = self._take_groups(request.min_size, request.max_size)
                 self._record_delivery(get, groups)
                 get.answer.set_result(_encode_groups(groups))
-                is_any_served = True
-        return is_any_served
+        for get in served:
+            del self._waiting_gets[get]
+        return bool(served)
 
     def _take_groups(self, min_size: int, max_size: int) -> list[ItemGroup]:
         """Take up to `max_size` items from the front, as far as one answer can carry them.
@@ -487,17 +456,15 @@ class QueueOwner:
         groups = []
         item_count = 0
         buffer_count = 0
-        while self._groups and item_count < max_size:
-            group = self._groups[0]
+        while self._held.count and item_count < max_size:
+            group = self._held.get_first()
             buffer_count += sum(len(item.buffers) for item in group.items)
             has_too_many_items = item_count + len(group.items) > max_size
             has_too_many_buffers = buffer_count > LIMITS.record_buffers
             if item_count >= min_size and (has_too_many_items or has_too_many_buffers):
                 break
-            groups.append(self._groups.popleft())
+            groups.append(self._held.take_first())
             item_count += len(group.items)
-            self._bytes -= group.size
-        self._depth -= item_count
         self._got_total += item_count
         return groups
 
@@ -519,17 +486,12 @@ class QueueOwner:
             delivery.expiry = loop.call_later(self._lease_s, self.give_back, get.peer, get.call_id)
 
     def _drop_outdated_items(self, request: GetItems) -> None:
-        if not any(group.is_outdated_for(request) for group in self._groups):
+        if request.min_version is None:
             return
-        old_groups = self._groups
-        old_depth = self._depth
-        self._groups = deque()
-        self._depth = 0
-        self._bytes = 0
-        for group in old_groups:
-            if not group.is_outdated_for(request):
-                self._append_group(group)
-        self._dropped_total += old_depth - self._depth
+        dropped_count = self._held.drop_outdated(request.min_version, request.resumes)
+        if not dropped_count:
+            return
+        self._dropped_total += dropped_count
 
         is_large_share = self._dropped_total >= _DROPPED_SHARE_TO_WARN * self._put_total
         if is_large_share and self._dropped_total >= self._drops_to_warn:
@@ -543,17 +505,11 @@ class QueueOwner:
                 self._put_total,
             )
 
-    def _append_group(self, group: ItemGroup) -> None:
-        self._groups.append(group)
-        self._depth += len(group.items)
-        self._bytes += group.size
-
     def _requeue_groups(self, groups: list[ItemGroup]) -> None:
         """Put groups back in their original order, ahead of all that were never given out."""
         for group in groups:
-            self._append_group(group)
+            self._held.put_back(group)
             self._requeued_total += len(group.items)
-        self._groups = deque(sorted(self._groups, key=lambda group: group.number))
         self._serve_waiting_requests()
 
 
@@ -582,7 +538,3 @@ def _add_to_bounded_set(recent: dict[Any, None], key: object) -> None:
     recent[key] = None
     if len(recent) > _MAX_REMEMBERED_IDS:
         del recent[next(iter(recent))]
-
-
-def _count_item_bytes(item: Encoded) -> int:
-    return len(item.body) + sum(map(len, item.buffers))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
+import sys
 from collections.abc import Coroutine
 from types import SimpleNamespace
 from typing import Any
@@ -360,6 +362,37 @@ async def test_items_and_statistics_are_those_of_a_list(seed: int) -> None:
         expected = totals | {"depth": len(kept), "bytes": 2 * len(kept), "waiting_consumers": 0}
         assert expected.items() <= queue.owner.compute_statistics()._asdict().items()
         assert queue.owner.drained.is_set() == (not kept)
+
+
+async def count_lines_of_operations(depth: int) -> int:
+    """Count the lines that some operations take with `depth` items, and as many waiting puts."""
+    queue = Queue(size=depth)
+    puts = [
+        queue.owner.put(PutItems(version, False, None), items(0)) for version in range(2 * depth)
+    ]
+    lines = itertools.count()
+
+    def trace(frame, event, arg):
+        if "runtime/queues" not in frame.f_code.co_filename:
+            return None
+        next(lines)
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        for version in range(20):
+            await queue.get(2, version=3 * version, lease=True)
+            queue.owner.settle_lease("c", queue.calls, 0, is_acknowledged=False)
+            queue.owner.settle_lease("c", queue.calls, 1, is_acknowledged=True)
+    finally:
+        sys.settrace(previous)
+    assert sum(put.done() for put in puts) > depth
+    return next(lines)
+
+
+async def test_the_work_of_an_operation_does_not_grow_with_the_depth() -> None:
+    assert await count_lines_of_operations(5000) < 1.2 * await count_lines_of_operations(100)
 
 
 async def test_a_get_stops_at_the_buffers_that_one_message_can_carry(monkeypatch) -> None:

@@ -1,0 +1,114 @@
+"""Keep a queue's items in their order. No operation looks at items that it does not move."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from runtime.base.weight_versions import PublicationId
+from runtime.wire.codec import Encoded
+
+
+class ItemGroup:
+    """Items that enter and leave the queue together. Most groups have one item."""
+
+    __slots__ = ("items", "number", "origin", "size", "version")
+
+    def __init__(
+        self,
+        number: int,
+        items: list[Encoded],
+        version: int | None,
+        origin: PublicationId | None = None,
+    ) -> None:
+        self.number = number
+        """The place of the first item among all items that were ever put into the queue."""
+        self.items = items
+        self.version = version
+        self.origin = origin
+        self.size = sum(map(_count_item_bytes, items))
+
+
+class HeldItems:
+    """The groups in a queue. Those that have come back are ahead of those never given out."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.bytes = 0
+        self._new = OrderedDict[ItemGroup, None]()
+        self._returned: list[ItemGroup] = []
+        """The next to be taken is last, where a list is quick."""
+        self._versions: list[int] = []
+        """The keys of `_by_version`, in ascending order."""
+        self._by_version: dict[int, set[ItemGroup]] = {}
+        self._by_origin: dict[PublicationId, set[ItemGroup]] = {}
+
+    def append(self, group: ItemGroup) -> None:
+        self._new[group] = None
+        self._enter(group)
+
+    def put_back(self, group: ItemGroup) -> None:
+        """Add a group that was given out, at its original place among the others that were."""
+        insort(self._returned, group, key=_rank_returned)
+        self._enter(group)
+
+    def get_first(self) -> ItemGroup:
+        return self._returned[-1] if self._returned else next(iter(self._new))
+
+    def take_first(self) -> ItemGroup:
+        group = self._returned.pop() if self._returned else self._new.popitem(last=False)[0]
+        self._forget(group)
+        return group
+
+    def drop_outdated(self, min_version: int, resumes: Iterable[PublicationId]) -> int:
+        """Drop the items that are too old or come from undone weights. Return their number."""
+        outdated = set[ItemGroup]()
+        for version in self._versions[: bisect_left(self._versions, min_version)]:
+            outdated |= self._by_version[version]
+        for resume in resumes:
+            for origin in filter(resume.undoes, self._by_origin):
+                outdated |= self._by_origin[origin]
+
+        count_before = self.count
+        for group in outdated:
+            if group in self._new:
+                del self._new[group]
+            else:
+                start = bisect_left(self._returned, _rank_returned(group), key=_rank_returned)
+                del self._returned[self._returned.index(group, start)]
+            self._forget(group)
+        return count_before - self.count
+
+    def _enter(self, group: ItemGroup) -> None:
+        self.count += len(group.items)
+        self.bytes += group.size
+        if group.version is None:
+            return
+        if group.version not in self._by_version:
+            insort(self._versions, group.version)
+        self._by_version.setdefault(group.version, set()).add(group)
+        if group.origin is not None:
+            self._by_origin.setdefault(group.origin, set()).add(group)
+
+    def _forget(self, group: ItemGroup) -> None:
+        self.count -= len(group.items)
+        self.bytes -= group.size
+        if group.version is None:
+            return
+        self._by_version[group.version].remove(group)
+        if not self._by_version[group.version]:
+            del self._by_version[group.version]
+            del self._versions[bisect_left(self._versions, group.version)]
+        if group.origin is not None:
+            self._by_origin[group.origin].remove(group)
+            if not self._by_origin[group.origin]:
+                del self._by_origin[group.origin]
+
+
+def _rank_returned(group: ItemGroup) -> int:
+    return -group.number
+
+
+def _count_item_bytes(item: Encoded) -> int:
+    return len(item.body) + sum(map(len, item.buffers))

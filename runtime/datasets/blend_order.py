@@ -14,7 +14,7 @@ Checkpoints store positions, so this order must be the same in every release.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from typing import NamedTuple
 
@@ -91,32 +91,34 @@ class BlendOrder:
                 pending.append((node.sides[1], dealt - went_left))
         return counts
 
-    def find_position(self, source: int, served_count: int) -> int:
-        """Find the position at which a source gives its next sample after `served_count` others."""
-        # The source is less than 2 samples behind its share, so the position is below `high`.
+    def find_first_exhausted(self, sizes: Sequence[int]) -> int:
+        """Return the longest epoch length at which no source has to repeat a sample."""
+
+        def has_repeat(counts: list[int]) -> bool:
+            return any(count > size for count, size in zip(counts, sizes, strict=True))
+
+        return self._find_shortest_length(has_repeat) - 1
+
+    def find_all_exhausted(self, sizes: Sequence[int]) -> int:
+        """Return the shortest epoch length at which every source has given all of its samples."""
+
+        def has_all(counts: list[int]) -> bool:
+            sources = zip(counts, sizes, self.parts, strict=True)
+            return all(count >= size for count, size, parts in sources if parts)
+
+        return self._find_shortest_length(has_all)
+
+    def _find_shortest_length(self, is_enough: Callable[[list[int]], bool]) -> int:
+        """Find the first length whose counts are enough, as those of all greater ones must be."""
         low = 0
-        high = (served_count + 3) * self._root.parts // self.parts[source] + 1
+        high = 1
+        while not is_enough(self.count(high)):
+            high *= 2
+        # A length may be too great for `bisect`, which needs a machine's integers.
         while low < high:
             middle = (low + high) // 2
-            if self.count(middle + 1)[source] > served_count:
+            if is_enough(self.count(middle)):
                 high = middle
             else:
                 low = middle + 1
         return low
-
-    def find_first_exhausted(self, sizes: Sequence[int]) -> int:
-        """Return the longest epoch length at which no source has to repeat a sample."""
-        return min(
-            self.find_position(source, size)
-            for source, size in enumerate(sizes)
-            if self.parts[source]
-        )
-
-    def find_all_exhausted(self, sizes: Sequence[int]) -> int:
-        """Return the shortest epoch length at which every source has given all of its samples."""
-        ends = [
-            self.find_position(source, size - 1) + 1
-            for source, size in enumerate(sizes)
-            if size and self.parts[source]
-        ]
-        return max(ends, default=0)

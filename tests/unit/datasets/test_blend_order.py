@@ -48,6 +48,16 @@ def test_the_lengths_at_which_sources_run_out_are_exact(sources):
     assert max(count_left_over(last - 1)) == 1
 
 
+def test_the_length_of_an_epoch_takes_few_counts_however_many_sources_there_are(monkeypatch):
+    order = BlendOrder(range(1, 301))
+    lengths = []
+    count = order.count
+    monkeypatch.setattr(order, "count", lambda length: lengths.append(length) or count(length))
+    order.find_first_exhausted([10**4] * 300)
+    order.find_all_exhausted([10**4] * 300)
+    assert len(lengths) < 120
+
+
 def test_the_order_that_stored_positions_refer_to_stays():
     for weights in ([0.5, 0.3, 0.2], [50, 30, 20]):
         order = BlendOrder(weights)

@@ -20,6 +20,7 @@ from runtime.base.checks import check_seconds
 from runtime.base.concurrency.threads import ThreadRunner
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.wait_records import OpenWait
+from runtime.dataflow.call_order import CallOrder, send_in_order
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.errors import MisuseError, Timeout, suggest_name
@@ -90,7 +91,9 @@ class ServiceManager:
         """
         service = self.get_service(call.service)
         call_id = os.urandom(8).hex()
-        answer = service.submit(call.method, (call_id, pack((call.args, call.kwargs))))
+        request = (call_id, pack((call.args, call.kwargs)))
+        with send_in_order(call.service):
+            answer = service.submit(call.method, request)
 
         timeout = math.inf if call.timeout is None else call.timeout
         remaining_s = call.timeout
@@ -127,6 +130,8 @@ class ProxyManager:
     def __init__(self, manager: ServiceManager, interceptors: Sequence[Interceptor]) -> None:
         self.service_manager = manager
         self._interceptors = interceptors
+        may_be_held = bool(interceptors) or type(manager) is not ServiceManager
+        self._order = CallOrder(may_be_held)
         self._threads = ThreadRunner("service calls", threads=_MAX_ASYNC_CALLS)
         self._free_slots = threading.Semaphore(_MAX_ASYNC_CALLS)
         self._open_calls: dict[Future[None], AnswerFuture] = {}
@@ -134,6 +139,7 @@ class ProxyManager:
 
     def call_sync(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a service as `call_service` does."""
+        self._order.wait_until_sent(name)
         return self._call(False, name, *args, **kwargs)
 
     def call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -157,13 +163,18 @@ class ProxyManager:
         args, kwargs = unpack(pack(arguments))  # The caller may change them from now on.
         finished = Future[None]()
 
+        def call() -> Any:
+            with turn.begin():
+                return self._call(True, name, *args, **kwargs)
+
         def run() -> None:
             prepare()
             answer.calling_thread = threading.get_ident()
             try:
                 with suppress(Aborted), waits.in_background():
-                    settle_future(answer, partial(self._call, True, name, *args, **kwargs))
+                    settle_future(answer, call)
             finally:
+                turn.end()  # A call that was cancelled has never begun.
                 del self._open_calls[finished]
                 finished.set_result(None)
 
@@ -171,7 +182,12 @@ class ProxyManager:
             self._free_slots.acquire()
         self._open_calls[finished] = answer
         answer.add_done_callback(lambda _: self._free_slots.release())
-        self._threads.submit(gpu.bind_to_current(run))
+        turn = self._order.add_turn(name)
+        try:
+            self._threads.submit(gpu.bind_to_current(run))
+        except BaseException:
+            turn.end()
+            raise
 
     def wait_for_calls(self) -> None:
         """Wait until the asynchronous calls are over, with their callbacks."""
@@ -182,6 +198,7 @@ class ProxyManager:
     def close(self) -> None:
         """End the threads of the asynchronous calls."""
         self._threads.stop()
+        self._order.close()
 
     def _list_awaited(self) -> list[OpenWait]:
         """Describe what the asynchronous calls wait for. Any thread may ask."""

@@ -1,15 +1,18 @@
 """`self.ctx`: what an operator knows of its place, the items that it sends, and its services."""
 
 import asyncio
+import random
 import signal
 import sys
 import threading
+import time
 from contextlib import suppress
 
 import pytest
 
 from runtime import DataflowError, MisuseError, Packet, Timeout
 from runtime.base import waits
+from runtime.dataflow import call_order
 from runtime.errors import NotExposedError
 from tests.unit.calls.support import until
 from tests.unit.dataflow.support import PATIENCE_S
@@ -202,6 +205,66 @@ def test_an_operator_that_has_ended_waits_for_what_its_asynchronous_calls_wait_f
     env.add_interceptor(wait_for_permit)
     run_in_operator(env, lambda ctx: answers.append(ctx.proxy.call_async("judge", "word", times=2)))
     assert answers[0].result(0) == 8
+
+
+def send_numbers(env, count):
+    """Return the numbers in the order in which a service has got them."""
+    seen = []
+
+    def work(ctx):
+        for number in range(count):
+            ctx.call_service_async("memory", number, timeout=PATIENCE_S)
+        ctx.call_service("memory", count, timeout=PATIENCE_S)
+
+    env.register_service("memory", lambda number: seen.append(number))
+    run_in_operator(env, work)
+    return seen
+
+
+def delay_at_random(call, proceed):
+    time.sleep(random.Random(call.args[0]).random() / 200)
+    return proceed(call)
+
+
+@pytest.mark.parametrize("interceptors", [[], [delay_at_random]])
+def test_calls_reach_a_service_in_their_order(env, monkeypatch, interceptors):
+    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
+    env.interceptors += interceptors
+    assert send_numbers(env, 300) == list(range(301))
+
+
+def test_interceptors_may_wait_for_each_other(env, monkeypatch):
+    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
+    all_have_come = threading.Barrier(5)
+
+    def gather(call, proceed):
+        if call.args[0] < 5:
+            all_have_come.wait(PATIENCE_S)
+        return proceed(call)
+
+    env.add_interceptor(gather)
+    assert send_numbers(env, 5) == list(range(6))
+
+
+def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monkeypatch):
+    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
+    last_is_answered = threading.Event()
+
+    def hold_the_first(call, proceed):
+        if call.args == (0,):
+            last_is_answered.wait(PATIENCE_S)
+        answer = proceed(call)
+        last_is_answered.set()
+        return answer
+
+    env.add_interceptor(hold_the_first)
+    assert send_numbers(env, 1) == [1, 0]
+
+
+def test_a_call_that_an_interceptor_answers_holds_back_no_other(env, monkeypatch):
+    monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
+    env.add_interceptor(lambda call, proceed: None if call.args[0] % 2 else proceed(call))
+    assert send_numbers(env, 100) == list(range(0, 101, 2))
 
 
 def test_a_grader_that_swallows_the_error_of_signal_alarm_is_warned_of(env, caplog):

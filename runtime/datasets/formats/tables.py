@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -29,15 +30,16 @@ _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 def choose_columns(scan: FileScan, schema: Any) -> None:
     """Note which columns of the file's schema are read, and which have JSON or tensors."""
     names = schema.names
-    columns = list(dict.fromkeys(scan.decoding.get("columns") or names))
+    name_counts = Counter(names)
+    columns = dict.fromkeys(scan.decoding.get("columns") or names)
     for column in columns:
-        if column not in names:
+        if column not in name_counts:
             outer = str(column).partition(".")[0]
             advice = f"; of a nested column, take the whole: {outer!r}" if outer in names else ""
             raise scan.make_error(f"has no column {column!r}, but {names}{advice}")
-        if names.count(column) > 1:
+        if name_counts[column] > 1:
             raise scan.make_error(f"has two columns named {column!r}; choose others with columns=")
-    scan.decoding["columns"] = columns
+    scan.decoding["columns"] = list(columns)
     plans = extension_types.plan_fields(field for field in schema if field.name in columns)
     if plans:
         scan.decoding["encoded"] = plans

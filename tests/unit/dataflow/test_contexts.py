@@ -228,13 +228,13 @@ def delay_at_random(call, proceed):
 
 @pytest.mark.parametrize("interceptors", [[], [delay_at_random]])
 def test_calls_reach_a_service_in_their_order(env, monkeypatch, interceptors):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", PATIENCE_S)
     env.interceptors += interceptors
     assert send_numbers(env, 300) == list(range(301))
 
 
 def test_interceptors_may_wait_for_each_other(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", PATIENCE_S)
     all_have_come = threading.Barrier(5)
 
     def gather(call, proceed):
@@ -247,7 +247,7 @@ def test_interceptors_may_wait_for_each_other(env, monkeypatch):
 
 
 def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
+    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 0.01)
     last_is_answered = threading.Event()
 
     def hold_the_first(call, proceed):
@@ -261,8 +261,36 @@ def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monke
     assert send_numbers(env, 1) == [1, 0]
 
 
+def test_calls_do_not_wait_in_vain_again_and_again(env, monkeypatch):
+    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 0.01)
+    monkeypatch.setattr(call_order, "_SHARE_OF_TIME_TO_LOSE", 1e-9)
+    is_answered = [threading.Event() for _ in range(6)]
+
+    def swap_pairs(call, proceed):
+        (number,) = call.args
+        if number % 2 == 0:
+            is_answered[number + 1].wait(PATIENCE_S)
+        answer = proceed(call)
+        monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 10 * PATIENCE_S)
+        is_answered[number].set()
+        return answer
+
+    seen = []
+
+    def work(ctx):
+        for first in (0, 2, 4):
+            ctx.call_service_async("memory", first, timeout=PATIENCE_S)
+            ctx.call_service_async("memory", first + 1, timeout=PATIENCE_S)
+            ctx.wait_for_calls()
+
+    env.add_interceptor(swap_pairs)
+    env.register_service("memory", lambda number: seen.append(number))
+    run_in_operator(env, work)
+    assert seen == [1, 0, 3, 2, 5, 4]
+
+
 def test_a_call_that_an_interceptor_answers_holds_back_no_other(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 10 * PATIENCE_S)
     env.add_interceptor(lambda call, proceed: None if call.args[0] % 2 else proceed(call))
     assert send_numbers(env, 100) == list(range(0, 101, 2))
 

@@ -239,8 +239,9 @@ class CheckpointManager:
             stale_copies.warn_of_early_optimizer_dicts(state)
         is_alone = alone or saver.world == 1
         if not self._has_checked_weights:
-            unsaved_weights.refuse_placeholders(snapshot)
-            if is_alone or saver.rank == 0:
+            may_warn = is_alone or saver.rank == 0  # Once is enough for a job.
+            unsaved_weights.refuse_placeholders(snapshot, may_warn=may_warn)
+            if may_warn:
                 unsaved_weights.warn_of_unsaved_weights(snapshot)
             wrapped_optimizers.warn_of_hidden_optimizers(snapshot)
             self._has_checked_weights = True

@@ -19,10 +19,10 @@ log = logging.getLogger(__name__)
 _DEEPSPEED_ENTRY = "runtime.integrations.deepspeed.DeepSpeedState(engine)"
 
 
-def refuse_placeholders(snapshot: Snapshot) -> None:
+def refuse_placeholders(snapshot: Snapshot, *, may_warn: bool = True) -> None:
     """Raise `MisuseError` for a trained parameter that ZeRO-3 has emptied, unless a resume works.
 
-    Warn of the first other placeholder, since an export would have empty weights.
+    If `may_warn`, warn of the first other placeholder, since an export would have empty weights.
     """
     empty = {path: tensor for path, tensor in snapshot.tensors if tensor.shape == (0,)}
     if not empty:
@@ -43,7 +43,7 @@ def refuse_placeholders(snapshot: Snapshot) -> None:
             problems.append(problem)
         elif path not in module_tensors and _is_named_like_placeholder(name):
             problems.append(f"{name} is empty. If ZeRO-3 has partitioned it, {advice}")
-    if problems:
+    if problems and may_warn:
         warn_once(log, problems[0])
 
 

@@ -81,12 +81,14 @@ def test_frozen_placeholders_get_one_warning_and_do_not_hide_a_trained_one(caplo
     base.weight.ds_shape = base.bias.ds_shape = (4,)
     adapter = torch.nn.LayerNorm(0)
     state = {"model": torch.nn.Sequential(base, adapter)}
+    refuse_placeholders(Snapshot(state), may_warn=False)
+    assert not caplog.text
     refuse_placeholders(Snapshot(state))
     assert caplog.text.count("leave out the frozen parameters") == 1
 
     adapter.bias.ds_shape = (4,)
     with pytest.raises(MisuseError, match=r"1\.bias'\] is only a placeholder"):
-        refuse_placeholders(Snapshot(state))
+        refuse_placeholders(Snapshot(state), may_warn=False)
 
 
 def test_the_name_of_an_empty_tensor_gives_a_warning_only_without_its_module(caplog, monkeypatch):

@@ -6,9 +6,11 @@ its engine. These questions are not worth an import of torch either.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import warnings
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from runtime.base import gpu
@@ -29,9 +31,13 @@ def sees_gpus() -> bool:
 
 
 def is_driver_unusable() -> bool:
-    """Return whether torch is known to fail on this driver, as on one that is too old for it."""
+    """Return whether torch is known to fail on this driver, as on one that is too old for it.
+
+    A forked child tries the driver. That takes seconds and the program may notice it, so it is done
+    only if the driver's version leaves a doubt.
+    """
     torch = get_imported("torch")
-    if torch is None or gpu.is_cuda_started():
+    if torch is None or gpu.is_cuda_started() or _is_driver_new_enough(torch):
         return False
     try:
         pid = os.fork()
@@ -45,6 +51,18 @@ def is_driver_unusable() -> bool:
     # The child also fails if a library has initialized the driver here. Either way, forks of this
     # process cannot use a GPU, so asking does no more harm.
     return not torch.cuda.is_available()
+
+
+def _is_driver_new_enough(torch: Any) -> bool:
+    """Return whether NVIDIA's driver is there, and supports the major version of torch's CUDA."""
+    if torch.version.cuda is None:
+        return False
+    version = ctypes.c_int(0)  # CUDA 12.8 is 12080.
+    with suppress(OSError, AttributeError):
+        # This function works without `cuInit`.
+        ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.pointer(version))
+    needed_major = int(torch.version.cuda.partition(".")[0])
+    return version.value // 1000 >= needed_major
 
 
 def _probe_driver_and_exit(torch: Any) -> NoReturn:

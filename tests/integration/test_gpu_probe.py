@@ -1,6 +1,8 @@
 """A GPU that NVML counts is tried in a child process, so that this one can still fork."""
 
+import ctypes
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -26,3 +28,16 @@ def test_a_gpu_counts_if_its_driver_works(monkeypatch, works_in_child, works_her
     monkeypatch.setattr(torch.cuda, "is_available", is_available)
     assert find_device_type(JobSpec("demo", {})) == found
     assert bool(questions_here) != works_in_child
+
+
+@pytest.mark.parametrize(("driver", "found"), [(12020, "GPU"), (13000, "GPU"), (11080, "CPU")])
+def test_only_a_driver_of_an_older_major_version_is_tried(monkeypatch, driver, found):
+    def write_version(pointer):
+        pointer.contents.value = driver
+
+    library = SimpleNamespace(cuDriverGetVersion=write_version)
+    monkeypatch.setattr(ctypes, "CDLL", lambda name: library)
+    monkeypatch.setattr(torch.version, "cuda", "12.8")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    assert find_device_type(JobSpec("demo", {})) == found

@@ -307,6 +307,12 @@ class _CsvScanner:
                 f"If it is one, {_MISSING_HEADER_ADVICE}"
             )
             self._scan.warn("names", doubt, self._lines.row)
+        elif self._header_looks_like_comment():
+            doubt = (
+                f"{names!s:.100} is taken for the names of the columns, but looks like a comment. "
+                "If it is one, remove it; the same list as columns= confirms the names"
+            )
+            self._scan.warn("names", doubt, self._lines.row)
 
     def _accept_numbered_names(self, names: list[str]) -> bool:
         """Return whether a header's numbers count up, as in `question,1,2,3`, unlike most rows'.
@@ -348,3 +354,15 @@ class _CsvScanner:
             if name and not name.isdigit() and column.count(name) > 1:
                 return True
         return False
+
+    def _header_looks_like_comment(self) -> bool:
+        """Return whether the first row is prose after a #, and the second could name the columns.
+
+        A # alone shows nothing: numpy puts one before its header, and it may stand for "number".
+        """
+        rows = split_first_lines(self._first_lines, self.delimiter, self.quoting)
+        if len(rows) < 2 or not rows[0][0].startswith("#"):
+            return False
+        is_prose = any(cell.startswith(" ") for cell in rows[0])
+        has_names_below = all(re.fullmatch(r"[^\W\d][\w .-]*", cell) for cell in rows[1])
+        return is_prose and (has_names_below or rows[1][0].startswith("#"))

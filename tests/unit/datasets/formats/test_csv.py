@@ -175,3 +175,19 @@ def test_numbers_can_name_columns(read, caplog):
         read(data, "a.csv")
     assert read(data, "a.csv", columns=["city", "2020"]) == [{"city": "Oslo", "2020": "7"}]
     assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("head", "is_told"),
+    [
+        (b"# exported on Monday, second run\nprompt,answer\n", True),
+        (b"# by Ann, Bob\n# for SFT, RL\nprompt,answer\n", True),
+        (b"# x, y\n1,2\n", False),
+        (b"# prompt,answer\n", False),
+        (b"#,answer\n", False),
+    ],
+)
+def test_a_comment_as_wide_as_the_table_is_told(read, caplog, head, is_told):
+    read(head + b"hello,there\n", "a.csv")
+    assert len(caplog.messages) == is_told
+    assert ("looks like a comment" in caplog.text) == is_told

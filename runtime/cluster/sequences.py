@@ -7,6 +7,7 @@ width by chance, which shows in its name, or in its width in other batches.
 from __future__ import annotations
 
 import logging
+import re
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
@@ -33,6 +34,8 @@ _IMAGE_NAMES = frozenset(
 """What the processors of transformers call images, and the facts about them."""
 _AUDIO_NAMES = frozenset({"input_features", "input_values", "audio_values"})
 """What they call sounds. A program may also use such a name for the features of its tokens."""
+_MEDIA_WORD = re.compile(r"(?<![a-z])(image|img|pixel|patch|video|audio|mel)(e?s)?(?![a-z])")
+"""What programs call images and sounds. A mask of their tokens may have such a name too."""
 
 _width_matches: defaultdict[tuple[Any, ...], set[bool]] = defaultdict(set)
 """For each column of each kind of batch: whether it has had the tokens' width, and another."""
@@ -72,10 +75,19 @@ class SequenceCutter:
         if not has_width:
             return value
 
-        is_sound = path[-1] in _AUDIO_NAMES and self._input_key not in _AUDIO_NAMES
-        if is_sound and self._has_values_past(value, length):
+        if self._may_be_media(path, value) and self._has_values_past(value, length):
             self._warn_of_chance(path, "more than padding is cut off")
         return truncate(value, self._dim, length)
+
+    def _may_be_media(self, path: tuple[Any, ...], value: Any) -> bool:
+        """Return whether a column is called like an image or a sound, and the tokens are not."""
+        if self._input_key in _AUDIO_NAMES:
+            return False
+        if path[-1] in _AUDIO_NAMES:
+            return True
+        has_features = value.ndim > self._dim + 1
+        has_word = any(_MEDIA_WORD.search(str(key)) for key in path)
+        return has_features and has_word and not _MEDIA_WORD.search(str(self._input_key))
 
     @advisory
     def _has_values_past(self, value: Any, length: int) -> bool:

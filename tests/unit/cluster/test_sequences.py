@@ -52,3 +52,13 @@ def test_a_sound_is_told_if_it_loses_more_than_padding(caplog):
     assert not caplog.text
     cut(8, input_features=torch.arange(48.0).view(2, 8, 3))
     assert "cuts 'input_features'" in caplog.text
+
+
+def test_an_image_under_any_telling_name_is_told_at_its_first_cut(caplog):
+    features = torch.arange(48.0).view(2, 8, 3)
+    cut(8, teacher_logits=features, dispatch=features, image_scores=features[..., 0])
+    cut(8, audio_codes=torch.zeros(2, 8, 3))
+    cut(8, "patches", patches=features, patch_targets=features)
+    assert not caplog.text
+    cut(8, image_patches=features)
+    assert "cuts 'image_patches'" in caplog.text

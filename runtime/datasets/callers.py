@@ -1,4 +1,4 @@
-"""Tell whether a loader of accelerate or of torch is reading a dataset.
+"""Tell whether a loader of accelerate, Lightning or torch is reading a dataset.
 
 They announce themselves in no way, and may read through a dataset of the user's, so only the call
 stack shows them. It is looked at once for each loop, and in dynamic mode once for each shard.
@@ -22,6 +22,7 @@ _SHARDING_CLASS_NAME = "IterableDatasetShard"
 _DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
 _READ_AHEAD_CLASS_NAME = "DataLoaderShard"
 _TORCH_FETCH_NAME = "_IterableDatasetFetcher.fetch"
+_LIGHTNING_FETCH_NAME = "_PrefetchDataFetcher.__next__"
 
 
 def refuse_second_sharding(cursor: Cursor) -> None:
@@ -59,6 +60,15 @@ def is_loader_holding_samples() -> bool:
         if frame.f_code.co_qualname == _TORCH_FETCH_NAME and frame.f_locals.get("data"):
             return True
     return is_called_by_accelerate()
+
+
+def is_lightning_holding_batch() -> bool:
+    """Return whether the caller runs for Lightning, which has a batch that no step has got yet."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        # For a loader without a length, it fetches the next batch before it returns `batch`.
+        if frame.f_code.co_qualname == _LIGHTNING_FETCH_NAME and "batch" in frame.f_locals:
+            return True
+    return False
 
 
 def list_callers() -> list[str]:

@@ -121,7 +121,16 @@ class DynamicCursor(Cursor):
         `DataLoader` does not come back.
         """
         # A program that loads or resets the position takes the acknowledgements back at a restart.
-        if self.resumed_epoch is None and callers.is_loader_holding_samples():
+        if self.resumed_epoch is not None:
+            return
+        if callers.is_lightning_holding_batch():
+            warn_once(
+                log,
+                f"Lightning reads a batch ahead in {self.dataset.name!r}, so shards count as done "
+                "before a step has got their last samples, and a crash loses those. Leave out "
+                'mode="dynamic", or write the loop over runtime.data.loader(dataset) yourself',
+            )
+        elif callers.is_loader_holding_samples():
             warn_once(
                 log,
                 f"a DataLoader reads ahead in {self.dataset.name!r}, so shards count as done "

@@ -1,6 +1,9 @@
 """Loaders under Lightning, which starts 2 ranks itself. The program makes its own assertions."""
 
+import logging
 from itertools import chain
+from logging.handlers import BufferingHandler
+from pathlib import Path
 
 import tests.support.without_torchao  # noqa: F401
 
@@ -11,7 +14,7 @@ import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
-from runtime import ShardedDataset
+from runtime import DatasetRegistry, ShardedDataset
 from runtime.data import loader
 
 ALL = list(range(27))
@@ -73,6 +76,19 @@ def fit(callbacks=(), checkpoint=None, workers=0, **options):
     return model
 
 
+def check_read_ahead_is_told():
+    """In dynamic mode, Lightning asks for a batch before the last one has had its step."""
+    log = BufferingHandler(100)
+    log.setLevel(logging.WARNING)
+    logging.getLogger("runtime").addHandler(log)
+    path = Path(f"rows-{dist.get_rank()}.jsonl")
+    path.write_text("".join(f"{number}\n" for number in ALL))
+    DatasetRegistry().register("rows", path, "jsonl", shard_size=8)
+    make_trainer().validate(Model(), loader(ShardedDataset("rows", mode="dynamic", alone=True), 4))
+    [record] = log.buffer
+    assert "Lightning reads a batch ahead" in record.getMessage()
+
+
 def main():
     each_step = ModelCheckpoint("steps", "{step}", save_top_k=-1, every_n_train_steps=1)
     each_epoch = ModelCheckpoint("epochs", "{step}", save_top_k=-1)
@@ -96,6 +112,7 @@ def main():
     assert list(map(gather, model.validations[1:])) == [ALL] * 6
 
     assert gather(make_trainer().predict(Model(), DataLoader(ShardedDataset(ALL), 4))) == ALL
+    check_read_ahead_is_told()
     print("all checks have passed")
 
 

@@ -342,6 +342,8 @@ class UpdateAttempt:
             return ModelDestination(tensors)
         load = self._state.options.load
         assert load is not None
+        if self._state.options.may_load_beside_requests:
+            load = self._state.checks.watch_running_models(load)
         device = self._state.identity.device
         watches_loader = self._state.watches_loader
         return LoaderDestination(load, plan.transfer.batches, device, watches_loader=watches_loader)

@@ -1,7 +1,6 @@
 """The rollout workers: each keeps one `vllm serve` up to date, and plays episodes against it."""
 
 import asyncio
-import os
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,10 +15,10 @@ class Rollout:
     async def setup(self) -> None:
         worker = runtime.current_worker()
         self.config = SimpleNamespace(**worker.job_info.user_config)
-        urls = os.environ["SERVER_URLS"].split(",")
-        if len(urls) != worker.actor_info.world_size:
-            raise ValueError(f"each server needs one worker: set roles.rollout.total={len(urls)}")
-        url = urls[worker.actor_info.rank]
+        server_count = len(runtime.RoleGroup("vllm"))
+        if server_count != worker.actor_info.world_size:
+            raise ValueError(f"each server needs a worker: set roles.rollout.total={server_count}")
+        url = await runtime.server_url_async("vllm", worker.actor_info.rank)
         self.policy = VllmWeightReceiver("policy", url, pause_mode="keep")
         self.environment = Environment(url, self.config)
         await self.environment.start()

@@ -3,6 +3,9 @@
 The calls enter the interceptors in order, pass through them at the same time, and are then sent in
 order. An interceptor may hold one call until a later one is answered, as a lock can. So a call
 waits only for a while for those that the interceptors still hold, and then overtakes them.
+
+Behind a lock, most calls would wait like that. So once a call was overtaken, the next ones pass the
+interceptors in single file, and get the lock in their order.
 """
 
 from __future__ import annotations
@@ -14,50 +17,35 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-_MAX_PATIENCE_S = 1.0
-_SHARE_OF_TIME_TO_LOSE = 0.05
-"""How much of a replica's time may go into waits that end with overtaking."""
+from runtime.base.awake_clock import split_timeout
+
+_PATIENCE_S = 1.0
+_SINGLE_FILE_S = 20.0
+"""How long calls stay in single file, which is slower if an interceptor only takes its time."""
 
 _current_turn = ContextVar["CallTurn | None"]("current_turn", default=None)
-
-
-class _Patience:
-    """How long a call waits for those that the interceptors hold.
-
-    Behind a lock, nearly every such wait is in vain. So each one that is uses up the patience,
-    which then grows back with time.
-    """
-
-    def __init__(self) -> None:
-        self._used_up_at = -math.inf
-
-    def compute_deadline(self) -> float:
-        now = time.monotonic()
-        regrown_s = (now - self._used_up_at) * _SHARE_OF_TIME_TO_LOSE
-        return now + min(regrown_s, _MAX_PATIENCE_S)
-
-    def use_up(self) -> None:
-        self._used_up_at = time.monotonic()
 
 
 class CallTurn:
     """The place of a call behind the `earlier` ones to its service that were not sent yet."""
 
-    def __init__(self, service: str, earlier: list[CallTurn], patience: _Patience | None) -> None:
+    def __init__(self, service: str, earlier: list[CallTurn], order: CallOrder) -> None:
         self.service = service
         self._earlier = earlier
-        self._patience = patience
+        self._order = order
         self._has_begun = threading.Event()
         self._is_ready = threading.Event()
-        """Set once the call has passed the interceptors."""
+        """Set once the call has passed the interceptors, or was overtaken."""
         self.is_over = threading.Event()
         """Set once later calls need not wait for this one."""
 
     @contextmanager
     def begin(self) -> Iterator[None]:
-        """Make the call on this thread, once the earlier calls have begun."""
+        """Make the call and run its callbacks on this thread, once the earlier calls have begun."""
         for earlier in self._earlier:
             earlier._has_begun.wait()
+        if time.monotonic() < self._order.single_file_until:
+            self._wait_for_held_calls()
         token = _current_turn.set(self)
         self._has_begun.set()
         try:
@@ -69,18 +57,24 @@ class CallTurn:
     def wait_for_earlier(self) -> None:
         """Wait until the earlier calls are sent, or have been held for too long."""
         self._is_ready.set()
-        if self._patience is not None:
-            self._overtake_held_calls(self._patience)
+        if self._order.may_be_held:
+            for held in self._wait_for_held_calls():
+                self._order.single_file_until = time.monotonic() + _SINGLE_FILE_S
+                held.end()
         for earlier in self._earlier:
             earlier.is_over.wait()
 
-    def _overtake_held_calls(self, patience: _Patience) -> None:
-        """End the turns of the earlier calls that do not pass the interceptors in time."""
-        deadline = patience.compute_deadline()
-        for earlier in self._earlier:
-            if not earlier._is_ready.wait(max(deadline - time.monotonic(), 0)):
-                patience.use_up()
-                earlier.end()
+    def _wait_for_held_calls(self) -> list[CallTurn]:
+        """Give the earlier calls a while to pass the interceptors. Return those that have not."""
+        for step_s in split_timeout(_PATIENCE_S, time.monotonic):
+            held = self._list_held_calls()
+            if not held:
+                break
+            held[-1]._is_ready.wait(step_s)
+        return self._list_held_calls()
+
+    def _list_held_calls(self) -> list[CallTurn]:
+        return [earlier for earlier in self._earlier if not earlier._is_ready.is_set()]
 
     def end(self) -> None:
         """Take this call out of the order: it waits for no other, and none waits for it."""
@@ -94,7 +88,8 @@ class CallOrder:
     """The turns of one replica. `may_be_held` says whether code of the user's sees its calls."""
 
     def __init__(self, may_be_held: bool) -> None:
-        self._patience = _Patience() if may_be_held else None
+        self.may_be_held = may_be_held
+        self.single_file_until = -math.inf
         self._turns: list[CallTurn] = []
         self._lock = threading.Lock()
 
@@ -108,8 +103,9 @@ class CallOrder:
 
     def wait_until_sent(self, service: str) -> None:
         """Hold back a synchronous call until the asynchronous ones before it are sent."""
-        is_made_by_interceptor = _current_turn.get() is not None
-        if self._turns and not is_made_by_interceptor:
+        # An interceptor or a callback occupies a thread, which the other calls may be waiting for.
+        is_on_thread_of_call = _current_turn.get() is not None
+        if self._turns and not is_on_thread_of_call:
             self._make_turn(service).wait_for_earlier()
 
     def close(self) -> None:
@@ -119,7 +115,7 @@ class CallOrder:
 
     def _make_turn(self, service: str) -> CallTurn:
         earlier = [turn for turn in self._turns if turn.service == service]
-        return CallTurn(service, earlier, self._patience)
+        return CallTurn(service, earlier, self)
 
 
 @contextmanager

@@ -164,17 +164,18 @@ class ProxyManager:
         finished = Future[None]()
 
         def call() -> Any:
-            with turn.begin():
+            try:
                 return self._call(True, name, *args, **kwargs)
+            finally:
+                turn.end()  # An interceptor may have answered, and callbacks may take long.
 
         def run() -> None:
             prepare()
             answer.calling_thread = threading.get_ident()
             try:
-                with suppress(Aborted), waits.in_background():
+                with suppress(Aborted), waits.in_background(), turn.begin():
                     settle_future(answer, call)
             finally:
-                turn.end()  # A call that was cancelled has never begun.
                 del self._open_calls[finished]
                 finished.set_result(None)
 

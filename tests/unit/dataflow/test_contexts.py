@@ -12,7 +12,7 @@ import pytest
 
 from runtime import DataflowError, MisuseError, Packet, Timeout
 from runtime.base import waits
-from runtime.dataflow import call_order
+from runtime.dataflow import call_order, service_calls
 from runtime.errors import NotExposedError
 from tests.unit.calls.support import until
 from tests.unit.dataflow.support import PATIENCE_S
@@ -228,13 +228,13 @@ def delay_at_random(call, proceed):
 
 @pytest.mark.parametrize("interceptors", [[], [delay_at_random]])
 def test_calls_reach_a_service_in_their_order(env, monkeypatch, interceptors):
-    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
     env.interceptors += interceptors
     assert send_numbers(env, 300) == list(range(301))
 
 
 def test_interceptors_may_wait_for_each_other(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
     all_have_come = threading.Barrier(5)
 
     def gather(call, proceed):
@@ -247,7 +247,7 @@ def test_interceptors_may_wait_for_each_other(env, monkeypatch):
 
 
 def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 0.01)
+    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
     last_is_answered = threading.Event()
 
     def hold_the_first(call, proceed):
@@ -261,36 +261,62 @@ def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monke
     assert send_numbers(env, 1) == [1, 0]
 
 
-def test_calls_do_not_wait_in_vain_again_and_again(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 0.01)
-    monkeypatch.setattr(call_order, "_SHARE_OF_TIME_TO_LOSE", 1e-9)
-    is_answered = [threading.Event() for _ in range(6)]
-
-    def swap_pairs(call, proceed):
-        (number,) = call.args
-        if number % 2 == 0:
-            is_answered[number + 1].wait(PATIENCE_S)
-        answer = proceed(call)
-        monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 10 * PATIENCE_S)
-        is_answered[number].set()
-        return answer
-
+def test_after_one_overtaking_calls_get_the_lock_of_an_interceptor_in_order(env, monkeypatch):
+    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
+    lock = threading.Lock()
+    has_overtaken = threading.Event()
     seen = []
 
-    def work(ctx):
-        for first in (0, 2, 4):
-            ctx.call_service_async("memory", first, timeout=PATIENCE_S)
-            ctx.call_service_async("memory", first + 1, timeout=PATIENCE_S)
-            ctx.wait_for_calls()
+    def take_lock(call, proceed):
+        if call.args == (0,):
+            has_overtaken.wait(PATIENCE_S)
+        time.sleep(random.Random(call.args[0]).random() / 200)
+        with lock:
+            return proceed(call)
 
-    env.add_interceptor(swap_pairs)
+    def work(ctx):
+        ctx.call_service_async("memory", 0)
+        ctx.call_service_async("memory", 1).result()
+        has_overtaken.set()
+        ctx.wait_for_calls()
+        monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
+        for number in range(2, 20):
+            ctx.call_service_async("memory", number)
+
+    env.add_interceptor(take_lock)
     env.register_service("memory", lambda number: seen.append(number))
     run_in_operator(env, work)
-    assert seen == [1, 0, 3, 2, 5, 4]
+    assert seen == [1, 0, *range(2, 20)]
+
+
+def test_a_callback_may_call_a_service_while_later_calls_wait_for_its_thread(env, monkeypatch):
+    monkeypatch.setattr(service_calls, "_MAX_ASYNC_CALLS", 1)
+    has_callback = threading.Event()
+    is_next_begun = threading.Event()
+    seen = []
+
+    def remember(word):
+        has_callback.wait(PATIENCE_S)
+        seen.append(word)
+
+    def work(ctx):
+        def call_again(_):
+            is_next_begun.wait(PATIENCE_S)
+            ctx.call_service("memory", "callback")
+
+        ctx.call_service_async("memory", "first").add_done_callback(call_again)
+        has_callback.set()
+        answer = ctx.call_service_async("memory", "next")
+        is_next_begun.set()
+        answer.result(PATIENCE_S)
+
+    env.register_service("memory", remember)
+    run_in_operator(env, work)
+    assert seen == ["first", "callback", "next"]
 
 
 def test_a_call_that_an_interceptor_answers_holds_back_no_other(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_MAX_PATIENCE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
     env.add_interceptor(lambda call, proceed: None if call.args[0] % 2 else proceed(call))
     assert send_numbers(env, 100) == list(range(0, 101, 2))
 

@@ -58,6 +58,7 @@ class BaseServiceTask(ReplicaTask):
 
         self._loop = UserLoop()
         self._ready = asyncio.Event()
+        self._arrival_order = asyncio.Lock()
         self._concurrency_slots = asyncio.Semaphore(self._node.concurrency)
         self._turn_began_at: dict[str, float] = {}
         self._last_answer_at = -math.inf
@@ -168,7 +169,9 @@ class BaseServiceTask(ReplicaTask):
 
     async def _serve_call(self, method: str, request: ServiceRequest) -> Any:
         """Run one call when the service is open, and return its packed result."""
-        await self._ready.wait()
+        # A call that arrives just as the service opens must not pass those that are waking up.
+        async with self._arrival_order:
+            await self._ready.wait()
         self._items_in += 1
         try:
             call_id, arguments = request

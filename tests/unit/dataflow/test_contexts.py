@@ -12,7 +12,9 @@ import pytest
 
 from runtime import DataflowError, MisuseError, Packet, Timeout
 from runtime.base import waits
+from runtime.base.concurrency import futures
 from runtime.dataflow import call_order, service_calls
+from runtime.dataflow.packets import pack
 from runtime.errors import NotExposedError
 from tests.unit.calls.support import until
 from tests.unit.dataflow.support import PATIENCE_S
@@ -231,6 +233,27 @@ def test_calls_reach_a_service_in_their_order(env, monkeypatch, interceptors):
     monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
     env.interceptors += interceptors
     assert send_numbers(env, 300) == list(range(301))
+
+
+def test_a_call_that_comes_just_as_a_service_opens_passes_no_other(env):
+    seen = []
+
+    async def open_again(service):
+        service._ready.clear()
+        first = service.submit("process", ("first", pack(((0,), {}))))
+        for _ in range(5):  # It needs a few passes of the loop to begin its wait.
+            await asyncio.sleep(0)
+        second = service.submit("process", ("second", pack(((1,), {}))))
+        asyncio.get_running_loop().call_soon(service._ready.set)
+        await asyncio.gather(asyncio.wrap_future(first), asyncio.wrap_future(second))
+
+    def work(ctx):
+        service = ctx.service_manager.get_service("memory")
+        futures.run(open_again(service), service._loop)
+
+    env.register_service("memory", lambda number: seen.append(number))
+    run_in_operator(env, work)
+    assert seen == [0, 1]
 
 
 def test_interceptors_may_wait_for_each_other(env, monkeypatch):

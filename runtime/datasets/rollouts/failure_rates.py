@@ -17,8 +17,9 @@ _MEMORY = 200
 """The prompts that a rate looks back on, roughly."""
 _WINDOWS_OF_MEMORY_FOR_SKIPS = 8
 """Skips are rare, and those of one window may all come at its end."""
-_ASSUMED_BAD_SHARE = 0.01
 _WINDOWS_BEFORE_SKIPS_ARE_KNOWN = 24
+_ASSUMED_BAD_SHARE = 0.01
+"""Until skips are known, at least this share of bad prompts counts as usual."""
 
 
 class PastOutcomes(NamedTuple):
@@ -50,7 +51,7 @@ class FailureRates:
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
         self._needed_second_try = _RecentMean(_MEMORY)
-        """Among the prompts that needed no more, which leaves out those of an outage."""
+        """A share of the prompts that needed at most two tries, which leaves out outages."""
         self._had_strike = _RecentMean(_MEMORY)
         self._was_skipped = _RecentMean(max(_MEMORY, _WINDOWS_OF_MEMORY_FOR_SKIPS * capacity))
         self._call_s = _RecentMean(_MEMORY)
@@ -71,6 +72,7 @@ class FailureRates:
         self._call_s.add(seconds)
 
     def record_result(self, failures: int, strikes: int) -> None:
+        """Count a prompt that has given a result after so many failures and strikes."""
         if failures <= 1:
             self._needed_second_try.add(failures)
         self._had_strike.add(strikes > 0)
@@ -83,10 +85,15 @@ class FailureRates:
         if chance == 0:
             return _MIN_STRIKES_TO_SKIP
         failures = math.log(_RISK_OF_WRONG_SKIP, chance)
-        return max(math.ceil((failures - 1) / 2), _MIN_STRIKES_TO_SKIP)
+        # The first strike comes with the third failure, and another with each further pair.
+        strikes = math.ceil((failures - 1) / 2)
+        return max(strikes, _MIN_STRIKES_TO_SKIP)
 
     def count_usual(self, failures: int, since: PastOutcomes, failing_count: int) -> float:
-        """Return how many prompts may have so many failures while nothing is down."""
+        """Return how many prompts may have so many failures while nothing is down.
+
+        It judges the `failing_count` open prompts, and those that have finished after `since`.
+        """
         prompt_count = self.past.finished_count - since.finished_count + failing_count
         # Results come before skips, so the present share is too low while the suspects are open.
         bad_share = max(since.skipped_share, self.past.skipped_share)

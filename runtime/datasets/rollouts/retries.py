@@ -84,6 +84,7 @@ class Retries:
         That isolates a prompt which kills its worker, without running thousands one by one.
         """
         self._skips_by_error = Counter[str | None]()
+        """By type of error, the skips since a prompt with that error has last been cleared."""
         self.failing: dict[Prompt, None] = {}
         """The prompts that have failed and have no outcome yet, by their first failure."""
         self.surge = SurgeWatch(rates)
@@ -115,9 +116,7 @@ class Retries:
             self._isolated_retests.add(prompt)
             due.append(prompt)
 
-        needs_evidence = self._has_shared_retest() and _has_paused(self._quarantined[0], now)
-        needs_evidence |= self._has_free_turn() and _has_paused(self._isolated[0], now)
-        if needs_evidence and self.canary is None and now >= self._next_canary_at:
+        if self._needs_evidence(now) and self.canary is None and now >= self._next_canary_at:
             self.canary = Prompt(self._next_canary_position % self._end)
             due.insert(0, self.canary)
         return due
@@ -132,7 +131,8 @@ class Retries:
         """Return the prompts that keep failing while the workers seem to be well."""
         if self.failed_canaries or self.surge.is_waiting:
             return []
-        return [each for each in list(self.failing) if each.failures > 1]
+        failing = list(self.failing)  # Another thread may ask.
+        return [prompt for prompt in failing if prompt.failures > 1]
 
     def record_answer(self, prompt: Prompt, has_result: bool, now: float) -> None:
         """Note that a call has returned. A None shows nothing: it may have needed no engine."""
@@ -240,6 +240,12 @@ class Retries:
         if not self._isolated or len(self._isolated_retests) >= self._max_isolated_retests:
             return False
         return not (self._isolated[0].is_on_last_strike and self._retests)
+
+    def _needs_evidence(self, now: float) -> bool:
+        """Return whether the next retest waits only for the workers to show that they work."""
+        if self._has_shared_retest() and _has_paused(self._quarantined[0], now):
+            return True
+        return self._has_free_turn() and _has_paused(self._isolated[0], now)
 
     def _may_retest(self, prompt: Prompt, now: float) -> bool:
         # The prompt whose turn has failed last may have broken the workers.

@@ -10,11 +10,14 @@ import math
 
 from runtime.datasets.rollouts.failure_rates import FailureRates, PastOutcomes
 
+_TRIES_PER_PAIR = 2
 _MAX_WAIT_S = 1800.0
 _CALLS_TO_WAIT_PER_PROMPT = 20
-"""The wait lasts so many mean calls for each prompt too many."""
+"""For each suspect above the usual number, the wait lasts as long as this many mean calls."""
 _CALLS_TO_WAIT_AT_FIRST = 100
-"""Without a past, bad data is more likely. Each finished prompt raises this limit by one."""
+"""The longest wait of a new loop, in mean calls, since bad data is more likely there than an
+outage. Each finished prompt raises this limit by one.
+"""
 
 
 class SurgeWatch:
@@ -38,11 +41,10 @@ class SurgeWatch:
 
     def update(self, now: float, since: PastOutcomes, failing_count: int) -> None:
         """Set `is_waiting`. `since` is the past of the prompt that has been failing longest."""
+        usual = self._rates.count_usual(_TRIES_PER_PAIR, since, failing_count)
+        usual_retested = self._rates.count_usual(2 * _TRIES_PER_PAIR, since, failing_count)
         # The first count shows an outage sooner, and the second also among many chance failures.
-        excess = max(
-            len(self.suspects) - self._rates.count_usual(2, since, failing_count),
-            len(self._retested_suspects) - self._rates.count_usual(4, since, failing_count),
-        )
+        excess = max(len(self.suspects) - usual, len(self._retested_suspects) - usual_retested)
         if excess <= 0:
             self._began_at = math.inf
             self.is_waiting = False

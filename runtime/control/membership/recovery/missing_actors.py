@@ -36,7 +36,7 @@ def accept_missing_actors(job: JobState) -> None:
                 job.mark_actor_changed(actor)
         role.announced_missing = names
         if missing:
-            job.notify_user(_describe_role(role))
+            job.notify_user(_describe_role(job, role))
         elif not any(map(job.is_unplaced, role.actors)):
             job.notify_user(f"{role.name} has hosts for all its {len(role.actors)} workers again")
 
@@ -44,11 +44,12 @@ def accept_missing_actors(job: JobState) -> None:
 def describe_smaller_roles(job: JobState) -> str:
     """Describe each role that goes on with fewer workers. The text is empty if there is none."""
     smaller = [role for role in job.roles.values() if job.list_missing_actors(role)]
-    return "; ".join(map(_describe_role, smaller))
+    return "; ".join(_describe_role(job, role) for role in smaller)
 
 
-def _describe_role(role: Role) -> str:
+def _describe_role(job: JobState, role: Role) -> str:
+    missing = [actor.name for actor in job.list_missing_actors(role)]
     total = len(role.actors)
-    count = total - len(role.announced_missing)
-    names = fold_names(role.announced_missing, _MAX_NAME_RANGES)
+    count = total - len(missing)
+    names = fold_names(missing, _MAX_NAME_RANGES)
     return f"{role.name} goes on with {count} of {total} workers, until a host joins for {names}"

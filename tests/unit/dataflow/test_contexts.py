@@ -244,7 +244,7 @@ def test_a_call_that_comes_just_as_a_service_opens_passes_no_other(env):
         for _ in range(5):  # It needs a few passes of the loop to begin its wait.
             await asyncio.sleep(0)
         second = service.submit("process", ("second", pack(((1,), {}))))
-        asyncio.get_running_loop().call_soon(service._ready.set)
+        service._loop.call_soon_threadsafe(service._ready.set)
         await asyncio.gather(asyncio.wrap_future(first), asyncio.wrap_future(second))
 
     def work(ctx):

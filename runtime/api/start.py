@@ -6,15 +6,15 @@ import asyncio
 import atexit
 import logging
 import os
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from runtime.api.event_printer import EventPrinter
 from runtime.api.keywords import parse_keywords
-from runtime.base.concurrency import futures
+from runtime.base.concurrency import aio, futures
 from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.user_program import program
 from runtime.control.failures import STOPPED, USAGE
@@ -32,6 +32,8 @@ STOP_REASON = "stopped by a program"
 _DEFAULT_JOB_NAME = "job"
 """The name of a job that its builder has not named."""
 _FAILURE_BOX_WIDTH = 100
+_STALLED_READER_TIMEOUT_S = 5.0
+"""How long a stopped job waits for a reader that takes nothing, and a killed one for any reader."""
 
 
 class BackgroundLaunch:
@@ -44,8 +46,7 @@ class BackgroundLaunch:
     def __init__(
         self, job: JobSpec, name: str | None, keywords: dict[str, Any], *, driven: bool
     ) -> None:
-        self._prints_output: bool = keywords.pop("output", True)
-        self._on_event: Callable[[LaunchEvent], object] | None = keywords.pop("on_event", None)
+        self._printer = EventPrinter(keywords.pop("output", True), keywords.pop("on_event", None))
         options = replace(parse_keywords(keywords), job=_prepare_job(job, name), driven=driven)
         facts = gather_facts(options)
         self.launcher = Launcher(replace(options, path=shipping.get_import_path()), facts)
@@ -53,6 +54,8 @@ class BackgroundLaunch:
         self._pid = os.getpid()
         self._has_begun = False
         self._waiter_count = 0
+        self._is_stopped = asyncio.Event()
+        self._is_killed = asyncio.Event()
         self._begun_or_ended = futures.SafeFuture[None]()
         self._thread = LoopThread(self._run_launcher(), "runtime-launch")
         self.ended = self._thread.future
@@ -63,8 +66,12 @@ class BackgroundLaunch:
         self._wait_until_workers_start()
 
     def stop(self, code: int = STOPPED, *, force: bool = False) -> None:
-        """Ask the job to stop, from any thread. `ended` is done a bounded time later."""
+        """Ask the job to stop, from any thread. Code 0 means that it has finished."""
         self._thread.call_soon(partial(self.launcher.stop, STOP_REASON, code, force=force))
+        if code != 0:
+            self._thread.call_soon(self._is_stopped.set)
+        if force:
+            self._thread.call_soon(self._is_killed.set)
 
     @contextmanager
     def let_end(self) -> Iterator[None]:
@@ -111,47 +118,34 @@ class BackgroundLaunch:
         self.ended.exception()
 
     async def _run_launcher(self) -> Outcome | None:
-        outcome = await self.launcher.run(self._handle_event)
-        if self._prints_output and self._has_begun and outcome and outcome.summary != STOP_REASON:
-            _print("stderr", format_failure_box(outcome, _FAILURE_BOX_WIDTH))
+        async with aio.background(self._printer.run(), "printer"):
+            outcome = await self.launcher.run(self._handle_event, self._printer.drain)
+            if self._has_begun and outcome and outcome.summary != STOP_REASON:
+                self._printer.put_summary(format_failure_box(outcome, _FAILURE_BOX_WIDTH))
+            if outcome and outcome.code == STOPPED:
+                self._is_stopped.set()
+            await aio.wait_for_first(
+                self._printer.drain(), self._give_up_after_stop(), self._give_up_after_kill()
+            )
         return outcome
 
+    async def _give_up_after_stop(self) -> None:
+        await self._is_stopped.wait()
+        await self._printer.drain_unless_stalled(_STALLED_READER_TIMEOUT_S)
+
+    async def _give_up_after_kill(self) -> None:
+        await self._is_killed.wait()
+        await asyncio.sleep(_STALLED_READER_TIMEOUT_S)
+
     async def _handle_event(self, event: LaunchEvent) -> None:
-        """Show an event on another thread, since printing and the user's callback may block."""
         if event.kind == "begun":
             self._has_begun = True
             if not self.launcher.options.detach:
                 self._begun_or_ended.settle()
-        try:
-            await asyncio.to_thread(self._show_event, event)
-        except RuntimeError:  # No thread can be started while the interpreter exits.
-            self._show_event(event)
-
-    def _show_event(self, event: LaunchEvent) -> None:
-        """Print an event, and pass it to the user's `on_event`."""
-        if self._prints_output and event.data:
-            _print(event.kind, event.data.decode(errors="backslashreplace"))
-        elif (
-            self._prints_output and event.kind in ("message", "restarting") and not event.is_repeat
-        ):
-            _print("stderr", f"runtime: {event.text}\n")
-        elif self._prints_output and event.kind == "verdict":
-            _print("stderr", event.text)
-        try:
-            if self._on_event is not None:
-                self._on_event(event)
-        except BaseException:
-            logger.exception("on_event failed")
-
-
-def _print(stream_name: str, text: str) -> None:
-    """Write to `sys.stdout` or `sys.stderr`, which is where notebooks and test runners look."""
-    # The job goes on if nobody reads the stream, since the log files have all the output.
-    with suppress(OSError, ValueError, AttributeError):
-        stream = getattr(sys, stream_name)
-        encoding = getattr(stream, "encoding", None) or "utf-8"
-        stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
-        stream.flush()
+        self._printer.put_event(event)
+        if not self._has_begun:
+            # A warning about the plan must appear before `start` returns or raises.
+            await self._printer.drain()
 
 
 def _prepare_job(job: object, name: str | None) -> JobSpec:

@@ -138,6 +138,33 @@ def test_workers_call_the_program_and_read_its_queue(program):
     """)
 
 
+def test_a_job_ends_while_the_programs_output_is_not_read(program):
+    program("""
+        import io
+
+        class Pager(io.StringIO):
+            is_read = threading.Event()
+
+            def write(self, text):
+                self.is_read.wait()
+                return super().write(text)
+
+        sys.stdout = Pager()
+        job = JobBuilder().run(lambda: print("word\\n" * 50_000, end="")).build()
+        run = job.submit(blocking=False)
+        until(lambda: run.status().exit_code == 0)
+        raises(runtime.Timeout, run.wait, 0.1)
+        Pager.is_read.set()
+        assert run.wait() == 0
+        assert sys.stdout.getvalue().count("word") == 50_000
+
+        Pager.is_read.clear()
+        run = job.submit(blocking=False)
+        until(lambda: run.status().exit_code == 0)
+        assert run.stop() == 0
+    """)
+
+
 def test_code_of_a_cell_keeps_its_source_and_reaches_spawned_processes(program):
     job = program("""
         import inspect, linecache, logging, multiprocessing

@@ -222,6 +222,7 @@ def _explain_idle_launcher(options: LaunchOptions, facts: Facts) -> None:
 
 def _print_plan(options: LaunchOptions, facts: Facts) -> None:
     """Print the plan of a `--dry-run`."""
+    from runtime.diagnosis.escaping import escape_for_terminal
     from runtime.launcher import per_node
     from runtime.launcher.exported import hide_secrets
     from runtime.launcher.run import plan_launch
@@ -234,7 +235,8 @@ def _print_plan(options: LaunchOptions, facts: Facts) -> None:
     if options.json:
         _print(format_as_json(plan) + "\n")
     else:
-        _print(format_as_text(plan))
+        lines = format_as_text(plan).split("\n")
+        _print("\n".join(map(escape_for_terminal, lines)))
 
 
 def _get_command_name() -> str:

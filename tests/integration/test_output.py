@@ -311,3 +311,7 @@ def test_the_escapes_in_a_jobs_name_are_spelled_out(write: Write, launch: Launch
     assert job.wait() == 0
     assert "\x1b" not in job.err
     assert job.err.count(r"a\x1b[2Jb") == 2
+
+    dry_run = launch(*ONE, "--name", "a\x1b[2Jb", "--dry-run", "train.py")
+    assert dry_run.wait() == 0
+    assert r"(a\x1b[2Jb)" in dry_run.out

@@ -176,7 +176,7 @@ def train():
     model = build_model()
     torch.nn.init.zeros_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
-    state = {{"model": model, "optimizer": optimizer, "step": 0, "is_last": False}}
+    state = {{"model": model, "optimizer": optimizer, "step": 0}}
     checkpoints = runtime.CheckpointManager("checkpoints")
     for last_step in (40, 60):  # The second round stands for the launch after the spike.
         with suppress(FileNotFoundError):
@@ -186,10 +186,10 @@ def train():
             model.weight.grad = -torch.ones(1, 1)
             optimizer.step()
             state["step"] += 1
-            state["is_last"] = state["step"] == 60
             if state["step"] % 10 == 0:
                 checkpoints.save(state, state["step"])
         checkpoints.wait_sync()
+    runtime.kv.put("trained", True)
 
 {evaluating}
 """

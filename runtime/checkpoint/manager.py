@@ -321,9 +321,9 @@ class CheckpointManager:
         other weights, or if the read fails or is interrupted midway, as when a writer's
         `keep_last_n` deletes the step. Restore again before you use such a state.
 
-        Non-persistent buffers, such as rotary frequencies, are not restored. If one looks
-        uninitialized after `to_empty()`, a warning names it at the next optimizer step, save or
-        restore, or else when the program exits.
+        Non-persistent buffers are not restored. If frequencies, positions, a table of cosines or an
+        attention mask look uninitialized after `to_empty()`, a warning names them at the next
+        optimizer step, save or restore, or else when the program exits.
 
         The GPU needs memory for the state and its largest tensor. To that end, a large object gets
         its own tensors back, already filled, so whatever shares their memory changes too. A tensor

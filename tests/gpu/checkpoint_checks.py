@@ -184,7 +184,8 @@ def check_a_save_waits_once_for_each_gpu_after_its_copies(checkpoints):
 
 def check_buffers_are_noted_once_on_their_own_gpu(checkpoints):
     model = torch.nn.Linear(2, 2, device=GPU)
-    model.register_buffer("table", torch.rand(WIDTH, WIDTH, device=GPU), persistent=False)
+    table = torch.rand(WIDTH, WIDTH).cos().to(GPU)
+    model.register_buffer("table", table, persistent=False)
     allocated = torch.cuda.memory_allocated(OTHER_GPU)
     torch.cuda.reset_peak_memory_stats(OTHER_GPU)
     save(checkpoints, model)
@@ -193,7 +194,6 @@ def check_buffers_are_noted_once_on_their_own_gpu(checkpoints):
     sample_buffer.assert_not_called()
 
     model.table.zero_()
-    model.weight = torch.nn.Parameter(torch.empty_like(model.weight))
     with mock.patch("runtime.checkpoint.restore.unsaved_buffers.warn_once") as warn:
         checkpoints.restore(model)
         checkpoints.restore(model)  # This one finds the buffer unchanged.

@@ -93,7 +93,6 @@ class StateRestorer:
                 finish = self._plan_dict(self.tree, selected, target, (), LiveValue(target))
             else:
                 finish = self._plan_node(self.tree, target, (), LiveValue(target))
-        self._buffer_check.find_unwritten_models()
         self.fetch()
         state = finish()
         self._buffer_check.find_suspects()

@@ -1,9 +1,12 @@
 """Notice that a restore leaves a buffer uninitialized, as it is after `to_empty()`.
 
 No state dict has such a buffer, so it is compared with the sample that the saving run has noted.
-Counters and caches differ from that too, so only a model whose weights were never written is looked
-at. A program may still fill the buffer after the restore. So it is warned only if the buffer is
-still the same at its next optimizer step, save or restore, or at its exit.
+Counters and caches differ from that too, and begin with zeros as new memory may. So a buffer is
+judged only if its saved values show that a formula has made them. `Tensor._version` is no evidence:
+a right buffer may never have been written in place, and DDP copies uninitialized ones in place.
+
+A program may still fill the buffer after the restore. So it is warned only if the buffer is still
+the same at its next optimizer step, save or restore, or at its exit.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ log = logging.getLogger(__name__)
 
 _MAX_SCALING = 1000
 """The largest factor by which a program is taken to have scaled a buffer on purpose."""
+_MIN_SERIES_LENGTH = 8
+"""Fewer values may be in order by chance."""
 
 
 class _Suspect(NamedTuple):
@@ -60,43 +65,30 @@ class BufferCheck:
 
     def __init__(self, notes: Mapping[str, ModuleNote]) -> None:
         self._notes = {place: note for place, note in notes.items() if note.unsaved_buffers}
-        self._modules: dict[Path, Any] = {}
-        self._tensors = defaultdict[Path, dict[str, Any]](dict)
-        """The program's tensors, by the path of their module or dict, and by their key."""
-        self._unwritten: list[tuple[str, Any]] = []
-        """The place of each model that was never written, with its module or its landmark."""
+        self._targets: dict[Path, Any] = {}
+        """By its path, each module, or the landmark of each dict of weights."""
 
     def add_object(self, path: Path, owner: Any) -> None:
         """Record an object that is being restored."""
         if self._notes and is_torch_instance(owner, "Module"):
-            self._modules[path] = owner
+            self._targets[path] = owner
 
     def add_tensor(self, path: Path, present: Any) -> None:
         """Record the value that the program has in the place of a saved tensor."""
-        if self._notes and path and is_tensor(present):
-            self._tensors[path[:-1]][path[-1]] = present
-
-    @advisory
-    def find_unwritten_models(self) -> None:
-        """Look at the recorded tensors. Call this before they are filled."""
-        while self._tensors:
-            path, tensors = self._tensors.popitem()
-            place = format_path(path)
-            if place not in self._notes:
-                continue
-            # Each write in place raises a version. Small tensors may be made with their values.
-            largest = max(tensors.values(), key=lambda tensor: tensor.numel())
-            if not getattr(largest, "_version", 0):
-                landmark = tensors.get(self._notes[place].landmark)
-                self._unwritten.append((place, self._modules.get(path, landmark)))
+        is_landmark = path and any(path[-1] == note.landmark for note in self._notes.values())
+        if is_landmark and is_tensor(present):
+            self._targets.setdefault(path[:-1], present)
 
     @advisory
     def find_suspects(self) -> None:
-        """Compare the buffers of the unwritten models, once these are restored."""
+        """Compare the buffers of the recorded models, once these are restored."""
         finder = ModuleFinder()
-        while self._unwritten:
-            place, target = self._unwritten.pop()
-            note = self._notes[place]
+        while self._targets:
+            path, target = self._targets.popitem()
+            place = format_path(path)
+            note = self._notes.get(place)
+            if note is None or not any(map(_follows_formula, note.unsaved_buffers.values())):
+                continue
             owners = [target] if is_torch_instance(target, "Module") else []
             if is_tensor(target) and note.landmark not in _copied_landmarks:
                 owners = finder.find_owners(note.landmark, target)
@@ -116,8 +108,10 @@ def _add_suspects(model: Any, place: str, note: ModuleNote) -> None:
 
     for name, module in _map_buffers_to_modules(model).items():
         saved = note.unsaved_buffers.get(name)
-        sample = saved and _sample_entry(module._buffers, name)
-        if saved and sample and _looks_uninitialized(sample, saved):
+        if saved is None or not _follows_formula(saved):
+            continue
+        sample = _sample_entry(module._buffers, name)
+        if sample is not None and _looks_uninitialized(sample, saved):
             _suspects[place, name] = _Suspect(sample, reference, module._buffers)
             weakref.finalize(module, forget_if_replaced, name).atexit = False
             _watch_steps_and_exit()
@@ -137,7 +131,7 @@ def warn_of_suspects() -> None:
             log,
             f"{place} has buffers that are in no state dict, and whose values are unlike those "
             f"of the run that saved it: {join_names(names, 3)}. restore() does not fill "
-            "them, so unless they are caches or counters, the model computes something else. "
+            "them, so unless they are caches, the model computes something else. "
             "After to_empty(), initialize it before every restore(), as with init_weights()",
         )
 
@@ -168,6 +162,21 @@ def _sample_entry(table: Mapping[str, Any], name: str) -> BufferSample | None:
     attribute = name.rpartition(".")[2]
     buffer = dict(table.items()).get(attribute)  # The table of TorchScript has no `get`.
     return sample_buffer(buffer) if module_facts.is_readable(buffer) else None
+
+
+def _follows_formula(sample: BufferSample) -> bool:
+    """Return whether values have an order that neither counts nor activations have."""
+    values = np.array(sample.values)
+    distinct_count = len(set(sample.values))
+    directions = set(np.sign(np.diff(values)))
+
+    # Frequencies, positions and slopes only rise, or only fall.
+    is_series = len(values) >= _MIN_SERIES_LENGTH and directions in ({1}, {-1})
+    peak = abs(values).max(initial=0)
+    is_cosine_table = distinct_count > 2 and module_facts.are_buffers_alike([peak], [1])
+    is_square = len(sample.shape) > 1 and sample.shape[-1] == sample.shape[-2] > 1
+    is_attention_mask = is_square and distinct_count <= 2 and peak == 1
+    return is_series or is_cosine_table or is_attention_mask
 
 
 def _looks_uninitialized(present: BufferSample, saved: BufferSample) -> bool:

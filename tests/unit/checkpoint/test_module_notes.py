@@ -40,6 +40,7 @@ class Layer(torch.nn.Module):
         self.register_buffer("inv_freq", frequencies, persistent=False)
         self.register_buffer("table", torch.polar(angles**0, angles), persistent=False)
         self.register_buffer("positions", torch.arange(9000), persistent=False)
+        self.register_buffer("mask", torch.ones(1, 64, 64).tril().bool(), persistent=False)
         self.register_buffer("calls", torch.zeros(()), persistent=False)
 
     def forward(self, x):
@@ -64,15 +65,6 @@ def build(base=10_000.0):
     model = torch.nn.Sequential(Layer(base))
     model._keep_in_fp32_modules_strict = {"gate.weight"}
     model._keep_in_fp32_modules = {"experts.bias"}
-    return model
-
-
-def build_empty(base=10_000.0):
-    """Build a model with new memory for its parameters, and with right buffers."""
-    model = build(base)
-    for module in model.modules():
-        for name, parameter in list(module.named_parameters(recurse=False)):
-            setattr(module, name, torch.nn.Parameter(torch.empty_like(parameter)))
     return model
 
 
@@ -162,8 +154,13 @@ def resume(checkpoints, model, form=lambda model: model):
 
 
 @FORMS
-def test_empty_buffers_are_named_before_the_first_step(checkpoints, caplog, form):
-    model = build().to("meta").to_empty(device="cpu")
+@pytest.mark.parametrize(("device", "loads_weights"), [("meta", True), ("cpu", False)])
+def test_empty_buffers_are_named_before_the_first_step(
+    checkpoints, caplog, form, device, loads_weights
+):
+    model = build().to(device).to_empty(device="cpu")
+    if loads_weights:
+        model.load_state_dict(build().state_dict())
     for buffer in model.buffers():
         buffer.data.zero_()
     optimizer = resume(checkpoints, model, form)
@@ -172,15 +169,13 @@ def test_empty_buffers_are_named_before_the_first_step(checkpoints, caplog, form
     train(model, optimizer)
     message = seen[-1]
     assert "state['model'] has buffers" in message
-    assert "0.inv_freq, 0.table" in message
-    assert "0.positions" in message
-    assert "calls" not in message
+    assert "0.inv_freq, 0.table, 0.positions and 1 more" in message
 
 
 @pytest.mark.parametrize("garbage", [torch.nan, 1.0, -3e32, torch.linspace(-0.02, 0.02, 16)])
 def test_an_evaluation_is_told_at_its_next_restore(checkpoints, caplog, garbage):
     checkpoints.save(build(), 1)
-    model = build_empty()
+    model = build()
     model[0].inv_freq[:] = garbage
     checkpoints.restore(model)
     assert not caplog.messages
@@ -191,7 +186,7 @@ def test_an_evaluation_is_told_at_its_next_restore(checkpoints, caplog, garbage)
 
 def test_a_buffer_may_be_filled_after_the_restore(checkpoints, caplog):
     checkpoints.save(build(), 1)
-    model = build_empty()
+    model = build()
     model[0].inv_freq.zero_()
     checkpoints.restore(model)
     model[0].inv_freq = build()[0].inv_freq
@@ -201,7 +196,7 @@ def test_a_buffer_may_be_filled_after_the_restore(checkpoints, caplog):
 
 def test_a_module_may_be_replaced_after_the_restore(checkpoints, caplog):
     checkpoints.save(build(), 1)
-    model = build_empty()
+    model = build()
     model[0].inv_freq.zero_()
     checkpoints.restore(model)
     model[0] = build()[0]
@@ -210,12 +205,25 @@ def test_a_module_may_be_replaced_after_the_restore(checkpoints, caplog):
     assert not caplog.messages
 
 
-@FORMS
-def test_a_model_that_was_initialized_may_have_counters(checkpoints, caplog, form):
+@pytest.mark.parametrize("fresh", [0.0, -torch.inf])
+@pytest.mark.parametrize(
+    "used",
+    [
+        torch.tensor(1.0),
+        torch.tensor([9.0, 7, 4, 1]),
+        torch.tensor([1.0, 0] * 8),
+        torch.tensor([5.0, 3, 2] + [0] * 13),
+        torch.randn(16, 16, generator=torch.Generator().manual_seed(0)),
+    ],
+)
+def test_counters_and_caches_are_not_named(checkpoints, caplog, used, fresh):
     model = build()
-    resume(checkpoints, model, form)
+    model[0].calls = used
+    checkpoints.save(model, 1)
+    model[0].calls = torch.full_like(used, fresh)
+    checkpoints.restore(model)
     unsaved_buffers.warn_of_suspects()
-    assert "calls" not in caplog.text
+    assert not caplog.messages
 
 
 def test_the_module_of_copied_weights_is_searched_once(checkpoints, monkeypatch):
@@ -232,7 +240,7 @@ def test_the_module_of_copied_weights_is_searched_once(checkpoints, monkeypatch)
 
 
 def test_frequencies_may_be_changed_on_purpose(checkpoints, caplog):
-    model = build_empty(base=5e6)
+    model = build(base=5e6)
     model[0].inv_freq /= 8
     train(model, resume(checkpoints, model))
     assert not caplog.messages

@@ -133,6 +133,8 @@ class WeightReceiver:
         has_other_ranks = len(self._replica) > 1
         self._updates = SharedUpdates(name, takes_turns=has_other_ranks, is_interruptible=True)
         model = _find_model(tensors, load)
+        # A rank that is paused before a collective would hang those that are in it, and the stages
+        # of a pipeline may all be idle in the middle of a forward pass.
         can_pause = model is not None and not has_other_ranks
         if pause_mode == "keep":
             self._state.options = options._replace(

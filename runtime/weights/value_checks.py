@@ -8,9 +8,7 @@ from __future__ import annotations
 import itertools
 import logging
 import sys
-from collections.abc import Callable, Collection, Mapping
-from traceback import walk_stack
-from types import FrameType
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -21,8 +19,8 @@ from runtime.base.tensors.local_shards import is_sharded, is_storage_freed
 from runtime.base.tensors.module_facts import are_buffers_alike
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.text.phrases import format_count
-from runtime.base.thread_frames import get_current_frames
 from runtime.weights import checksums
+from runtime.weights.forward_passes import ModelModules, list_forward_passes
 from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.shards import LocalTensors, Weights
 
@@ -35,7 +33,7 @@ _VERSIONS_PER_OVERFLOW_CHECK = 16
 _WATCHED_TENSORS = 8
 """How many of a receiver's tensors are sampled, to notice that its program has discarded them."""
 
-_Samples = dict[tuple[str, torch.Size], np.ndarray]
+ModelSamples = dict[tuple[str, torch.Size], np.ndarray]
 
 
 class _Checks:
@@ -124,52 +122,20 @@ class ReceiverChecks(_Checks):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        self._received_samples: _Samples = {}
+        self._received_samples: ModelSamples = {}
 
     @advisory
     def check_no_forward_runs(self, weights: Weights | None) -> None:
         """Warn if a thread is inside the model's forward, which would mix two versions."""
-        if not isinstance(weights, torch.nn.Module):
+        passes = list_forward_passes()
+        if weights is None or not passes:
             return
-        running_ids = {id(module) for stack in _list_running_modules() for module in stack}
-        if running_ids and not running_ids.isdisjoint(map(id, weights.modules())):
+        if any(map(ModelModules(weights).is_used_by, passes)):
             self._warn(
                 "forward",
                 "a thread is in the model's forward while update() writes, so its result mixes "
                 "two versions: pause generation until update() has returned",
             )
-
-    def watch_running_models(self, load: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `load` for one transfer, to warn if it changes a model that is in its forward.
-
-        Only the change shows which model is meant. The first batch proves nothing, since a lock of
-        the program may make it wait for the forward pass.
-        """
-        batch_numbers = itertools.count()
-
-        def load_batch(tensors: Any) -> Any:
-            is_watched = next(batch_numbers) > 0 and "loaded" not in self._warned_kinds
-            samples_by_model = _sample_running_models() if is_watched else None
-            result = load(tensors)
-            if samples_by_model:
-                self._check_models_are_unchanged(samples_by_model)
-            return result
-
-        return load_batch
-
-    @advisory
-    def _check_models_are_unchanged(self, samples_by_model: list[tuple[Any, _Samples]]) -> None:
-        for model, earlier in samples_by_model:
-            later = _sample_model(model)
-            keys = earlier.keys() & later.keys()
-            if any(earlier[key].tobytes() != later[key].tobytes() for key in keys):
-                self._warn(
-                    "loaded",
-                    "a thread is in the forward of a model that load= writes to, so its result "
-                    'mixes two versions. pause_mode="keep" pauses requests only if load= is a '
-                    "method of that module, as in load=model.load_weights. Otherwise begin each "
-                    "request with update()",
-                )
 
     @advisory
     def check_unsent_buffers(self, own: LocalTensors, offered: Mapping[str, list[float]]) -> None:
@@ -212,14 +178,14 @@ class ReceiverChecks(_Checks):
     @advisory
     def remember_values(self, weights: Weights | None) -> None:
         """Sample the model, which has just received a version."""
-        self._received_samples = _sample_model(weights)
+        self._received_samples = sample_model(weights)
 
     @advisory
     def check_values_are_kept(self, weights: Weights | None, version: int) -> None:
         """Warn if the model is clearly not what it was after its last update."""
         if "discarded" in self._warned_kinds:
             return
-        for (name, shape), samples in _sample_model(weights).items():
+        for (name, shape), samples in sample_model(weights).items():
             received = self._received_samples.get((name, shape))
             if received is not None and not checksums.are_close(received, samples).all():
                 self._warn(
@@ -240,25 +206,7 @@ def read_buffer(buffer: torch.Tensor) -> list[float]:
     return buffer.detach().cpu().flatten().tolist()
 
 
-def _list_running_modules() -> list[list[torch.nn.Module]]:
-    """List for each thread the modules in whose forward it is, the outermost last."""
-    # A variable for the frames would close a cycle with this one, and keep the callers' tensors.
-    return list(map(_list_modules_in_forward, get_current_frames().values()))
-
-
-def _list_modules_in_forward(innermost: FrameType) -> list[torch.nn.Module]:
-    frames = [frame for frame, _ in walk_stack(innermost) if frame.f_code.co_name == "forward"]
-    owners = [frame.f_locals.get("self") for frame in frames]
-    return [owner for owner in owners if isinstance(owner, torch.nn.Module)]
-
-
-@advisory
-def _sample_running_models() -> list[tuple[Any, _Samples]]:
-    models = [stack[-1] for stack in _list_running_modules() if stack]
-    return [(model, _sample_model(model)) for model in models]
-
-
-def _sample_model(weights: Weights | None) -> _Samples:
+def sample_model(weights: Weights | None) -> ModelSamples:
     """Sample a few of the local tensors, by name and shape. This is quick enough for polling."""
     if weights is None:
         return {}

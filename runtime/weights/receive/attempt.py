@@ -51,6 +51,7 @@ from runtime.weights.receive.destinations import (
 )
 from runtime.weights.receive.held_pins import HeldPins
 from runtime.weights.receive.kept_plans import KeptPlan
+from runtime.weights.receive.load_watch import WatchedLoader
 from runtime.weights.receive.receiver_state import HeldVersion, ReceiverState, WatchedPeers
 from runtime.weights.receive.receiving import GroupLanes, IncomingTransfer, list_checked_pieces
 from runtime.weights.receive.update_waits import (
@@ -138,7 +139,7 @@ class UpdateAttempt:
         group_spec = self._wait_for_other_ranks(plan, receipts)
 
         self.has_begun_writing = True
-        self._state.checks.check_no_forward_runs(self._state.options.weights)
+        self._check_no_forward_runs()
         if slices is not None:
             self._state.options.before_slices()
         destination = self._choose_destination(tensors or slices, plan)
@@ -335,6 +336,12 @@ class UpdateAttempt:
 
     # -- moving the bytes -------------------------------------------------------------------------
 
+    def _check_no_forward_runs(self) -> None:
+        options = self._state.options
+        # A state dict does not show where its model begins, so only "keep" looks at that, too.
+        if isinstance(options.weights, torch.nn.Module) or options.guarded_model is not None:
+            self._state.checks.check_no_forward_runs(options.weights)
+
     def _choose_destination(
         self, tensors: LocalTensors | None, plan: KeptPlan
     ) -> TransferDestination:
@@ -343,7 +350,7 @@ class UpdateAttempt:
         load = self._state.options.load
         assert load is not None
         if self._state.options.may_load_beside_requests:
-            load = self._state.checks.watch_running_models(load)
+            load = WatchedLoader(self._state.options.name, load)
         device = self._state.identity.device
         watches_loader = self._state.watches_loader
         return LoaderDestination(load, plan.transfer.batches, device, watches_loader=watches_loader)
@@ -440,7 +447,7 @@ class UpdateAttempt:
         if tensors is None:
             return
         weights = self._state.options.weights
-        checks.check_no_forward_runs(weights)
+        self._check_no_forward_runs()
         if tensors.adapter is None:  # Otherwise a merged one has been refused.
             checks.check_no_merged_adapter(weights)
         checks.check_float32_is_kept(tensors.layout, plan.sent_dtypes)

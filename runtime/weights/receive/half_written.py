@@ -20,32 +20,11 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from runtime.base.logs import warn_once
-from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.errors import PeerLostError
+from runtime.weights.forward_passes import ModelModules
 from runtime.weights.shards import Weights
 
 log = logging.getLogger(__name__)
-
-
-class ModelModules:
-    """The modules that compute with `weights`. A state dict shows them only by its memory."""
-
-    def __init__(self, weights: Weights) -> None:
-        self._module_ids: set[int] = set()
-        self._addresses: set[int] = set()
-        if isinstance(weights, torch.nn.Module):
-            self._module_ids = set(map(id, weights.modules()))
-        else:
-            tensors = [value for value in weights.values() if isinstance(value, torch.Tensor)]
-            for value in weights.values():
-                tensors += [shard.local for shard in list_tensor_shards(value)]
-            # Empty tensors and wrappers, such as DTensors, have the address 0.
-            self._addresses = {tensor.data_ptr() for tensor in tensors} - {0}
-
-    def __contains__(self, module: torch.nn.Module) -> bool:
-        if self._module_ids:
-            return id(module) in self._module_ids
-        return any(each.data_ptr() in self._addresses for each in module.parameters(recurse=False))
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from runtime.base.thread_frames import get_current_frames
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.loops import user_loop
 from runtime.errors import Timeout
-from runtime.weights.receive.half_written import ModelModules
+from runtime.weights.forward_passes import ModelModules
 from runtime.weights.receive.update_waits import UpdateWaiter
 
 _POLL_INTERVAL_S = 0.002

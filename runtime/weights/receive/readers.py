@@ -21,8 +21,9 @@ from runtime.base.wait_records import DRAINING, OpenWait
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
 from runtime.errors import Timeout
+from runtime.weights.forward_passes import ModelModules
 from runtime.weights.receive import cleared_events
-from runtime.weights.receive.half_written import ModelModules, warn_of_forward_passes
+from runtime.weights.receive.half_written import warn_of_forward_passes
 from runtime.weights.receive.loop_pause import RequestPause
 from runtime.weights.receive.update_waits import UpdateWaiter
 from runtime.weights.shards import Weights

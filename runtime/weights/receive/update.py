@@ -20,8 +20,9 @@ from runtime.weights.control.messages import (
     ConfirmUpdate,
     UpdateOrder,
 )
+from runtime.weights.forward_passes import ModelModules
 from runtime.weights.receive.attempt import UpdateAttempt
-from runtime.weights.receive.half_written import ModelModules, warn_of_forward_passes
+from runtime.weights.receive.half_written import warn_of_forward_passes
 from runtime.weights.receive.readers import ModelReaders
 from runtime.weights.receive.receiver_state import HeldVersion, ReceiverState
 from runtime.weights.receive.update_waits import UpdateWaiter, name_peers, tell_master

@@ -138,29 +138,3 @@ def test_a_watched_loader_may_compile_and_swap():
     destination = LoaderDestination(load, batches, torch.device("cpu"), watches_loader=True)
     destination.complete_rounds(1)
     assert not destination.list_ignored_names()
-
-
-@pytest.mark.parametrize(
-    ("writes_running_model", "batches", "warnings"), [(True, 3, 1), (True, 1, 0), (False, 3, 0)]
-)
-def test_a_loader_that_writes_to_a_running_model_is_named(
-    caplog, writes_running_model, batches, warnings
-):
-    has_begun, may_end = threading.Event(), threading.Event()
-
-    class Waiting(torch.nn.Linear):
-        def forward(self):
-            has_begun.set()
-            may_end.wait()
-
-    running = Waiting(2, 2)
-    written = running if writes_running_model else Waiting(2, 2)
-    thread = threading.Thread(target=running)
-    thread.start()
-    has_begun.wait()
-    load = ReceiverChecks("policy").watch_running_models(written.weight.data.fill_)
-    for value in range(batches):
-        load(value)
-    may_end.set()
-    thread.join()
-    assert caplog.text.count("load=model.load_weights") == warnings

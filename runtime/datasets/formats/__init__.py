@@ -44,7 +44,10 @@ _FORMATS = {
         json.scan, json.rescan, json.make_decoder, ("encoding", "field", "lines", "orient")
     ),
     "csv": Format(
-        csv.scan, csv.rescan, csv.make_decoder, ("encoding", "delimiter", "columns", "quoting")
+        csv.scan,
+        csv.rescan,
+        csv.make_decoder,
+        ("encoding", "delimiter", "columns", "quoting", "keep_empty_rows"),
     ),
     "text": Format(text.scan, text.rescan, text.make_decoder, ("encoding", "split_at_cr")),
     "parquet": Format(None, None, tables.make_decoder, ("columns", "decode")),
@@ -105,6 +108,7 @@ _OPTION_VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "delimiter": (lambda value: isinstance(value, str) and len(value) == 1, "one character"),
     "encoding": (_is_encoding, "the name of an encoding, such as 'cp1252'"),
     "field": (lambda value: isinstance(value, str), "the key of the rows, such as 'data'"),
+    "keep_empty_rows": _BOOLEAN_VALIDATOR,
     "lines": _BOOLEAN_VALIDATOR,
     "orient": (lambda value: value in json.ORIENTS, f"one of {json.ORIENTS}"),
     "quoting": _BOOLEAN_VALIDATOR,

@@ -6,13 +6,14 @@ import csv
 import io
 import re
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from itertools import islice, pairwise
 
 from runtime.datasets.formats.csv_dialect import (
     NUMBER_PATTERN,
     detect_layout,
+    is_empty,
     split_first_lines,
     split_rows,
 )
@@ -69,7 +70,7 @@ def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the end offset of each row after byte `start`."""
     lines = LineReader(file_scan, start)
     try:
-        for _ in split_rows(lines, file_scan.decoding["delimiter"], file_scan.decoding["quoting"]):
+        for _ in _split_samples(lines, file_scan.decoding):
             yield lines.end
     except csv.Error as error:
         raise lines.make_error(str(error)) from None
@@ -84,12 +85,18 @@ def make_decoder(decoding: Decoding) -> Decoder:
     def decode(data: bytes) -> dict[str, str]:
         lines = io.StringIO(data.decode(encoding), newline="")
         try:
-            (row,) = split_rows(lines, decoding["delimiter"], decoding["quoting"])
+            (row,) = _split_samples(lines, decoding)
         except csv.Error as error:
             raise ValueError(str(error)) from None
         return {name: row[number] for number, name in kept if number < len(row)}
 
     return decode
+
+
+def _split_samples(lines: Iterable[str], decoding: Decoding) -> Iterator[list[str]]:
+    """Yield the rows that the scan of a file has taken for samples."""
+    kept_width = len(decoding["columns"]) if decoding.get("keep_empty_rows") else None
+    return split_rows(lines, decoding["delimiter"], decoding["quoting"], kept_width)
 
 
 class _CsvScanner:
@@ -129,13 +136,15 @@ class _CsvScanner:
         self._row_lines: list[str] = []  # The lines of the row that is being read,
         self._row_start_line = 1  # and the number of the first of them.
         self._previous_row_end_line = 0
+        self._first_empty_line: int | None = None
 
     def scan(self) -> Iterator[int]:
         """Find the columns, check each row, and yield the byte offsets of the row boundaries."""
         lines = iter(self._lines)
         for _ in range(self._skipped_line_count):
             next(lines)
-        rows = split_rows(self._track_row_lines(lines), self.delimiter, self.quoting)
+        lines = self._track_row_lines(lines)
+        rows = split_rows(lines, self.delimiter, self.quoting)
         try:
             if not self._has_explicit_columns:
                 self.columns = self._read_column_names(rows)
@@ -145,7 +154,15 @@ class _CsvScanner:
             yield self._lines.end
 
             unnamed = [number for number, name in enumerate(self.columns) if number and not name]
-            for row in rows:
+            for row in split_rows(lines, self.delimiter, self.quoting, len(self.columns)):
+                if is_empty(row):
+                    self._note_empty_row(row)
+                    self._row_lines.clear()
+                    if self._scan.decoding.get("keep_empty_rows"):
+                        yield self._lines.end
+                    continue
+                if self._first_empty_line is not None:
+                    self._warn_of_empty_row(self._first_empty_line)
                 self._warn_of_stray_quote_or_cr()
                 self._check_cells(row, unnamed)
                 self._warn_of_dropped_delimiter(row)
@@ -161,6 +178,23 @@ class _CsvScanner:
         if not rows or len(set(self.columns)) < len(self.columns):
             return False
         return self.columns in (rows[0], [cell.strip(BLANK) for cell in rows[0]])
+
+    def _note_empty_row(self, row: list[str]) -> None:
+        """Warn of an empty row with quotes. Others may be the padding at a spreadsheet's end."""
+        is_quoted = any('"' in line for line in self._row_lines)
+        is_blank_line = len(row) == 1 and not is_quoted
+        if self._first_empty_line is None and not is_blank_line:
+            self._first_empty_line = self._lines.row
+        if is_quoted:
+            self._warn_of_empty_row(self._lines.row)
+
+    def _warn_of_empty_row(self, line: int) -> None:
+        if "keep_empty_rows" not in self._scan.decoding:
+            doubt = (
+                "has only empty cells, so it is left out, as are all such rows. Register with "
+                "keep_empty_rows=True to make them samples; keep_empty_rows=False confirms this"
+            )
+            self._scan.warn("empty row", doubt, line)
 
     def _warn_of_dropped_delimiter(self, row: list[str]) -> None:
         """Warn if the end of a sample in the only column is taken for a delimiter."""

@@ -40,14 +40,20 @@ class _Reading(NamedTuple):
         return self.is_exact and len(self.rows[0]) == width
 
 
-def split_rows(lines: Iterable[str], delimiter: str, quoting: bool) -> Iterator[list[str]]:
-    """Yield the rows, without the empty ones that spreadsheets leave."""
+def split_rows(
+    lines: Iterable[str], delimiter: str, quoting: bool, kept_width: int | None = None
+) -> Iterator[list[str]]:
+    """Yield the rows. Spreadsheets leave empty ones, so those need `kept_width` cells to count."""
     if csv.field_size_limit() < LONGEST_ROW:
         csv.field_size_limit(LONGEST_ROW)
     rule: Any = csv.QUOTE_MINIMAL if quoting else csv.QUOTE_NONE
     for row in csv.reader(lines, delimiter=delimiter, quoting=rule, strict=True):
-        if "".join(row).strip(BLANK):
+        if row and (len(row) == kept_width or not is_empty(row)):
             yield row
+
+
+def is_empty(row: list[str]) -> bool:
+    return not "".join(row).strip(BLANK)
 
 
 def split_first_lines(head: Iterable[str], delimiter: str, quoting: bool) -> list[list[str]]:

@@ -191,3 +191,39 @@ def test_a_comment_as_wide_as_the_table_is_told(read, caplog, head, is_told):
     read(head + b"hello,there\n", "a.csv")
     assert len(caplog.messages) == is_told
     assert ("looks like a comment" in caplog.text) == is_told
+
+
+@pytest.mark.parametrize(
+    ("data", "row"),
+    [
+        (b"a,b\nx,y\n,\n\n,\nz,w\n", 3),
+        (b"a\tb\nx\ty\n\t\nz\tw\n", 3),
+        (b'a\nx\n""\nz\n', 3),
+        (b'a\nx\nz\n""\n', 4),
+        (b'a,b\nx,y\nz,w\n"",""\n', 4),
+        (b"a,b\nx,y\nz,w\n,\n,\n", None),
+        (b",\na,b\nx,y\n\n \nz,w\n", None),
+        (b"a\nx\n\n \nz\n", None),
+    ],
+)
+def test_an_empty_row_is_named_unless_it_is_padding_or_a_blank_line(read, caplog, data, row):
+    samples = read(data, "a.csv", keep_empty_rows=False)
+    assert [sample["a"] for sample in samples] == ["x", "z"]
+    assert not caplog.messages
+    assert read(data, "a.csv") == samples
+    places = [message.partition(": has only empty cells")[0] for message in caplog.messages]
+    assert places == ([] if row is None else [f"a.csv, row {row}"])
+
+
+@pytest.mark.parametrize("write", [write_with_csv, write_with_pandas])
+@pytest.mark.parametrize("delimiter", ",;\t|")
+def test_empty_rows_can_be_kept(read, caplog, write, delimiter):
+    for seed in range(30):
+        chance = random.Random(seed)
+        names = ["text", "answer", "id"][: chance.randint(1, 3)]
+        rows = [chance.choices(["", "", " ", "\n", "so"], k=len(names)) for _ in range(6)]
+        rule = chance.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+        data = write(names, rows, delimiter, rule).encode() + b"\n"
+        expected = [dict(zip(names, row, strict=True)) for row in rows]
+        assert read(data, "a.csv", keep_empty_rows=True) == expected, seed
+    assert "empty cells" not in caplog.text

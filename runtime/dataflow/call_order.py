@@ -4,8 +4,8 @@ The calls enter the interceptors in order, pass through them at the same time, a
 order. An interceptor may hold one call until a later one is answered, as a lock can. So a call
 waits only for a while for those that the interceptors still hold, and then overtakes them.
 
-Behind a lock, most calls would wait like that. So once a call was overtaken, the next ones pass the
-interceptors in single file, and get the lock in their order.
+Behind a lock, that would happen again and again. So if most calls are held when one overtakes, the
+next ones pass the interceptors in single file, and get the lock in their order.
 """
 
 from __future__ import annotations
@@ -58,8 +58,10 @@ class CallTurn:
         """Wait until the earlier calls are sent, or have been held for too long."""
         self._is_ready.set()
         if self._order.may_be_held:
-            for held in self._wait_for_held_calls():
+            held_calls = self._wait_for_held_calls()
+            if held_calls and self._order.are_most_calls_held():
                 self._order.single_file_until = time.monotonic() + _SINGLE_FILE_S
+            for held in held_calls:
                 held.end()
         for earlier in self._earlier:
             earlier.is_over.wait()
@@ -107,6 +109,12 @@ class CallOrder:
         is_on_thread_of_call = _current_turn.get() is not None
         if self._turns and not is_on_thread_of_call:
             self._make_turn(service).wait_for_earlier()
+
+    def are_most_calls_held(self) -> bool:
+        """Return whether the interceptors hold at least two thirds of the calls not yet sent."""
+        unsent = [turn for turn in self._turns if not turn.is_over.is_set()]
+        held_count = sum(not turn._is_ready.is_set() for turn in unsent)
+        return 3 * held_count >= 2 * len(unsent)
 
     def close(self) -> None:
         """End all waits, since calls that have no thread yet will never begin."""

@@ -291,14 +291,15 @@ def test_after_one_overtaking_calls_get_the_lock_of_an_interceptor_in_order(env,
     seen = []
 
     def take_lock(call, proceed):
-        if call.args == (0,):
+        if call.args == ("held",):
             has_overtaken.wait(PATIENCE_S)
         time.sleep(random.Random(call.args[0]).random() / 200)
         with lock:
             return proceed(call)
 
     def work(ctx):
-        ctx.call_service_async("memory", 0)
+        ctx.call_service_async("memory", "held")
+        ctx.call_service_async("memory", "held")
         ctx.call_service_async("memory", 1).result()
         has_overtaken.set()
         ctx.wait_for_calls()
@@ -309,7 +310,32 @@ def test_after_one_overtaking_calls_get_the_lock_of_an_interceptor_in_order(env,
     env.add_interceptor(take_lock)
     env.register_service("memory", lambda number: seen.append(number))
     run_in_operator(env, work)
-    assert seen == [1, 0, *range(2, 20)]
+    assert seen == [1, "held", "held", *range(2, 20)]
+
+
+def test_one_slow_call_leaves_the_others_in_the_interceptors_together(env, monkeypatch):
+    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
+    has_overtaken = threading.Event()
+    all_have_come = threading.Barrier(3)
+
+    def hold(call, proceed):
+        if call.args == ("slow",):
+            has_overtaken.wait(PATIENCE_S)
+        elif call.args == ("together",):
+            all_have_come.wait(PATIENCE_S)
+        return proceed(call)
+
+    def work(ctx):
+        ctx.call_service_async("echo", "slow")
+        ctx.call_service_async("echo", "quick").result()
+        has_overtaken.set()
+        monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
+        answers = [ctx.call_service_async("echo", "together") for _ in range(3)]
+        assert [answer.result() for answer in answers] == ["together"] * 3
+
+    env.add_interceptor(hold)
+    env.register_service("echo", lambda word: word)
+    run_in_operator(env, work)
 
 
 def test_a_callback_may_call_a_service_while_later_calls_wait_for_its_thread(env, monkeypatch):

@@ -10,6 +10,7 @@ from transformers import BatchEncoding
 from runtime import BatchedDataDict, DataflowError, LocalEnvironment, MisuseError
 from runtime.cluster import spreading
 from runtime.wire import values
+from tests.unit.cluster.test_sequences import cut
 
 LIMITS = {"max_tokens_per_microbatch": 4, "input_key": "ids", "input_lengths_key": "length"}
 
@@ -17,6 +18,14 @@ LIMITS = {"max_tokens_per_microbatch": 4, "input_key": "ids", "input_lengths_key
 @pytest.fixture
 def shuffled():
     return pd.DataFrame({"prompt": list("abcd"), "length": [1, 2, 3, 4]}).iloc[[2, 0, 3, 1]]
+
+
+def test_images_in_a_tensordict_stay_whole(caplog):
+    entries = {"pixel_values": torch.ones(2, 8, 3), "mask": torch.ones(2, 8)}
+    inner = cut(8, nested=TensorDict({"inner": entries}, [2]))["nested"]["inner"]
+    assert inner["pixel_values"].shape == (1, 8, 3)
+    assert inner["mask"].shape == (1, 2)
+    assert not caplog.text
 
 
 def test_pandas_columns_are_cut_and_joined_by_position(shuffled):

@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from tensordict import TensorDict
 
 from runtime import BatchedDataDict
 from runtime.base.logs import warn_once
@@ -25,11 +24,9 @@ def cut(width, input_key="ids", **columns):
 
 
 def test_images_as_wide_as_the_text_stay_whole(caplog):
-    entries = {"pixel_values": torch.ones(2, 8, 3), "mask": torch.ones(2, 8)}
-    micro_batch = cut(8, **entries, nested=TensorDict({"inner": entries}, [2]))
-    for columns in (micro_batch, micro_batch["nested"]["inner"]):
-        assert columns["pixel_values"].shape == (1, 8, 3)
-        assert columns["mask"].shape == (1, 2)
+    micro_batch = cut(8, pixel_values=torch.ones(2, 8, 3), mask=torch.ones(2, 8))
+    assert micro_batch["pixel_values"].shape == (1, 8, 3)
+    assert micro_batch["mask"].shape == (1, 2)
     assert not caplog.text
 
 

@@ -24,14 +24,17 @@ Plan = list[Any]
 
 def plan_fields(fields: Iterable[Any]) -> dict[str, Plan]:
     """Return the plans of those fields of a schema or a struct that have something to decode."""
-    plans = {field.name: _plan_type(field.type) for field in fields}
+    plans = {field.name: _plan_field(field) for field in fields}
     return {name: plan for name, plan in plans.items() if plan is not None}
 
 
-def _plan_type(kind: Any) -> Plan | None:
+def _plan_field(field: Any) -> Plan | None:
     types = import_package("pyarrow").types
+    kind = field.type
     extension_name = getattr(kind, "extension_name", None)
-    if extension_name == "arrow.json":
+    # pyarrow leaves the name of a type that it does not know in the metadata, as of JSON before 19.
+    unknown_name = (field.metadata or {}).get(b"ARROW:extension:name")
+    if extension_name == "arrow.json" or unknown_name == b"arrow.json":
         return ["json"]
     if extension_name == "arrow.fixed_shape_tensor":
         return ["tensor", kind.shape, kind.permutation] if len(kind.shape) > 1 else None
@@ -42,9 +45,9 @@ def _plan_type(kind: Any) -> Plan | None:
     if types.is_struct(kind):
         form, inner = "fields", plan_fields(kind)
     elif types.is_map(kind):
-        form, inner = "map", _plan_type(kind.item_type)
+        form, inner = "map", _plan_field(kind.item_field)
     elif hasattr(kind, "value_field"):  # All five kinds of lists have this.
-        form, inner = "list", _plan_type(kind.value_type)
+        form, inner = "list", _plan_field(kind.value_field)
     return [form, inner] if inner else None
 
 

@@ -16,8 +16,7 @@ def read_table(request, tmp_path, monkeypatch):
     """Return a function that writes columns to two files, and gives the rows of the first."""
     monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
 
-    def read_table(columns, /, **options):
-        table = pa.table(columns)
+    def read_table(table, /, **options):
         paths = [tmp_path / f"{number}.{request.param}" for number in range(2)]
         for path in paths:
             WRITERS[request.param](table, path)
@@ -27,19 +26,30 @@ def read_table(request, tmp_path, monkeypatch):
     return read_table
 
 
-def as_json(*texts):
-    return pa.array(texts, pa.string()).cast(pa.json_())
+def make_json_field(name):
+    """Return a field as the files have it, which needs no pyarrow that knows the type."""
+    metadata = {"ARROW:extension:name": "arrow.json", "ARROW:extension:metadata": ""}
+    return pa.field(name, pa.string(), metadata=metadata)
+
+
+def make_tools_table(text):
+    schema = pa.schema([("n", pa.int64()), make_json_field("tools")])
+    return pa.table({"n": [1], "tools": [text]}, schema)
 
 
 def test_json_is_decoded_at_any_depth(read_table, caplog):
-    calls = pa.StructArray.from_arrays([pa.array(["1", "2"]), as_json("[1]", None)], ["id", "x"])
-    columns = {
-        "calls": pa.ListArray.from_arrays([0, 2], calls),
-        "map": pa.MapArray.from_arrays([0, 1], pa.array(["k"]), as_json(str(2**70))),
-    }
-    expected = {"calls": [{"id": "1", "x": [1]}, {"id": "2", "x": None}], "map": [("k", 2**70)]}
-    assert read_table(columns, decode=True) == [expected]
+    call = pa.struct([("id", pa.string()), make_json_field("x")])
+    row = {"calls": [{"id": "1", "x": "[1]"}, {"id": "2", "x": None}]}
+    table = pa.Table.from_pylist([row], pa.schema({"calls": pa.list_(call)}))
+    expected = {"calls": [{"id": "1", "x": [1]}, {"id": "2", "x": None}]}
+    assert read_table(table, decode=True) == [expected]
     assert not caplog.text
+
+
+def test_json_is_decoded_in_a_map(read_table):
+    schema = pa.schema({"map": pa.map_(pa.string(), make_json_field("value"))})
+    table = pa.Table.from_pylist([{"map": [("k", str(2**70))]}], schema)
+    assert read_table(table, decode=True) == [{"map": [("k", 2**70)]}]
 
 
 @pytest.mark.parametrize("permutation", [None, [2, 0, 1]])
@@ -47,7 +57,7 @@ def test_tensors_get_their_shape(read_table, permutation):
     kind = pa.fixed_shape_tensor(pa.int64(), [2, 3, 4], permutation=permutation)
     values = pa.FixedSizeListArray.from_arrays(np.arange(48), 24)
     tensors = pa.ExtensionArray.from_storage(kind, values)
-    rows = read_table({"x": tensors}, decode=True)
+    rows = read_table(pa.table({"x": tensors}), decode=True)
     assert [row["x"] for row in rows] == [
         tensor.transpose(permutation or [0, 1, 2]).tolist()
         for tensor in np.arange(48).reshape(2, 2, 3, 4)
@@ -56,16 +66,16 @@ def test_tensors_get_their_shape(read_table, permutation):
 
 @pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"decode": False}, 0)])
 def test_json_stays_text_unless_it_is_asked_for(read_table, caplog, options, warnings):
-    assert read_table({"tools": as_json("[1]")}, **options) == [{"tools": "[1]"}]
+    assert read_table(make_tools_table("[1]"), **options) == [{"n": 1, "tools": "[1]"}]
     assert len(caplog.messages) == warnings
     assert all("['tools']" in text and "decode=True" in text for text in caplog.messages)
 
 
 def test_a_column_that_is_left_out_is_not_named(read_table, caplog):
-    assert read_table({"n": [1], "tools": as_json("[1]")}, columns=["n"]) == [{"n": 1}]
+    assert read_table(make_tools_table("[1]"), columns=["n"]) == [{"n": 1}]
     assert not caplog.text
 
 
 def test_invalid_json_names_its_file(read_table):
     with pytest.raises(DatasetError, match=r"0\.(parquet|arrow)"):
-        read_table({"tools": as_json("[1")}, decode=True)
+        read_table(make_tools_table("[1"), decode=True)

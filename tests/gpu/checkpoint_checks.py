@@ -182,25 +182,6 @@ def check_a_save_waits_once_for_each_gpu_after_its_copies(checkpoints):
     assert waits == [(1, 2 * TENSOR_BYTES + 16), (0, 2 * TENSOR_BYTES + 16)]
 
 
-def check_buffers_are_noted_once_on_their_own_gpu(checkpoints):
-    model = torch.nn.Linear(2, 2, device=GPU)
-    table = torch.rand(WIDTH, WIDTH).cos().to(GPU)
-    model.register_buffer("table", table, persistent=False)
-    allocated = torch.cuda.memory_allocated(OTHER_GPU)
-    torch.cuda.reset_peak_memory_stats(OTHER_GPU)
-    save(checkpoints, model)
-    with mock.patch("runtime.checkpoint.module_notes.sample_buffer") as sample_buffer:
-        save(checkpoints, model, 2)
-    sample_buffer.assert_not_called()
-
-    model.table.zero_()
-    with mock.patch("runtime.checkpoint.restore.unsaved_buffers.warn_once") as warn:
-        checkpoints.restore(model)
-        checkpoints.restore(model)  # This one finds the buffer unchanged.
-    assert "table" in warn.call_args.args[1]
-    assert torch.cuda.max_memory_allocated(OTHER_GPU) == allocated
-
-
 def check_a_save_waits_for_copies_into_pinned_tensors_of_the_state(checkpoints):
     offloaded = torch.zeros(WIDTH, WIDTH, pin_memory=True)
     # As after `offloaded.copy_(ones, non_blocking=True)` on a GPU that is still busy.

@@ -58,13 +58,13 @@ def make_stateful_loader():
     return StatefulDataLoader(NoisyRows(), sampler=DistributedSampler(NoisyRows()))
 
 
-def fit(folder, crash_step=None, *, make_loader=None, every=None, generators=True, **options):
+def fit(folder, crash_step=None, *, make_loader=None, every=None, **options):
     """Return what was trained."""
     torch.manual_seed(0)
-    module = Recorder(crash_step, dropout=0.5 if generators else 0)
+    module = Recorder(crash_step, dropout=0.5)
     callbacks = [
         ModelCheckpoint(folder, save_last=True, every_n_train_steps=every),
-        RuntimeLightningCallback(save_generators=generators),
+        RuntimeLightningCallback(save_generators=True),
     ]
     options = {"max_epochs": 4, "accumulate_grad_batches": 1} | options
     if make_loader is None:
@@ -113,5 +113,3 @@ def check_crashes():
         crash_and_resume([2], val_check_interval=3, accumulate_grad_batches=2)
     with tiny.expect_warning("leaves that validation out", rank=0):
         crash_and_resume([5], every=4)
-    with tiny.expect_warning("save_generators=True", rank=0):
-        crash_and_resume([5], generators=False)

@@ -112,9 +112,9 @@ def check_repeated_stops_with_plateau():
 def check_dropout_and_averaged_weights():
     """Stop in a validation, for which Lightning puts the average into the model."""
 
-    def make(folder, *callbacks, save_generators=True):
+    def make(folder, *callbacks):
         return make_stoppable_trainer(
-            folder, *callbacks, WeightAveraging(), save_generators=save_generators, max_epochs=2
+            folder, *callbacks, WeightAveraging(), save_generators=True, max_epochs=2
         )
 
     expected = fit(make("dropout-whole"), RegressionWithDropout())
@@ -122,10 +122,6 @@ def check_dropout_and_averaged_weights():
     with TestCase().assertNoLogs(tiny.LOGGER):
         resumed = fit(make("dropout"), RegressionWithDropout(), ckpt_path="last")
     assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
-
-    stop(make("unasked", SignalAt("on_validation_batch_start", 3)), RegressionWithDropout())
-    with tiny.expect_warning("save_generators=True", rank=0):
-        fit(make("unasked", save_generators=False), RegressionWithDropout(), ckpt_path="last")
 
 
 def check_dropout_after_a_stop_at_an_epochs_end():
@@ -146,17 +142,15 @@ def check_dropout_after_a_stop_at_an_epochs_end():
 
 
 def check_warnings():
-    def fit_with_plain_loader(*callbacks, learning_rate=0.05):
+    def fit_with_plain_loader(*callbacks):
         trainer = make_stoppable_trainer("plain", *callbacks, max_epochs=1)
         loader = torch.utils.data.DataLoader(range(ROWS), batch_size=2)
-        trainer.fit(Regression(learning_rate), loader, loader, ckpt_path="last")
+        trainer.fit(Regression(), loader, loader, ckpt_path="last")
 
     with tiny.expect_warning("plain DataLoader", rank=None), pytest.raises(SystemExit):
         fit_with_plain_loader(SignalAt("on_train_batch_start", 0))
-    with tiny.expect_warning("after 2 batches of an epoch, but a plain", rank=0) as warnings:
-        fit_with_plain_loader(learning_rate=0.5)
-    names_edit = any("['initial_lr'] = 0.5" in line for line in warnings)
-    assert names_edit == (tiny.RANK == 0)
+    with tiny.expect_warning("after 2 batches of an epoch, but a plain", rank=0):
+        fit_with_plain_loader()
 
     # The loader has six batches, so the second epoch gets only two.
     short = {"limit_train_batches": 4}

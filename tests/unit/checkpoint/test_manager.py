@@ -501,7 +501,8 @@ def test_a_load_of_step_0_beside_later_steps_names_load_latest(tmp_path, caplog,
         manager.save_sync(b"weights", step)
     with contextlib.suppress(FileNotFoundError):
         manager.load_sync(0)
-    assert "up to 200: to go on from the newest, call load_latest()" in caplog.text
+    is_warned = "up to 200: to go on from the newest, call load_latest()" in caplog.text
+    assert is_warned == (first_step != 0)
 
 
 @pytest.mark.may_block

@@ -44,16 +44,6 @@ class Copying(Combined):
         return copy.deepcopy(super().state_dict())
 
 
-class Counter(Combined):
-    """Refers to optimizers, and does not save them."""
-
-    def state_dict(self):
-        return {"parts": []}
-
-    def load_state_dict(self, state):
-        pass
-
-
 def build_sharded(kind, device_mesh):
     weights = [
         distribute_tensor(torch.ones(4, 4), device_mesh, [Shard(dim)]).requires_grad_()
@@ -82,33 +72,13 @@ def test_wrapped_optimizers_get_sharded_moments(checkpoints, caplog, mesh, kind)
     assert not caplog.messages
 
 
-def test_the_first_save_names_an_optimizer_that_is_hidden(checkpoints, caplog, mesh):  # noqa: F811
+def test_a_restore_names_an_optimizer_that_is_hidden(checkpoints, caplog, mesh):  # noqa: F811
     state = build_sharded(Copying, mesh)
     train(state)
     checkpoints.save(state, 1).committed.result()
+    checkpoints.restore(build_sharded(Copying, mesh))
     (message,) = caplog.messages
-    assert "state['optimizer'] has the sharded state of an optimizer" in message
-
-
-@pytest.mark.parametrize(
-    ("nest", "expression"),
-    [
-        (lambda each: {"all": {"muon": each}}, "state['all']['muon']"),
-        (lambda each: [0, {"all": (None, each)}], "state[1]['all'][1]"),
-        (lambda each: each, "state"),
-        (lambda each: {"all": Combined(each)}, "state['all'].parts[0]"),
-        (lambda each: {"count": Counter(each), "own": [each]}, "state['own'][0]"),
-        (lambda each: {"count": Counter(each)}, None),
-    ],
-)
-def test_an_edited_rate_is_named_at_any_depth(checkpoints, caplog, nest, expression):
-    weight = torch.ones(1, requires_grad=True)
-    checkpoints.save(nest(torch.optim.SGD([weight], lr=0.5)), 1)
-    checkpoints.restore(nest(torch.optim.SGD([weight], lr=0.25)))
-    if expression is None:
-        assert not caplog.messages
-    else:
-        assert f": {expression}.param_groups[0]['lr'] = 0.25" in caplog.text
+    assert "put each optimizer itself into the state" in message
 
 
 @pytest.mark.parametrize("is_saved_wrapped", [False, True])

@@ -8,12 +8,3 @@ Begin with `process.py`, which puts the parts together.
 
 The *rendezvous* is the meeting of hosts or ranks that nobody has connected by ssh.
 """
-
-from typing import Any
-
-
-def main(*arguments: Any) -> None:
-    """Run the agent for a launcher of version 0.1, which then reports that the versions differ."""
-    from runtime.agent import process
-
-    process.main(*arguments)

@@ -30,9 +30,6 @@ _PROTOCOL_OF_TORCH_FILES = 2
 _DISCARDED = "types:SimpleNamespace"
 """Stands in for a class whose objects are thrown away by the object that holds them."""
 
-_REAPER = {"start_guarded": "runtime.processes.reaper:fork_agent"}
-"""Launchers of version 0.1 call this on a host. They then report that the versions differ."""
-
 _FORMER_MODULES: dict[str, dict[str, str]] = {
     "runtime.builder": {"JobBuilder": "runtime:JobBuilder"},
     "runtime.checkpoint.backends": {
@@ -53,13 +50,11 @@ _FORMER_MODULES: dict[str, dict[str, str]] = {
         "QueueStatistics": "runtime.queues.messages:QueueStatistics",
         "_joined": "runtime.queues.queue:_join_queue",
     },
-    "runtime.launcher.guard": _REAPER,
     "runtime.peer": {},
     "runtime.peer.actor": {"RoleActor": "runtime:RoleActor"},
     "runtime.peer.batch": {"Whole": "runtime:Whole"},
     "runtime.peer.group": {"RoleGroup": "runtime:RoleGroup"},
     "runtime.peer.outgoing": {"CallOptions": "runtime.calls.outgoing:CallOptions"},
-    "runtime.processes.guard": _REAPER,
 }
 """The modules that are gone. Each has the names that are still used, and where those are now."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -20,11 +19,6 @@ containers."""
 _MIN_FILE_DESCRIPTOR_LIMIT = 4096
 _DESCRIPTORS_PER_HOST = 16
 """The master, which may move to any host, needs about ten for each host of eight ranks."""
-_OLDEST_FAST_PYZMQ = (27, 3)
-"""The wheels before it have a libzmq that was compiled without optimisation.
-
-The version is judged, and not a measured speed, which would depend on the host and its load.
-"""
 
 _LOGIN_ADVICE = {
     "local": "This machine cannot start an agent. Look at its load and at `ulimit -a`.",
@@ -38,9 +32,9 @@ _SAME_ENVIRONMENT_ADVICE = (
     "Every host needs the working directory, and the same Python, torch and peer-runtime as this "
     "machine. Install them there, or name another interpreter with --python."
 )
-_SLOW_PYZMQ_ADVICE = (
-    "Calls and queues between hosts are encrypted, and the wheels of pyzmq before 27.3 do that "
-    "four to seven times as slowly. Run `pip install 'pyzmq>=27.3'` there."
+_CRYPTOGRAPHY_ADVICE = (
+    "Large values between hosts fall back to ZeroMQ, which encrypts them more slowly, on one "
+    "thread. Run `pip install --upgrade cryptography` there."
 )
 _CPU_BUILD_ADVICE = "Install a build of torch with CUDA; pytorch.org/get-started has the command."
 _GPU_DRIVER_ADVICE = (
@@ -97,15 +91,10 @@ def _judge_versions(host: HostRecord) -> Finding:
     # The workers know better: with --python, this machine's agent has another interpreter.
     known = host.software or host.versions
     text = f"Python {known.python}, torch {known.torch}, peer-runtime {host.versions.package}"
-    if host.software is not None and _is_slow_pyzmq(host.software.pyzmq):
-        text += f"; pyzmq {host.software.pyzmq} is slow"
-        return finding(Status.WARNING, text, _SLOW_PYZMQ_ADVICE)
+    if host.software is not None and host.software.cryptography_error:
+        text += f"; {host.software.cryptography_error}"
+        return finding(Status.WARNING, text, _CRYPTOGRAPHY_ADVICE)
     return finding(Status.OK, text)
-
-
-def _is_slow_pyzmq(version: str) -> bool:
-    numbers = tuple(map(int, re.findall(r"\d+", version)))
-    return numbers < _OLDEST_FAST_PYZMQ
 
 
 def _judge_cuda(host: str, software: Software, with_gpus: Sequence[Software]) -> Finding:

@@ -74,7 +74,8 @@ class Software:
 
     python: str
     torch: str
-    pyzmq: str
+    cryptography_error: str
+    """Why the package `cryptography` cannot encrypt large values, or "" if it can."""
     cuda: str
     nccl: str
     driver: str

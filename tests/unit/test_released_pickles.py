@@ -5,7 +5,6 @@ pickles anew: users have the same ones.
 """
 
 import copy
-import importlib
 import inspect
 import io
 import pickle
@@ -16,7 +15,6 @@ import pytest
 import torch
 
 import runtime
-from runtime.processes import reaper
 from tests.unit.calls.conftest import job as job
 from tests.unit.released import samples
 
@@ -128,11 +126,6 @@ async def test_a_new_pickle_of_a_handle_names_no_module_of_its_class(job):
     assert await actor.call("who") == 1
     assert await group.call("who") == [1]
     assert queue.name == "queue"
-
-
-@pytest.mark.parametrize("module", ["runtime.launcher.guard", "runtime.processes.guard"])
-def test_launchers_of_the_first_version_find_the_reaper(module):
-    assert importlib.import_module(module).start_guarded is reaper.fork_agent
 
 
 def test_copies_and_torch_files_keep_the_values():

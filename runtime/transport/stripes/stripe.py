@@ -149,11 +149,7 @@ class Stripe:
 
     def _prepare(self) -> None:
         """Set up all that may fail, while that costs the link only its speed."""
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-        if not hasattr(AESGCM, "encrypt_into"):
-            raise ImportError("the package cryptography is too old")
-        self._make_cipher: Callable[[bytes], AESGCM] = AESGCM
+        self._make_cipher = import_cipher()
         self._scratch = memoryview(bytearray(self._settings.piece_bytes + _TAG_BYTES))
 
         with suppress(OSError):  # A sandbox may forbid it. On Linux it concerns only this thread.
@@ -220,6 +216,16 @@ class Stripe:
     def _report(self, callback: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(callback)
+
+
+def import_cipher() -> type[AESGCM]:
+    """Return the cipher of the stripes. Raises `ImportError` without a recent `cryptography`."""
+    import cryptography
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    if not hasattr(AESGCM, "encrypt_into"):
+        raise ImportError(f"cryptography {cryptography.__version__} is older than 47")
+    return AESGCM
 
 
 def _make_nonce(number: int) -> bytes:

@@ -5,17 +5,10 @@ from __future__ import annotations
 import asyncio
 import sys
 
-import pytest
-
 from runtime.launcher.connections.link import AgentLink
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind
-
-AGENT_CODE_OF_VERSION_0_1 = spawn.make_bootstrap_code(
-    "runtime.agent", 1, first="runtime.processes.guard:start_guarded"
-)
-"""Such a launcher needs the agent's greeting to report that the versions differ."""
 
 
 async def test_what_another_host_says_cannot_steer_our_terminal() -> None:
@@ -26,11 +19,8 @@ async def test_what_another_host_says_cannot_steer_our_terminal() -> None:
     assert link.stderr == ("first", "no  ]0;x way")
 
 
-@pytest.mark.parametrize(
-    "code", [spawn.make_agent_code(1), AGENT_CODE_OF_VERSION_0_1], ids=["current", "0.1"]
-)
-async def test_an_agent_whose_job_does_not_come_in_time_ends(code: str) -> None:
-    argv = [sys.executable, "-c", code]
+async def test_an_agent_whose_job_does_not_come_in_time_ends() -> None:
+    argv = [sys.executable, "-c", spawn.make_agent_code(1)]
     link = await AgentLink.start_through(Host("h1", local=False), argv)
     link.channel.send_message(FrameKind.COMMAND, {"op": "greet"})
     async with asyncio.timeout(20):

@@ -35,7 +35,7 @@ LIMITS = HostLimits(
 SOFTWARE = Software(
     python="3.11.9",
     torch="2.13.0+cu130",
-    pyzmq="27.3.0",
+    cryptography_error="",
     cuda="13.0",
     nccl="2.29.0",
     driver="580.65.06",
@@ -98,12 +98,12 @@ def cut_short(job, last_step, **changes):
     vars(job).update(changes)
 
 
-@pytest.mark.parametrize(("slow", "fast"), [("27.1.0", "27.10.0"), ("26.4.0", "28.0.0.dev0")])
-def test_a_slow_pyzmq_is_named_with_what_to_install(slow, fast):
-    (finding,) = remarks(cluster(host("a", pyzmq=fast), host("b", pyzmq=slow)))
+def test_an_old_cryptography_is_named_with_what_to_install():
+    error = "cryptography 44.0.0 is older than 47"
+    (finding,) = remarks(cluster(host("a"), host("b", cryptography_error=error)))
     assert (finding.check, finding.host, finding.status) == (Check.VERSIONS, "b", Status.WARNING)
-    assert f"pyzmq {slow} is slow" in finding.text
-    assert "pip install 'pyzmq>=27.3'" in finding.advice
+    assert error in finding.text
+    assert "pip install --upgrade cryptography" in finding.advice
 
 
 def test_a_healthy_cluster_passes_every_check_on_every_host():

@@ -33,10 +33,10 @@ if __name__ == "__main__":
         group = run.group("rollout")
         before = group.call("measure").result(100)
         for version in range(3):
-            weights = {layer: np.full(16 * MIB, version, np.uint8) for layer in range(8)}
+            weights = {layer: np.full(MIB, version, np.uint8) for layer in range(128)}
             after = group.broadcast(weights, version=version).result(100)
             rises = [(now - then) // MIB for now, then in zip(after, before)]
-            assert max(rises) < 64, f"private MiB of each worker, for 128 MiB: {rises}"
+            assert max(rises) < 32, f"private MiB of each worker, for 128 MiB: {rises}"
 """
 
 

@@ -163,7 +163,7 @@ async def test_no_rollout_goes_back_to_the_weights_of_a_lost_trainer():
 
 
 MUTANTS = {
-    "a callee refuses nobody": (Fence.find_lost, "sender in self._lost_peers", "False"),
+    "a callee refuses nobody": (Fence.is_lost, "sender in self._lost_peers", "False"),
     "a caller names no losses": (
         Caller._send_lost_peers,
         "link.traffic_class is not TrafficClass.CONTROL",

@@ -272,7 +272,7 @@ def check_that_a_returned_owner_stays(queue, hands):
 
 
 def check_broadcast(hands):
-    """Pass futures both ways through the worker that relays a broadcast on another host."""
+    """Pass futures both ways with a broadcast to the workers of another host."""
     weights = {"layer": np.zeros(2 * MIB, np.uint8), "extra": runtime.put(1)}
     results = hands.broadcast(weights, version=hands[0].call("run", "put_ones", 1))
     assert [future.result().item() for future in results.result()] == [2] * len(hands)

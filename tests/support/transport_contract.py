@@ -38,7 +38,7 @@ class Inbox:
             self.answer(link, record)
 
     def find_readers(self, header: bytes) -> Readers:
-        return Readers.BROADCAST if header == b"pass on" else Readers.RECEIVER
+        return Readers.RECEIVER
 
     def on_link_lost(self, link: Link, reason: str) -> None:
         self.lost.append((link, reason))

@@ -8,17 +8,13 @@ and everything else go whole to every member. A future is refused, since its val
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from runtime.base.logs import advisory, warn_once
 from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -112,8 +108,6 @@ def split_batch(
                 f"{label} ({type(value).__name__}) has {item_count} items, the batch {size}; "
                 "what is to go whole to every member is given as Whole(x)"
             )
-        if item_count is None and min(size, member_count) > 1:
-            _warn_of_whole_columns(label, value, size)
 
     piece_size = (size + member_count - 1) // member_count
     pieces = []
@@ -150,49 +144,6 @@ def scatter_arguments(
         member_kwargs = {name: value[index] for name, value in kwargs.items()}
         arguments_by_member.append((member_args, member_kwargs))
     return arguments_by_member
-
-
-@advisory
-def _warn_of_whole_columns(label: str, value: Any, size: int) -> None:
-    """Warn if an argument that goes whole holds a row for each item of the batch.
-
-    It cannot be split instead, since a program may look rows up in it.
-    """
-    if isinstance(value, Whole):
-        return
-    entries = _list_entries(value)
-    has_rows = [count_items(entry) == size for entry in entries]
-    # A processor's result may also have settings, or the patches of all images in one tensor.
-    has_batched_tensor = any(
-        fits and getattr(entry, "ndim", 0) > 1
-        for entry, fits in zip(entries, has_rows, strict=True)
-    )
-    if has_batched_tensor or (entries and all(has_rows)):
-        warn_once(
-            log,
-            f"call_batch sends {label} ({type(value).__name__}) whole to each worker, though it "
-            "has a row for each item of the batch. Its rows then do not match the worker's piece. "
-            "To split it, give its columns as runtime.cluster.BatchedDataDict(x); Whole(x) "
-            "confirms that it goes whole",
-        )
-
-
-def _list_entries(value: Any) -> list[Any]:
-    """Return the values in a mapping, named tuple or dataclass, and in the mappings within it."""
-    if isinstance(value, Mapping):
-        # A state dict has no rows, though an adapter's rank may equal the size of the batch.
-        entries = [entry for key, entry in value.items() if not str(key).endswith(".weight")]
-    elif isinstance(value, tuple):
-        entries = list(value)
-    elif is_dataclass(value):
-        entries = [getattr(value, field.name) for field in fields(value)]
-    else:
-        return []
-
-    leaves = []
-    for entry in entries:
-        leaves += _list_entries(entry) if isinstance(entry, Mapping) else [entry]
-    return leaves
 
 
 def _slice_argument(value: Any, start: int, stop: int) -> Any:

@@ -1,19 +1,18 @@
 """Cut the sequences in a micro-batch of dynamic batching, and leave its other columns whole.
 
 A column counts as a sequence if it is as wide as the token ids. An image or a sound may have that
-width by chance, which shows in its name, or in its width in other batches.
+width by chance, which shows in its width in other batches.
 """
 
 from __future__ import annotations
 
 import logging
-import re
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from runtime.base.logs import advisory, warn_once
+from runtime.base.logs import warn_once
 from runtime.cluster.columns import is_pandas, is_tensordict, truncate
 from runtime.cluster.jagged import is_jagged
 
@@ -32,10 +31,6 @@ _IMAGE_NAMES = frozenset(
     }
 )
 """What the processors of transformers call images, and the facts about them."""
-_AUDIO_NAMES = frozenset({"input_features", "input_values", "audio_values"})
-"""What they call sounds. A program may also use such a name for the features of its tokens."""
-_MEDIA_WORD = re.compile(r"(?<![a-z])(image|img|pixel|patch|video|audio|mel)(e?s)?(?![a-z])")
-"""What programs call images and sounds. A mask of their tokens may have such a name too."""
 
 _width_matches: defaultdict[tuple[Any, ...], set[bool]] = defaultdict(set)
 """For each column of each kind of batch: whether it has had the tokens' width, and another."""
@@ -71,35 +66,16 @@ class SequenceCutter:
         matches = _width_matches[self._batch_kind, path]
         matches.add(has_width)
         if len(matches) > 1:
-            self._warn_of_chance(path, "its width differs from that in other batches")
+            self._warn_of_chance(path)
         if not has_width:
             return value
-
-        if self._may_be_media(path, value) and self._has_values_past(value, length):
-            self._warn_of_chance(path, "more than padding is cut off")
         return truncate(value, self._dim, length)
 
-    def _may_be_media(self, path: tuple[Any, ...], value: Any) -> bool:
-        """Return whether a column is called like an image or a sound, and the tokens are not."""
-        if self._input_key in _AUDIO_NAMES:
-            return False
-        if path[-1] in _AUDIO_NAMES:
-            return True
-        has_features = value.ndim > self._dim + 1
-        has_word = any(_MEDIA_WORD.search(str(key)) for key in path)
-        return has_features and has_word and not _MEDIA_WORD.search(str(self._input_key))
-
-    @advisory
-    def _has_values_past(self, value: Any, length: int) -> bool:
-        whole_dims = [slice(None)] * self._dim
-        rest = value[*whole_dims, length:].flatten()
-        return bool((rest != rest[:1]).any())
-
-    def _warn_of_chance(self, path: tuple[Any, ...], evidence: str) -> None:
+    def _warn_of_chance(self, path: tuple[Any, ...]) -> None:
         name = ".".join(map(str, path))
         warn_once(
             log,
             f"dynamic batching cuts {name!r} whenever it is as wide as {self._input_key!r}, but "
-            f"{evidence}. If it has no value for each token, keep it whole as a list of its rows: "
-            "list(tensor)",
+            "its width differs from that in other batches. If it has no value for each token, "
+            "keep it whole as a list of its rows: list(tensor)",
         )

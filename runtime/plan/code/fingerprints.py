@@ -12,7 +12,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import hashlib
-import logging
 import marshal
 import pickle
 import uuid
@@ -22,12 +21,9 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from runtime.base.logs import advisory
 from runtime.plan.code import lazy_annotations, modules, reducers, variables
 from runtime.wire import tensors, values
 from runtime.wire.sharded import ShardError
-
-log = logging.getLogger(__name__)
 
 Fingerprint = tuple[bytes, int | None]
 """A value's hash and its group number. Values that share a mutable object have the same group."""
@@ -47,11 +43,6 @@ _DATACLASS_ATTRIBUTES = frozenset(
 )
 """Class attributes that stay as they were defined. Hashing them would slow each dataclass down."""
 
-_NUMPY_GENERATOR_NAMES = frozenset(
-    {"numpy.random._generator.Generator", "numpy.random.mtrand.RandomState"}
-)
-_MAX_USER_CHOSEN_SEED = 2**96
-"""A larger seed is taken to be NumPy's own: it draws 128 bits for a generator without a seed."""
 
 _class_tokens = weakref.WeakKeyDictionary[type, bytes]()
 """For each class that is sent by value, random bytes that stand for it in hashes."""
@@ -135,7 +126,7 @@ class Fingerprinter:
         """Hash a value unless that was done before. An error names `place`."""
         if id(value) not in self._hashed_values_by_id:
             try:
-                self._hashed_values_by_id[id(value)] = self._hash_value(value, place)
+                self._hashed_values_by_id[id(value)] = self._hash_value(value)
             except (ShardError, RecursionError):
                 raise
             except Exception as error:
@@ -143,12 +134,11 @@ class Fingerprinter:
                 raise UnsendableError(f"{place} ({kind}): {error}") from error
         return self._hashed_values_by_id[id(value)]
 
-    def _hash_value(self, value: Any, place: str) -> _HashedValue:
+    def _hash_value(self, value: Any) -> _HashedValue:
         if type(value) in _SCALAR_TYPES:
             return _HashedValue(value, pickle.dumps(value), [])
         if type(value) is FunctionType and not modules.is_importable(value):
             return self._hash_function(value)
-        _warn_if_unseeded(value, place)
         hasher = _Hasher()
         digest = hasher.hash(value)
         return _HashedValue(value, digest, hasher.functions, self._find_sharing_group(hasher))
@@ -274,28 +264,3 @@ def _replace_slices(constant: Any) -> Any:
     if isinstance(constant, slice):
         return [constant.start, constant.stop, constant.step]
     return constant
-
-
-@advisory
-def _warn_if_unseeded(value: Any, place: str) -> None:
-    """Warn if a value is a NumPy generator that was made without a seed.
-
-    A `random.Random` does not show whether it had one.
-    """
-    if values.format_class_name(type(value)) not in _NUMPY_GENERATOR_NAMES:
-        return
-    # A `RandomState` has no public name for its bit generator, and no entropy once it is seeded.
-    bit_generator = getattr(value, "bit_generator", None) or getattr(value, "_bit_generator", None)
-    seed_sequence = getattr(bit_generator, "seed_seq", None)
-    entropy = getattr(seed_sequence, "entropy", None)
-    if isinstance(entropy, int) and entropy > _MAX_USER_CHOSEN_SEED:
-        _warn_of_copied_generator(place)
-
-
-@functools.cache
-def _warn_of_copied_generator(place: str) -> None:
-    log.warning(
-        "%s is a random generator without a seed. Each worker gets a copy of it, so all draw the "
-        "same numbers: make it in the worker, or give it a seed if they should",
-        place,
-    )

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 
-from runtime.base.logs import warn_once
 from runtime.calls.batch import (
     Whole,
     count_items,
@@ -135,30 +134,3 @@ def test_what_cannot_be_scattered_is_named() -> None:
         MisuseError, match=r"argument 'x' is a str; with _scatter .* list of 2 items"
     ):
         scatter_arguments(2, [], {"x": "ab"})
-
-
-class Inputs(NamedTuple):
-    texts: list[str]
-
-
-@pytest.mark.parametrize(
-    ("value", "members", "is_told"),
-    [
-        ({"ids": [[1], [2], [3]], "scores": np.ones(3)}, 2, True),
-        ({"ids": torch.ones(3, 5), "patches": torch.ones(40, 2), "top_k": 5}, 2, True),
-        ({"inputs": {"texts": ["a", "b", "c"]}}, 2, True),
-        (Inputs(["a", "b", "c"]), 2, True),
-        ({"ids": torch.ones(3, 5)}, 1, False),
-        (Whole({"ids": torch.ones(3, 5)}), 2, False),
-        ({"limit": 3, "stop": ["a", "b", "c"]}, 2, False),
-        ({"q.lora_A.weight": torch.ones(3, 5), "q.lora_B.weight": torch.ones(5, 3)}, 2, False),
-        ({}, 2, False),
-    ],
-)
-def test_columns_that_go_whole_beside_a_split_list_are_told_once(value, members, is_told, caplog):
-    warn_once.cache_clear()
-    for _ in range(2):
-        pieces = split_batch(3, members, [[1, 2, 3], value], {})
-    assert pieces[-1].args[1] is getattr(value, "value", value)
-    assert len(caplog.messages) == is_told
-    assert ("BatchedDataDict(x)" in caplog.text) == is_told

@@ -1,4 +1,4 @@
-"""Dynamic batching cuts sequences, and no image or sound without a word."""
+"""Dynamic batching cuts sequences, and leaves images and lists whole."""
 
 import pytest
 import torch
@@ -43,19 +43,10 @@ def test_a_column_that_has_the_width_by_chance_is_told_once(caplog, widths):
     assert "cuts 'frames'" in warning
 
 
-def test_a_sound_is_told_if_it_loses_more_than_padding(caplog):
-    cut(8, input_features=torch.zeros(2, 8, 3))
+def test_a_list_of_rows_stays_whole():
     assert cut(8, input_values=list(torch.rand(2, 8)))["input_values"][0].shape == (8,)
-    assert not caplog.text
-    cut(8, input_features=torch.arange(48.0).view(2, 8, 3))
-    assert "cuts 'input_features'" in caplog.text
 
 
-def test_an_image_under_any_telling_name_is_told_at_its_first_cut(caplog):
-    features = torch.arange(48.0).view(2, 8, 3)
-    cut(8, teacher_logits=features, dispatch=features, image_scores=features[..., 0])
-    cut(8, audio_codes=torch.zeros(2, 8, 3))
-    cut(8, "patches", patches=features, patch_targets=features)
+def test_features_of_tokens_are_cut_quietly_under_any_name(caplog):
+    assert cut(8, image_embeds=torch.rand(2, 8, 3))["image_embeds"].shape == (1, 2, 3)
     assert not caplog.text
-    cut(8, image_patches=features)
-    assert "cuts 'image_patches'" in caplog.text

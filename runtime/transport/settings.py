@@ -39,6 +39,8 @@ class SocketSettings:
     """The most bytes in one of those pieces. Both ends of a link must have the same value."""
     stripes: int = 4
     """How many TCP connections beside a link carry its pieces, in each direction."""
+    stripe_wait_s: float = 0.25
+    """How long pieces wait for new stripes, before they begin to travel on the link itself."""
     stripe_idle_s: float = 15.0
     """Stripes are closed when they were idle for once to twice this time."""
     stripe_retry_s: float = 60.0

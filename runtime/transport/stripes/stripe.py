@@ -5,7 +5,7 @@ first half, and the listener answers with the second. From then on only pieces t
 ciphertext and its tag. Each transfer has a new key, and the number of a piece is its nonce. So no
 key meets a nonce twice, and a piece that is changed, repeated or moved fails its check.
 
-`cryptography` and the socket release the interpreter's lock while they work on a piece.
+The socket releases the interpreter's lock for each piece, and so does `cryptography` 50 or newer.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from runtime.base import limits
 from runtime.base.concurrency.threads import start_daemon
 from runtime.errors import WireError
 from runtime.transport.settings import KEEPALIVE_S, SocketSettings
+from runtime.transport.stripes.scratch import TAG_BYTES, ScratchPool
 from runtime.transport.transfers import BufferTransfer, Piece
 
 if TYPE_CHECKING:
@@ -40,7 +41,6 @@ GREETING_BYTES = 16
 _NICENESS = 6
 """On busy cores, four such threads get the time of one ordinary thread, and small calls pass."""
 _NONCE_BYTES = 12
-_TAG_BYTES = 16
 
 
 class StripeShare(NamedTuple):
@@ -62,12 +62,14 @@ class Stripe:
         self,
         connection: socket.socket,
         settings: SocketSettings,
+        scratch_pool: ScratchPool,
         on_error: Callable[[Exception], None],
     ) -> None:
         self.sent_bytes = 0
         """The size of the pieces that the kernel has taken."""
         self._connection = connection
         self._settings = settings
+        self._scratch_pool = scratch_pool
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
         self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -148,9 +150,8 @@ class Stripe:
             self._report(partial(self._on_error, error.with_traceback(None)))
 
     def _prepare(self) -> None:
-        """Set up all that may fail, while that costs the link only its speed."""
+        """Set up the cipher and the socket, while a failure costs the link only its speed."""
         self._make_cipher = import_cipher()
-        self._scratch = memoryview(bytearray(self._settings.piece_bytes + _TAG_BYTES))
 
         with suppress(OSError):  # A sandbox may forbid it. On Linux it concerns only this thread.
             os.nice(_NICENESS)
@@ -181,37 +182,42 @@ class Stripe:
 
     def _send(self, share: StripeShare) -> None:
         cipher = self._make_cipher(share.key)
-        for number, piece in share.pieces:
-            views = share.transfer.get_views(piece)
-            plaintext = views[0] if len(views) == 1 else b"".join(views)
-            ciphertext = self._scratch[: len(plaintext) + _TAG_BYTES]
-            cipher.encrypt_into(_make_nonce(number), plaintext, None, ciphertext)
-            # A program may have restored the default action of SIGPIPE, which would kill it.
-            self._connection.sendall(ciphertext, socket.MSG_NOSIGNAL)
-            self.sent_bytes += len(plaintext)
+        with self._scratch_pool.borrow() as scratch:
+            for number, piece in share.pieces:
+                plaintext = _join(share.transfer.get_views(piece), scratch.plaintext)
+                ciphertext = scratch.ciphertext[: len(plaintext) + TAG_BYTES]
+                cipher.encrypt_into(_make_nonce(number), plaintext, None, ciphertext)
+                # A program may have restored the default action of SIGPIPE, which would kill it.
+                self._connection.sendall(ciphertext, socket.MSG_NOSIGNAL)
+                self.sent_bytes += len(plaintext)
 
     def _receive(self, share: StripeShare, on_received: Callable[[], None]) -> None:
         from cryptography.exceptions import InvalidTag
 
         cipher = self._make_cipher(share.key)
-        for number, piece in share.pieces:
-            views = share.transfer.get_views(piece)
-            ciphertext = self._read(sum(map(len, views)) + _TAG_BYTES)
-            try:
-                _decrypt(cipher, _make_nonce(number), ciphertext, views)
-            except InvalidTag:
-                raise WireError("changed piece", "it is not what the peer has sent") from None
+        with self._scratch_pool.borrow() as scratch:
+            for number, piece in share.pieces:
+                views = share.transfer.get_views(piece)
+                size = sum(map(len, views))
+                ciphertext = self._read(scratch.ciphertext[: size + TAG_BYTES])
+                plaintext = views[0] if len(views) == 1 else scratch.plaintext[:size]
+                try:
+                    cipher.decrypt_into(_make_nonce(number), ciphertext, None, plaintext)
+                except InvalidTag:
+                    raise WireError("changed piece", "it is not what the peer has sent") from None
+                if len(views) > 1:
+                    _split(plaintext, views)
         self._report(on_received)
 
-    def _read(self, size: int) -> memoryview:
-        """Return the next `size` bytes of the connection, which are valid until the next read."""
+    def _read(self, target: memoryview) -> memoryview:
+        """Fill `target` with the next bytes of the connection, and return it."""
         filled = 0
-        while filled < size:
-            count = self._connection.recv_into(self._scratch[filled:size], 0, socket.MSG_WAITALL)
+        while filled < len(target):
+            count = self._connection.recv_into(target[filled:], 0, socket.MSG_WAITALL)
             if not count:
                 raise ConnectionError("a stripe has ended")
             filled += count
-        return self._scratch[:size]
+        return target
 
     def _report(self, callback: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # The loop is closed.
@@ -232,12 +238,20 @@ def _make_nonce(number: int) -> bytes:
     return number.to_bytes(_NONCE_BYTES, "little")
 
 
-def _decrypt(cipher: AESGCM, nonce: bytes, ciphertext: memoryview, views: list[memoryview]) -> None:
-    """Decrypt a piece into the memory of its slices. Raises `InvalidTag`."""
+def _join(views: list[memoryview], target: memoryview) -> memoryview:
+    """Return the slices of a piece as one view. If they are several, copy them into `target`."""
     if len(views) == 1:
-        cipher.decrypt_into(nonce, ciphertext, None, views[0])
-        return
-    rest = memoryview(cipher.decrypt(nonce, ciphertext, None))
+        return views[0]
+    offset = 0
     for view in views:
-        view[:] = rest[: len(view)]
-        rest = rest[len(view) :]
+        target[offset : offset + len(view)] = view
+        offset += len(view)
+    return target[:offset]
+
+
+def _split(plaintext: memoryview, views: list[memoryview]) -> None:
+    """Copy a piece into the memory of its slices."""
+    offset = 0
+    for view in views:
+        view[:] = plaintext[offset : offset + len(view)]
+        offset += len(view)

@@ -12,6 +12,7 @@ from functools import partial
 from runtime.transport.settings import SocketSettings
 from runtime.transport.stripes.messages import KEY_BYTES, OfferStripes
 from runtime.transport.stripes.port import StripePort, make_secret
+from runtime.transport.stripes.scratch import ScratchPool
 from runtime.transport.stripes.stripe import Stripe, StripeShare
 from runtime.transport.transfers import BufferTransfer
 
@@ -26,6 +27,7 @@ class StripeSet:
         self,
         set_id: bytes,
         settings: SocketSettings,
+        scratch_pool: ScratchPool,
         on_up: Callable[[StripeSet], None],
         on_error: Callable[[StripeSet, Exception], None],
     ) -> None:
@@ -34,6 +36,7 @@ class StripeSet:
         self.given_bytes = 0
         """The size of all pieces that were given to `send`."""
         self._settings = settings
+        self._scratch_pool = scratch_pool
         self._on_up = on_up
         self._report_error = on_error
         self._stripes: dict[bytes, Stripe] = {}
@@ -74,7 +77,7 @@ class StripeSet:
             self._on_error(error)
 
     def _add_stripe(self, secret: bytes, connection: socket.socket) -> Stripe:
-        stripe = Stripe(connection, self._settings, self._on_error)
+        stripe = Stripe(connection, self._settings, self._scratch_pool, self._on_error)
         self._stripes[secret] = stripe
         return stripe
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from runtime.base import limits
 from runtime.errors import WireError
-from runtime.transport import transfers, zmq_engine
+from runtime.transport import memory, transfers, zmq_engine
 from runtime.transport.address import parse
 from runtime.transport.base import CONNECTION_LOST, Record, TrafficClass
 from runtime.transport.memory import NO_MEMORY, make_no_memory_error
@@ -146,9 +146,9 @@ def gate(monkeypatch):
     event.set()
     read = Stripe._read
 
-    def wait_and_read(stripe, size):
+    def wait_and_read(stripe, target):
         event.wait()
-        return read(stripe, size)
+        return read(stripe, target)
 
     monkeypatch.setattr(Stripe, "_read", wait_and_read)
     yield event
@@ -165,6 +165,41 @@ async def test_large_records_take_the_stripes_and_keep_their_order(pair, sender,
     await pair.open_stripes()
     assert await pair.check_delivery() < PIECE
     assert count_threads() == 2 * SETTINGS.stripes
+
+
+@both_directions
+async def test_the_first_large_records_of_a_link_take_the_stripes(pair, sender):
+    await pair.open(sender, stripe_wait_s=600, stripe_idle_s=0.2)
+    for _ in range(2):
+        assert await pair.check_delivery() < PIECE
+        await until(pair.sender.has_no_stripes)
+
+
+async def test_neither_small_records_nor_a_closing_link_wait_for_stripes(pair, offers):
+    await pair.open(stripe_wait_s=600, connect_s=600)
+    records = pair.send([[9 * PIECE]])
+    pair.sender.link.send(Record(b"unordered"), ordered=False)
+    assert await pair.take(1) == [Record(b"unordered", [])]
+    pair.sender.link.close()
+    assert await pair.take(1) == records
+
+
+async def test_stripes_allocate_no_buffers_and_share_their_scratch_memory(pair, monkeypatch):
+    threads = set()
+
+    def allocate(size):
+        threads.add(threading.current_thread())
+        return memory.allocate_unfilled(size)
+
+    monkeypatch.setattr(transfers, "allocate_unfilled", allocate)
+    await pair.open(stripe_wait_s=600)
+    for number in range(3):
+        settings = replace(SETTINGS, stripe_wait_s=600)
+        pair.sender = await pair.start(f"c{number}.1", "tcp://127.0.0.1:0", settings)
+        pair.sender.link = pair.sender.transport.connect("b.1", pair.listener.transport.address)
+        assert await pair.check_delivery() < PIECE
+    assert threads == {threading.current_thread()}
+    assert 0 < len(pair.receiver.transport._hub.stripes.scratch_pool._idle) <= SETTINGS.stripes
 
 
 @both_directions
@@ -296,7 +331,7 @@ async def test_the_port_lies_in_the_range_and_is_open_only_for_a_moment(pair, of
 
 
 @both_directions
-async def test_records_do_not_wait_for_connections_that_are_dropped(
+async def test_records_wait_only_briefly_for_connections_that_are_dropped(
     pair, sender, offers, monkeypatch
 ):
     await pair.open(sender)
@@ -314,7 +349,7 @@ async def test_a_process_that_lacks_something_does_without(pair, sender, lack, m
     def refuse_thread(thread):
         raise limits.ThreadLimitError(thread.name)
 
-    await pair.open(sender)
+    await pair.open(sender, stripe_wait_s=600)  # A failure that is known ends the wait.
     if lack == "cryptography":
         monkeypatch.setitem(sys.modules, aead.__name__, None)
     elif lack == "a recent one":
@@ -407,8 +442,8 @@ async def test_a_piece_that_is_not_genuine_ends_only_its_link(pair, sender, faul
     seen = []
     read = Stripe._read
 
-    def read_wrongly(stripe, size):
-        ciphertext = read(stripe, size)
+    def read_wrongly(stripe, target):
+        ciphertext = read(stripe, target)
         seen.append(bytes(ciphertext))
         if len(seen) == 3 and fault == "a changed bit":
             ciphertext[7] ^= 1
@@ -438,8 +473,8 @@ async def test_equal_pieces_never_look_alike_on_the_network(pair, monkeypatch):
     seen = []
     read = Stripe._read
 
-    def read_and_note(stripe, size):
-        ciphertext = read(stripe, size)
+    def read_and_note(stripe, target):
+        ciphertext = read(stripe, target)
         seen.append(bytes(ciphertext[:16]))
         return ciphertext
 
@@ -561,6 +596,19 @@ async def test_the_sender_learns_why_its_record_was_refused(pair, sender, monkey
     await until(lambda: pair.sender.inbox.lost)
     assert [reason for _, reason in pair.sender.inbox.lost] == [reason]
     assert reason.startswith(NO_MEMORY)
+
+
+@both_directions
+async def test_buffers_for_which_the_heap_has_no_room_are_refused(pair, sender, monkeypatch):
+    await pair.open(sender)
+    make_bytearray = memory._make_bytearray
+    monkeypatch.setattr(memory, "_make_bytearray", lambda *_: make_bytearray(None, 1 << 60))
+    pair.send([[9 * PIECE]])
+    for end in (pair.sender, pair.receiver):
+        await until(lambda end=end: end.inbox.lost)
+        [(_, reason)] = end.inbox.lost
+        assert NO_MEMORY in reason
+        assert "ulimit -v" in reason
 
 
 @both_directions

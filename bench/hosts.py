@@ -14,7 +14,9 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from bench import common, offline, peers, timing
 from bench import hosts_work as work
@@ -25,13 +27,11 @@ from tests.support.hosts import Hosts, make_testbed
 
 OURS = "runtime"
 SOCKET = "raw socket"
-AFTER_PAUSE = "the same after a pause of 10 s"
 BUSIEST_THREAD = "CPU time of the busiest thread, for an argument of 128 MiB"
 PUT_TRAFFIC = "bytes on the network for each byte of that `put`"
 
 _HOSTS = (work.CALLER_HOST, work.WORKER_HOST)
 _NOT_FOR_SOCKET = (work.BATCH, work.PUT, work.QUEUE, PUT_TRAFFIC)
-_PAUSE_S = 10
 _LIMIT_S = 200
 _ENVIRONMENT = offline.SETTINGS | {
     "GLOO_SOCKET_IFNAME": "eth0",
@@ -42,6 +42,19 @@ _ENVIRONMENT = offline.SETTINGS | {
 
 Commands = Mapping[str, Sequence[str]]
 """The command that starts a system on each host."""
+
+
+class PausedRow(NamedTuple):
+    """A row that repeats a case after the system has been idle."""
+
+    name: str
+    pause_s: int
+
+
+PAUSED_ROWS = {
+    work.SMALLER_ARGUMENT: PausedRow("the same after a pause of a minute", 60),
+    work.LARGE_ARGUMENT: PausedRow("the same after a pause of 10 s", 10),
+}
 
 
 def read_thread_times(hosts: Hosts) -> dict[str, float]:
@@ -92,12 +105,13 @@ class System:
                 figures |= self._measure_case(name)
         return figures
 
-    def measure_after_pause(self) -> common.Metrics:
-        """Send a large argument after a pause, during which the other systems may send theirs."""
-        pause_s = timing.scale_count(_PAUSE_S)
+    def measure_after_pause(self, case: str) -> common.Metrics:
+        """Run a case after a pause, during which the other systems may run theirs."""
+        row = PAUSED_ROWS[case]
+        pause_s = timing.scale_count(row.pause_s)
         time.sleep(max(0.0, self._idle_since + pause_s - time.monotonic()))
-        seconds, size = self.run_case(work.LARGE_ARGUMENT)
-        return {AFTER_PAUSE: size / 1e9 / seconds}
+        seconds, size = self.run_case(case)
+        return {row.name: size / 1e9 / seconds}
 
     def _measure_case(self, name: str) -> dict[str, float]:
         threads_before = read_thread_times(self._hosts)
@@ -191,8 +205,10 @@ def measure_rows(turns: int = 5) -> list[Row]:
         ]
         sides = [Side(system.name, system.measure_cases) for system in systems]
         warm = common.take_turns("hosts", sides, turns)
-        sides = [Side(system.name, system.measure_after_pause) for system in systems]
-        paused = common.take_turns("hosts, after a pause", sides, turns)
+        paused = {}
+        for name in PAUSED_ROWS:
+            sides = [Side(each.name, partial(each.measure_after_pause, name)) for each in systems]
+            paused[name] = common.take_turns(f"hosts, {name} after a pause", sides, turns)
 
     def make_row(name: str, unit: str, figures: common.Figures = warm) -> Row:
         able = [baseline for baseline in baselines if has_row(baseline, name)]
@@ -201,8 +217,8 @@ def measure_rows(turns: int = 5) -> list[Row]:
     rows = []
     for name, case in work.CASES.items():
         rows.append(make_row(name, "GB/s" if case.size else "µs"))
-        if name == work.LARGE_ARGUMENT:
-            rows.append(make_row(AFTER_PAUSE, "GB/s", paused))
+        if name in PAUSED_ROWS:
+            rows.append(make_row(PAUSED_ROWS[name].name, "GB/s", paused[name]))
         if name == work.PUT:
             rows.append(make_row(PUT_TRAFFIC, ""))
     return [*rows, make_row(BUSIEST_THREAD, "s/GB")]

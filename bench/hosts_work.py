@@ -189,6 +189,7 @@ class Case(NamedTuple):
 
 
 LARGE_ARGUMENT = "an argument of 128 MiB"
+SMALLER_ARGUMENT = "an argument of 8 MiB"
 BATCH = "an argument of 512 arrays of 256 KiB"
 PUT = "`put` of 32 MiB, with 4 readers"
 QUEUE = "a queue with items of 8 MiB"
@@ -196,6 +197,7 @@ CASES = {
     "one small call": Case(time_small_call),
     "a small call beside a large one, 90th percentile": Case(time_small_beside_large),
     "an argument of 1 MiB": Case(partial(time_argument, size=MIB, count=MIB_CALLS), MIB),
+    SMALLER_ARGUMENT: Case(partial(time_argument, size=ITEM_BYTES), ITEM_BYTES),
     LARGE_ARGUMENT: Case(partial(time_argument, size=LARGE_BYTES), LARGE_BYTES),
     BATCH: Case(time_batch, LARGE_BYTES),
     "a result of 128 MiB": Case(time_result, LARGE_BYTES),

@@ -26,8 +26,11 @@ def test_each_row_between_hosts_gets_a_figure(hosts, tmp_path, monkeypatch):
     monkeypatch.setenv("BENCH_SCALE", "0.01")
     commands = between_hosts.prepare_our_job(tmp_path)
     with between_hosts.start_system(between_hosts.OURS, commands, hosts, tmp_path) as system:
-        figures = {**system.measure_cases(), **system.measure_after_pause()}
-    counted = {between_hosts.AFTER_PAUSE, between_hosts.BUSIEST_THREAD, between_hosts.PUT_TRAFFIC}
-    assert set(figures) == set(hosts_work.CASES) | counted
+        figures = dict(system.measure_cases())
+        for case in between_hosts.PAUSED_ROWS:
+            figures |= system.measure_after_pause(case)
+    paused = {row.name for row in between_hosts.PAUSED_ROWS.values()}
+    counted = {between_hosts.BUSIEST_THREAD, between_hosts.PUT_TRAFFIC}
+    assert set(figures) == set(hosts_work.CASES) | paused | counted
     assert all(value > 0 for value in figures.values())
     hosts.assert_empty()

@@ -184,6 +184,12 @@ def read_kernel_function(pid: int) -> str:
     return "" if name == "0" else name
 
 
+def read_run_queue_time(pid: int, thread_id: int) -> float:
+    """Return the seconds that a thread has waited for a core, or 0 if the kernel does not tell."""
+    fields = _read_text(f"/proc/{pid}/task/{thread_id}/schedstat").split()
+    return int(fields[1]) / 1e9 if fields else 0.0
+
+
 def count_io_bytes(pid: int) -> int:
     """Return how many bytes a process has read and written, or 0 if the kernel does not tell.
 

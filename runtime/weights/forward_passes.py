@@ -54,16 +54,16 @@ def _find_address(tensor: Any) -> int:
 class ForwardPass(NamedTuple):
     """The outermost call of a `forward` in one thread."""
 
-    frame: FrameType
     module: torch.nn.Module
     callees: list[torch.nn.Module]
     """The modules that it is calling now."""
 
 
-def list_forward_passes() -> list[ForwardPass]:
-    """List the forward passes of all threads."""
+def is_in_forward_pass(weights: Weights) -> bool:
+    """Return whether a thread is inside the `forward` of the model. Compiled code is not seen."""
     # A variable for the frames would close a cycle with this one, and keep the callers' tensors.
-    return list(filter(None, map(_find_forward_pass, get_current_frames().values())))
+    passes = list(filter(None, map(_find_forward_pass, get_current_frames().values())))
+    return bool(passes) and any(map(ModelModules(weights).is_used_by, passes))
 
 
 def _find_forward_pass(innermost: FrameType) -> ForwardPass | None:
@@ -76,4 +76,4 @@ def _find_forward_pass(innermost: FrameType) -> ForwardPass | None:
     has_lock = any(isinstance(value, _LOCK_TYPES) for value in list(vars(module).values()))
     if has_lock and frame is innermost:
         return None  # It may not have begun, and wait at that lock for the update to end.
-    return ForwardPass(frame, module, [callee for _, callee in calls])
+    return ForwardPass(module, [callee for _, callee in calls])

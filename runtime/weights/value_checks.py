@@ -20,7 +20,7 @@ from runtime.base.tensors.module_facts import are_buffers_alike
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.text.phrases import format_count
 from runtime.weights import checksums
-from runtime.weights.forward_passes import ModelModules, list_forward_passes
+from runtime.weights.forward_passes import is_in_forward_pass
 from runtime.weights.planning.layouts import RankLayout
 from runtime.weights.shards import LocalTensors, Weights
 
@@ -127,10 +127,7 @@ class ReceiverChecks(_Checks):
     @advisory
     def check_no_forward_runs(self, weights: Weights | None) -> None:
         """Warn if a thread is inside the model's forward, which would mix two versions."""
-        passes = list_forward_passes()
-        if weights is None or not passes:
-            return
-        if any(map(ModelModules(weights).is_used_by, passes)):
+        if weights is not None and is_in_forward_pass(weights):
             self._warn(
                 "forward",
                 "a thread is in the model's forward while update() writes, so its result mixes "

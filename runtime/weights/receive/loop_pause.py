@@ -11,9 +11,8 @@ import asyncio
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cache
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from traceback import walk_stack
 from types import FrameType
 
@@ -25,12 +24,12 @@ from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.thread_frames import get_current_frames
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.loops import user_loop
-from runtime.errors import Timeout
-from runtime.weights.forward_passes import ModelModules
 from runtime.weights.receive.update_waits import UpdateWaiter
 
 _POLL_INTERVAL_S = 0.002
-_POOL_MODULE = "concurrent.futures.thread"
+_MAX_POLL_INTERVAL_S = 0.05
+_POOL_FUNCTIONS = {("concurrent.futures.thread", "run"), (user_loop.__name__, "_run_work")}
+"""The functions in which a `ThreadPoolExecutor` and `asyncio.to_thread` run one piece of work."""
 _BYSTANDER_MODULES = ("runtime.", "tqdm._monitor", "asyncio.unix_events", "zmq.")
 """Their threads never use a model.
 
@@ -46,6 +45,7 @@ class RequestPause:
         self._waiter = waiter
         self._paused_by_loop: dict[asyncio.AbstractEventLoop, SafeFuture[None]] = {}
         self._may_resume = threading.Event()
+        self._closed_gate = ExitStack()
 
     @contextmanager
     def hold(self, updating_loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
@@ -60,10 +60,15 @@ class RequestPause:
             if updating_loop in self._paused_by_loop:
                 paused = self._paused_by_loop[updating_loop]
                 self._waiter.wait([paused], self._waiter.stall_timeout_s, self._waiter.check)
-            with self._gate.close():
-                yield
+            self._closed_gate.enter_context(self._gate.close())
+            yield
         finally:
-            self._may_resume.set()
+            self.resume()
+
+    def resume(self) -> None:
+        """End the pause, if it has not ended yet."""
+        self._closed_gate.close()
+        self._may_resume.set()
 
     def _block_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         self._paused_by_loop[loop].settle()
@@ -71,57 +76,31 @@ class RequestPause:
 
     def wait_until_still(self, patience_s: float) -> bool:
         """Give the work on threads `patience_s`, and return whether certainly nothing computes."""
-        ends_at = time.monotonic() + patience_s
-        while self._has_known_work():
-            if time.monotonic() >= ends_at:
+        started_at = time.monotonic()
+        while self.has_known_work():
+            if time.monotonic() - started_at >= patience_s:
                 return False
-            self._sleep()
+            sleep_between_looks(self._waiter, started_at)
         # A Python that cannot read the stacks gives an empty set.
         is_still = set(map(_is_idle, get_current_frames().values())) == {True}
         if is_still:
-            _wait_for_gpu()
+            wait_for_gpu()
         return is_still
 
-    def wait_for_forward_passes(
-        self, model: ModelModules, first_patience_s: float, patience_s: float
-    ) -> None:
-        """Wait for the work on threads, as long as it seems to compute with `model`.
+    def list_running_loops(self) -> list[asyncio.AbstractEventLoop]:
+        """Return the loops that have not reached the pause yet."""
+        loop_at_gate = user_loop.find() if self._gate.holds_user_loop else None
+        return [
+            loop
+            for loop, paused in self._paused_by_loop.items()
+            if not paused.done() and loop is not loop_at_gate
+        ]
 
-        The pause lets no further work begin. But work may be a slow tool, or wait for the update.
-        So it gets `first_patience_s` to be seen in a forward pass, and `patience_s` after each.
-        """
-
-        @cache
-        def uses_model(module: torch.nn.Module) -> bool:
-            return any(each in model for each in module.modules())
-
-        def is_in_forward_pass(innermost: FrameType) -> bool:
-            return any(map(uses_model, _list_running_torch_modules(innermost)))
-
-        ends_at = time.monotonic() + first_patience_s
-        has_seen_pass = False
-        while True:
-            self._sleep()  # This comes first, so that a pool takes up what it was just given.
-            is_working = self._has_known_work() or _has_thread(_is_in_work_of_pool)
-            if _has_thread(is_in_forward_pass):
-                has_seen_pass = True
-                ends_at = time.monotonic() + patience_s
-            elif not is_working or time.monotonic() >= ends_at:
-                break
-            if has_seen_pass and self._waiter.seconds_left == 0:
-                waited_s = self._waiter.waited_s
-                reason = f"timed out after {waited_s:.1f} s: waiting for the threads of requests"
-                raise Timeout(reason, waited_s)
-        _wait_for_gpu()
-
-    def _has_known_work(self) -> bool:
+    def has_known_work(self) -> bool:
         """Return whether a loop, a sync handler or `asyncio.to_thread` has not come to rest."""
+        if self.list_running_loops():
+            return True
         handler_loop = user_loop.find()
-        for loop, paused in self._paused_by_loop.items():
-            is_at_gate = loop is handler_loop and self._gate.holds_user_loop
-            if not paused.done() and not is_at_gate:
-                return True
-
         stacks = get_current_frames()
         updating_threads = {thread for thread, frame in stacks.items() if _is_in_update(frame)}
         handler_threads = {call.thread for call in self._gate.list_running()} - {0}
@@ -130,18 +109,45 @@ class RequestPause:
         # The stacks do not show work that no thread has taken up yet.
         return handler_loop is not None and handler_loop.has_thread_work(updating_threads)
 
-    def _sleep(self) -> None:
-        self._waiter.wait([SafeFuture()], _POLL_INTERVAL_S, self._waiter.check)
+
+def find_thread_work(gate: HandlerGate) -> dict[int, object]:
+    """Return the threads that run a sync handler or the work of a pool, and are not in `update`.
+
+    Each has an object that stands for its present work, since a thread is used again.
+    """
+    handlers = {call.thread: call for call in gate.list_running()}
+    work_by_thread = {
+        thread: handlers.get(thread) or _find_pool_frame(innermost)
+        for thread, innermost in get_current_frames().items()
+        if not _is_in_update(innermost)
+    }
+    return {thread: work for thread, work in work_by_thread.items() if work is not None}
 
 
-def _wait_for_gpu() -> None:
+def _find_pool_frame(innermost: FrameType) -> FrameType | None:
+    for frame, _ in walk_stack(innermost):
+        module = frame.f_globals.get("__name__")
+        if (module, frame.f_code.co_name) in _POOL_FUNCTIONS:
+            # The runtime has pools of its own, but only the program uses the user loop's.
+            return frame if module == user_loop.__name__ or not _is_idle(innermost) else None
+    return None
+
+
+def find_loop_threads(loops: Iterable[asyncio.AbstractEventLoop]) -> set[int]:
+    """Return the threads that run `loops`, apart from the calling one."""
+    threads = {getattr(loop, "_thread_id", None) for loop in loops}
+    return set(filter(None, threads)) - {threading.get_ident()}
+
+
+def sleep_between_looks(waiter: UpdateWaiter, started_at: float) -> None:
+    """Sleep briefly at the start of a wait, and longer as it goes on, also beyond the timeout."""
+    interval_s = _POLL_INTERVAL_S + (time.monotonic() - started_at) / 10
+    waiter.wait([SafeFuture()], min(interval_s, _MAX_POLL_INTERVAL_S), waiter.check)
+
+
+def wait_for_gpu() -> None:
     if gpu.is_cuda_started():
         torch.cuda.synchronize()  # A forward pass may still be queued, on any stream.
-
-
-def _has_thread(matches: Callable[[FrameType], bool]) -> bool:
-    """Return whether the innermost frame of any thread outside of `update` `matches`."""
-    return any(not _is_in_update(each) and matches(each) for each in get_current_frames().values())
 
 
 def _list_modules(innermost: FrameType) -> set[str]:
@@ -155,23 +161,6 @@ def _list_modules(innermost: FrameType) -> set[str]:
 def _is_in_update(innermost: FrameType) -> bool:
     """Return whether a thread is in `update`, or runs a paused loop."""
     return any(module.startswith(__package__) for module in _list_modules(innermost))
-
-
-def _list_running_torch_modules(innermost: FrameType) -> list[torch.nn.Module]:
-    """Return the modules that a thread is calling, or whose `forward` it runs directly."""
-    owners = [
-        frame.f_locals.get("self")
-        for frame, _ in walk_stack(innermost)
-        if frame.f_code is torch.nn.Module.__call__.__code__ or frame.f_code.co_name == "forward"
-    ]
-    return [owner for owner in owners if isinstance(owner, torch.nn.Module)]
-
-
-def _is_in_work_of_pool(innermost: FrameType) -> bool:
-    return not _is_idle(innermost) and any(
-        frame.f_globals.get("__name__") == _POOL_MODULE and frame.f_code.co_name == "run"
-        for frame, _ in walk_stack(innermost)
-    )
 
 
 def _is_idle(innermost: FrameType) -> bool:

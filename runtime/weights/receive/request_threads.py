@@ -1,0 +1,68 @@
+"""Wait for the threads of requests that have not called `update`, in an in-flight update."""
+
+from __future__ import annotations
+
+import time
+
+from runtime.calls.handlers.gate import HandlerGate
+from runtime.errors import Timeout
+from runtime.weights.forward_passes import is_in_forward_pass
+from runtime.weights.receive import loop_pause
+from runtime.weights.receive.loop_pause import RequestPause
+from runtime.weights.receive.thread_clocks import Patience, ThreadClocks
+from runtime.weights.receive.update_waits import UpdateWaiter
+from runtime.weights.shards import Weights
+
+
+class RequestThreads:
+    """The wait of one attempt for sync handlers, and for the work of thread pools."""
+
+    def __init__(self, gate: HandlerGate, waiter: UpdateWaiter, patience: Patience) -> None:
+        self.next_patience: Patience | None = None
+        """The patience for later updates, if this one has given up on a thread."""
+        self._gate = gate
+        self._waiter = waiter
+        self._patience = patience
+        self._clocks = ThreadClocks()
+
+    def wait_before_pause(self) -> None:
+        """Wait for the work that runs now, so that a slow tool does not hold up async requests."""
+        started_at = time.monotonic()
+        awaited = set(loop_pause.find_thread_work(self._gate).items())
+        while awaited and self._waiter.seconds_left > 0:
+            threads = {thread for thread, _ in awaited}
+            if self._clocks.is_sample_due and self._clocks.are_waiting(threads, self._patience):
+                self.next_patience = self._clocks.shorten(self._patience)
+                break
+            loop_pause.sleep_between_looks(self._waiter, started_at)
+            awaited &= set(loop_pause.find_thread_work(self._gate).items())
+        # Work that has begun meanwhile is awaited in the pause, which is too costly for polling.
+        self._patience = self._patience.limit_polling(0)
+
+    def wait_in_pause(self, pause: RequestPause, weights: Weights) -> None:
+        """Wait until all work has ended, or only waits. The pause lets no further work begin."""
+        started_at = time.monotonic()
+        while True:
+            # This comes first, so that a pool takes up what it was just given.
+            loop_pause.sleep_between_looks(self._waiter, started_at)
+            threads = loop_pause.find_loop_threads(pause.list_running_loops())
+            threads.update(loop_pause.find_thread_work(self._gate))
+            has_ended = not threads and not pause.has_known_work()
+            if not has_ended and not self._clocks.is_sample_due:
+                continue
+            is_quiet = has_ended or self._clocks.are_idle(threads, self._patience)
+            # A forward pass may also sleep, as when it waits for another process.
+            if is_quiet and not is_in_forward_pass(weights):
+                break
+            self._check_timeout(started_at)
+        if not has_ended and self.next_patience is None:
+            self.next_patience = self._clocks.shorten(self._patience)
+        loop_pause.wait_for_gpu()
+
+    def _check_timeout(self, started_at: float) -> None:
+        # Even `timeout=0` leaves enough time to find out that a thread only waits.
+        has_had_time = time.monotonic() - started_at > 2 * self._patience.blocked_s
+        if has_had_time and self._waiter.seconds_left == 0:
+            waited_s = self._waiter.waited_s
+            reason = f"timed out after {waited_s:.1f} s: waiting for the threads of requests"
+            raise Timeout(reason, waited_s)

@@ -1,19 +1,14 @@
 """Defines how a Python value travels: as a msgpack body with raw buffers, keeping every type.
 
-msgpack alone carries None, bool, int, float, str, bytes, list and dict. The types that it would
-refuse or silently change, such as tuples, sets, big ints and tensors, become extension types.
-Tensors, arrays and large bytes lie in buffers beside the body, without being copied.
+A value takes the first of three forms that can carry all of it, so its parts stay shared:
 
-An extension value that occurs again is only referred to. So it travels once, and is one object at
-the receiver too. Tuples and frozensets are copied instead: with references, a small body could
-make a key whose hash takes for ever, or overflows the stack.
+1. A small value of None, bool, int, float, str, bytes, list and dict is plain msgpack.
+2. Other plain data is a pickle that names no code but ours (`plain_pickle`).
+3. Anything else is an ordinary pickle. With `pickle=False` this form is neither written nor
+   opened, not even for errors.
 
-A single value of any other type makes the *whole* value a pickle (protocol 5, with buffers beside
-it), so that objects which share a part still share it at the receiver. So does a list or dict that
-occurs twice. With `pickle=False` nothing is pickled, and nothing is unpickled, not even for errors.
-
-msgpack handles 1,024 nested lists, and pickle goes as deep as Python's recursion limit. The sender
-refuses what is deeper. Tuples and sets have a lower limit: see `MAX_NESTED_EXTENSIONS`.
+Tensors and arrays lie in buffers beside the body, without being copied, and so do the large bytes
+of plain data. The sender refuses a value that is nested more deeply than pickle allows.
 """
 
 from __future__ import annotations
@@ -24,28 +19,13 @@ from runtime.wire.frames import Buffer
 
 # The codes of the msgpack extension types.
 EXT_PICKLE = 1  # The whole value as a pickle. If the data is empty, it is in the last buffer.
-EXT_TUPLE = 2
-EXT_SET = 3
-EXT_FROZENSET = 4
-EXT_BIG_INT = 5  # An int beyond 64 bits.
-EXT_BYTEARRAY = 6
-EXT_COMPLEX = 7
-EXT_LARGE_BYTES = 8  # Bytes or a bytearray that lie in a buffer.
-EXT_MEMORYVIEW = 9
-EXT_SURROGATE_STR = 10  # A str with lone surrogates, which UTF-8 cannot encode.
-EXT_TENSOR = 11  # A tensor, an array or a numpy scalar. See `tensors`.
-EXT_REFERENCE = 12  # The number of an earlier extension value.
+EXT_PLAIN_PICKLE = 13  # The whole value as `plain_pickle.dump` returns it.
 
+PICKLE_PROTOCOL = 5
 LARGE_BYTES = 64 * 1024
 """Bytes, bytearrays and pickles of at least this size lie in a buffer of their own."""
 INLINE_TENSOR_BYTES = 2048
 """Smaller tensors lie in the body, since a buffer of their own costs more than the copy."""
-MAX_NESTED_EXTENSIONS = 16
-"""How deep tuples and sets may be nested in a body.
-
-Each level is unpacked by a nested call of msgpack, which takes 41 KiB of the receiver's C stack.
-Deeper values are pickled, since unpickling does not recurse. A receiver refuses a deeper body.
-"""
 
 USER_CODE_ERRORS = (Exception, SystemExit)
 """What pickling or unpickling may raise. A module that is imported meanwhile may call `exit`."""

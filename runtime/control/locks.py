@@ -5,7 +5,9 @@ A caller may also ask for a share of a lock. Several then hold it, as long as th
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections import OrderedDict
+from collections.abc import Iterable
 from typing import Any
 
 from runtime.base.messages import AnswerT, Payload, decode, encode
@@ -61,11 +63,48 @@ class _LockClaim(Payload):
     """One caller that holds a lock or waits for it."""
 
     call: CallId
+    name: str
     token: str
     share: float = 1.0
     is_exclusive: bool = True
     """False for an `AcquireShare`, whose caller may well hold other shares of the lock."""
     is_granted: bool = False
+
+
+class _Lock:
+    """The claims on one lock, in the order of their arrival."""
+
+    def __init__(self) -> None:
+        self.holders: dict[CallId, _LockClaim] = {}
+        self.waiters: OrderedDict[CallId, _LockClaim] = OrderedDict()
+        self.calls_by_token: dict[tuple[str, str], list[CallId]] = {}
+        """The calls that a release ends, by client and token. A client may have asked twice."""
+
+    def add(self, claim: _LockClaim) -> None:
+        claims = self.holders if claim.is_granted else self.waiters
+        claims[claim.call] = claim
+        self.calls_by_token.setdefault((claim.call.client, claim.token), []).append(claim.call)
+
+    def remove(self, claim: _LockClaim) -> None:
+        claims = self.holders if claim.is_granted else self.waiters
+        del claims[claim.call]
+        key = (claim.call.client, claim.token)
+        self.calls_by_token[key].remove(claim.call)
+        if not self.calls_by_token[key]:
+            del self.calls_by_token[key]
+
+    def select_fitting(self, waiters: Iterable[_LockClaim]) -> list[_LockClaim]:
+        """Return those of `waiters` that fit beside the holders. The earlier ones come first."""
+        # Unlike `sum`, this gives every replica the same result, whatever the holders' order.
+        taken_share = math.fsum(claim.share for claim in self.holders.values())
+        fitting = []
+        for claim in waiters:
+            if taken_share + claim.share <= _MAX_TAKEN_SHARE:
+                taken_share += claim.share
+                fitting.append(claim)
+                if claim.is_exclusive:
+                    break  # Thousands may wait behind it, and none of them fits.
+        return fitting
 
 
 class Locks(StateMachine):
@@ -74,93 +113,82 @@ class Locks(StateMachine):
     accepts = LockRequest
 
     def __init__(self) -> None:
-        self._claims_by_lock: dict[str, list[_LockClaim]] = {}
-        """The claims on each lock, in order."""
+        self._claims: dict[CallId, _LockClaim] = {}
+        self._locks: dict[str, _Lock] = {}
         self._grant_count = 0
-        self._lock_by_call: dict[CallId, str] = {}
-        """The lock of each exclusive claim, so that a look at all waiters needs no search."""
 
     def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
         """Acquire or release a lock."""
-        if not isinstance(request, ReleaseLock):
-            claims = self._claims_by_lock.setdefault(request.name, [])
-            claim = _LockClaim(call, request.claim)
-            claims.append(claim)
-            if isinstance(request, AcquireShare):
-                claim.share = request.share
-                claim.is_exclusive = False
-                if request.is_forced:
-                    return [self._grant_claim(claim)]
-            else:
-                self._lock_by_call[call] = request.name
-            return self._grant_what_fits(claims)
+        if isinstance(request, ReleaseLock):
+            lock = self._locks.get(request.name) or _Lock()
+            released = lock.calls_by_token.get((call.client, request.claim), [])
+            return [*self._remove_claims(list(released)), Reply(call, None)]
 
-        def is_released(claim: _LockClaim) -> bool:
-            return claim.call.client == call.client and claim.token == request.claim
-
-        return [*self._remove_claims(request.name, is_released), Reply(call, None)]
+        claim = _LockClaim(call, request.name, request.claim)
+        is_forced = False
+        if isinstance(request, AcquireShare):
+            claim.share = request.share
+            claim.is_exclusive = False
+            is_forced = request.is_forced
+        self._add_claim(claim)
+        if is_forced or self._locks[claim.name].select_fitting([claim]):
+            return [self._grant_claim(claim)]
+        return []
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
         """End the claim of a caller that has given up."""
-        return self._remove_claims_on_all_locks(lambda claim: claim.call == call)
+        return self._remove_claims([call]) if call in self._claims else []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """End all claims of a lost process."""
-        return self._remove_claims_on_all_locks(lambda claim: claim.call.client == peer)
+        return self._remove_claims([call for call in self._claims if call.client == peer])
 
     def explain_wait(self, call: CallId) -> WaitReason | None:
         """Name the holder of the lock that a caller waits for."""
-        name = self._lock_by_call.get(call)
-        if name is None:
+        claim = self._claims.get(call)
+        if claim is None or not claim.is_exclusive:
             return None
-        holder = get_actor_name(self._claims_by_lock[name][0].call.client)
-        awaited = AcquireLock(name, claim="").describe_wait(on=(holder,))
-        return WaitReason(f"lock {name!r} is held by {holder}", awaited)
+        holding_call = min(self._locks[claim.name].holders)
+        holder = get_actor_name(holding_call.client)
+        awaited = AcquireLock(claim.name, claim="").describe_wait(on=(holder,))
+        return WaitReason(f"lock {claim.name!r} is held by {holder}", awaited)
 
     def dump(self) -> dict[str, Any]:
         """Return all claims as plain data."""
-        return {"grant_count": self._grant_count, "claims": encode(self._claims_by_lock)}
+        return {"grant_count": self._grant_count, "claims": encode(list(self._claims.values()))}
 
     def load(self, state: dict[str, Any]) -> None:
         """Replace all claims by those that `dump` has returned."""
         self._grant_count = state["grant_count"]
-        self._claims_by_lock = decode(state["claims"], dict[str, list[_LockClaim]])
-        self._lock_by_call = {}
-        for name, claims in self._claims_by_lock.items():
-            self._lock_by_call |= {claim.call: name for claim in claims if claim.is_exclusive}
+        self._claims = {}
+        self._locks = {}
+        for claim in decode(state["claims"], list[_LockClaim]):
+            self._add_claim(claim)
 
-    def _remove_claims_on_all_locks(self, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
+    def _add_claim(self, claim: _LockClaim) -> None:
+        self._claims[claim.call] = claim
+        self._locks.setdefault(claim.name, _Lock()).add(claim)
+
+    def _remove_claims(self, calls: list[CallId]) -> list[Effect]:
+        """Remove the claims of `calls`, and grant what they held to the next."""
+        freed_locks: dict[str, _Lock] = {}
+        for call in calls:
+            claim = self._claims.pop(call)
+            lock = self._locks[claim.name]
+            lock.remove(claim)
+            if claim.is_granted:
+                freed_locks[claim.name] = lock
+            if not lock.holders and not lock.waiters:
+                del self._locks[claim.name]
+
         effects: list[Effect] = []
-        for name in list(self._claims_by_lock):
-            effects += self._remove_claims(name, matches)
-        return effects
-
-    def _remove_claims(self, name: str, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
-        """Remove the matching claims on a lock, and grant what they held to the next."""
-        claims = self._claims_by_lock.pop(name, [])
-        remaining = []
-        for claim in claims:
-            if matches(claim):
-                self._lock_by_call.pop(claim.call, None)
-            else:
-                remaining.append(claim)
-        if not remaining:
-            return []
-        self._claims_by_lock[name] = remaining
-        if len(remaining) == len(claims):
-            return []
-        return self._grant_what_fits(remaining)
-
-    def _grant_what_fits(self, claims: list[_LockClaim]) -> list[Effect]:
-        effects: list[Effect] = []
-        taken_share = sum(claim.share for claim in claims if claim.is_granted)
-        for claim in claims:
-            if not claim.is_granted and taken_share + claim.share <= _MAX_TAKEN_SHARE:
-                taken_share += claim.share
-                effects.append(self._grant_claim(claim))
+        for lock in freed_locks.values():
+            effects += map(self._grant_claim, lock.select_fitting(lock.waiters.values()))
         return effects
 
     def _grant_claim(self, claim: _LockClaim) -> Effect:
+        lock = self._locks[claim.name]
+        lock.holders[claim.call] = lock.waiters.pop(claim.call)
         claim.is_granted = True
         self._grant_count += 1
         return Reply(claim.call, self._grant_count)

@@ -179,7 +179,7 @@ class ReplicatedJob:
         """
         self._calls += 1
         call = CallId(client, self._calls)
-        command = Envelope(machine, {"op": op, **fields})
+        command = Envelope(machine, {"op": op, **fields}, open=[])
         for effect in self._tell_both("handle", command, call):
             if isinstance(effect, Reply) and effect.call == call:
                 self.seen[op] += 1

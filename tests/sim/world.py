@@ -239,6 +239,8 @@ class Client:
         if not self.alive or number not in self.open:
             return
         still_open = [other for other in self.open if other < number]
+        if number % 3 == 0:  # A client with many open commands does not always list them.
+            still_open = None
         self.world.send({**command, "open": still_open}, CallId(self.peer, number))
         # Once more, if no answer comes.
         self.world.later(again, self._send, number, command, min(2 * again, 2.0))

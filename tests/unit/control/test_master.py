@@ -89,7 +89,7 @@ class Start:
 
     def list_waits(self) -> list[SharedWait]:
         request = ListWaits()
-        command = Envelope(request.state_machine, encode(request))
+        command = Envelope(request.state_machine, encode(request), open=[])
         (reply,) = self._plane.handle(command, CallId("agent-0", 0), 0.0)
         return decode_answer(request, reply.value)
 

@@ -20,7 +20,7 @@ from runtime.control.barrier import Barrier
 from runtime.control.events import AgentJoined, MasterElected, VotersChanged
 from runtime.control.kv import KvStore
 from runtime.control.leader import Leader
-from runtime.control.locks import Locks
+from runtime.control.locks import Locks, _Lock
 from runtime.control.master import Master
 from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane
@@ -152,7 +152,7 @@ class Client:
         if number == self.number:
             (machine, message) = self.program.send(answer)
             self.number = number + 1
-            self.command = Envelope(machine, message)
+            self.command = Envelope(machine, message, open=[])
             self.send(self.world.dice.choice([0.01, 0.01, 1.5]))
 
     def send(self, delay):
@@ -414,10 +414,10 @@ MUTANTS = {
     "the state lacks answers": (plane._dump_client_record, "encode(client.outcomes)", "{}"),
     "a lock's waiters are lost": (
         Locks.dump,
-        "self._claims_by_lock",
-        "{n: c[:1] for n, c in self._claims_by_lock.items()}",
+        "self._claims.values()",
+        "claim for claim in self._claims.values() if claim.is_granted",
     ),
-    "a lock is given to all": (Locks._grant_what_fits, "<= _MAX_TAKEN_SHARE", "> 0"),
+    "a lock is given to all": (_Lock.select_fitting, "<= _MAX_TAKEN_SHARE", "> 0"),
     "voters are not replaced": (Leader._choose_voters, "if voter not in unhealthy", "if voter"),
 }
 

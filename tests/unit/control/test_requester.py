@@ -1,12 +1,15 @@
-"""A request gives up on a master that stays out of reach, in fake time."""
+"""Requests in fake time: when they give up on a master, and what they let it forget."""
 
 import asyncio
 from random import Random
 
 import pytest
 
-from runtime.control.kv import GetKey
+from runtime.control.kv import GetKey, KvStore, PutKey
+from runtime.control.locks import AcquireLock, Locks, ReleaseLock
+from runtime.control.plane import ControlPlane
 from runtime.control.requester import Requester, _Outage
+from runtime.control.state_machine import CallId, Reply
 from runtime.errors import PeerLostError
 
 pytestmark = pytest.mark.looptime
@@ -43,3 +46,47 @@ def test_a_pause_does_not_use_up_the_timeout(pause_s):
     outage = _Outage(master_change_count=0, now=100)
     assert outage.add_failure(102) == 2
     assert outage.add_failure(102 + pause_s) == 3
+
+
+class LinkToPlane:
+    """Passes a requester's commands to a control plane, and loses all its cancellations."""
+
+    def __init__(self):
+        self.plane = ControlPlane({"kv": KvStore(), "locks": Locks()})
+        self.requester = Requester(self.send, lambda _: None, Random(0))
+        self.listed_count = 0
+        self.attempts = {}
+
+    def send(self, number, command):
+        self.listed_count += len(command.open or ())
+        self.attempts[number] = asyncio.get_running_loop().create_future()
+        for effect in self.plane.handle(command, CallId("w-0.0", number), 0):
+            if isinstance(effect, Reply):
+                self.attempts[effect.call.id].set_result(["value", effect.value])
+        return self.attempts[number]
+
+    def start(self, request):
+        return asyncio.create_task(self.requester.ask(request, None))
+
+
+async def test_many_open_requests_are_listed_rarely_and_still_forgotten():
+    link = LinkToPlane()
+    answers = await asyncio.gather(*(link.start(PutKey("key")) for _ in range(3000)))
+    assert [answer.version for answer in answers] == list(range(1, 3001))
+    assert link.listed_count < 20 * 3000
+
+    await link.start(PutKey("key"))
+    assert len(link.plane.dump()["clients"]["w-0.0"]["outcomes"]) == 1
+
+
+async def test_the_first_command_to_a_new_master_makes_up_for_lost_cancellations():
+    link = LinkToPlane()
+    claims = [link.start(AcquireLock("lock", str(number))) for number in range(500)]
+    await claims[0]
+    claims[1].cancel()
+    link.requester.resend_all()
+    await asyncio.sleep(1)
+
+    for number in [0, *range(2, 500)]:
+        assert await claims[number] == max(number, 1)
+        await link.start(ReleaseLock("lock", str(number)))

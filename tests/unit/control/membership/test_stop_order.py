@@ -186,6 +186,6 @@ def test_the_plane_tells_the_actors_of_a_save_that_fails():
         ("membership", {"op": "end"}),
     ]
     for number, (machine, message) in enumerate(messages):
-        command = Envelope(machine, message)
+        command = Envelope(machine, message, open=[])
         effects = plane.handle(command, CallId("agent", number), 0.0)
     assert effects[0][-1]["checkpoints"] == ["w could not save during the stop: step 6: disk full"]

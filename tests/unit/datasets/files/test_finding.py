@@ -27,8 +27,8 @@ def find(paths, format="jsonl", split=None, **options):
     return " ".join(names), "\n".join(found.warnings)
 
 
-@pytest.mark.parametrize("paths", [".", "*/*.jsonl", "test train", "{test,train}/0.jsonl"])
-def test_mixed_splits_warn_however_the_files_are_named(paths):
+@pytest.mark.parametrize("paths", [".", "*/*.jsonl", "test train", "{test,train}/*.jsonl"])
+def test_mixed_splits_of_folders_and_patterns_warn(paths):
     write("train/0.jsonl test/0.jsonl")
     names, warnings = find(paths)
     assert names == "test/0.jsonl train/0.jsonl"
@@ -91,6 +91,12 @@ def test_a_near_ending_is_left_out_with_a_warning(near):
     names, warnings = find(".")
     assert names == "a.jsonl"
     assert f"left out for their ending: {near}. " in warnings
+
+
+def test_files_that_are_named_one_by_one_are_taken_quietly():
+    names = "state.json train.jsonl validation.jsonl"
+    write(names)
+    assert find(names) == (names, "")
 
 
 def test_json_files_count_where_there_is_no_jsonl():

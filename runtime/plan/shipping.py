@@ -29,8 +29,7 @@ def make_entry(function: Callable[..., Any]) -> Entry:
     if modules.is_importable(function):
         return Entry("object", target)
     log_level = top_level.find_screen_log_level()
-    is_seeded = top_level.is_torch_seeded()
-    code = modules.Deferred(top_level.apply_and_return, log_level, is_seeded, function)
+    code = modules.Deferred(top_level.apply_and_return, log_level, False, function)
     settings = torch_settings.find_changed()
     # Code that comes without settings must not make its workers import torch.
     if settings:

@@ -31,9 +31,6 @@ _CACHE_CLEARING = Feature(
     "inside `parametrize.cached()`, a forward goes on with the weights from before an update",
 )
 
-_MAX_COMPARED_ELEMENTS = 4096
-"""The size up to which a receiver compares a buffer that is not sent."""
-
 
 class NamedWeights(NamedTuple):
     """The tensors or shards of a model by name, and what a module tells about them."""
@@ -42,8 +39,6 @@ class NamedWeights(NamedTuple):
     buffer_names: set[str]
     float32_names: dict[str, set[str]]
     """By dtype, the tensors that the model keeps in float32 when it is loaded in that dtype."""
-    unsent_buffers: dict[str, torch.Tensor]
-    """The small buffers of floats that the state dict leaves out, such as Llama's `inv_freq`."""
 
     def rename(self, new_names: Mapping[str, str]) -> NamedWeights:
         """Return only the entries that `new_names` has, under those names."""
@@ -51,14 +46,10 @@ class NamedWeights(NamedTuple):
         def rename_all(names: Iterable[str]) -> set[str]:
             return {new_names[name] for name in names if name in new_names}
 
-        def rename_keys(values: Mapping[str, Any]) -> dict[str, Any]:
-            return {new_names[name]: value for name, value in values.items() if name in new_names}
-
         return NamedWeights(
-            rename_keys(self.values),
+            {new_names[name]: value for name, value in self.values.items() if name in new_names},
             rename_all(self.buffer_names),
             {dtype: rename_all(names) for dtype, names in self.float32_names.items()},
-            rename_keys(self.unsent_buffers),
         )
 
 
@@ -97,7 +88,7 @@ def _list_dict(weights: Mapping[Any, Any], writable: bool) -> NamedWeights:
     fsdp.refuse_flattened(values)
     if writable:
         fsdp.reshard_owners(values)
-    return NamedWeights(values, set(), {}, {})
+    return NamedWeights(values, set(), {})
 
 
 def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
@@ -122,14 +113,9 @@ def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
         _refuse_copies(values, [*parameters, *buffers])
     buffer_ids = set(map(id, buffers))
     buffer_names = {name for name, value in values.items() if id(value) in buffer_ids}
-    unsent_buffers = {
-        name: buffer
-        for name, buffer in module_facts.find_unsaved_buffers(submodules, values).items()
-        if buffer.is_floating_point() and buffer.numel() <= _MAX_COMPARED_ELEMENTS
-    }
     # Only senders cast.
     float32_names = {} if writable else module_facts.find_float32_names(submodules, values)
-    return NamedWeights(values, buffer_names, float32_names, unsent_buffers)
+    return NamedWeights(values, buffer_names, float32_names)
 
 
 def list_submodules(

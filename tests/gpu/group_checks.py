@@ -175,14 +175,6 @@ def check_fractions_and_waiting_for_room():
     assert found == [0]
 
 
-def check_unseeded_draws_in_a_seeded_script():
-    torch.manual_seed(0)
-    with VirtualCluster([2]) as cluster:
-        for make in (torch.ones, torch.rand):
-            with WorkerGroup(cluster, Worker) as group:
-                each(group, lambda _, make=make: make(1, device="cuda").item())
-
-
 def check_a_restart_of_the_driver():
     group = WorkerGroup(VirtualCluster([2]), Worker)
     print("attempt", os.environ["TORCHELASTIC_RESTART_COUNT"], gpus(group), flush=True)

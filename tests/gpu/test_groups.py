@@ -25,11 +25,9 @@ def test_workers_are_on_their_gpus_and_each_mistake_is_named_once(run, write):
         "check_each_worker_is_on_the_gpu_of_its_bundle",
         "check_accelerate_trains_where_devices_go_by_rank",
         "check_a_group_on_one_gpu",
-        "check_unseeded_draws_in_a_seeded_script",
     )
     assert output.count("the constructor has changed PYTORCH_CUDA_ALLOC_CONF") == 1, output
     assert output.count("from its own GPU, cuda:0, to cuda:1") == 1, output
-    assert output.count("unseeded random numbers") == 1, output
 
 
 def test_a_group_whose_connect_hangs_says_what_to_check(run):

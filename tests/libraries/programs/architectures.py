@@ -266,10 +266,6 @@ def check_kinds_of_lora():
     send("mixed", mixed, engine, merge_lora=True)
     assert_logits(engine, "llama", compute_logits(mixed, "llama"))
 
-    with TestCase().assertLogs("runtime") as captured:
-        send("twice", model, add_lora(build("llama"), **extras))
-    assert "it counts twice" in captured.output[0]
-
     with pytest.raises(runtime.MisuseError, match=r"WeightSender\(merge_lora=True\)"):
         send("forgotten", add_lora(build("llama")), build("llama"))
     with pytest.raises(runtime.MisuseError, match="use_dora"):

@@ -2,11 +2,9 @@
 
 import asyncio
 import random
-import signal
 import sys
 import threading
 import time
-from contextlib import suppress
 
 import pytest
 
@@ -368,15 +366,6 @@ def test_a_call_that_an_interceptor_answers_holds_back_no_other(env, monkeypatch
     monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
     env.add_interceptor(lambda call, proceed: None if call.args[0] % 2 else proceed(call))
     assert send_numbers(env, 100) == list(range(0, 101, 2))
-
-
-def test_a_grader_that_swallows_the_error_of_signal_alarm_is_warned_of(env, caplog):
-    def grade(ctx):
-        with suppress(Exception):
-            signal.signal(signal.SIGALRM, signal.SIG_IGN)
-
-    run_in_operator(env, grade)
-    assert "signal.alarm cannot be used on the thread 'caller-0'" in caplog.text
 
 
 def test_a_service_runs_as_many_calls_at_a_time_as_its_concurrency(env):

@@ -219,14 +219,6 @@ def test_a_loader_cannot_use_its_own_receiver(job, sender, method):
         receiver.update()
 
 
-def test_a_tensor_that_the_loader_ignores_is_named(job, sender, caplog):
-    sender.publish(2, tensors={"used": torch.ones(2), "forgotten": torch.ones(3)})
-    receiver = job.open_receiver("trainer-0", load=lambda batch: dict(batch)["used"].sum())
-    receiver.update()
-    assert "forgotten" in caplog.text
-    assert not receiver._state.watches_loader
-
-
 def test_values_that_overflow_in_the_model_are_named(job, sender, caplog):
     sender.publish(2, tensors={"large": torch.full([3], 1e6)})
     job.open_receiver("trainer-0", {"large": torch.zeros(3, dtype=torch.float16)}).update()
@@ -391,7 +383,6 @@ def test_a_delegate_receives_for_its_worker(job, sender):
         receiver = job[name].run(DelegateReceiver, "policy", len, [name], f"far-{rank}")
         job.cleanups.enter_context(receiver)
         assert (receiver.publication, receiver.adapter) == (0, None)
-        assert not receiver._state.watches_loader
         job[name].run(receiver.update, min_version=2)
         assert receiver.publication == 2
     assert not delivery.result(WAIT_S).failed

@@ -1,6 +1,6 @@
 """Follow the trainer's busy share through a thousand steps with failures, in virtual time.
 
-The real window of `rollouts` decides which prompts are called, repeated and skipped. The engines
+The real window of `rollouts` decides which prompts are called, repeated and put off. The engines
 have a tenth more slots than a run without failures needs. Each turn has another seed.
 """
 
@@ -72,7 +72,7 @@ class LongRun:
         self._version = 0
         self._tool_is_back_at = -math.inf
         self._trained = set[int]()
-        self._tries_of_skipped: list[int] = []
+        self._tries_of_put_off: list[int] = []
 
     async def train(self) -> common.Metrics:
         clock = asyncio.get_running_loop().time
@@ -90,7 +90,7 @@ class LongRun:
             "first": 100 * fifth * work.STEP_S / (step_ends[fifth] - step_ends[0]),
             "last": 100 * fifth * work.STEP_S / (step_ends[-1] - step_ends[-1 - fifth]),
             "whole": 100 * self._case.steps * work.STEP_S / (step_ends[-1] - step_ends[0]),
-            "tries": sum(self._tries_of_skipped) / max(len(self._tries_of_skipped), 1),
+            "tries": sum(self._tries_of_put_off) / max(len(self._tries_of_put_off), 1),
         }
 
     async def _collect_batch(self) -> None:
@@ -118,9 +118,9 @@ class LongRun:
             self._window.record_result(prompt, prompt.position, now)
             return
         self._window.record_failure(prompt, now, error_type="ValueError")
-        if prompt.outcome == "skipped":
-            assert self._get_own_chance(prompt.position) > 0, "a healthy prompt was skipped"
-            self._tries_of_skipped.append(prompt.failures)
+        assert prompt.outcome != "skipped", "a prompt was skipped before the loop's end"
+        if prompt.outcome == "put off":
+            self._tries_of_put_off.append(prompt.failures)
 
     async def _play(self, prompt: Prompt) -> None:
         engine = min(self._open_calls, key=self._open_calls.__getitem__)
@@ -167,6 +167,6 @@ def measure_rows(turns: int = 5) -> list[Row]:
             Row(f"{name}, the first fifth of the steps", figures, "first", "% busy", ours=name),
             Row("the last fifth", figures, "last", "% busy", ours=name),
             Row("all steps, with the outage", figures, "whole", "% busy", ours=name),
-            Row("mean tries of a prompt that is skipped", figures, "tries", "", ours=name),
+            Row("mean tries of a prompt that is put off", figures, "tries", "", ours=name),
         ]
     return rows

@@ -97,6 +97,8 @@ def _describe_loop(loop: RolloutMetrics) -> str:
     counts = (
         f"{loop.repeated:.0f} repeated, {loop.filtered:.0f} filtered, {loop.skipped:.0f} skipped"
     )
+    if loop.put_off:
+        counts += f", {loop.put_off:.0f} put off"
     return f"{calls}; {ages}; {counts}"
 
 

@@ -31,6 +31,8 @@ class RolloutMetrics(NamedTuple):
     repeated: float
     filtered: float
     skipped: float
+    put_off: float = 0
+    """How many prompts wait for their last try. The records of earlier versions lack this."""
 
     def name_values(self, method: str) -> dict[str, float]:
         """Return the metrics by the names under which a worker reports them."""
@@ -52,10 +54,11 @@ def find_rollout_metrics(metrics: Mapping[str, float]) -> dict[str, RolloutMetri
             method, _, field = name.removeprefix(_PREFIX).rpartition("/")
             values_by_method[method][field] = value
     # A worker that has reached the limit on its metrics may have only some of a loop's.
+    required = set(RolloutMetrics._fields) - set(RolloutMetrics._field_defaults)
     return {
         method: RolloutMetrics(**values)
         for method, values in values_by_method.items()
-        if len(values) == len(RolloutMetrics._fields)
+        if required.issubset(values)
     }
 
 

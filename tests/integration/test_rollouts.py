@@ -153,7 +153,7 @@ def test_a_single_controller(write, shell):
     assert list(loop) == [[1, 4], [6, 7]]
     loader = runtime.data.loader(range(8))
     for owner, state, message in [
-        (batches, stored | {"format": 2}, "has format 2"),
+        (batches, stored | {"format": 3}, "has format 3"),
         (batches, stored | {"samples": 9}, "saved with samples 9"),
         (batches, loader.state_dict(), "not the state_dict"),
         (loader, stored, "mode 'rollouts'"),
@@ -334,7 +334,7 @@ def test_a_gang(write, shell):
     assert re.search(r"trainer-0: held\(\): 1 in flight, the oldest for .* \(position 2\)", status)
 
 
-def test_a_resume_on_other_ranks_keeps_the_overtaken_prompts_and_the_count_of_skips(write, shell):
+def test_a_resume_on_other_ranks_keeps_the_prompts_that_are_overtaken_or_put_off(write, shell):
     program = """
     def train():
         retries.PAUSE_S = 0.01
@@ -350,23 +350,21 @@ def test_a_resume_on_other_ranks_keeps_the_overtaken_prompts_and_the_count_of_sk
         for batch in batches:
             state["trained"] += batch
             state["step"] += 1
-            if not is_resumed and batches.state_dict()["skipped"]:
+            if not is_resumed and batches.state_dict()["owed"].count(5) == 2:
                 checkpoints.save(state, state["step"])
                 checkpoints.wait_sync()
                 return
             if 8 in batch:
                 break
         position = batches.state_dict()
-        assert sorted([5, *state["trained"], *position["owed"]]) == [*range(position["position"])]
+        assert position["owed"].count(5) == 2
+        assert sorted([*state["trained"], *set(position["owed"])]) == [*range(position["position"])]
     """
     write("program.py", make_program(program) + JOB)
     first = shell("python program.py 2")
-    assert "the prompt 5 (position 5 of epoch 0) is skipped" in first
+    assert "the prompt 5 (position 5 of epoch 0) is put off" in first
     second = shell("touch resume; python program.py 1")
-    assert "is skipped" not in second
-    for output in (first, second):
-        assert output.count("have skipped") == 1
-        assert "picky() have skipped 1 prompt" in "".join(output.splitlines()[-2:])
+    assert "the prompt 5 " not in second
 
 
 def test_only_the_prompt_that_is_at_fault_is_skipped_when_tools_fail(write, launch):

@@ -36,7 +36,7 @@ def main():
 
     records, kept = run.list_steps()
     print(f"{len(kept)} steps, and {len(records) - len(kept)} more that were undone")
-    print(f"{len(run.list_skipped())} prompts were skipped")
+    print(f"{len(run.list_skipped())} prompts were put off or skipped")
     print(*mistakes, f"{len(mistakes)} wrong", sep="\n")
     if mistakes:
         return 1

@@ -20,7 +20,7 @@ def list_kept_steps(records):
 def list_mistakes(records, config, skipped=()):
     """Describe all that is wrong with a finished run. `config` is that of the job file.
 
-    `skipped` has the prompt of each warning of a skip, even if a resume has undone that.
+    `skipped` has each prompt that was put off or skipped, even if a resume has undone that.
     """
     wrong_prompts = list_wrong_prompts(list_kept_steps(records), config, skipped)
     return list_wrong_steps(records, config["max_staleness"]) + wrong_prompts

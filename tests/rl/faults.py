@@ -160,7 +160,7 @@ class StruckRun:
         self._trainers = self._chance.choice([n for n in (1, 2, 3) if n != self._trainers])
 
     def _spoil_prompt(self, prompt):
-        """Make a prompt fail until it has been skipped. So the next faults strike its repeats."""
+        """Make a prompt fail until it is put off or skipped, so that faults strike its repeats."""
         began = time.monotonic()
         self._bad_since[prompt] = began
         (self._folder / name_bad_prompt_file(prompt)).touch()

@@ -20,10 +20,10 @@ def compute_checksum(tensors):
 
 
 class SkipRecorder(logging.Handler):
-    """Records the warnings of skipped prompts, which a killed launcher would not show."""
+    """Records the prompts that are put off or skipped, which a killed launcher would not show."""
 
     def emit(self, warning):
-        skipped = re.match(r"the prompt (\d+) .* is skipped", warning.getMessage())
+        skipped = re.match(r"the prompt (\d+) .* is (put off|skipped)", warning.getMessage())
         if skipped:
             record("skip", prompt=int(skipped[1]))
 
@@ -43,7 +43,9 @@ class Engine(engine.Engine):
 class Trainer(trainer.Trainer):
     def setup(self):
         super().setup()
-        logging.getLogger("runtime.datasets.rollouts").addHandler(SkipRecorder())
+        logger = logging.getLogger("runtime.datasets.rollouts")
+        logger.setLevel(logging.DEBUG)  # Only the first prompt that is put off gets a warning.
+        logger.addHandler(SkipRecorder())
         record("start", pid=os.getpid())
 
     def train(self, step, groups):

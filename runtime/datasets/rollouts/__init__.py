@@ -6,5 +6,6 @@ Calls begin only while the loop asks for a batch. So a result's *age* is the num
 were handed out since its call began, and needs no version of the weights. A *position* here counts
 the prompts of all epochs. A prompt that has failed twice in a row is in *quarantine* until the
 workers have shown that they work, and its next two tries are a *retest*. A *canary* is a call with
-another prompt, which shows whether they work. Its result is thrown away.
+another prompt, which shows whether they work. Its result is thrown away. A prompt that keeps
+failing is *put off*: it gets its last try after all others.
 """

@@ -67,7 +67,7 @@ def test_a_queues_drops_are_shown_with_its_owner():
 def test_loops_over_rollouts_get_lines_of_their_own_and_leave_the_users_metrics_alone():
     metrics = {
         **RolloutMetrics(0, 0, 0, 0, 0, 0, 0, 0).name_values("evaluate"),
-        **RolloutMetrics(24, 17, 75.0, 1.5, 2, 3, 10, 1).name_values("play"),
+        **RolloutMetrics(24, 17, 75.0, 1.5, 2, 3, 10, 1, 4).name_values("play"),
         "rollouts/cut_off/in_flight": 1.0,
         "rollouts/reward": 0.5,
     }
@@ -76,7 +76,7 @@ def test_loops_over_rollouts_get_lines_of_their_own_and_leave_the_users_metrics_
     )
     assert list_highlights(status)["rollouts"] == [
         "trainer-0: play(): 24 in flight, the oldest for 1 min 15 s (position 17); "
-        "mean staleness 1.5, highest 2; 3 repeated, 10 filtered, 1 skipped",
+        "mean staleness 1.5, highest 2; 3 repeated, 10 filtered, 1 skipped, 4 put off",
         "trainer-0: evaluate(): 0 in flight; "
         "mean staleness 0.0, highest 0; 0 repeated, 0 filtered, 0 skipped",
     ]

@@ -14,7 +14,7 @@ from runtime import MisuseError, RemoteError, RoleGroup, ShardedDataset
 from runtime.calls import context
 from runtime.calls.calling import failing
 from runtime.data import blend
-from runtime.datasets.rollouts import collector, loop, ranks, retries, surge, unreachable
+from runtime.datasets.rollouts import collector, loop, put_off, ranks, retries, unreachable
 from runtime.errors import NotExposedError, PeerLostError, ValueLostError
 from runtime.wire import codec
 from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, find_wait
@@ -107,7 +107,7 @@ def test_wrong_arguments_and_states_are_refused(job):
         (lambda: make_rollouts(ShardedDataset([1]), seed=0), "go to ShardedDataset"),
         (lambda: make_rollouts(prefetch=1), "older than max_staleness=0"),
         (lambda: batches.load_state_dict({}), "is not the state_dict"),
-        (lambda: batches.load_state_dict(state | {"format": 2}), "reads only format 1"),
+        (lambda: batches.load_state_dict(state | {"format": 3}), "reads up to format 2"),
         (lambda: make_rollouts(range(6)).load_state_dict(state), "was saved with"),
     ]:
         with pytest.raises(MisuseError, match=words):
@@ -116,34 +116,51 @@ def test_wrong_arguments_and_states_are_refused(job):
         list(batches)
 
 
-@pytest.fixture
-def patient_loops(monkeypatch):
-    """Make the wait for a surge outlast the test, though its calls take no time."""
-    monkeypatch.setattr(surge, "_CALLS_TO_WAIT_PER_PROMPT", 10**9)
-    monkeypatch.setattr(surge, "_CALLS_TO_WAIT_AT_FIRST", 10**9)
-
-
-def test_the_outage_of_a_tool_is_named_once_and_waited_out(job, caplog, patient_loops):
-    tries = Counter()
+def test_an_outage_at_the_end_is_named_once_and_waited_out(job, caplog, monkeypatch):
+    # The wait must outlast the test, though its calls take no time.
+    monkeypatch.setattr(put_off, "_CALLS_TO_WAIT_PER_PROMPT", 10**9)
+    monkeypatch.setattr(put_off, "_CALLS_TO_WAIT_AT_FIRST", 10**9)
+    failures = Counter()
 
     def generate(prompt):
-        tries[prompt] += 1
-        if prompt % 2 and max(tries[each] for each in range(1, 16, 2)) < 10:
+        if prompt >= 10 and failures.total() < 100:
+            failures[prompt] += 1
             raise RuntimeError("the judge has answered 503")
         return prompt
 
     serve(job, generate)
-    assert list(make_rollouts(range(16), global_batch_size=16)) == [list(range(16))]
-    assert caplog.text.count("keeps failing for 8 prompts, which is more than usual") == 1
+    assert list(make_rollouts(range(16), global_batch_size=8)) == [[*range(8)], [*range(8, 16)]]
+    assert caplog.text.count("is put off") == 1
+    assert caplog.text.count("repeats them for up to half an hour") == 1
 
 
-def test_a_second_evaluation_does_not_wait_for_the_same_bad_prompts(job, caplog, request):
-    serve(job, lambda prompt: prompt // (prompt % 2))
-    first = list(make_rollouts(range(16), global_batch_size=16))
-    request.getfixturevalue("patient_loops")
-    caplog.clear()
-    assert list(make_rollouts(range(16), global_batch_size=16)) == first == [[*range(1, 16, 2)]]
-    assert "more than usual" not in caplog.text
+def test_a_resume_gives_a_prompt_that_was_put_off_only_its_last_try(job, caplog):
+    called = []
+    serve(job, lambda prompt: called.append(prompt) or 12 // (prompt - 1))
+    batches = make_rollouts()
+    first_state = batches.state_dict()
+    assert next(iter(batches)) == [-12, 12]
+    assert job["driver-0"].metrics["rollouts/generate/put_off"] == 1
+    state = batches.state_dict()
+    assert (state["format"], state["owed"]) == (2, [1, 1])
+    assert state.keys() == first_state.keys()
+
+    called.clear()
+    resumed = make_rollouts()
+    resumed.load_state_dict(state)
+    assert resumed.state_dict() == state
+    assert list(resumed) == [[6, 4]]
+    assert called == [3, 4, 1]
+    assert "raise ConnectionError" in caplog.messages[-1]
+
+
+def test_a_prompt_stays_put_off_in_a_changed_blend(job):
+    serve(job, lambda prompt: prompt)
+    datasets = [list("abcd"), list("ABCD"), list("xy")]
+    state = make_rollouts(blend(datasets[:2], [5, 6])).state_dict()
+    batches = make_rollouts(blend(datasets, [0, 0, 1], allow_changes=True), global_batch_size=1)
+    batches.load_state_dict(state | {"format": 2, "position": 4, "owed": [0, 1, 0]})
+    assert "".join(prompt for [prompt] in batches) == "axyA"
 
 
 def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):

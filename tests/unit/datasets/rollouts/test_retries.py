@@ -2,13 +2,14 @@
 
 import os
 import random
+from itertools import pairwise
 
 import pytest
 
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.retries import LOST_WORKER
 from runtime.datasets.rollouts.window import WindowLimits
-from tests.unit.datasets.rollouts.test_window import FAILURE, World, flatten
+from tests.unit.datasets.rollouts.test_window import FAILURE, UNREACHABLE, World, flatten
 
 CALL_S = 20
 HALF_AN_HOUR = 1800
@@ -21,10 +22,8 @@ def play_mixture(seed):
     bad_share = rng.choice([0, 0.01, 0.03])
     bad = {position for position in range(end) if rng.random() < bad_share}
     chance = rng.choice([0, 0.02, 0.3])
-    # Among many chance failures, only the outage of a common tool stands out.
-    tool_share = rng.choice([0.5, 0.9] if chance > 0.1 else [0.2, 0.5, 0.9])
+    tool_share = rng.choice([0.2, 0.5, 0.9])
     needs_tool = {position for position in range(end) if rng.random() < tool_share}
-    # An outage that meets only the last prompts of a batch looks just like a few bad ones.
     first_batch_in_outage = rng.choice([0, 1, 3])
     outage_s = rng.choice([0, 25, 600, 1500])
     back_at = None
@@ -35,7 +34,9 @@ def play_mixture(seed):
         if world.version == first_batch_in_outage and back_at is None:
             back_at = now + outage_s
         seconds = rng.uniform(0.5, 1.5) * CALL_S
-        if position in needs_tool and back_at is not None and now < back_at:
+        # An outage that lasts until the loop's end may look like bad data.
+        is_down = back_at is not None and now < back_at and len(world.calls) < end - 100
+        if position in needs_tool and is_down:
             return 0.01 if fails_at_once else seconds, FAILURE
         return seconds, FAILURE if position in bad or rng.random() < chance else True
 
@@ -62,8 +63,10 @@ def count_tries_of_the_last(fails):
         return 1, FAILURE if has_failed else True
 
     world = World(answer)
-    world.play(WindowLimits(2400, 8, max_staleness=16, prefetch=4))
-    assert world.skipped == [2000]
+    world.start(WindowLimits(9000, 8, max_staleness=16, prefetch=4), PromptLedger())
+    while not world.ledger.put_off:
+        assert world.next_batch()
+    assert world.ledger.put_off == {2000}
     return world.calls[2000]
 
 
@@ -73,7 +76,7 @@ def test_prompts_that_recover_late_add_no_tries_to_a_bad_one():
     assert tries == 7
 
 
-@pytest.mark.parametrize(("lasts_until", "least", "most"), [(2400, 15, 25), (1000, 7, 7)])
+@pytest.mark.parametrize(("lasts_until", "least", "most"), [(9000, 15, 25), (1000, 7, 7)])
 def test_the_tries_rise_with_chance_failures_and_come_down_again(lasts_until, least, most):
     rng = random.Random(0)
     tries = count_tries_of_the_last(lambda at, _: at < lasts_until and rng.random() < 0.3)
@@ -86,17 +89,50 @@ def test_an_outage_adds_no_tries_to_a_later_bad_prompt():
 
 
 @pytest.mark.parametrize(("max_staleness", "prefetch"), [(0, 0), (16, 4)])
-def test_data_with_many_bad_prompts_is_waited_for_once(max_staleness, prefetch):
-    def measure(ledger):
-        world = World(lambda position, _: (CALL_S, True) if position % 5 else (0.01, FAILURE))
-        world.play(WindowLimits(ledger.position + 1000, 50, max_staleness, prefetch), ledger)
-        assert len(world.skipped) == 200
-        return world.now
+def test_no_step_waits_long_for_bad_data(max_staleness, prefetch):
+    world = World(lambda position, _: (CALL_S, True) if position % 5 else (0.01, FAILURE))
+    world.start(WindowLimits(1000, 50, max_staleness, prefetch), PromptLedger())
+    ends = [world.now for _ in iter(world.next_batch, [])]
+    assert max(end - start for start, end in pairwise([0, *ends, world.now])) < 20 * CALL_S
+    assert len(world.skipped) == 200
 
-    ledger = PromptLedger()
-    first_s = measure(ledger)
-    resumed_s = measure(ledger)
-    assert 0.9 * HALF_AN_HOUR < first_s - resumed_s < 1.1 * HALF_AN_HOUR
+
+@pytest.mark.parametrize("error_type", ["ValueError", None])
+def test_a_short_outage_at_the_end_is_waited_out(error_type):
+    def answer(position, now):
+        is_down = position >= 170 and position % 2 and now < 1200
+        return (0.01, FAILURE) if is_down else (CALL_S, True)
+
+    world = World(answer, error_type)
+    assert sorted(flatten(world.play(WindowLimits(200, 20, 0, 0)))) == list(range(200))
+    assert world.now < 1200 + 10 * CALL_S
+
+
+@pytest.mark.parametrize(
+    ("bad", "waits"),
+    [(range(190, 196), True), (range(190, 193), False), ([3, *range(190, 196)], False)],
+)
+def test_the_end_waits_only_for_many_prompts_after_a_clean_start(bad, waits):
+    world = World(lambda position, _: (0.01, FAILURE) if position in bad else (CALL_S, True))
+    world.play(WindowLimits(200, 20, 0, 0))
+    assert sorted(world.skipped) == list(bad)
+    assert 0 < world.now - waits * HALF_AN_HOUR < 25 * CALL_S
+
+
+@pytest.mark.parametrize(("failure", "error_type"), [(UNREACHABLE, "Any"), (FAILURE, LOST_WORKER)])
+def test_a_last_try_that_fails_through_a_lost_process_is_repeated(failure, error_type):
+    world = World(lambda _, now: (1, failure if now < 100 else True), error_type)
+    ledger = PromptLedger(8, owed=[1, 2], put_off=[1, 2])
+    assert world.play(WindowLimits(8, 4, 0, 0), ledger) == [[1, 2]]
+
+
+@pytest.mark.parametrize(("max_staleness", "prefetch"), [(0, 0), (1, 1), (4, 1)])
+def test_last_tries_that_fail_leave_no_rank_without_a_result(max_staleness, prefetch):
+    for end in range(400, 408):
+        world = World(lambda position, _: (2, FAILURE) if position < 5 else (1, True))
+        *batches, last = world.play(WindowLimits(end, 8, max_staleness, prefetch, min_last_batch=4))
+        assert set(map(len, batches)) == {8}
+        assert len(last) >= 4
 
 
 def test_quick_calls_wait_for_a_short_time():
@@ -108,15 +144,15 @@ def test_quick_calls_wait_for_a_short_time():
 
 def test_a_second_outage_right_after_the_first_skips_nothing():
     def answer(position, now):
-        is_down = position % 3 == 0 and now % 1000 < 800 and now < 5000
+        is_down = position % 3 == 0 and now % 1000 < 800 and now < 2000
         return (0.01, FAILURE) if is_down else (CALL_S, True)
 
     world = World(answer)
-    world.play(WindowLimits(3000, 16, max_staleness=16, prefetch=4))
+    world.play(WindowLimits(6000, 16, max_staleness=16, prefetch=4))
     assert world.skipped == []
 
 
 def test_many_prompts_that_kill_workers_get_no_more_tries_than_one():
     world = World(lambda position, _: (CALL_S, FAILURE if position < 8 else True), LOST_WORKER)
-    world.play(WindowLimits(32, 32, 0, 0))
+    world.play(WindowLimits(96, 32, 0, 0))
     assert [world.calls[position] for position in range(8)] == [9] * 8

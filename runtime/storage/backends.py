@@ -134,8 +134,12 @@ class S3Backend(StorageBackend):
 
     The bucket must exist. The credentials must allow `GetObject`, `PutObject`, `DeleteObject` and
     `ListBucket`. Cleaning up abandoned uploads also needs `ListBucketMultipartUploads` and
-    `AbortMultipartUpload`. A public bucket is read without any. If a bucket's policy demands
-    headers, set `upload_args` in `[storage]`.
+    `AbortMultipartUpload`. With SSE-KMS, they need `kms:GenerateDataKey` and `kms:Decrypt` on the
+    key. A public bucket is read without any. If a bucket's policy demands headers, set
+    `upload_args` in `[storage]`.
+
+    Google Cloud Storage does not honour S3's conditional writes. There `write_if_absent` may
+    replace an object, and so may the delayed request of a lost host.
     """
 
     def __init__(

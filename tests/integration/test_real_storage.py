@@ -3,6 +3,7 @@
 import gc
 import json
 import os
+import re
 from contextlib import ExitStack, closing
 
 import boto3
@@ -12,7 +13,7 @@ from safetensors.torch import load_file
 
 from runtime import CheckpointError, CheckpointManager, DatasetRegistry, ShardedDataset
 from runtime.cli import main
-from runtime.storage import caches
+from runtime.storage import caches, s3_client
 from runtime.storage.s3 import S3Store
 from runtime.storage.store import StoreAddress, put
 from tests.support.real_storage import mount_folder, run_minio
@@ -108,12 +109,32 @@ def test_a_job_on_minio_encrypts_its_uploads(minio, train_and_export, tmp_path):
         assert head["ServerSideEncryption"] == "aws:kms"
 
 
-def test_minio_checks_the_crc32_of_parts(minio):
+@pytest.mark.parametrize("is_amazon", [False, True])
+def test_minio_checks_the_checksums_of_uploads(minio, monkeypatch, is_amazon):
+    if is_amazon:
+        monkeypatch.setattr(s3_client, "_AMAZON_HOST", re.compile(r"127\.0\.0\.1"))
     store = S3Store(StoreAddress("s3://bucket"))
-    data = os.urandom(17 << 20)  # A smaller object has no parts.
-    put(store, "x", [data])
-    assert store._client._checks_crc32
+    data = bytearray(os.urandom(17 << 20))  # A smaller object has no parts.
+    put(store, "x", [memoryview(data)])
     assert store.read("x") == data
+    head = minio.head_object(Bucket="bucket", Key="x", ChecksumMode="ENABLED")
+    assert ("ChecksumCRC32" in head) == is_amazon
+
+    def change_byte(params, **_):
+        if "Body" in params and params.get("PartNumber", 1) == 1:
+            data[0] = (data[0] + 1) % 256
+
+    def make_damaging_client(address, make_client=s3_client._make_boto_client):
+        client = make_client(address)
+        client.meta.events.register("before-parameter-build.s3", change_byte)
+        return client
+
+    monkeypatch.setattr(s3_client, "_make_boto_client", make_damaging_client)
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    for size in (100, len(data)):
+        with pytest.raises(OSError, match="ChecksumMismatch" if is_amazon else "BadDigest"):
+            put(S3Store(StoreAddress("s3://bucket")), "damaged", [memoryview(data)[:size]])
+    assert store.list_files() == ["x"]
 
 
 def test_without_keys_only_a_public_bucket_is_read(minio, monkeypatch):

@@ -9,7 +9,9 @@ import zlib
 from types import SimpleNamespace
 
 import pytest
+from botocore import xform_name
 from botocore.awsrequest import AWSResponse
+from botocore.compat import ensure_bytes
 
 from runtime import CheckpointManager
 from runtime.storage import s3 as s3_store
@@ -41,11 +43,6 @@ def intercept(monkeypatch, operation, look):
     monkeypatch.setattr(s3_client, "_make_boto_client", make_watched_client)
 
 
-def make_answer(status, code):
-    text = f"<Error><Code>{code}</Code></Error>".encode()
-    return AWSResponse("", status, {}, SimpleNamespace(stream=lambda: [text]))
-
-
 def compute_checksums(data):
     digests = {
         CRC32: zlib.crc32(data).to_bytes(4, "big"),
@@ -54,51 +51,63 @@ def compute_checksums(data):
     return {header: base64.b64encode(digest) for header, digest in digests.items()}
 
 
-@pytest.mark.parametrize("crc32", ["checked", "ignored", "unknown", "always refused"])
-def test_a_changed_byte_is_refused_whatever_the_server_does_with_crc32(s3, monkeypatch, crc32):
-    used_headers = set()
-    is_damaging = False
-
-    def check(request):
-        data = request.body.read()
-        request.body.seek(0)
-        header = CRC32 if CRC32 in request.headers else "Content-MD5"
-        if header == CRC32 and crc32 == "ignored":
-            return AWSResponse("", 200, {"ETag": "1"}, SimpleNamespace(stream=list))
-        if header == CRC32 and crc32 == "unknown":
-            return make_answer(501, "NotImplemented")
-        if header == CRC32 and crc32 == "always refused":
-            return make_answer(400, "BadDigest")
-        if is_damaging:
-            data = bytes([data[0] ^ 1]) + data[1:]
-        if request.headers[header] != compute_checksums(data)[header]:
-            return make_answer(400, "BadDigest")
-        used_headers.add(header)
-        return None
-
-    intercept(monkeypatch, "UploadPart", check)
-    store = s3_store.S3Store(StoreAddress(s3.url, connections=2))
-    put(store, "good", [DATA[:1], DATA[1:1700], b"", DATA[1700:]])
-    assert used_headers == {CRC32 if crc32 == "checked" else "Content-MD5"}
-    assert store.read("good") == DATA
-
-    is_damaging = True
-    with pytest.raises(OSError, match="BadDigest"):
-        put(store, "bad", [DATA])
-    assert s3.left() == ["good"]
+@pytest.mark.parametrize(
+    ("host", "is_amazon"),
+    [
+        ("s3.amazonaws.com", True),
+        ("s3-fips.dualstack.us-gov-west-1.amazonaws.com", True),
+        ("s3.cn-north-1.amazonaws.com.cn", True),
+        ("s3express-usw2-az1.us-west-2.amazonaws.com", True),
+        ("bucket.vpce-1a2b-3c4d.s3.us-east-1.vpce.amazonaws.com", True),
+        ("s3-gateway-12.us-east-1.elb.amazonaws.com", False),
+        ("s3-gateway-12.elb.us-east-1.amazonaws.com", False),
+        ("s3.us-east-1.example.com", False),
+    ],
+)
+def test_amazons_own_endpoints_are_known(host, is_amazon):
+    assert bool(s3_client._AMAZON_HOST.fullmatch(host)) == is_amazon
 
 
-def test_a_part_with_crc32_gets_no_sha256_over_tls(s3, monkeypatch):
-    signed = []
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("operation", ["PutObject", "UploadPart"])
+@pytest.mark.parametrize("header", [CRC32, "Content-MD5"])
+def test_a_body_has_one_checksum_and_is_signed_only_without_tls(
+    s3, monkeypatch, header, operation, scheme
+):
+    sent = []
 
     def record(request):
-        signed.append(request.headers["X-Amz-Content-SHA256"])
-        return make_answer(400, "BadDigest")
+        sent.append(request.headers)
+        return AWSResponse("", 200, {}, SimpleNamespace(stream=list))
 
-    intercept(monkeypatch, "UploadPart", record)
-    address = StoreAddress(s3.url, endpoint_url="https://127.0.0.1:1")
-    s3_client.S3Client(address, s3.bucket).choose_part_checksum(Key="x", UploadId="1")
-    assert signed == [b"UNSIGNED-PAYLOAD"]
+    intercept(monkeypatch, operation, record)
+    address = StoreAddress(s3.url, endpoint_url=f"{scheme}://127.0.0.1:1")
+    arguments = {"ChecksumAlgorithm": "CRC32"} if header == CRC32 else {}
+    if operation == "UploadPart":
+        arguments |= {"UploadId": "1", "PartNumber": 1}
+    [body] = s3_body.cut_into_parts([DATA[:1], b"", DATA[1:]], len(DATA))
+    s3_client.S3Client(address, s3.bucket).upload(xform_name(operation), body, Key="x", **arguments)
+
+    [headers] = sent
+    checksums = compute_checksums(DATA)
+    assert [name for name in checksums if name in headers] == [header]
+    assert ensure_bytes(headers[header]) == checksums[header]
+    signed = hashlib.sha256(DATA).hexdigest() if scheme == "http" else "UNSIGNED-PAYLOAD"
+    assert ensure_bytes(headers["X-Amz-Content-SHA256"]) == signed.encode()
+
+
+@pytest.mark.parametrize("error", [NotImplementedError, FileNotFoundError])
+def test_an_error_of_the_client_is_not_taken_for_a_renewal_of_keys(s3, monkeypatch, error):
+    attempts = []
+
+    def fail(request):
+        attempts.append(request.url)
+        raise error
+
+    intercept(monkeypatch, "PutObject", fail)
+    with pytest.raises(OSError, match=f"Errno 5. {error.__name__}"):
+        put(s3_store.S3Store(StoreAddress(s3.url)), "x", [b"x"])
+    assert len(attempts) == 1
 
 
 def test_parts_are_sent_together(s3, monkeypatch):
@@ -106,8 +115,7 @@ def test_parts_are_sent_together(s3, monkeypatch):
     arrivals = []
 
     def meet(request):
-        if request.headers["Content-Length"] != "1":
-            arrivals.append(together.wait())
+        arrivals.append(together.wait())
 
     intercept(monkeypatch, "UploadPart", meet)
     monkeypatch.setenv("RUNTIME_STORAGE_CONNECTIONS", "3")
@@ -130,7 +138,6 @@ def test_fewer_compressed_parts_are_in_memory_at_once(s3, monkeypatch, compressi
 
 def test_a_refused_part_lowers_the_number_of_connections(s3):
     store = s3_store.S3Store(StoreAddress(s3.url, connections=32))
-    store._client._checks_crc32 = False
     s3.fail("PUT * 503 2")
     put(store, "x", [DATA])
     assert store._client._get_limit()._limit < 7
@@ -179,8 +186,6 @@ def test_other_bytes_than_the_range_that_was_asked_for_are_refused(s3, monkeypat
 @pytest.mark.parametrize("rules", ["", "PUT * 400 1", "PUT * 503 3", "PUT * cut 3", "PUT * drop 3"])
 def test_an_upload_keeps_no_view_of_the_callers_memory(s3, rules):
     store = s3_store.S3Store(StoreAddress(s3.url, connections=2))
-    if "400" not in rules:  # Otherwise it is the trial of CRC32 that fails.
-        store._client._checks_crc32 = False
     data = bytearray(DATA)
     s3.fail(rules)
     gc.disable()

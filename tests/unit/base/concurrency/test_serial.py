@@ -5,9 +5,11 @@ from __future__ import annotations
 import threading
 import time
 
+import psutil
 import pytest
 
-from runtime.base.concurrency.serial import SerialExecutor, map_on_threads
+from runtime.base import limits
+from runtime.base.concurrency.serial import SerialExecutor, fit_threads, map_on_threads
 
 
 def test_calls_run_in_the_order_in_which_they_came() -> None:
@@ -105,3 +107,31 @@ def test_ctrl_c_does_not_wait_for_calls_that_may_be_abandoned():
     released.set()
     assert list(map_on_threads(wait, [2], threads=1, may_abandon=True)) == [None]
     assert all(thread.daemon for thread in threads)
+
+
+@pytest.mark.parametrize("allowed", [0, 1, 3])
+def test_calls_go_on_when_no_more_threads_can_be_started(monkeypatch, allowed):
+    permits = threading.Semaphore(allowed)
+
+    def start_thread(thread):
+        if not permits.acquire(blocking=False):
+            raise limits.ThreadLimitError
+        thread.start()
+
+    monkeypatch.setattr(limits, "start_thread", start_thread)
+    assert list(map_on_threads(abs, range(50), threads=8)) == list(range(50))
+
+
+@pytest.mark.parametrize(("spare_mib", "threads"), [(0, 1), (1200, 7), (100_000, 32)])
+def test_threads_leave_address_space_for_their_buffers(monkeypatch, spare_mib, threads):
+    limit = psutil.Process().memory_info().vms + (spare_mib << 20)
+    monkeypatch.setattr("resource.getrlimit", lambda _: (limit, limit))
+    assert fit_threads(32) == threads
+
+
+def test_fewer_heavy_items_are_begun_at_once():
+    items = iter(range(100))
+    results = map_on_threads(abs, items, threads=12, weigh=lambda item: 4)
+    assert next(results) == 0
+    results.close()
+    assert next(items) == 3

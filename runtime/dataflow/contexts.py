@@ -115,9 +115,8 @@ class BaseRuntimeContext:
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Begin a call like that of `call_service`, and return a `concurrent.futures.Future`.
 
-        A replica's calls reach a service in their order, unless an interceptor redirects them, or
-        holds one for a second longer than the next, as a lock may. A callback's synchronous calls
-        may overtake others.
+        A replica's calls reach a service in their order, unless there is an interceptor or a
+        service manager of your own. A callback's synchronous calls may overtake others.
 
         The time in the service's queue does not count towards `timeout` while the service answers
         others. This method blocks while 64 calls of the replica are open.

@@ -59,7 +59,7 @@ class LocalEnvironment:
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
         """Add a source for the items of a list, a file or a generator, or a table's rows as dicts.
 
-        This program reads the items, as fast as the pipeline accepts them.
+        This program reads the items, as fast as the pipeline accepts them. A dict gives its keys.
         """
         check_collection(items)
         return self.graph.add("collection", items, (), {"name": name})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections import UserDict
 from collections.abc import Iterator, Mapping
@@ -10,30 +9,26 @@ from typing import Any
 
 from runtime.errors import MisuseError
 
-log = logging.getLogger(__name__)
-
 _SINGLE_ITEM_TYPES = (str, bytes, int, float)
 _ROWS_PER_SLICE = 1024
 _COLUMNS_TO_ROWS_HINT = "[dict(zip(columns, row)) for row in zip(*columns.values())]"
 
 
 def check_collection(items: Any) -> None:
-    """Refuse an argument that `from_collection` cannot split into items. Warn of a doubtful one."""
+    """Refuse an argument that `from_collection` cannot split into items."""
     is_iterable = hasattr(items, "__iter__") or hasattr(items, "__getitem__")
     if isinstance(items, str | bytes) or not is_iterable:
         raise MisuseError(f"from_collection takes a list or another iterable, not {items!r:.60}")
     if not _iterates_over_keys(items):
         iterate_rows(items)  # This refuses the tables that it cannot read.
         return
-    message = (
-        f"from_collection would give only the keys of a {type(items).__name__}: "
-        f"give its .keys(), .values() or .items(), or its rows as {_COLUMNS_TO_ROWS_HINT}"
-    )
     # A tokenizer's result and a `BatchedDataDict` hold columns, so their keys are never meant.
     # The keys of a plain dict may be.
     if isinstance(items, UserDict) or hasattr(items, "shard_by_batch_size"):
-        raise MisuseError(message)
-    log.warning("%s", message)
+        raise MisuseError(
+            f"from_collection would give only the keys of a {type(items).__name__}: "
+            f"give its .keys(), .values() or .items(), or its rows as {_COLUMNS_TO_ROWS_HINT}"
+        )
 
 
 def iterate_results(result: Any, producer: str) -> Any:

@@ -167,7 +167,7 @@ class ProxyManager:
             try:
                 return self._call(True, name, *args, **kwargs)
             finally:
-                turn.end()  # An interceptor may have answered, and callbacks may take long.
+                turn.end()  # The call may have failed unsent, and callbacks may take long.
 
         def run() -> None:
             prepare()

@@ -127,6 +127,6 @@ def test_a_pipeline_does_not_take_the_names_of_columns_for_items(env, caplog):
         with pytest.raises(MisuseError, match="only the keys"):
             env.from_collection(columns)
     env.from_collection({"a": 1}).flat_map(lambda key: encoded).collect()
-    assert "only the keys of a dict" in caplog.text
+    assert "only the keys" not in caplog.text
     with pytest.raises(DataflowError, match="has returned a BatchEncoding"):
         env.submit()

@@ -1,17 +1,15 @@
 """`self.ctx`: what an operator knows of its place, the items that it sends, and its services."""
 
 import asyncio
-import random
 import sys
 import threading
-import time
 
 import pytest
 
 from runtime import DataflowError, MisuseError, Packet, Timeout
 from runtime.base import waits
 from runtime.base.concurrency import futures
-from runtime.dataflow import call_order, service_calls
+from runtime.dataflow import service_calls
 from runtime.dataflow.packets import pack
 from runtime.errors import NotExposedError
 from tests.unit.calls.support import until
@@ -221,15 +219,7 @@ def send_numbers(env, count):
     return seen
 
 
-def delay_at_random(call, proceed):
-    time.sleep(random.Random(call.args[0]).random() / 200)
-    return proceed(call)
-
-
-@pytest.mark.parametrize("interceptors", [[], [delay_at_random]])
-def test_calls_reach_a_service_in_their_order(env, monkeypatch, interceptors):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
-    env.interceptors += interceptors
+def test_calls_reach_a_service_in_their_order(env):
     assert send_numbers(env, 300) == list(range(301))
 
 
@@ -254,8 +244,7 @@ def test_a_call_that_comes_just_as_a_service_opens_passes_no_other(env):
     assert seen == [0, 1]
 
 
-def test_interceptors_may_wait_for_each_other(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
+def test_interceptors_may_wait_for_each_other(env):
     all_have_come = threading.Barrier(5)
 
     def gather(call, proceed):
@@ -264,11 +253,10 @@ def test_interceptors_may_wait_for_each_other(env, monkeypatch):
         return proceed(call)
 
     env.add_interceptor(gather)
-    assert send_numbers(env, 5) == list(range(6))
+    assert sorted(send_numbers(env, 5)) == list(range(6))
 
 
-def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
+def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env):
     last_is_answered = threading.Event()
 
     def hold_the_first(call, proceed):
@@ -280,60 +268,6 @@ def test_an_interceptor_may_hold_a_call_until_a_later_one_is_answered(env, monke
 
     env.add_interceptor(hold_the_first)
     assert send_numbers(env, 1) == [1, 0]
-
-
-def test_after_one_overtaking_calls_get_the_lock_of_an_interceptor_in_order(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
-    lock = threading.Lock()
-    has_overtaken = threading.Event()
-    seen = []
-
-    def take_lock(call, proceed):
-        if call.args == ("held",):
-            has_overtaken.wait(PATIENCE_S)
-        time.sleep(random.Random(call.args[0]).random() / 200)
-        with lock:
-            return proceed(call)
-
-    def work(ctx):
-        ctx.call_service_async("memory", "held")
-        ctx.call_service_async("memory", "held")
-        ctx.call_service_async("memory", 1).result()
-        has_overtaken.set()
-        ctx.wait_for_calls()
-        monkeypatch.setattr(call_order, "_PATIENCE_S", PATIENCE_S)
-        for number in range(2, 20):
-            ctx.call_service_async("memory", number)
-
-    env.add_interceptor(take_lock)
-    env.register_service("memory", lambda number: seen.append(number))
-    run_in_operator(env, work)
-    assert seen == [1, "held", "held", *range(2, 20)]
-
-
-def test_one_slow_call_leaves_the_others_in_the_interceptors_together(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", 0.01)
-    has_overtaken = threading.Event()
-    all_have_come = threading.Barrier(3)
-
-    def hold(call, proceed):
-        if call.args == ("slow",):
-            has_overtaken.wait(PATIENCE_S)
-        elif call.args == ("together",):
-            all_have_come.wait(PATIENCE_S)
-        return proceed(call)
-
-    def work(ctx):
-        ctx.call_service_async("echo", "slow")
-        ctx.call_service_async("echo", "quick").result()
-        has_overtaken.set()
-        monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
-        answers = [ctx.call_service_async("echo", "together") for _ in range(3)]
-        assert [answer.result() for answer in answers] == ["together"] * 3
-
-    env.add_interceptor(hold)
-    env.register_service("echo", lambda word: word)
-    run_in_operator(env, work)
 
 
 def test_a_callback_may_call_a_service_while_later_calls_wait_for_its_thread(env, monkeypatch):
@@ -360,12 +294,6 @@ def test_a_callback_may_call_a_service_while_later_calls_wait_for_its_thread(env
     env.register_service("memory", remember)
     run_in_operator(env, work)
     assert seen == ["first", "callback", "next"]
-
-
-def test_a_call_that_an_interceptor_answers_holds_back_no_other(env, monkeypatch):
-    monkeypatch.setattr(call_order, "_PATIENCE_S", 10 * PATIENCE_S)
-    env.add_interceptor(lambda call, proceed: None if call.args[0] % 2 else proceed(call))
-    assert send_numbers(env, 100) == list(range(0, 101, 2))
 
 
 def test_a_service_runs_as_many_calls_at_a_time_as_its_concurrency(env):

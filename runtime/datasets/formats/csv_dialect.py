@@ -101,11 +101,15 @@ def _prefer_single_column(
         return Layout(best.delimiter, 1)
 
     names, *_ = _skip_titles(chosen.rows)
-    are_words = all(re.fullmatch(r" ?[\w.-]+", name) for name in names)
+    are_words = _are_words(names)
     has_commas = chosen.delimiter == ","
-    if are_words and has_commas:
+    if has_commas and (are_words or not _are_words(best.rows[0])):
         return None  # A faulty table is likelier than one column with a rare delimiter.
     return Layout(best.delimiter, 1, chosen.delimiter if are_words or has_commas else None)
+
+
+def _are_words(names: list[str]) -> bool:
+    return all(re.fullmatch(r" ?[\w.-]+", name) for name in names)
 
 
 def _read_head(head: list[str], delimiter: str, quoting: bool) -> _Reading:

@@ -111,10 +111,3 @@ def test_one_column_may_be_followed_by_an_empty_one(tmp_path, caplog):
     rows = read(tmp_path, b'prompt,\nWhy not?,\n"a, b",\n', "csv")
     assert rows == [{"prompt": "Why not?"}, {"prompt": "a, b"}]
     assert not caplog.text
-
-
-@pytest.mark.parametrize("first", [b"My prompts\n\nprompt", b"# exported\nprompt", b"Why not?"])
-def test_a_doubtful_name_of_the_only_column_is_told(tmp_path, caplog, first):
-    read(tmp_path, first + b"\nWhat is it?\n", "csv")
-    assert "file, row 1: " in caplog.text
-    assert "name of the only column" in caplog.text

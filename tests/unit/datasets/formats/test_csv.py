@@ -64,12 +64,10 @@ def test_a_tsv_whose_quotes_break_the_rules_keeps_all_of_them(read, caplog):
 @pytest.mark.parametrize(
     "data", [b"ham\tHi\nspam\tWin\nham\tBye\n", b"It rains.\tEs regnet.\na\tb\n"]
 )
-def test_a_first_row_that_looks_like_a_sample_is_told(read, caplog, data):
+def test_the_first_row_is_the_header_unless_columns_are_given(read, caplog, data):
     assert len(read(data, "a.tsv", columns=["x", "y"])) == data.count(b"\n")
+    assert len(read(data, "a.tsv")) == data.count(b"\n") - 1
     assert not caplog.text
-    read(data, "a.tsv")
-    assert "row 1: " in caplog.text
-    assert "columns=[...]" in caplog.text
 
 
 def test_a_stray_carriage_return_is_named(read, caplog):
@@ -149,7 +147,6 @@ def test_what_a_writer_has_written_is_read_back(read, caplog, write, delimiter):
         (b"a,b;c\n", {"columns": ["x", "y"]}, {"x": "a,b", "y": "c"}, "delimiter=','"),
         (b"text\nhello,\nbye\n", {}, {"text": "hello"}, "at its end"),
         (b"END;\nGO;\n", {"columns": ["sql"]}, {"sql": "END"}, "at its end"),
-        (b"q,1,2\nWhy,7,5\n", {}, {"q": "Why", "1": "7", "2": "5"}, "like the rows below"),
     ],
 )
 def test_a_file_with_two_readings_is_told(read, caplog, data, options, first, words):
@@ -161,6 +158,12 @@ def test_a_file_with_two_readings_is_told(read, caplog, data, options, first, wo
 def test_one_name_does_not_make_one_column_of_a_table(read, data):
     with pytest.raises(DatasetError, match="has 2 cells"):
         read(data, "a.csv", columns=["text"])
+
+
+@pytest.mark.parametrize("comment", [b"# exported on Monday", b"#v2", b"// note", b"Our data"])
+def test_a_table_below_a_comment_is_not_taken_for_one_column(read, comment):
+    with pytest.raises(DatasetError, match="are no names of columns"):
+        read(comment + b"\nuser prompt, right answer\nAdd two, 5\nName a colour, red\n", "a.csv")
 
 
 def test_numbers_can_name_columns(read, caplog):

@@ -31,6 +31,7 @@ class Recipe(NamedTuple):
     conda_torch: str | None = None
     left_out: tuple[str, ...] = ()
     limits: tuple[str, ...] = ()
+    added: tuple[str, ...] = ()
 
 
 RECIPES = {
@@ -40,8 +41,11 @@ RECIPES = {
         conda_torch="2.5",
         # torchao needs a newer torch. The other two would lift pyarrow above its floor.
         left_out=("torch", "torchao", "datasets", "trl"),
+        # The package sets no floor, and the first releases cannot even be built.
+        limits=("cryptography>=50",),
     ),
-    "newest": Recipe(python="3.12"),
+    # With awscrt, boto3 signs requests and reads their bodies in another way.
+    "newest": Recipe(python="3.12", added=("botocore[crt]",)),
     # From 2.15 on, torch has another backend for NCCL. This keeps the old one under test.
     "python314": Recipe(python="3.14", limits=("torch<2.15",)),
 }
@@ -139,11 +143,13 @@ def renew_pins(name: str, recipe: Recipe) -> None:
         excludes.write_text("\n".join(recipe.left_out))
         limits = Path(temporary) / "limits.txt"
         limits.write_text("\n".join(recipe.limits))
+        added = Path(temporary) / "added.in"
+        added.write_text("\n".join(recipe.added))
         command = ["uv", "pip", "compile", "--quiet", "--no-header", "--no-annotate"]
         command += ["--python", sys.executable, "--python-version", versions["python"]]
         command += ["--resolution", recipe.resolution, "--excludes", str(excludes)]
         command += ["--constraints", str(limits)]
-        pip_pins = read_output(*command, "--extra", "test", ROOT / "pyproject.toml")
+        pip_pins = read_output(*command, "--extra", "test", ROOT / "pyproject.toml", added)
 
     header = "# Written by `tox run -e renew-pins`.\n"
     (HERE / name / "conda.txt").write_text(header + conda_pins)

@@ -21,6 +21,8 @@ PARTS = {
     "start": "bench.launch",
     "restart": "bench.recovery",
     "calls": "bench.calls",
+    "samples": "bench.samples",
+    "coordination": "bench.coordination",
     "hosts": "bench.hosts",
     "rollouts": "bench.rollouts",
     "busy": "bench.busy",

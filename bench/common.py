@@ -48,6 +48,10 @@ class Figures:
     errors: dict[str, list[str]] = field(default_factory=dict)
     disturbed: int = 0
 
+    def add_turn(self, side: str, metrics: Metrics) -> None:
+        for metric, value in metrics.items():
+            self.turns.setdefault(side, {}).setdefault(metric, []).append(value)
+
     def median(self, side: str, metric: str) -> float | None:
         values = self.turns.get(side, {}).get(metric)
         return statistics.median(values) if values else None
@@ -97,10 +101,19 @@ def take_turns(title: str, sides: Sequence[Side], turns: int) -> Figures:
                 print(f"  {side.name} failed: {problem}", file=sys.stderr)
                 figures.errors.setdefault(side.name, []).append(problem)
                 continue
-            for metric, value in metrics.items():
-                figures.turns.setdefault(side.name, {}).setdefault(metric, []).append(value)
+            figures.add_turn(side.name, metrics)
     order = [side.name for side in sides]
     figures.turns = {name: figures.turns[name] for name in order if name in figures.turns}
+    return figures
+
+
+def repeat_job_of_all_sides(title: str, roles: str, turns: int) -> Figures:
+    """Run a job `turns` times that alternates the sides itself, and writes the figures by side."""
+    figures = Figures(title)
+    for _ in range(turns):
+        figures.disturbed += not wait_until_quiet()
+        for side, metrics in run_job(roles).items():
+            figures.add_turn(side, metrics)
     return figures
 
 

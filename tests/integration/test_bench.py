@@ -12,10 +12,12 @@ from bench import (
     busy_work,
     calls,
     common,
+    coordination,
     endurance,
     long_run,
     recovery,
     rollouts,
+    samples,
     watching,
 )
 
@@ -39,6 +41,14 @@ def test_our_side_of_the_calls_gives_a_figure_for_each_row(monkeypatch):
     figures = calls.measure_ours()
     assert len(figures) == 5
     assert all(value > 0 for value in figures.values())
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("part", [samples, coordination])
+def test_a_job_of_all_sides_gives_each_row_its_ratios(part, monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    rows = part.measure_rows(turns=1)
+    assert all(row.format_ratio(peer) for row in rows for peer in row.peers)
 
 
 def test_a_watched_step_is_measured(monkeypatch):

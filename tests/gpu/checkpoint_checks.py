@@ -4,6 +4,7 @@ Without arguments it runs every `check_…` function in this process, and prints
 wrong, as JSON. With a folder it is one rank of a job that resumes DDP and FSDP2 models.
 """
 
+import asyncio
 import gc
 import json
 import logging
@@ -147,6 +148,29 @@ def train(trainer, device=GPU):
 
 
 # This one comes first, while nothing has initialised CUDA.
+def check_async_saves_and_restores_use_the_callers_device_and_stream(checkpoints):
+    stream = torch.cuda.Stream(GPU)
+    seen = []
+
+    class Observes(Assigns):
+        def load_state_dict(self, saved):
+            seen.append((torch.cuda.current_device(), torch.cuda.current_stream()))
+
+    async def main():
+        state = {"weights": torch.zeros(WIDTH, WIDTH, device=GPU), "object": Observes([])}
+        for step in (1, 2):
+            standin.busy(0.05)
+            state["weights"] += 1
+            await checkpoints.save_async(state, step)
+        for step in (1, 2):
+            await checkpoints.restore_async(state, step)
+            assert (state["weights"] == step).all()
+
+    with torch.cuda.device(GPU), torch.cuda.stream(stream):
+        asyncio.run(main())
+    assert seen == [(GPU.index, stream)] * 2
+
+
 def check_a_cpu_state_leaves_cuda_alone(checkpoints):
     assert_comes_back(checkpoints, Assigns([torch.ones(WIDTH, WIDTH)]), Assigns([torch.zeros(1)]))
     assert not torch.cuda.is_initialized()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -94,7 +95,8 @@ async def test_a_slow_consumer_holds_the_generator_back(
         assert await anext(stream) == number
     await asyncio.sleep(0.05)
     assert 100 < counting[0].made < 100 + 40
-    stream.close()
+    async with contextlib.aclosing(stream):
+        assert await anext(stream) == 100
     with pytest.raises(StopAsyncIteration):
         await anext(stream)
     await job.kill(worker(job, 0), for_good=True)

@@ -421,11 +421,11 @@ async def test_a_step_that_is_no_whole_number_is_refused(
 
 
 @pytest.mark.parametrize("data", [{"w": 1}, "text", None, [1, 2]])
-async def test_what_is_not_bytes_is_refused_saying_how_to_make_it_bytes(
+def test_what_is_not_bytes_is_refused_saying_how_to_make_it_bytes(
     manager: CheckpointManager, data: Any
 ) -> None:
     with pytest.raises(MisuseError, match=r"not (dict|str|NoneType|list): .*torch\.save"):
-        await manager.save_async(data, 1)
+        manager.save_sync(data, 1)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import pytest
 
+from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.diagnosis.worker_state import ThreadStack
 from tests.support.simulated_looks import in_library, in_user_code, make_trainers, take_looks
@@ -28,3 +29,13 @@ def test_a_save_that_waits_for_another_rank_says_that_all_must_save(awaited_rank
     trainers[0].wait("checkpoint", [f"trainer-{awaited_rank}"])
     [wait] = list_waits(take_looks(trainers)[-1])
     assert ("every rank must call save()" in wait.detail) == (awaited_rank == 1)
+    assert ("alone=True" in wait.detail) == (awaited_rank == 1)
+
+
+def test_a_queue_without_an_owner_is_named_beside_those_that_exist():
+    trainers = make_trainers(2)
+    trainers[0].wait("other", [], "queue 'sample'", queue="sample")
+    trainers[1].queues.append(QueueLevel("samples", "trainer-1", 0, 64))
+    [wait] = list_waits(take_looks(trainers)[-1])
+    assert "no owner" in wait.detail
+    assert "the queues that exist are 'samples'" in wait.detail

@@ -317,3 +317,10 @@ async def test_items_ahead_of_a_resumed_trainer_are_warned_of_once(
         for item in "ab":
             assert await other.get_async(min_version=min_version) == [item]
     assert caplog.text.count("items of version 19") == is_warned
+
+
+@pytest.mark.parametrize("is_master", [True, 1, 64])
+async def test_a_size_in_the_place_of_is_master_is_pointed_out(is_master, caplog) -> None:
+    async with cluster.running(cluster.actors(("a", 1))) as (_, (worker,)):
+        await _queue(worker, is_master=is_master).put_async("item")
+    assert ("not the size" in caplog.text) == (is_master == 64)

@@ -80,7 +80,7 @@ def test_crashes_do_not_grow_the_control_plane(monkeypatch):
     numbers = iter(range(1, 1_000_000))
 
     def tell(client, **message):
-        envelope = decode({"machine": "membership", "message": message}, Envelope)
+        envelope = decode({"machine": "membership", "message": message, "open": []}, Envelope)
         control_plane.handle(envelope, CallId(client, next(numbers)), 1.0)
 
     def count_values(value):

@@ -108,7 +108,7 @@ def _describe_error(phrase: str, error: BaseException) -> ThreadError:
     if message.strip():
         text += f": {message.strip().splitlines()[0]}"
     locations = [
-        (frame.f_code.co_filename, line or 0, frame.f_code.co_name)
+        (frame.f_code.co_filename, max(line or 0, 0), frame.f_code.co_name)
         for frame, line in traceback.walk_tb(error.__traceback__)
     ]
     return ThreadError(f"{phrase} {text[:_MAX_TEXT_LENGTH]}", locations[::-1])

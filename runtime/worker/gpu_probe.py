@@ -37,7 +37,9 @@ def is_driver_unusable() -> bool:
     only if the driver's version leaves a doubt.
     """
     torch = get_imported("torch")
-    if torch is None or gpu.is_cuda_started() or _is_driver_new_enough(torch):
+    if torch is None or torch.version.cuda is None:  # A build for ROCm needs no driver of NVIDIA's.
+        return False
+    if gpu.is_cuda_started() or _is_driver_new_enough(torch):
         return False
     try:
         pid = os.fork()
@@ -55,8 +57,6 @@ def is_driver_unusable() -> bool:
 
 def _is_driver_new_enough(torch: Any) -> bool:
     """Return whether NVIDIA's driver is there, and supports the major version of torch's CUDA."""
-    if torch.version.cuda is None:
-        return False
     version = ctypes.c_int(0)  # CUDA 12.8 is 12080.
     with suppress(OSError, AttributeError):
         # This function works without `cuInit`.

@@ -285,6 +285,35 @@ def test_open_files_get_their_end_after_the_program_has_frozen_them(tmp_path: Pa
     assert gzip.decompress((tmp_path / "a.gz").read_bytes()) == b"packed"
 
 
+def test_a_file_that_a_destructor_opens_is_flushed(tmp_path: Path) -> None:
+    script = """
+        class Log:
+            def write(self, text):
+                self.text = text
+
+            def __del__(self):
+                self.file = open("log.txt", "w")
+                self.file.write(self.text)
+
+        log = Log()
+        log.write("last words")
+    """
+    run_script(tmp_path, script)
+    assert (tmp_path / "log.txt").read_text() == "last words"
+
+
+def test_a_write_past_the_size_limit_raises_as_in_plain_python(tmp_path: Path) -> None:
+    script = """
+        import os, resource
+        resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, 2**20))
+        try:
+            os.pwrite(os.open("large", os.O_WRONLY | os.O_CREAT), b"x", 2**21)
+        except OSError as error:
+            print(error.strerror)
+    """
+    assert run_script(tmp_path, script).stdout == "File too large\n"
+
+
 def test_the_search_for_open_files_does_not_disturb_other_threads(tmp_path: Path) -> None:
     text = """
         import threading

@@ -26,8 +26,9 @@ _PATCHING_PACKAGE_PATTERN = r"(unsloth\w*|comet_ml|gevent|eventlet)\b"
 """These packages set variables or patch modules, and count on doing so before the slow imports."""
 _LAZY_IMPORT_PATTERN = r"(transformers|trl)($|\.(utils|logging|HfArgumentParser)\b)"
 """These imports do not load torch yet, since their packages load each name at its first use."""
-_HARMLESS_PACKAGES = sys.stdlib_module_names | {"matplotlib", "numpy", "pandas", "tqdm", "yaml"}
-"""Calling these does not set a variable for torch."""
+_HARMLESS_LIBRARIES = {"matplotlib", "numpy", "pandas", "tqdm", "yaml"}
+_HARMLESS_PACKAGES = (sys.stdlib_module_names | _HARMLESS_LIBRARIES) - {"ctypes"}
+"""Calling these does not set a variable for torch. ctypes may load another NCCL ahead of it."""
 
 _UNREAD_VARIABLE_PATTERN = (
     r"TOKENIZERS_PARALLELISM|MASTER_(ADDR|PORT)|CUBLAS_WORKSPACE_CONFIG|PYTHONHASHSEED"

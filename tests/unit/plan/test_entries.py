@@ -172,6 +172,8 @@ def choose_preload_after(line, folder, monkeypatch):
         "sys.path.append('tools')\nimport hidden",
         "import setting_library",
         "import tries",
+        "import ctypes\nctypes.CDLL('libnccl.so.2')",
+        "from ctypes import cdll\ncdll.LoadLibrary('libgomp.so.1')",
         "import unsloth",
         "import library\nroot = library.setup_root()",
         "from library import setup as go\nif True:\n    go()",

@@ -23,10 +23,12 @@ class RequestThreads:
         self._gate = gate
         self._waiter = waiter
         self._patience = patience
-        self._clocks = ThreadClocks()
+        self._clocks = ThreadClocks(watches_process=True)
 
     def wait_before_pause(self) -> None:
         """Wait for the work that runs now, so that a slow tool does not hold up async requests."""
+        # Those requests keep the process busy, which says nothing about the awaited threads.
+        self._clocks = ThreadClocks()
         started_at = time.monotonic()
         awaited = set(loop_pause.find_thread_work(self._gate).items())
         while awaited and self._waiter.seconds_left > 0:

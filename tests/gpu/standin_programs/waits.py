@@ -1,5 +1,7 @@
 """Check that the runtime waits for the GPU before the host or another stream uses its results."""
 
+import threading
+
 import standin
 import torch
 import torch.distributed as dist
@@ -13,6 +15,7 @@ from runtime.weights.process_groups import nccl_backend
 from runtime.weights.process_groups.group_backend import TensorMessage
 from runtime.weights.process_groups.nccl_backend import NcclBackend
 from runtime.weights.receive.destinations import LoaderDestination, ModelDestination
+from runtime.weights.receive.thread_clocks import Patience, ThreadClocks
 from runtime.weights.send.published_copy import PublishedCopy
 from runtime.weights.shards import locate_tensors
 from runtime.weights.tensor_group import _unstage
@@ -65,6 +68,28 @@ def transfer_to_loader(load):
     (weight,) = destination.provide_tensors(0).views["weight"]
     weight.copy_(compute_values())
     destination.complete_rounds(1)
+
+
+def check_a_request_that_sleeps_for_the_gpu_is_awaited():
+    def generate():
+        for step in range(3):
+            standin.busy(0.5)
+            has_begun.set()
+            torch.cuda.synchronize()
+            steps.append(step)
+        may_end.wait()
+
+    steps = []
+    has_begun, may_end = threading.Event(), threading.Event()
+    compute_values()
+    request = threading.Thread(target=generate, daemon=True)
+    request.start()
+    has_begun.wait()
+    clocks = ThreadClocks()
+    while not clocks.are_idle([request.ident], Patience(blocked_s=0.1, polling_s=0.1)):
+        pass
+    may_end.set()
+    assert steps == [0, 1, 2]
 
 
 def check_publish_waits_for_its_copies():

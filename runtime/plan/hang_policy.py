@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from runtime.plan.worker_spec import HangAction, WorkerOptions
+
+
+def is_watcher_off(env: Mapping[str, str]) -> bool:
+    """Return whether workers with these variables run without a watcher thread.
+
+    Their phases and most of their progress are unknown then, so no hang can be judged.
+    """
+    return env.get("RUNTIME_WATCHER", "").strip().lower() in ("0", "false", "no", "off")
 
 
 class HangPolicy(NamedTuple):

@@ -41,8 +41,11 @@ class SocketSettings:
     """How many TCP connections beside a link carry its pieces, in each direction."""
     stripe_wait_s: float = 0.25
     """How long pieces wait for new stripes, before they begin to travel on the link itself."""
-    stripe_idle_s: float = 15.0
-    """Stripes are closed when they were idle for once to twice this time."""
+    stripe_idle_s: float = 90.0
+    """Stripes are closed when they were idle for once to twice this time.
+
+    So they outlast a training step of a minute. Idle stripes cost threads, but hardly any memory.
+    """
     stripe_retry_s: float = 60.0
     """How long a link does without stripes that did not come up. Each failure doubles this."""
     turn_s: float = 0.002

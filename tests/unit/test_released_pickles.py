@@ -117,6 +117,12 @@ def test_a_new_pickle_names_no_public_class_by_a_private_module(protocol):
     assert unpickler.list_modules_of_public_classes() == {"runtime.errors"}
 
 
+@pytest.mark.parametrize("release", RELEASES)
+async def test_the_options_of_a_released_handle_keep_their_places(job, release):
+    actor = pickle.loads(read_pickles(release)["RoleActor"])
+    assert actor._options == samples.make_handles()["RoleActor"]._options
+
+
 async def test_a_new_pickle_of_a_handle_names_no_module_of_its_class(job):
     pickles = read_pickles("0.7")
     handles = [pickle.loads(pickles[name]) for name in ("RoleActor", "RoleGroup", "DataQueue")]

@@ -8,8 +8,9 @@ from pathlib import Path
 from tests.support.job import Job
 
 PROGRAM = """
-import multiprocessing, os
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+import multiprocessing, os, signal
+import pytest, runtime
+from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 from runtime import DataLoaderIter
 
 multiprocessing.set_start_method("fork")  # Python 3.14's default would run this script again.
@@ -29,6 +30,24 @@ for epoch in range(2):
         makers |= set(pids.tolist())
     print(len(iterator), numbers, len(makers), os.getpid() in makers)
 print([int(n) for n in DataLoaderIter(DataLoader(Count(), batch_size=None))])
+
+class Marked(Squares):
+    def __getitem__(self, n):
+        if n == 2:
+            raise KeyError(n)
+        return self.mark
+
+def mark_dataset(worker):
+    get_worker_info().dataset.mark = "marked"
+
+batches = iter(runtime.data.loader(Marked(), 4, num_workers=2, worker_init_fn=mark_dataset))
+with pytest.raises(KeyError):
+    next(batches)
+assert list(batches) == [["marked"] * 4, ["marked"] * 2]
+
+stuck = runtime.data.loader([1], num_workers=1, timeout=0.1, collate_fn=lambda _: signal.pause())
+with pytest.raises(RuntimeError, match="DataLoader timed out"):
+    list(stuck)
 """
 
 

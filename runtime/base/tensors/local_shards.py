@@ -294,7 +294,13 @@ def find_storage(value: Any) -> Any:
 def _get_dense_tensor(tensor: Any, label: str, verb: str) -> Any:
     """Return the dense tensor behind a tensor, or raise `MisuseError` if it has none."""
     local = unwrap_subclasses(tensor)
-    if is_wrapper(local) or hasattr(local, "local_shards"):
+    if hasattr(local, "local_shards") and not is_wrapper(local):
+        raise MisuseError(
+            f"{label} is a {type(local).__name__}, which is not supported here: use a DTensor, as "
+            "FSDP2 does. For a checkpoint, you can also give the manager's dcp_writer() and "
+            "dcp_reader() to torch.distributed.checkpoint"
+        )
+    if is_wrapper(local):
         raise MisuseError(
             f"{label} is a {type(local).__name__}, "
             "whose parts cannot be placed in a whole "

@@ -1,5 +1,7 @@
 """The writer and reader for `torch.distributed.checkpoint`: their warnings and refusals."""
 
+import io
+
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
@@ -97,3 +99,18 @@ def test_a_save_removes_orphaned_parts_but_not_those_of_an_open_writer(tmp_path,
     else:
         manager.save({"n": 3}, 3).committed.result()
     assert [folder.exists() for folder in folders] == [False, True]
+
+
+@pytest.mark.parametrize("repeats", [0, 1, 30_000])
+def test_a_byte_stream_keeps_its_content_and_position(tmp_path, repeats):
+    stream = io.BytesIO(b"abc" * repeats)
+    stream.seek(repeats)
+    manager = CheckpointManager(tmp_path)
+    dcp.save({"losses": stream}, storage_writer=manager.dcp_writer(1))
+
+    loaded = {"losses": io.BytesIO()}
+    dcp.load(loaded, storage_reader=manager.dcp_reader())
+    restored = [manager.restore({"losses": target}) for target in (None, io.BytesIO(b"old"))]
+    for state in (loaded, *restored):
+        assert state["losses"].getvalue() == b"abc" * repeats
+        assert state["losses"].tell() == repeats

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import hashlib
 import warnings
@@ -11,9 +12,9 @@ from runtime.api.temporary_roles import TemporaryRole, describe_role
 from runtime.as_ray import hosts, session
 from runtime.as_ray.actor_handle import ActorHandle, ActorId
 from runtime.as_ray.placement_groups import get_current_placement_group
-from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnvDict
 from runtime.as_ray.session import RaySession
+from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.calls.handlers.handler_context import current_handler
 from runtime.worker.identity import current_worker
 
@@ -150,17 +151,20 @@ def get_gpu_ids() -> list[int] | list[str]:
 
 
 def exit_actor() -> NoReturn:
-    """End this actor for good, from one of its methods. Raise `TypeError` outside of an actor.
+    """End this actor for good, from any of its code. Raise `TypeError` outside of an actor.
+
+    It raises `SystemExit`, or `CancelledError` in async code, so that `finally` blocks run. The
+    actor ends even if that is caught.
 
     Other calls that run at that moment fail, where Ray lets them finish.
     """
     if not session.is_initialized() or get_runtime_context().get_actor_id() is None:
         raise TypeError("exit_actor API is called on a non-actor worker: call it in an actor")
-    if current_handler.get() is None:  # `SystemExit` would end only this thread.
-        refuse(
-            "exit_actor() outside of a method",
-            "write ray.kill(ray.get_runtime_context().current_actor)",
-        )
+    request_exit = session.ensure_started().request_exit
+    assert request_exit is not None
+    request_exit()
+    if find_running_loop() is not None and asyncio.current_task() is not None:
+        raise asyncio.CancelledError("exit_actor()")  # `SystemExit` would stop the event loop.
     raise SystemExit(0)
 
 

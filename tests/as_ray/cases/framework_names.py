@@ -1,10 +1,14 @@
 """Options and names that frameworks use, and that their users cannot edit."""
 
+import asyncio
+import atexit
 import os
+import threading
+from contextlib import suppress
 
 import pytest
 import ray
-from kit import MIB, count_attempt, wait_for_exit
+from kit import MIB, count_attempt, wait_for_exit, wait_until
 from ray.exceptions import ActorDiedError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -77,6 +81,62 @@ def test_the_older_properties_of_the_context_give_the_same_ids():
     in_task = ray.get(ray.remote(lambda: ray.get_runtime_context().get()).remote())
     assert in_task.keys() - context.get().keys() == {"task_id"}
     assert in_task["node_id"].hex() == context.get_node_id()
+
+
+class Quitter:
+    def __init__(self, path, way, when):
+        atexit.register(count_attempt, path)
+        self.way = way
+        if when == "constructor":
+            self.quit()
+
+    def quit(self):
+        async def exit_in_task():
+            ray.actor.exit_actor()
+
+        if self.way == "task":
+            self.task = asyncio.create_task(exit_in_task())
+        elif self.way == "thread":
+            threading.Thread(target=ray.actor.exit_actor).start()
+        elif self.way == "caught":
+            with suppress(BaseException):
+                ray.actor.exit_actor()
+        else:
+            ray.actor.exit_actor()
+
+
+class AsyncQuitter(Quitter):
+    async def rest(self):
+        """Make this an async actor."""
+
+
+@pytest.mark.parametrize("when", ["constructor", "method"])
+@pytest.mark.parametrize(
+    ("cls", "way"),
+    [(Quitter, "caught"), (Quitter, "thread"), (AsyncQuitter, "plain"), (AsyncQuitter, "task")],
+)
+def test_exit_actor_works_everywhere(cls, way, when, tmp_path):
+    exits = tmp_path / "exits"
+    actor = ray.remote(max_restarts=-1)(cls).remote(exits, way, when)
+    if when == "method":
+        actor.quit.remote()
+
+    def is_dead():
+        try:
+            ray.get(actor.__ray_ready__.remote())
+        except ActorDiedError:
+            return True
+        return False
+
+    wait_until(is_dead, "the actor has ended")
+    assert exits.stat().st_size == 1
+
+
+def test_memory_is_among_the_resources():
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    for resources in (ray.cluster_resources(), ray.available_resources()):
+        assert resources["memory"] > resources["object_store_memory"] > 10 * MIB
+        assert resources["memory"] + resources["object_store_memory"] <= physical
 
 
 def test_only_an_actor_can_call_exit_actor():

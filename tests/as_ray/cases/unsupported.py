@@ -4,7 +4,6 @@ import importlib.util
 import re
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ray
@@ -20,10 +19,6 @@ class Idle:
     @ray.method(tensor_transport="nixl")
     def send(self):
         """Be refused when it is called, and not where it is defined."""
-
-    def exit_on_a_thread(self):
-        with ThreadPoolExecutor() as pool:
-            pool.submit(ray.actor.exit_actor).result()
 
 
 @pytest.mark.parametrize(
@@ -55,7 +50,6 @@ def test_other_functions_are_refused():
         Idle.bind,
         actor.rest.bind,
         actor.send.remote,
-        lambda: ray.get(actor.exit_on_a_thread.remote()),
         lambda: actor.rest.options(concurrency_group="io"),
         lambda: ray.put(1, _tensor_transport="nixl"),
         lambda: ray.init(ignore_reinit_error=True, labels={"a": "b"}),

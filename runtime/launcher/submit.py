@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import PurePath
 
 from runtime.errors import ConfigError
-from runtime.launcher.command_line.options import LaunchOptions
+from runtime.launcher.command_line.options import LaunchOptions, append_flag
 from runtime.launcher.command_line.overrides import read_job_with_overrides
 from runtime.launcher.host_selection import choose_hosts, has_named_hosts
 from runtime.plan.plan import Facts
@@ -25,6 +25,9 @@ def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
     Raise `ConfigError` if there is no `sbatch`, or if it refuses the job.
     """
     sbatch_argv = _build_sbatch_argv(options, facts)
+    if options.slurm_args:
+        # They have had their effect by then, so the batch job must not warn that they have none.
+        argv = append_flag(argv, "--slurm-args=")
     launch_argv = [sys.executable, *_get_launch_command(), *argv]
     if options.dry_run and "--dry-run" in launch_argv:
         launch_argv.remove("--dry-run")  # Show the script that a real launch would submit.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -71,6 +72,64 @@ def test_in_an_allocation_its_nodes_are_the_hosts(
 ) -> None:
     done = hosts.exec("host1", *on_host1("salloc", "-Q", "-N3", script=write("hello.py", HELLO)))
     assert ranks(done.stdout) == ON_THREE
+
+
+COUNT_RANKS = """
+    import sys
+    import runtime
+    from runtime.base import ranks
+
+    runtime.init()
+    world_size = runtime.current_worker().actor_info.world_size
+    with open(sys.argv[1], "a") as file:
+        print(ranks.get_rank(), ranks.get_world_size(), world_size, file=file)
+"""
+TYPE_INTO_TERMINAL = """
+    import contextlib, os, pty, sys
+
+    pid, terminal = pty.fork()
+    if pid == 0:
+        os.execlp("sh", "sh", "-c", sys.argv[1])
+    with contextlib.suppress(OSError):  # Reading fails once the command has ended.
+        os.read(terminal, 4096)
+        os.write(terminal, sys.argv[2].encode() + os.linesep.encode())
+        while os.read(terminal, 4096):
+            pass
+    os.waitpid(pid, 0)
+"""
+
+
+def test_the_variables_of_an_interactive_step_count_only_for_that_step(
+    hosts: Hosts,
+    on_host1: Callable[..., list[object]],
+    write: Callable[[str, str], Path],
+    tmp_path: Path,
+) -> None:
+    def run_in_terminal(command: str, typed: str = "") -> None:
+        typist = write("typist.py", TYPE_INTO_TERMINAL)
+        hosts.exec("host1", sys.executable, typist, command, typed, cwd=tmp_path, timeout=160)
+
+    launch = shlex.join(map(str, on_host1(script=write("hello.py", HELLO))))
+    count = f"{sys.executable} {write('count.py', COUNT_RANKS)}"
+    commands = f"""
+        {count} typed
+        srun --overlap -n2 {count} inner
+        sbatch -w host1,host2 -N2 -W -o batch --wrap '{count} script; srun {launch} >step 2>&1'
+        sbatch -w host1,host2 -N2 -W -o batch --wrap 'exec {launch}'
+        salloc -w host1,host2 -N2 {launch} >allocation
+    """
+    session = write("session.sh", commands)
+    run_in_terminal("srun -w host3 -n2 --pty bash --norc", f". {session}; exit")
+    run_in_terminal(f"srun -n2 --pty {count} tasks")
+
+    for name in ("typed", "script"):
+        assert (tmp_path / name).read_text() == "0 1 1\n"
+    for name in ("inner", "tasks"):
+        assert sorted((tmp_path / name).read_text().splitlines()) == ["0 2 2", "1 2 2"]
+    for name in ("batch", "step", "allocation"):
+        output = (tmp_path / name).read_text()
+        assert ranks(output) == ["0 host1 2", "1 host2 2"], output
+        assert "nothing to do here" not in output
 
 
 RAY_PROGRAM = """
@@ -211,6 +270,7 @@ def test_a_job_is_submitted_and_scancel_ends_it_cleanly(
     left(hosts, within=10.0)
     shown = hosts.exec("host1", "scontrol", "show", "job", match[1]).stdout
     assert "ExitCode=143:0" in shown
+    assert "--slurm-args" not in out.read_text()
     assert "runtime: SIGTERM: stopping the job" in out.read_text()
 
 

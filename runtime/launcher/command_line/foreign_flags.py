@@ -13,6 +13,7 @@ from typing import Any
 
 from runtime.job import LOCAL_RANK_MACRO
 from runtime.job.validation import is_role_name
+from runtime.launcher.command_line.flag_values import parse_torchrun_log_prefix
 from runtime.launcher.command_line.flags import Flag
 
 # torchrun
@@ -82,6 +83,10 @@ def apply_rules_of_torchrun(
             values["has_dropped_separator"] = program[1:2] != ["--"]
         if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
             values.setdefault("python", env["PYTHON_EXEC"])
+
+    template = env.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
+    if template.strip() and values.get("tag_output", True):
+        values.setdefault("log_prefix", parse_torchrun_log_prefix(template))
 
     if values.get("run_path"):
         values.pop("module", None)

@@ -44,6 +44,7 @@ def test_a_submission_asks_for_what_the_job_needs(line: str, asked: str) -> None
     first, head, command, end = submitted(f"--dry-run {line}", files={"job.toml": JOB})
     assert first == f"sbatch --parsable {asked} <<'EOF'"
     assert (head, end) == ("#!/bin/sh", "EOF")
+    line = line.replace("60' ", "60' --slurm-args= ")
     # Inside, the same words mean the allocation's nodes.
     assert (
         command

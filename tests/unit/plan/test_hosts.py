@@ -6,10 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runtime.base.text.host_ranges import MAX_HOSTS, expand_range
 from runtime.errors import ConfigError
 from runtime.plan.hosts import (
-    MAX_HOSTS,
-    expand_range,
     is_local,
     mark_local,
     parse_hostfile,

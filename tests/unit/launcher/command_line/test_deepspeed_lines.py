@@ -70,3 +70,19 @@ def test_each_chosen_gpu_of_this_machine_gets_a_worker(options, env, masks):
 def test_a_refusal_has_its_remedy(line, remedy):
     with pytest.raises(ConfigError, match=remedy):
         parse_options(line.split(), {})
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--as-deepspeed", ("new", "2")),
+        ("--as-deepspeed --master_port 3000", ("new", "3000")),
+        ("", ("old", "1")),
+    ],
+)
+def test_the_jobs_address_wins_over_that_of_an_env_file(flags, expected):
+    options = parse_options(f"{flags} -n 1 --env-file saved t.py".split(), {})
+    facts = Facts("job", gpu_count=1, files={"saved": "MASTER_ADDR=old\nMASTER_PORT=1"})
+    [launch] = prepare_plan(options, facts).launches
+    env = make_worker_env(launch.env, {}, WorkerStart(master_addr="new", master_port=2))
+    assert (env["MASTER_ADDR"], env["MASTER_PORT"]) == expected

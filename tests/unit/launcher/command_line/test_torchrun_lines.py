@@ -153,3 +153,18 @@ def test_the_dashes_that_hide_options_from_torchrun_are_dropped(line, arguments)
 def test_python_exec_counts_in_a_line_of_torchrun():
     assert parse("--standalone t.py", PYTHON_EXEC="/opt/python").python == "/opt/python"
     assert parse("-n 2 t.py", PYTHON_EXEC="/opt/python").python is None
+
+
+def test_a_switch_that_a_variable_turns_off_conflicts_with_nothing():
+    assert parse("true", PET_NO_PYTHON="1", PET_MODULE="0").entry.form == "program"
+    assert parse("train", PET_NO_PYTHON="0", PET_MODULE="1").entry.form == "module"
+    assert parse("", RUNTIME_JOB="job.toml", PET_VIRTUAL_LOCAL_RANK="0").job_file == "job.toml"
+
+
+@pytest.mark.parametrize(
+    ("flags", "prefix"),
+    [("", "${role}/${rank}"), ("--log-prefix x", "x"), ("--no-tag-output", None)],
+)
+def test_the_variable_for_log_prefixes_yields_only_to_flags(flags, prefix):
+    options = parse(f"{flags} t.py", TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE="${role_name}/${rank}")
+    assert options.log_prefix == prefix

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import shlex
 from typing import Any
 
@@ -72,11 +73,13 @@ def test_a_name_that_looks_like_an_option_is_none() -> None:
     assert words.index("--") == words.index("-oProxyCommand=x") - 1
 
 
-def test_the_command_starts_with_exec_and_finds_the_home_there() -> None:
+def test_the_command_starts_with_exec_and_finds_the_home_there(request) -> None:
+    earlier_umask = os.umask(0o027)
+    request.addfinalizer(lambda: os.umask(earlier_umask))
     words = shlex.split(build_remote_command("/opt/my python", "pass", "f00"))
-    assert words[:6] == ["exec", "sh", "-c", 'exec "$0" "$@"', "/opt/my python", "-c"]
+    assert words[:6] == ["exec", "sh", "-c", 'umask 027; exec "$0" "$@"', "/opt/my python", "-c"]
     words = shlex.split(build_remote_command("~/my py", "pass", "f00"))
-    assert words[:5] == ["exec", "sh", "-c", 'exec "$HOME/$0" "$@"', "my py"]
+    assert words[:5] == ["exec", "sh", "-c", 'umask 027; exec "$HOME/$0" "$@"', "my py"]
     words = shlex.split(build_remote_command("python", "pass", "f00", [("PYTHONPATH", "/my libs")]))
     assert words[:5] == ["exec", "env", "PYTHONPATH=/my libs", "sh", "-c"]
 

@@ -197,5 +197,9 @@ class TaskUnschedulableError(_MachineryError):
     """In Ray, a task is bound to a node that cannot take it."""
 
 
+class TaskPlacementGroupRemoved(TaskUnschedulableError):
+    """The placement group whose `ready()` was awaited has been removed."""
+
+
 class RpcError(_MachineryError):
     """In Ray, a request to one of its servers has failed."""

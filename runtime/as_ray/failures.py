@@ -8,7 +8,9 @@ import traceback
 from typing import Any
 
 from runtime.as_ray import exceptions
+from runtime.as_ray.actor_id import ActorId
 from runtime.base.user_program.program import PACKAGE_FOLDER
+from runtime.calls import context
 from runtime.errors import (
     Closed,
     MisuseError,
@@ -126,6 +128,9 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
         return lost
     if isinstance(error, PeerLostError):
         died = exceptions.ActorDiedError(_describe_death(error))
+        identity = context.get_identity()
+        if error.role and identity is not None:
+            died.actor_id = ActorId(identity.job_id, error.role).hex()
         note_lost_worker(died, error)
         return died
     if isinstance(error, RemoteError) and error.type_name in _CANCELLED_TYPE_NAMES:

@@ -143,3 +143,9 @@ def _choose_host(strategy: NodeAffinitySchedulingStrategy, needs: dict[str, floa
     # An id that is unknown stands in for the name. The master finds no such host, and says so.
     host = living_hosts.get(strategy.node_id.lower(), strategy.node_id)
     return RolePlace(needs, host=host, soft_host=bool(strategy.soft))
+
+
+def list_assigned_amounts(place: RolePlace, options: Mapping[str, Any]) -> dict[str, float]:
+    """Return what an actor or a task has asked for, including the memory that is not reserved."""
+    memory = options.get("memory")
+    return place.needs | {"memory": float(memory)} if memory else place.needs

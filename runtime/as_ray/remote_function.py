@@ -63,7 +63,8 @@ class RemoteFunction:
         is_generator = inspect.isgeneratorfunction(self._function)
         results = create_results(name, options.get("num_returns"), is_generator=is_generator)
         function = self._store_function()
-        header = TaskHeader(next(_task_numbers), name, function.reference, place.needs)
+        assigned = placement.list_assigned_amounts(place, options)
+        header = TaskHeader(next(_task_numbers), name, function.reference, assigned)
         args, kwargs = separate_arguments(self._function_name, args, kwargs)
         args, kwargs = unwrap_arguments(args, kwargs)  # type: ignore[assignment]
         if is_generator:

@@ -10,7 +10,8 @@ from typing import Any, NoReturn
 
 from runtime.api.temporary_roles import TemporaryRole, describe_role
 from runtime.as_ray import hosts, session
-from runtime.as_ray.actor_handle import ActorHandle, ActorId
+from runtime.as_ray.actor_handle import ActorHandle
+from runtime.as_ray.actor_id import ActorId
 from runtime.as_ray.placement_groups import get_current_placement_group
 from runtime.as_ray.runtime_env import RuntimeEnvDict
 from runtime.as_ray.session import RaySession
@@ -101,7 +102,7 @@ class RuntimeContext:
         return {"GPU": [] if role is None else list(_describe_own_role(role).devices[0])}
 
     def get_assigned_resources(self) -> dict[str, float]:
-        """Return the resources that this actor or task has asked for, apart from memory."""
+        """Return the resources that this actor or task has asked for."""
         return hosts.convert_to_resources(self._session.own_needs)
 
     @property

@@ -6,7 +6,7 @@ from typing import Any
 
 from runtime.api.temporary_roles import list_roles
 from runtime.as_ray import session
-from runtime.as_ray.actor_handle import ActorId
+from runtime.as_ray.actor_id import ActorId
 from runtime.base import held_values
 
 _RAY_STATE_BY_STATE = {"pending": "PENDING_CREATION", "placed": "ALIVE", "restarting": "RESTARTING"}

@@ -42,7 +42,7 @@ def test_memory_is_accepted_in_a_bundle_and_as_an_option(own):
     assert group.bundle_specs == [bundle]
     strategy = PlacementGroupSchedulingStrategy(group)
     server = own(Server.options(num_cpus=0.5, memory=MIB, scheduling_strategy=strategy).remote())
-    assert ray.get(server.run.remote(get_assigned_resources))["CPU"] == 0.5
+    assert ray.get(server.run.remote(get_assigned_resources)) == {"CPU": 0.5, "memory": MIB}
 
 
 def test_each_task_sees_its_own_resources_and_id():
@@ -67,8 +67,9 @@ def test_an_actor_ends_itself_for_good_after_its_shutdown_hook(way, tmp_path):
         last = server.__ray_terminate__.remote()
     later = server.run.remote(int)
     for lost in (last, later):
-        with pytest.raises(ActorDiedError):
+        with pytest.raises(ActorDiedError) as raised:
             ray.get(lost)
+        assert raised.value.actor_id == server._actor_id.hex()
     wait_for_exit(ray.get(pid))
     assert (tmp_path / "shutdowns").stat().st_size == 1
 

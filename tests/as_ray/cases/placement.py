@@ -64,6 +64,18 @@ def test_the_mask_is_left_alone_when_the_actor_asks_for_that(own):
     assert ray.get(probe.mask.remote()) is None
 
 
+def test_an_actor_without_gpus_sees_none_when_it_asks_for_that(own):
+    env = {"env_vars": {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1"}}
+    assert ray.get(own(Probe.options(runtime_env=env).remote()).mask.remote()) == ""
+
+
+def test_the_error_of_a_removed_group_says_so():
+    group = ray.util.placement_group([{"CPU": 1}])
+    ray.util.remove_placement_group(group)
+    with pytest.raises(ray.exceptions.TaskPlacementGroupRemoved):
+        ray.get(group.ready())
+
+
 def test_an_actor_waits_until_its_devices_are_free(own):
     holder = own(Probe.options(num_gpus=4).remote())
     ray.get(holder.pid.remote())

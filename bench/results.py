@@ -96,26 +96,37 @@ def list_problems(rows: Sequence[Row]) -> list[str]:
 
 
 def save_table(part: str, table: str, commit: str, path: Path = RESULTS) -> None:
-    """Put a part's table into the page, and list it at the top under its commit and machine."""
+    """Put a part's table into the page, and list it at the end with its commit and machine."""
     page = _replace_block(path.read_text(), part, table)
-    _, origins, _ = _split_at_block(page, _ORIGINS)
-    origins = _move_part(origins, part, f"commit {commit}, on {describe_machine()}")
-    path.write_text(_replace_block(page, _ORIGINS, origins))
+    _, origins_table, _ = _split_at_block(page, _ORIGINS)
+    origins = _parse_origins(origins_table)
+    origins[f"`{part}`"] = (commit, describe_machine())
+    path.write_text(_replace_block(page, _ORIGINS, _format_origins(origins)))
 
 
-def _move_part(origins: str, part: str, new_origin: str) -> str:
-    """Return a list of lines "- `part`, `part`: origin", with `part` in that of `new_origin`."""
-    origin_by_part = {}
-    for line in origins.strip().splitlines():
-        parts, _, origin = line.removeprefix("- ").partition(": ")
-        origin_by_part |= dict.fromkeys(parts.split(", "), origin)
-    origin_by_part[f"`{part}`"] = new_origin
+def _parse_origins(table: str) -> dict[str, tuple[str, str]]:
+    """Return the commit and the machine of each part, from the table of `_format_origins`."""
+    origins = {}
+    for row in table.strip().splitlines()[2:]:
+        commits, machine = row.strip("| ").split(" | ")
+        for line in commits.split("<br>"):
+            commit, _, parts = line.partition(": ")
+            origins |= dict.fromkeys(parts.split(", "), (commit, machine))
+    return origins
 
+
+def _format_origins(origins: dict[str, tuple[str, str]]) -> str:
+    """Return a table with one row for each machine, which lists the parts by their commits."""
     parts_by_origin = defaultdict(list)
-    for name, origin in origin_by_part.items():
-        parts_by_origin[origin].append(name)
-    lines = [f"- {', '.join(names)}: {origin}" for origin, names in parts_by_origin.items()]
-    return "\n".join(lines)
+    for part, origin in origins.items():
+        parts_by_origin[origin].append(part)
+
+    lines_by_machine = defaultdict(list)
+    for (commit, machine), parts in parts_by_origin.items():
+        lines_by_machine[machine].append(f"{commit}: {', '.join(parts)}")
+
+    rows = [["<br>".join(lines), machine] for machine, lines in lines_by_machine.items()]
+    return "\n".join(format_cells(["commit and tables", "machine"], rows))
 
 
 def _split_at_block(page: str, name: str) -> tuple[str, str, str]:

@@ -46,12 +46,13 @@ def test_the_page_names_each_commit_once_with_its_tables(tmp_path):
     def save(commit, *parts):
         for part in parts:
             results.save_table(part, "a table", commit, page)
-        lines = page.read_text().splitlines()
-        return [line.partition(", on ")[0] for line in lines if line.startswith("- ")]
+        machine = results.describe_machine()
+        [row] = [line for line in page.read_text().splitlines() if machine in line]
+        return row.split("|")[1].strip().split("<br>")
 
-    assert save("1", "a", "b", "c") == ["- `a`, `b`, `c`: commit 1"]
-    assert save("2", "b") == ["- `a`, `c`: commit 1", "- `b`: commit 2"]
-    assert save("2", "a", "c") == ["- `a`, `b`, `c`: commit 2"]
+    assert save("1", "a", "b", "c") == ["1: `a`, `b`, `c`"]
+    assert save("2", "b") == ["1: `a`, `c`", "2: `b`"]
+    assert save("2", "a", "c") == ["2: `a`, `c`, `b`"]
 
 
 @pytest.mark.parametrize(("errors", "saved_parts"), [({}, ["calls"]), ({"Ray": ["exit 1"]}, [])])

@@ -52,7 +52,7 @@ def test_the_page_names_each_commit_once_with_its_tables(tmp_path):
 
     assert save("1", "a", "b", "c") == ["1: `a`, `b`, `c`"]
     assert save("2", "b") == ["1: `a`, `c`", "2: `b`"]
-    assert save("2", "a", "c") == ["2: `a`, `c`, `b`"]
+    assert save("2", "a", "c") == ["2: `a`, `b`, `c`"]
 
 
 @pytest.mark.parametrize(("errors", "saved_parts"), [({}, ["calls"]), ({"Ray": ["exit 1"]}, [])])

@@ -168,3 +168,7 @@ def test_metrics_are_recorded_outside_of_ray_serve_as_vllm_does():
     for metric in (counter, histogram):
         assert isinstance(metric, Metric)
         assert metric._tag_keys == ("model",)
+
+
+def test_a_reference_also_has_its_older_name():
+    assert isinstance(ray.put(1), ray.ObjectID)

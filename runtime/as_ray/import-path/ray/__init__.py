@@ -36,6 +36,7 @@ __version__ = "2.60.0"
 
 __all__ = [
     "DynamicObjectRefGenerator",
+    "ObjectID",
     "ObjectRef",
     "ObjectRefGenerator",
     "_private",
@@ -69,6 +70,8 @@ __all__ = [
     "wait",
 ]
 
+ObjectID = ObjectRef
+"""Ray keeps this older name for compatibility."""
 serve = ServeProbe()
 timeline = refusals.make_refusing_function(
     "ray.timeline()", "see what the job does with `peer-runtime dashboard`, `why` and `stack`"

@@ -61,7 +61,8 @@ def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
 def build_charts(job_curves: JobCurves) -> dict[str, Any]:
     """Return the document `curves.json`, which has a chart for each metric of each role.
 
-    The user's metrics come first. The runtime's own are left out while they are always zero.
+    The user's metrics come first. The runtime's own are folded away, and are left out while they
+    are always zero.
     """
     curves_by_chart: dict[tuple[str, str, str], list[Curve]] = defaultdict(list)
     for curve in sorted(job_curves.curves, key=lambda curve: (curve.role, curve.rank)):
@@ -76,7 +77,7 @@ def build_charts(job_curves: JobCurves) -> dict[str, Any]:
         if not is_rollout_metric(metric):
             user_charts.append(chart)
         elif any(any(curve.values) for curve in curves):
-            runtime_charts.append(chart)
+            runtime_charts.append(chart | {"is_folded": True})
 
     notes = list(job_curves.problems)
     if job_curves.omitted:

@@ -200,6 +200,11 @@ def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) 
         browser.press("TAB")
         assert browser.get_focused_worker() == "trainer-205", "all squares are one stop"
 
+        browser.wait_for_text("#loop-metrics", "rollout loop")
+        assert "rollouts/play/oldest" not in browser.read("body")[0]
+        browser.click("#loop-metrics summary")
+        browser.wait_for_text("body", "rollouts/play/oldest")
+
         colours = set()
         for scheme in ("light", "dark"):
             browser.set_color_scheme(scheme)

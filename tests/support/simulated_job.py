@@ -104,6 +104,7 @@ def _make_curves() -> JobCurves:
         norms = [abs(noise.gauss(1, 0.1)) if step < 8800 else math.nan for step in steps]
         for metric, values in (("loss", losses), ("grad_norm", norms)):
             curves.append(Curve(f"trainer-{rank}", "trainer", rank, metric, "step", steps, values))
+    curves.append(Curve("trainer-0", "trainer", 0, "rollouts/play/oldest", "step", steps, steps))
     return JobCurves(curves, omitted=760)
 
 

@@ -9,7 +9,11 @@ const WIDTH = 600;
 const HEIGHT = 100;
 
 export function renderCurves({ charts, notes }) {
-  renderIfChanged(byId("curves"), charts, () => charts.map(buildChart));
+  const shown = charts.filter((chart) => !chart.is_folded);
+  const folded = charts.filter((chart) => chart.is_folded);
+  renderIfChanged(byId("curves"), shown, () => shown.map(buildChart));
+  renderIfChanged(byId("loop-curves"), folded, () => folded.map(buildChart));
+  byId("loop-metrics").hidden = folded.length === 0;
   const advice = "Nothing is recorded. current_worker().report(loss=...) draws a curve.";
   setTextOrHide(byId("curves-notes"), notes.join(" · ") || (charts.length === 0 ? advice : ""));
 }

@@ -16,5 +16,7 @@ def test_the_users_metrics_come_first_and_only_our_own_zeros_are_left_out():
         Curve("trainer-0", "trainer", 0, metric, "step", [1, 2], values)
         for metric, values in values_by_metric.items()
     ]
-    shown = [chart["metric"] for chart in build_charts(JobCurves(curves))["charts"]]
+    charts = build_charts(JobCurves(curves))["charts"]
+    shown = [chart["metric"] for chart in charts]
     assert shown == ["loss", "reward", "rollouts/skipped", "rollouts/generate/in_flight"]
+    assert ["is_folded" in chart for chart in charts] == [False, False, False, True]

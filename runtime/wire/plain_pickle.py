@@ -10,7 +10,6 @@ from __future__ import annotations
 import io
 import pickle
 from collections.abc import Callable, Sequence
-from functools import partial
 from types import FunctionType
 from typing import Any
 
@@ -21,6 +20,7 @@ from runtime.errors import WireError
 from runtime.wire import tensors
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuCopy, GpuMode
+from runtime.wire.restricted_pickle import load_restricted
 from runtime.wire.value_format import INLINE_TENSOR_BYTES, LARGE_BYTES, PICKLE_PROTOCOL
 
 _PLACEHOLDER = pickle.PickleBuffer(bytearray(1))
@@ -193,18 +193,7 @@ def load(data: bytes, buffers: Sequence[Buffer], *, is_trusted: bool, may_import
     if is_trusted:
         # An `Unpickler` needs a file, which costs two more copies.
         return pickle.loads(pickled, buffers=buffers)
-    return _PlainUnpickler(io.BytesIO(pickled), buffers=buffers).load()
-
-
-class _PlainUnpickler(pickle.Unpickler):
-    """An unpickler that finds no class, and no function but those that rebuild plain data."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        rebuild = _REBUILDERS.get((module, name))
-        if rebuild is None:
-            raise WireError("pickle refused", f"plain data cannot name {module:.60}.{name:.60}")
-        # A pickle can set attributes of what it has found, so it must not get the function itself.
-        return partial(rebuild)
+    return load_restricted(bytes(pickled), buffers, _REBUILDERS)
 
 
 def _rebuild_complex(real: float, imaginary: float) -> complex:

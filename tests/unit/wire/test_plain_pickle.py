@@ -1,5 +1,6 @@
 """Plain data as a pickle: what it costs, and what a receiver without pickle lets it do."""
 
+import copyreg
 import dataclasses
 import pickle
 import pickletools
@@ -113,6 +114,42 @@ def test_without_pickle_our_functions_cannot_be_changed():
     with pytest.raises(WireError):
         codec.decode(pose_as_plain(pickled), pickle=False)
     assert tensors.restore.__defaults__ is None
+
+
+class Reduced:
+    def __init__(self, *reduced):
+        self.reduced = reduced
+
+    def __reduce__(self):
+        return self.reduced
+
+
+@pytest.mark.parametrize(
+    "change", [[(True, None, {})], [None, iter([1])], [None, None, iter([(0, 1)])]]
+)
+def test_without_pickle_a_rebuilt_tensor_cannot_be_changed(change):
+    call = (tensors.restore, (tensors.TENSOR, ["float32", [1]], bytes(4)))
+    assert codec.decode(pose_as_plain(pickle.dumps(Reduced(*call))), pickle=False) == 0
+    with pytest.raises(WireError):
+        codec.decode(pose_as_plain(pickle.dumps(Reduced(*call, *change))), pickle=False)
+
+
+def test_the_bytes_under_a_tensor_cannot_be_resized():
+    memory = bytearray(4)
+    tensor = tensors.restore(tensors.TENSOR, ["float32", [1]], memory)
+    with pytest.raises(BufferError):
+        memory.extend(bytes(1000))
+    assert tensor == 0
+
+
+def test_without_pickle_no_registered_extension_is_found():
+    copyreg.add_extension("builtins", "print", 240)
+    try:
+        assert pickle.loads(pickle.dumps(print)) is print
+        with pytest.raises(WireError, match="pickle refused"):
+            codec.decode(pose_as_plain(pickle.dumps(print)), pickle=False)
+    finally:
+        copyreg.remove_extension("builtins", "print", 240)
 
 
 def test_mutated_pickles_are_values_or_wire_errors():

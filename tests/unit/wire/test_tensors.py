@@ -202,6 +202,7 @@ def test_wrong_descriptions_are_wire_errors(which: int, description: Any, buffer
         (tensors.TENSOR, ["float32", [3]], 11),
         (tensors.TENSOR, ["float32", [-3]], 12),
         (tensors.TENSOR, ["float32", [2**47, 2**47]], 12),
+        (tensors.TENSOR, ["qint8", [2, 2]], 4),
         (tensors.TENSOR, ["load", [3]], 12),
         (tensors.TENSOR, ["os.system", [3]], 12),
         (tensors.TENSOR, ["float32"], 4),

@@ -28,6 +28,7 @@ SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "sta
 
 # Users get these objects from the runtime, and never construct them.
 WITHOUT_CONSTRUCTOR = {
+    "CallStream",
     "Dispatcher",
     "Future",
     "FutureSequence",
@@ -57,6 +58,15 @@ HIDDEN_MEMBERS_BY_CLASS = {
     "Node": ".*",
     "RuntimeCheckpointIO": ".*",
 }
+# These stand on the page for other systems, so that nobody takes them for the way to save a model.
+METHODS_FOR_BYTES = (
+    "save_sync",
+    "load",
+    "load_sync",
+    "load_latest",
+    "load_latest_sync",
+    "load_checkpoint",
+)
 
 
 def generate_page(page: Path) -> str:
@@ -68,6 +78,8 @@ def generate_page(page: Path) -> str:
         blocks = list(format_settings())
     else:
         blocks = [block for path in ROW.findall(head) for block in format_entry(path)]
+    if page.name == "other-systems.md":
+        blocks += format_methods_for_bytes()
     head = ROW.sub(lambda row: format_row(row[1]), head)
     if not blocks:
         return f"{head}\n"
@@ -108,10 +120,29 @@ def format_entry(path: str) -> Iterator[str]:
         return
 
     for member in list_shown_members(definition):
-        yield f'<a id="{path}.{member.name}"></a>'
-        yield f"### `{name}.{member.name}`"
-        yield from format_signature(member)
-        yield format_docstring(member.docstring)
+        is_for_bytes = name == "CheckpointManager" and member.name in METHODS_FOR_BYTES
+        if not is_for_bytes:
+            yield from format_member(path, member)
+
+
+def format_member(class_path: str, member: Definition) -> Iterator[str]:
+    class_name = class_path.rpartition(".")[2]
+    yield f'<a id="{class_path}.{member.name}"></a>'
+    yield f"### `{class_name}.{member.name}`"
+    yield from format_signature(member)
+    yield format_docstring(member.docstring)
+
+
+def format_methods_for_bytes() -> Iterator[str]:
+    path = "runtime.CheckpointManager"
+    members = find_definition(path).find_members()
+    yield "## Methods for bytes"
+    yield (
+        f"These methods of [`CheckpointManager`](checkpoint.md#{path}) store data that you have "
+        "serialized yourself. Its `save_async` takes bytes too."
+    )
+    for name in METHODS_FOR_BYTES:
+        yield from format_member(path, members[name])
 
 
 def list_shown_members(definition: Definition) -> list[Definition]:

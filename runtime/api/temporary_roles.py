@@ -93,6 +93,8 @@ def add_temporary_role(
     The job never waits for the role and never fails with it. While it is pending it holds nothing,
     so small roles can keep a large one waiting. If a host is lost, its workers wait for resources
     on another, unless their policy is "never" or they are bound to that host.
+
+    The job's record keeps the last 64 removed roles. The logs of all roles stay readable.
     """
     check_alias(alias, namespace)
     _check_place(reservation, bundle, host)

@@ -32,6 +32,12 @@ def put(value: T) -> EncodedFuture[T]:
     The value stays in this process until nobody refers to the future, and goes from here directly
     to whoever reads it. Each read gives a copy of its own. Raises `MisuseError` for a value that
     cannot be sent, and outside of a job.
+
+    A value of 1 MiB or more crosses the network once for each host that reads it. The host keeps it
+    for five seconds, and a later reader fetches it again. From 4 MiB, the workers of a host share
+    its memory until they write to it. Each reader copies the tensors that are smaller than an
+    eighth of the value, and the others are freed together. An argument that one call passes to
+    several workers is shared in the same way.
     """
     if context.get_installed() is None and context.get_identity() is None:
         raise MisuseError(

@@ -140,6 +140,11 @@ class S3Backend(StorageBackend):
 
     Google Cloud Storage does not honour S3's conditional writes. There `write_if_absent` may
     replace an object, and so may the delayed request of a lost host.
+
+    Each rank sends up to 32 requests at once, and fewer while the server throttles.
+    `RUNTIME_STORAGE_CONNECTIONS` changes that number. To meet a deadline, plan with 45 MB/s for
+    each connection and 4 CPU seconds for each GB. So a host that writes 96 GB in 20 s needs about
+    40 Gb/s and 20 cores.
     """
 
     def __init__(

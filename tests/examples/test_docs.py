@@ -27,7 +27,7 @@ RUNNABLE = [name for name, text in PAGES.items() if re.search(CODE_TO_RUN, text)
 STARTERS = {"from-torchrun.md": "torchrun --standalone --nproc-per-node 2"}
 # What the Python of a page must print. It runs last, so no `text` block can say that.
 PRINTED_BY_PYTHON = {
-    "README.md": "[default 0] [4, 9]\n[trainer 0] 3 [{'prompt': 8, 'version': …}]",
+    "README.md": "[default 0] ['hello from 0', 'hello from 1']",
     "from-torchrun.md": "losses: [1.0, 0.5]",
 }
 # Blocks that are only shown: `py` is a fragment, and a block without a kind is a sample of output.
@@ -204,3 +204,82 @@ def test_the_evaluator_sees_the_last_checkpoint_of_a_run_that_went_back(write, s
     output = shell("peer-runtime launch --job job.toml")
     assert_quiet(output)
     assert "step 60 has the score 40.0" in output
+
+
+EVALUATED_CHECKPOINTS = """
+{evaluating}
+import os
+import signal
+
+def build_model():
+    return dict(weight=0)
+
+def compute_score(model):
+    if runtime.current_worker().actor_info.restart_count == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return model["weight"]
+
+def train():
+    checkpoints = runtime.CheckpointManager("checkpoints")
+    state = dict(model=dict(weight=7))
+    step = 2
+{ending}
+"""
+TRAINER_ROLE = '[roles.trainer]\nentry = "recipe:train"\n'
+
+
+def test_the_evaluator_of_checkpoints_survives_a_kill_and_needs_only_the_model(write, shell):
+    evaluating = find_fragment("checkpoints.md", "def evaluate")
+    ending = textwrap.indent(find_fragment("checkpoints.md", "kv.put"), 4 * " ")
+    write("recipe.py", EVALUATED_CHECKPOINTS.format(evaluating=evaluating, ending=ending))
+    write("job.toml", TRAINER_ROLE + '[roles.evaluator]\nentry = "recipe:evaluate"\n')
+    output = shell("peer-runtime launch --job job.toml")
+    assert "SIGKILL" in output
+    assert output.count("step 2 has the score 7") == 1
+
+
+EVALUATED_ROLLOUTS = """
+import os
+import signal
+
+import runtime
+
+class DeadlyPrompts:
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        if runtime.current_worker().actor_info.restart_count == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return index
+
+held_out = DeadlyPrompts()
+evaluations = []
+
+class Rollout:
+    @runtime.rpc
+    def generate(self, prompt):
+        return dict(reward=prompt)
+
+{evaluator}
+
+def train():
+    for step in (1, 2):
+{starting}
+{waiting}
+"""
+
+
+def test_the_evaluator_of_rollouts_survives_a_kill(write, shell):
+    program = EVALUATED_ROLLOUTS.format(
+        evaluator=find_fragment("rl.md", "class Evaluator"),
+        starting=textwrap.indent(find_fragment("rl.md", "evaluations.append"), 8 * " "),
+        waiting=textwrap.indent(find_fragment("rl.md", "evaluation.result"), 4 * " "),
+    )
+    write("recipe.py", program)
+    evaluator = '[roles.evaluator]\nentry = "recipe:Evaluator"\ndriver = false\n'
+    rollout = '[roles.rollout]\nentry = "recipe:Rollout"\ndriver = false\n'
+    write("job.toml", TRAINER_ROLE + evaluator + rollout)
+    output = shell("peer-runtime launch --job job.toml")
+    assert "SIGKILL" in output
+    assert_printed("[evaluator 0] 1 1.5\n[evaluator 0] 2 1.5", output)

@@ -181,6 +181,8 @@ def is_blocked(frames: Frames) -> bool:
 
 def is_blocked_in_this_package(frames: Frames) -> bool:
     """Return whether the user's code has called this package, and that call has not returned."""
+    if is_in_idle_event_loop(frames) and _is_in_library(frames, ["/calls/loops/user_loop.py"]):
+        return False  # The thread waits for the user's own tasks, as in `runtime.run`.
     return _is_in_library(frames, _OWN_PATHS) and find_user_frame(frames) is not None
 
 

@@ -152,7 +152,7 @@ class Strand:
 
 def _is_local_work(wait: OpenWait) -> bool:
     """Return whether a wait is for the worker's own work, such as loading data or saving it."""
-    return not wait.on and wait.kind in ("checkpoint", "other")
+    return not wait.on and not wait.queue and wait.kind in ("checkpoint", "other")
 
 
 def _is_only_serving(worker: ObservedWorker, main_stack: ThreadStack) -> bool:

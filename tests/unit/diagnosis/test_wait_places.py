@@ -3,6 +3,7 @@
 import pytest
 
 from runtime.base.wait_records import QueueLevel
+from runtime.diagnosis.judging import judge
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.diagnosis.worker_state import ThreadStack
 from tests.support.simulated_looks import in_library, in_user_code, make_trainers, take_looks
@@ -36,6 +37,16 @@ def test_a_queue_without_an_owner_is_named_beside_those_that_exist():
     trainers = make_trainers(2)
     trainers[0].wait("other", [], "queue 'sample'", queue="sample")
     trainers[1].queues.append(QueueLevel("samples", "trainer-1", 0, 64))
-    [wait] = list_waits(take_looks(trainers)[-1])
+    [wait] = judge(take_looks(trainers), ["trainer"]).waits
     assert "no owner" in wait.detail
     assert "the queues that exist are 'samples'" in wait.detail
+
+
+def test_a_wait_under_runtime_run_is_placed_at_its_await():
+    trainers = make_trainers(2)
+    idle_loop = in_library("runtime/calls/loops/prompt_loop.py", "_sleep_until_event")
+    borrowing = in_library("runtime/calls/loops/user_loop.py", "_run_until_complete")
+    trainers[0].run("<module>", 20, idle_loop + borrowing).wait("barrier", ["trainer-1"], thread=0)
+    trainers[0].other_stacks.append(ThreadStack("task", in_user_code("main", 6), is_task=True))
+    [wait] = judge(take_looks(trainers), ["trainer"]).waits
+    assert wait.frame.function == "main"

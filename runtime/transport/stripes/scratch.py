@@ -17,6 +17,8 @@ from runtime.transport.memory import make_no_memory_error
 TAG_BYTES = 16
 """How much longer a piece is once it is encrypted."""
 
+_CIPHERTEXT_SHIFT_BYTES = 2048
+"""Large buffers begin at a page. If the ciphertext does too, a transfer takes 3 % more CPU time."""
 _MAX_IDLE_COUNT = 16
 """Four transfers at a time find their memory ready. Further ones pay for new pages."""
 
@@ -46,9 +48,10 @@ class ScratchPool:
         self._idle.append(scratch)
 
     def _allocate(self) -> StripeScratch:
-        size = 2 * self._piece_bytes + TAG_BYTES
+        ciphertext_start = self._piece_bytes + _CIPHERTEXT_SHIFT_BYTES
+        size = ciphertext_start + self._piece_bytes + TAG_BYTES
         try:
             memory = memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
         except OSError as error:
             raise make_no_memory_error(size, error) from None
-        return StripeScratch(memory[: self._piece_bytes], memory[self._piece_bytes :])
+        return StripeScratch(memory[: self._piece_bytes], memory[ciphertext_start:])

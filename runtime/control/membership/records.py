@@ -60,6 +60,8 @@ class JobNode(HostDescription, omit_defaults=False):
     """The amounts that the host offers besides its devices."""
     withheld_devices: list[str] = field(default_factory=list)
     """The devices that the host has stopped offering. They come back before any is pretended."""
+    memory: int = 0
+    """How many bytes of memory the job may use on the host."""
 
     @property
     def joined(self) -> bool:

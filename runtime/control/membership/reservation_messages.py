@@ -44,6 +44,8 @@ class HostSummary(Payload):
     is_up: bool
     total: Amounts
     free: Amounts
+    memory: int = 0
+    """How many bytes of memory the job may use on the host."""
 
 
 # -- requests -----------------------------------------------------------------------------------

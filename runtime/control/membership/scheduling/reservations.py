@@ -192,6 +192,7 @@ def list_hosts(job: JobState) -> list[HostSummary]:
             is_up=node.state == "up",
             total=Room.of_empty_host(node).sum_up(),
             free=free.hosts[number].sum_up() if node.state == "up" else {},
+            memory=node.memory,
         )
         for number, node in enumerate(job.nodes)
         if not node.spare

@@ -35,7 +35,7 @@ def put(value: T) -> EncodedFuture[T]:
 
     A value of 1 MiB or more crosses the network once for each host that reads it. The host keeps it
     for five seconds, and a later reader fetches it again. From 4 MiB, the workers of a host share
-    its memory until they write to it. Each reader copies the tensors that are smaller than an
+    its memory until they write to it. Such a reader copies the tensors that are smaller than an
     eighth of the value, and the others are freed together. An argument that one call passes to
     several workers is shared in the same way.
     """

@@ -22,8 +22,8 @@ class Numbers:
             raise OSError(f"cannot read {number}")
         return number + self.offset
 
-    def set_epoch(self, epoch):
-        self.offset = 100 * epoch
+    def set_epoch(self, epoch, stride=100):
+        self.offset = stride * epoch
 
     def filter(self):
         return "the dataset's own"
@@ -51,6 +51,17 @@ def test_changes_reach_the_users_dataset():
     assert (loader.epoch, list(loader)) == (3, [300])
     loader.dataset.offset = 5
     assert list(loader) == [5]
+    loader.dataset.set_epoch(6, stride=10)
+    assert list(loader) == [60]
+
+
+def test_it_prints_the_users_dataset():
+    assert str(runtime.data.loader(range(4), 2).dataset) == "range(0, 4)"
+
+
+def test_a_wrapper_that_copies_its_fields_gets_its_settings():
+    fields = vars(runtime.data.loader(Numbers(), 2, drop_last=True))
+    assert (fields["batch_size"], fields["drop_last"]) == (2, True)
 
 
 def test_a_blend_has_a_length_and_a_filtered_dataset_has_none():

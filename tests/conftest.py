@@ -207,7 +207,8 @@ def _loop_is_clean(_nothing_left_behind: None, request: pytest.FixtureRequest) -
         return
     guard = BlockBuster("runtime")
     # The kernel answers for a cgroup's files from memory, so reading them waits for no disk.
-    guard.functions["io.TextIOWrapper.read"].can_block_in("processes/cgroups.py", "count_cpus")
+    cgroup_readers = {"count_cpus", "find_memory_limits"}
+    guard.functions["io.TextIOWrapper.read"].can_block_in("processes/cgroups.py", cgroup_readers)
     # At its first large message, pyzmq starts a thread and waits until that runs.
     guard.functions["threading.Lock.acquire"].can_block_in("zmq/utils/garbage.py", "start")
     guard.activate()

@@ -431,7 +431,9 @@ def _convert_entry(entry: object) -> Entry | str:
     if isinstance(entry, str | Entry):
         return entry
     if not callable(entry):
-        raise ValueError(f"{entry!r:.60} is no function, class or text; give it without calling it")
+        raise ValueError(
+            f"{entry!r:.60} is not a function, a class or a string: pass it without calling it"
+        )
     return shipping.make_entry(entry)
 
 

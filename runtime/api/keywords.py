@@ -43,7 +43,7 @@ def parse_keywords(keywords: Mapping[str, Any]) -> LaunchOptions:
         if name.startswith("--") and flag.field not in _OPTIONS_WITHOUT_KEYWORD
     }
     problems = [
-        f"{keyword}: no option of start() or submit(){suggest_name(keyword, flag_by_keyword)}"
+        f"start() and submit() have no option {keyword!r}{suggest_name(keyword, flag_by_keyword)}"
         for keyword in keywords
         if keyword not in flag_by_keyword
     ]

@@ -35,7 +35,7 @@ def check_int(name: str, value: Any, minimum: int) -> int:
     except TypeError:
         number = None
     if number is None or isinstance(value, bool) or number < minimum:
-        raise MisuseError(f"{name}={value!r}: allowed are whole numbers from {minimum} on")
+        raise MisuseError(f"{name}={value!r}: must be an integer of at least {minimum}")
     return number
 
 
@@ -46,8 +46,10 @@ def check_seconds(name: str, value: Any, *, above_0: bool = False) -> float | No
     is_number = isinstance(value, Real) and not isinstance(value, bool)
     is_allowed = is_number and (value > 0 or (value == 0 and not above_0))
     if not is_allowed:
-        allowed = "above 0" if above_0 else "from 0 on"
-        raise MisuseError(f"{name}={value!r}: allowed are seconds {allowed}, or None for no limit")
+        sign = "positive" if above_0 else "non-negative"
+        raise MisuseError(
+            f"{name}={value!r}: must be a {sign} number of seconds, or None for no limit"
+        )
     if value >= _UNLIMITED_TIMEOUT_S:
         return None
     return float(value)
@@ -59,7 +61,7 @@ def check_choice(name: str, value: Any, choices: Sequence[T]) -> T:
         return parse_choice(value, choices)
     except ValueError:
         allowed = ", ".join(map(repr, choices))
-        raise MisuseError(f"{name}={value!r}: allowed are {allowed}") from None
+        raise MisuseError(f"{name}={value!r}: choose from {allowed}") from None
 
 
 def parse_choice(value: object, choices: Sequence[T]) -> T:
@@ -130,7 +132,7 @@ def encode_metadata(metadata: Mapping[str, Any] | None) -> str:
         text = json.dumps(dict(metadata or {}), default=lambda value: value.tolist())
     except (TypeError, ValueError, AttributeError):
         raise MisuseError(
-            f"metadata={metadata!r:.80}: must be a dict of texts, numbers, lists and dicts"
+            f"metadata={metadata!r:.80}: must be a dict of strings, numbers, lists and dicts"
         ) from None
     if len(text) > _MAX_METADATA_BYTES:
         raise MisuseError(

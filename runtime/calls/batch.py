@@ -94,7 +94,7 @@ def split_batch(
     and for a future.
     """
     if type(size) is not int or size < 0:
-        raise MisuseError(f"size={size!r}: allowed are whole numbers from 0")
+        raise MisuseError(f"size={size!r}: must be an integer of at least 0")
     for label, value in _label_arguments(args, kwargs):
         if isinstance(value, Future):
             # Sent whole, its items would be paired with the wrong ones of the other arguments.
@@ -105,8 +105,9 @@ def split_batch(
         item_count = count_items(value)
         if item_count not in (None, size):
             raise MisuseError(
-                f"{label} ({type(value).__name__}) has {item_count} items, the batch {size}; "
-                "what is to go whole to every member is given as Whole(x)"
+                f"{label} ({type(value).__name__}) has {item_count} items, "
+                f"but the batch has {size}; "
+                "to send it whole to every worker, pass Whole(x)"
             )
 
     piece_size = (size + member_count - 1) // member_count

@@ -24,7 +24,7 @@ _FASTEST_LEVEL = 1
 def check_available(compression: str | None) -> None:
     """Raise `ConfigError` unless this compression exists and its package is installed."""
     if compression not in (None, "gzip", *_PACKAGES_BY_COMPRESSION):
-        raise ConfigError(f"compression={compression!r}: allowed are 'none', 'gzip', 'zstd', 'lz4'")
+        raise ConfigError(f"compression={compression!r}: choose from 'none', 'gzip', 'zstd', 'lz4'")
     if compression in _PACKAGES_BY_COMPRESSION:
         _import_codec(compression)
 

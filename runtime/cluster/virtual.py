@@ -242,7 +242,7 @@ def _check_colocation(is_enabled: bool, max_groups: int | None) -> int | None:
 def _check_backend(backend: str | None) -> str | None:
     name = backend and backend.lower()
     if name not in (None, "nccl", "gloo"):
-        raise MisuseError(f"communication_backend={backend!r}: allowed are 'nccl', 'gloo' and None")
+        raise MisuseError(f"communication_backend={backend!r}: choose from 'nccl', 'gloo' and None")
     return name
 
 

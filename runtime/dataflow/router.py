@@ -78,7 +78,7 @@ class Router:
         """Send an item. Without a strategy replicas take turns, except stuck or restarting ones."""
         if strategy is not None and strategy not in STRATEGIES:
             raise MisuseError(
-                f"partition_strategy={strategy!r}: allowed are {', '.join(STRATEGIES)}"
+                f"partition_strategy={strategy!r}: choose from {', '.join(STRATEGIES)}"
             )
         position = hash_key(key) if strategy == "hash" else next(self._round_robin_counter)
         packed = pack(payload)

@@ -69,7 +69,7 @@ class ConsistentHash:
         if not (isinstance(key, str | bytes) or hasattr(key, "__index__")):
             raise MisuseError(f"a key is text, bytes or a whole number, not {type(key).__name__}")
         if not self._weights:
-            raise MisuseError("the ring has no node: add_node() first")
+            raise MisuseError("the ring has no nodes: call add_node() first")
         points = self._points or self._place_points()
         self._points = points
         hashed = stable_hash(key if isinstance(key, str | bytes) else int(key))

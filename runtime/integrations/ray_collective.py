@@ -61,7 +61,7 @@ class _CollectiveGroup:
     def broadcast(self, tensor: torch.Tensor, src_rank: int) -> None:
         """Fill `tensor` with that of `src_rank`. Nobody returns before all have come."""
         if src_rank not in range(self._me.world_size):
-            raise ValueError(f"src_rank={src_rank!r}: allowed are 0 to {self._me.world_size - 1}")
+            raise ValueError(f"src_rank={src_rank!r}: must be from 0 to {self._me.world_size - 1}")
         with _report_faults(self._name):
             tensor_group = self._connect()
             tensor_group.broadcast(tensor, format_actor_name(self._members[src_rank].role, 0))

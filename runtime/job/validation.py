@@ -79,8 +79,8 @@ def find_role_problems(role: RoleSpec) -> list[str]:
     problems = []
     if not is_role_name(role.name):
         problems.append(
-            f"role {role.name!r}: a role's name is letters, digits, '_', '.' and '-', begins with "
-            "a letter, has at most 64 characters, and does not end in -<number> (instances do)"
+            f"role {role.name!r}: a name must consist of letters, digits, '_', '.' and '-', "
+            "begin with a letter, have at most 64 characters, and not end in -<number>"
         )
 
     # The counts can be compared with each other only if all are positive.

@@ -92,7 +92,7 @@ class StorageBackend:
         has_bad_segment = any(segment in ("", ".", "..") for segment in name.split("/"))
         if has_bad_segment or "\0" in name or TEMPORARY_NAME.fullmatch(file):
             raise MisuseError(
-                f"{name!r} is no name in {self.address.path}: allowed are relative paths such as "
+                f"{name!r} is no name in {self.address.path}: use relative paths such as "
                 "'run-1/checkpoint-5.ckpt', without '.' and '..'"
             )
         store = self._store.open_subfolder(folder) if folder else self._store

@@ -13,7 +13,7 @@ from runtime.storage.s3 import S3Store
 from runtime.storage.store import Store, StoreAddress
 
 OTHER_ADDRESS_ADVICE = (
-    "is an address: write the path of a folder, local or mounted, or 's3://bucket/prefix'. That "
+    "is an unsupported URL: give a local or mounted folder, or 's3://bucket/prefix'. The latter "
     "reaches any store that speaks S3, and Google's with HMAC keys and "
     "AWS_ENDPOINT_URL=https://storage.googleapis.com. Mount Azure's with BlobFuse, and fetch from "
     "the Hugging Face hub with `hf download`"
@@ -52,7 +52,7 @@ def resolve_address(
     text = settings.path if path is None else os.fspath(path)
     backend = backend or settings.backend
     if backend.lower() not in ("local", "s3"):
-        raise MisuseError(f"backend={backend!r}: allowed are 'local' and 's3'")
+        raise MisuseError(f"backend={backend!r}: choose from 'local' and 's3'")
 
     s3_url = _S3_URL_PATTERN.fullmatch(text.strip())
     if s3_url:
@@ -135,7 +135,7 @@ def locate_series(address: StoreAddress, name: str | None) -> StoreAddress:
         return address
     if not is_series_name(name):
         raise MisuseError(
-            f"name={name!r}: allowed are letters, digits, '.', '_' and '-', up to 100, "
+            f"name={name!r}: use letters, digits, '.', '_' and '-', up to 100, "
             "the first a letter or a digit"
         )
     if _S3_URL_PATTERN.match(address.path):

@@ -52,7 +52,7 @@ def parse(text: str) -> Address:
     scheme, separator, rest = text.partition("://")
     if not separator or scheme not in _PARSERS_BY_SCHEME:
         allowed = "ipc:///path, tcp://host:port or mem://name"
-        raise ConfigError(f"not an address: {text!r}; allowed are {allowed}")
+        raise ConfigError(f"not an address: {text!r}; choose from {allowed}")
     return _PARSERS_BY_SCHEME[scheme](text, rest)
 
 

@@ -196,7 +196,7 @@ async def test_a_timeout_and_a_cancel_end_the_handler_over_there(
     peers: Peers, me: Endpoint
 ) -> None:
     peers.start("p-0")
-    with pytest.raises(Timeout, match=r"p-0\.hang\(\) was not answered within 0\.3 s"):
+    with pytest.raises(Timeout, match=r"p-0\.hang\(\) timed out after 0\.3 s"):
         await me.call("p-0", "hang", ("late",), timeout=0.3)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.3):

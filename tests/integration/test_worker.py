@@ -498,7 +498,7 @@ def test_reports_keep_the_last_step_and_refuse_what_is_no_number(tmp_path: Path)
     worker.report(step=np.int64(5))  # type: ignore[arg-type]
     assert type(worker.progress.step) is int  # it goes into the error file
     for wrong in ("4", -1, True, 2.5):
-        with pytest.raises(MisuseError, match=f"step={wrong!r}.*from 0 on"):
+        with pytest.raises(MisuseError, match=f"step={wrong!r}.*at least 0"):
             worker.report(step=wrong)  # type: ignore[arg-type]
 
 

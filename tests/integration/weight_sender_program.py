@@ -224,8 +224,8 @@ def check_arguments():
     for arguments, message in [
         ({"name": ""}, "the name of weights"),
         ({"tensors": [torch.ones(3)]}, "a module or a dict"),
-        ({"dtype": "bfloat16"}, "allowed are torch.bfloat16"),
-        ({"dtype": torch.int8}, "allowed are torch.bfloat16"),
+        ({"dtype": "bfloat16"}, "choose from torch.bfloat16"),
+        ({"dtype": torch.int8}, "choose from torch.bfloat16"),
         ({"ranks": 0}, "a list of ranks"),
         ({"ranks": [0, 1]}, "only the ranks 0 to 0"),
     ]:

@@ -66,7 +66,7 @@ def test_an_empty_variable_says_nothing() -> None:
             "[cordinator]\nx = 1",
             (
                 "runtime.toml: cordinator: unknown section (did you mean coordinator?); "
-                "allowed are [coordinator], [checkpoint], [dataset], [process_group], [storage], "
+                "choose from [coordinator], [checkpoint], [dataset], [process_group], [storage], "
                 "[weights]"
             ),
         ),
@@ -75,7 +75,7 @@ def test_an_empty_variable_says_nothing() -> None:
             "[checkpoint]\nkeep_last = 1",
             (
                 "runtime.toml: [checkpoint] keep_last: unknown key (did you mean keep_last_n?); "
-                "allowed are interval_steps, keep_last_n, compression"
+                "choose from interval_steps, keep_last_n, compression"
             ),
         ),
         (

@@ -198,7 +198,7 @@ def test_a_wrong_role_is_refused_naming_field_value_and_what_is_allowed(
 
 @pytest.mark.parametrize("name", ["", "a b", "1st", "a/b", "trainer-3", "@agent", "x" * 65])
 def test_a_role_name_that_would_be_mistaken_for_something_else_is_refused(name: str) -> None:
-    assert "a role's name is letters" in problems(job(role(name)))[0]
+    assert "a name must consist of letters" in problems(job(role(name)))[0]
 
 
 def test_role_names_are_case_sensitive() -> None:
@@ -403,7 +403,7 @@ ROLE_KEYS = (
 @pytest.mark.parametrize(
     ("addition", "message"),
     [
-        ("totl = 1", f"roles.a.totl: unknown key (did you mean total?); allowed are {ROLE_KEYS}"),
+        ("totl = 1", f"roles.a.totl: unknown key (did you mean total?); choose from {ROLE_KEYS}"),
         ('total = "1"', 'roles.a.total = "1": must be a whole number'),
         ("total = true", "roles.a.total = true: must be a whole number"),
         ("memory_limit = 8", "roles.a.memory_limit = 8: write it as '8GB' or '512MiB'"),
@@ -416,7 +416,7 @@ ROLE_KEYS = (
             "resource = { gpu = 1 }",
             (
                 "roles.a.resource.gpu: unknown key (did you mean accelerator?); "
-                "allowed are cpu, memory, disk, accelerator, extra"
+                "choose from cpu, memory, disk, accelerator, extra"
             ),
         ),
         ('resource = { cpu = "1" }', 'roles.a.resource.cpu = "1": must be a number'),
@@ -440,14 +440,14 @@ ROLE_KEYS = (
         (
             "[b]\nx = 1",
             (
-                "b: unknown key; allowed are name, node_num, device_per_node, device_type, "
+                "b: unknown key; choose from name, node_num, device_per_node, device_type, "
                 "dl_type, "
                 "stream_type, collocation, config, global_env, roles"
             ),
         ),
         (
             "[config]\nx=1\n[roles.b]",
-            f"roles.b.entry is missing: say {ENTRY_FORMS}",
+            f"roles.b.entry is missing: write {ENTRY_FORMS}",
         ),
         (
             '[roles.b]\nentry = "run:"',

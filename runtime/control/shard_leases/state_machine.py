@@ -219,7 +219,7 @@ class ShardLeases(StateMachine):
         if name not in datasets:
             raise MisuseError(
                 f"no dataset {name!r} is registered{suggest_name(name, datasets)}; "
-                f"there are: {join_names(list(datasets))}. Every rank may call register()"
+                f"call register() first. The registered ones are: {join_names(list(datasets))}"
             )
         if request.version not in (None, datasets[name].version):
             raise MisuseError(

@@ -83,7 +83,8 @@ async def run_on_admin_host(
         if not search.is_exhausted:
             search = await _search_for_admin_host(job, login_limit)
             is_new_host = (search.host.name, search.host.process) not in tried_agents
-            # A host that only answers is worth a try if the last one did not even do that.
+            # An exhausted search gives a host that is reachable, but does not know the job. Try it
+            # only if the last host could not be reached at all.
             is_promising = not search.is_exhausted or isinstance(result, RuntimeFault)
             if is_new_host and is_promising:
                 continue

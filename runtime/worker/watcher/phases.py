@@ -100,7 +100,7 @@ class PhaseBlock:
     def __init__(self, phases: OpenPhases, name: str, timeout: float | None) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= MAX_PHASE_NAME_LENGTH:
             raise MisuseError(
-                f"name={name!r:.80}: allowed are texts of 1 to {MAX_PHASE_NAME_LENGTH} characters, "
+                f"name={name!r:.80}: must be a string of 1 to {MAX_PHASE_NAME_LENGTH} characters, "
                 "as in phase('evaluation')"
             )
         self._phases = phases

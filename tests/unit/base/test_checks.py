@@ -22,7 +22,7 @@ def test_whole_numbers_of_any_make_become_pythons_own(value: Any) -> None:
 
 @pytest.mark.parametrize("value", [0, -1, True, 3.0, "3", None])
 def test_what_is_no_whole_number_is_refused_by_name(value: Any) -> None:
-    with pytest.raises(MisuseError, match=r"size=.*: allowed are whole numbers from 1 on"):
+    with pytest.raises(MisuseError, match=r"size=.*: must be an integer of at least 1"):
         check_int("size", value, 1)
 
 
@@ -40,7 +40,9 @@ def test_seconds_of_any_make_and_for_ever() -> None:
 
 @pytest.mark.parametrize("value", [0, -1, math.nan, True, "5", 1j])
 def test_what_is_no_time_is_refused_by_name(value: Any) -> None:
-    with pytest.raises(MisuseError, match=r"lease_s=.*: allowed are seconds above 0, or None"):
+    with pytest.raises(
+        MisuseError, match=r"lease_s=.*: must be a positive number of seconds, or None"
+    ):
         check_seconds("lease_s", value, above_0=True)
 
 
@@ -73,5 +75,5 @@ def test_a_number_as_text_must_be_plain_and_within_its_bounds(text):
 def test_a_choice_is_found_in_either_case():
     assert checks.check_choice("device", "gpu", ["CPU", "GPU", None]) == "GPU"
     assert checks.check_choice("device", None, ["CPU", "GPU", None]) is None
-    with pytest.raises(MisuseError, match="device='tpu': allowed are 'CPU', 'GPU'"):
+    with pytest.raises(MisuseError, match="device='tpu': choose from 'CPU', 'GPU'"):
         checks.check_choice("device", "tpu", ["CPU", "GPU"])

@@ -99,15 +99,19 @@ def test_tuples_ranges_and_batched_dicts_keep_their_kind() -> None:
 
 
 def test_another_length_names_the_argument_and_both_lengths() -> None:
-    with pytest.raises(MisuseError, match=r"argument 1 \(list\) has 2 items, the batch 3.*Whole"):
+    with pytest.raises(
+        MisuseError, match=r"argument 1 \(list\) has 2 items, but the batch has 3.*Whole"
+    ):
         split_batch(3, 2, [[1, 2, 3], [1, 2]], {})
-    with pytest.raises(MisuseError, match=r"argument 'mask' \(Tensor\) has 4 items, the batch 3"):
+    with pytest.raises(
+        MisuseError, match=r"argument 'mask' \(Tensor\) has 4 items, but the batch has 3"
+    ):
         split_batch(3, 2, [[1, 2, 3]], {"mask": torch.zeros(4)})
 
 
 @pytest.mark.parametrize("size", [-1, True, 2.0, "2", None])
 def test_a_size_that_is_none_is_refused(size: Any) -> None:
-    with pytest.raises(MisuseError, match="whole numbers from 0"):
+    with pytest.raises(MisuseError, match="an integer of at least 0"):
         split_batch(size, 2, [], {})
 
 

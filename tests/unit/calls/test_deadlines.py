@@ -23,7 +23,7 @@ async def test_a_call_times_out_saying_what_it_waited_for_and_its_handler_is_can
         a = await job.start("a-0")
         b = await job.start("b-0", hang=handlers.hang)
         start = asyncio.get_running_loop().time()
-        with pytest.raises(Timeout, match=r"b-0\.hang\(\) was not answered within 5 s.*b-0") as e:
+        with pytest.raises(Timeout, match=r"b-0\.hang\(\) timed out after 5 s.*b-0") as e:
             await a.call("b-0", "hang", timeout=5)
         assert e.value.waited_s == pytest.approx(5)
         assert asyncio.get_running_loop().time() - start == pytest.approx(5, abs=0.01)

@@ -130,7 +130,7 @@ async def test_a_lost_member_is_named_with_its_cause(job: World) -> None:
 
 async def test_a_timeout_of_options_ends_the_call(job: World) -> None:
     actor = RoleGroup("w").options(timeout=0.05)[2]
-    with pytest.raises(Timeout, match=r"w-2\.hang\(\) was not answered within 0\.05 s"):
+    with pytest.raises(Timeout, match=r"w-2\.hang\(\) timed out after 0\.05 s"):
         await actor.call("hang")
     with pytest.raises(CallGroupError) as caught:
         await RoleGroup("w").options(timeout=0.05).call("hang")
@@ -139,9 +139,9 @@ async def test_a_timeout_of_options_ends_the_call(job: World) -> None:
 
 @pytest.mark.parametrize("timeout", [0, -1, True, "5"])
 async def test_a_timeout_that_is_none_is_refused(job: World, timeout: Any) -> None:
-    with pytest.raises(MisuseError, match="seconds above 0"):
+    with pytest.raises(MisuseError, match="positive number of seconds"):
         RoleGroup("w").options(timeout=timeout)
-    with pytest.raises(MisuseError, match="seconds above 0"):
+    with pytest.raises(MisuseError, match="positive number of seconds"):
         RoleGroup("w")[0].options(timeout=timeout)
 
 
@@ -237,9 +237,9 @@ async def test_what_is_called_after_a_broadcast_finds_its_weights(job: World) ->
 
 @pytest.mark.parametrize("retry", [-1, True, 1.5, "2"])
 async def test_a_number_of_retries_that_is_none_is_refused(job: World, retry: Any) -> None:
-    with pytest.raises(MisuseError, match="whole numbers from 0"):
+    with pytest.raises(MisuseError, match="an integer of at least 0"):
         RoleGroup("w").options(retry=retry)
-    with pytest.raises(MisuseError, match="whole numbers from 0"):
+    with pytest.raises(MisuseError, match="an integer of at least 0"):
         RoleGroup("w")[0].options(retry=retry)
 
 

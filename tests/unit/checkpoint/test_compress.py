@@ -54,7 +54,7 @@ def test_a_compressed_file_that_is_cut_off_or_something_else_is_no_value(kind: s
 
 def test_an_unknown_compression_is_named_with_what_is_allowed() -> None:
     with pytest.raises(
-        ConfigError, match="compression='xz': allowed are 'none', 'gzip', 'zstd', 'lz4'"
+        ConfigError, match="compression='xz': choose from 'none', 'gzip', 'zstd', 'lz4'"
     ):
         compress.check_available("xz")
 

@@ -413,10 +413,10 @@ def test_two_roles_of_one_job_have_their_own_checkpoints_on_one_path(
 async def test_a_step_that_is_no_whole_number_is_refused(
     manager: CheckpointManager, step: Any
 ) -> None:
-    with pytest.raises(MisuseError, match="allowed are whole numbers from 0 on"):
+    with pytest.raises(MisuseError, match="must be an integer of at least 0"):
         await manager.save_async(b"x", step)
     if step is not None:
-        with pytest.raises(MisuseError, match="allowed are whole numbers from 0 on"):
+        with pytest.raises(MisuseError, match="must be an integer of at least 0"):
             await manager.load(step)
 
 
@@ -432,12 +432,12 @@ def test_what_is_not_bytes_is_refused_saying_how_to_make_it_bytes(
     ("options", "text"),
     [
         ({"backend": "s3"}, "needs a bucket"),
-        ({"backend": "ftp"}, "backend='ftp': allowed are 'local' and 's3'"),
-        ({"keep_last_n": 0}, "keep_last_n=0: allowed are whole numbers from 1 on"),
+        ({"backend": "ftp"}, "backend='ftp': choose from 'local' and 's3'"),
+        ({"keep_last_n": 0}, "keep_last_n=0: must be an integer of at least 1"),
         ({"keep_last_n": "5"}, "keep_last_n='5'"),
         ({"rank": -1}, "rank=-1"),
-        ({"name": "../x"}, "name='../x': allowed are letters"),
-        ({"compression": "xz"}, "compression='xz': allowed are"),
+        ({"name": "../x"}, "name='../x': use letters"),
+        ({"compression": "xz"}, "compression='xz': choose from"),
     ],
 )
 def test_wrong_settings_are_refused_with_what_is_allowed(

@@ -179,8 +179,8 @@ def test_a_future_as_an_argument_arrives_as_its_value(ranks):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"load_balancing_strategy": "fastest"}, "allowed are 'round_robin', 'least_loaded'"),
-        ({"enable_gradient_compression": "int8"}, "allowed are .*'powersgd'"),
+        ({"load_balancing_strategy": "fastest"}, "choose from 'round_robin', 'least_loaded'"),
+        ({"enable_gradient_compression": "int8"}, "choose from .*'powersgd'"),
         ({"restart_on_failure": True, "max_restarts": -1}, "max_restarts=-1"),
         ({"memory_limit": "much"}, "write it as '8GB'"),
         ({"memory_limit": 8}, "write it as '8GB'"),

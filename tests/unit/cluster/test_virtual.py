@@ -14,10 +14,10 @@ from runtime.cluster import virtual
         ({"gpus_per_bundle": "0.5"}, "write a number"),
         ({"gpus_per_bundle": float("nan")}, "write a number"),
         ({"timeout": 5}, "together with wait=True"),
-        ({"timeout": -1, "wait": True}, "seconds above 0"),
+        ({"timeout": -1, "wait": True}, "positive number of seconds"),
         ({"gpu_ids": [0, 0]}, "different numbers"),
         ({"gpu_ids": "0,1"}, "write 'auto'"),
-        ({"communication_backend": "mpi"}, "allowed are"),
+        ({"communication_backend": "mpi"}, "choose from"),
         ({"port_range": (9, 9)}, "high is excluded"),
     ],
 )

@@ -75,7 +75,7 @@ async def test_a_condition_that_does_not_hold_names_both_versions(
     worker: tuple[Job, Worker],
 ) -> None:
     version = await kv.put_async("k", 1, if_version=0)
-    with pytest.raises(VersionConflict, match="that it does not exist") as caught:
+    with pytest.raises(VersionConflict, match="expected no such key") as caught:
         await kv.put_async("k", 2, if_version=0)
     assert (caught.value.key, caught.value.expected, caught.value.found) == ("k", 0, version)
     assert await kv.delete_async("k", if_version=version)
@@ -158,7 +158,7 @@ async def test_a_barrier_of_another_role_is_refused(worker: tuple[Job, Worker]) 
 
 
 async def test_a_timeout_below_zero_is_refused(worker: tuple[Job, Worker]) -> None:
-    with pytest.raises(MisuseError, match="allowed are seconds from 0 on"):
+    with pytest.raises(MisuseError, match="must be a non-negative number of seconds"):
         await barrier_async("x", timeout=-1)
 
 

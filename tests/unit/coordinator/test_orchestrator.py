@@ -43,7 +43,7 @@ def test_ranks_that_the_program_has_formed_count_unless_the_run_is_larger(monkey
 
 @pytest.mark.parametrize("wrong", [{"rank": -1}, {"rank": "0"}, {"world_size": 0}])
 def test_a_wrong_rank_or_world_size_is_refused_at_once(wrong):
-    with pytest.raises(MisuseError, match="whole numbers"):
+    with pytest.raises(MisuseError, match="an integer"):
         TrainingOrchestrator("a", UNUSED_URL, **wrong)
 
 

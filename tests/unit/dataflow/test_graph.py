@@ -98,7 +98,7 @@ def test_each_input_of_a_join_needs_a_key_which_lasts_through_later_operators(st
         ("sink", yields, {}, "cannot yield"),
         ("map", double, {"parallelism": 0}, "parallelism=0"),
         ("map", double, {"queue_size": 0}, "queue_size=0"),
-        ("map", double, {"on_error": "retry"}, "allowed are fail, skip, dead_letter"),
+        ("map", double, {"on_error": "retry"}, "choose from fail, skip, dead_letter"),
         ("map", double, {"paralelism": 2}, "did you mean parallelism"),
         ("map", Scale, {"faktor": 2}, "unexpected keyword argument 'faktor'"),
         ("map", Scale(), {"factor": 2}, "unexpected keyword argument 'factor'"),

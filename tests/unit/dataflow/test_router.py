@@ -132,7 +132,7 @@ def test_an_item_after_the_end_is_refused_and_not_lost_silently():
     [
         ((threading.Lock(),), "lock"),
         (("item", ["a"], "hash"), "a key is text.*not list"),
-        (("item", "a", "sticky"), "allowed are round_robin, hash, broadcast"),
+        (("item", "a", "sticky"), "choose from round_robin, hash, broadcast"),
     ],
 )
 def test_what_cannot_be_routed_is_refused_and_not_counted(arguments, words):

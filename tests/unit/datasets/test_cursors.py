@@ -54,5 +54,5 @@ def test_ranks_and_batch_size_can_change_only_between_steps_of_all_ranks(
 def test_a_batch_below_the_number_of_ranks_and_a_foreign_state_are_refused():
     with pytest.raises(MisuseError, match="cannot be smaller"):
         list(make_dataset(size=1))
-    with pytest.raises(MisuseError, match="is not what a dataset's state_dict"):
+    with pytest.raises(MisuseError, match="did not come from a dataset's state_dict"):
         make_dataset().load_state_dict({})

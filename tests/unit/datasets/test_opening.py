@@ -12,8 +12,8 @@ from runtime.datasets.map_source import MapSource
         ("rows", {"shuffle": True}, "shuffle and seed go to register"),
         (MapSource(range(4), seed=None), {"shuffle": True}, "has its order"),
         (range(4), {"seed": 0}, "no effect without shuffle=True"),
-        (range(4), {"mode": "random"}, "allowed are 'ordered' and 'dynamic'"),
-        (range(4), {"alone": True}, "no option of ordered mode"),
+        (range(4), {"mode": "random"}, "choose from 'ordered' and 'dynamic'"),
+        (range(4), {"alone": True}, "not an option of ordered mode"),
         (range(4), {"mode": "dynamic"}, "leases the shards of registered files"),
     ],
 )

@@ -74,7 +74,7 @@ def test_a_list_of_hosts_is_read(text: str, hosts: list[Host]) -> None:
 def test_a_wrong_list_is_refused_with_what_is_allowed(text: str, message: str) -> None:
     assert refused(text) == (
         f"--hosts {text!r}: {message}; "
-        "allowed are HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
+        "choose from HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
     )
 
 
@@ -126,7 +126,7 @@ def test_every_wrong_line_of_a_host_file_is_named() -> None:
         "g[1-2] addr=1.2.3.4\na slots=1 # x\nb x"
     )
     text += "\na\ne port=0\ne port=1 port=2\ne python="
-    allowed = "allowed are slots=, max_slots=, port=, addr=, python=, role="
+    allowed = "choose from slots=, max_slots=, port=, addr=, python=, role="
     assert file_refused(text) == [
         "hosts.txt:1: slots must be a whole number of at least 1, not '0' (in 'a slots=0')",
         f"hosts.txt:2: 'solts=2' (did you mean slots?): {allowed} (in 'b solts=2')",

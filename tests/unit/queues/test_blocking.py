@@ -81,7 +81,7 @@ def test_a_put_of_nothing_is_refused_only_where_it_would_need_a_future(queue):
 
 def test_a_timeout_says_how_long_it_has_waited_and_what_went_in(queue):
     queue.put("a")
-    with pytest.raises(Timeout, match="waiting for 2 items; 1 there") as caught:
+    with pytest.raises(Timeout, match="waiting for 2 items; it holds 1") as caught:
         queue.get(2, timeout=0.01, min_size=2)
     assert caught.value.waited_s == 0.01
     with pytest.raises(Timeout, match="3 of 3 items; 2 of 4 went in") as caught:
@@ -92,7 +92,7 @@ def test_a_timeout_says_how_long_it_has_waited_and_what_went_in(queue):
 @pytest.mark.parametrize(("timeout", "waited_s"), [(0, 0.02), (0.01, 0.01)])
 def test_a_timeout_says_that_there_is_no_owner(job, monkeypatch, timeout, waited_s):
     monkeypatch.setattr(client, "_FIND_OWNER_TIMEOUT_S", 0.02)
-    with pytest.raises(Timeout, match=f"within {waited_s} s: queue 'q': it has no owner"):
+    with pytest.raises(Timeout, match=f"after {waited_s} s: queue 'q': it has no owner"):
         DataQueue("q").get(timeout=timeout)
 
 
@@ -187,7 +187,7 @@ def test_waits_and_moved_items_are_shown_to_the_diagnosis(job, queue):
 
 def test_a_name_can_be_taken_over_only_after_its_owner_has_died(job, owner, queue, caplog):
     caplog.set_level("INFO", "runtime.queues")
-    with pytest.raises(MisuseError, match="by this process already"):
+    with pytest.raises(MisuseError, match="already owned by this process"):
         job["owner-0"].run(DataQueue, "q", is_master=True)
     with pytest.raises(MisuseError, match="owner-0"):
         job["user-1"].run(DataQueue, "q", is_master=True)
@@ -284,7 +284,7 @@ def test_over_a_network_a_get_returns_only_when_the_owner_has_its_confirmation(
 def test_a_timeout_names_the_version_and_the_leases(queue):
     queue.put("a")
     queue.get(lease=True)
-    with pytest.raises(Timeout, match=r"for 1 item of version 4 or newer; 0 there, 1 on lease$"):
+    with pytest.raises(Timeout, match=r"for 1 item of version 4 or newer; it holds 0, 1 on lease$"):
         queue.get(timeout=0, min_version=4)
 
 

@@ -87,7 +87,7 @@ async def test_a_put_that_timed_out_says_how_many_went_in() -> None:
 async def test_a_get_that_timed_out_or_was_cancelled_takes_nothing() -> None:
     async with _pair() as queues:
         for queue in queues:
-            with pytest.raises(Timeout, match="waiting for 1 item; 0 there"):
+            with pytest.raises(Timeout, match="waiting for 1 item; it holds 0"):
                 await queue.get_async(timeout=0.5)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.5):
@@ -217,7 +217,7 @@ async def test_a_second_owner_of_a_living_name_is_refused() -> None:
             await asyncio.sleep(0.1)
             with pytest.raises(MisuseError, match=r"owned by a-0\."):
                 await second.get_async()
-        with pytest.raises(MisuseError, match="queue 'q' is owned by this process already"):
+        with pytest.raises(MisuseError, match="queue 'q' is already owned by this process"):
             _queue(one, is_master=True)
 
 

@@ -192,9 +192,9 @@ async def test_a_name_that_is_not_there_is_not_found(backend: LocalBackend) -> N
 async def test_names_that_lead_out_of_the_directory_are_refused(
     backend: LocalBackend, name: str
 ) -> None:
-    with pytest.raises(MisuseError, match="allowed are relative paths"):
+    with pytest.raises(MisuseError, match="use relative paths"):
         await backend.write(name, b"x")
-    with pytest.raises(MisuseError, match="allowed are relative paths"):
+    with pytest.raises(MisuseError, match="use relative paths"):
         await backend.read(name)
 
 

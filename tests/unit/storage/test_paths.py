@@ -41,10 +41,10 @@ def test_a_relative_path_is_below_the_working_directory(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("path", "words"),
     [
-        ("az://bucket/run", "is an address"),
-        ("gs://bucket/run", "write the path of a folder"),
-        (Path("gs://bucket/run"), "write the path of a folder"),
-        ("file:///data/run", "write the path of a folder"),
+        ("az://bucket/run", "is an unsupported URL"),
+        ("gs://bucket/run", "give a local or mounted folder"),
+        (Path("gs://bucket/run"), "give a local or mounted folder"),
+        ("file:///data/run", "give a local or mounted folder"),
         ("~nobody-of-this-name/run", "this home is not known; write the whole path"),
         ("$NOT_SET/run", "this variable is not set here; set it, or"),
         ("/data/${NOT_SET}/run", "this variable is not set here; set it, or"),

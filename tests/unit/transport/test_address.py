@@ -67,9 +67,9 @@ def test_a_unix_socket_is_beside_an_ipc_socket_whose_path_is_short_enough() -> N
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "allowed are"),
-        ("udp://x:1", "allowed are"),
-        ("/tmp/x", "allowed are"),
+        ("", "choose from"),
+        ("udp://x:1", "choose from"),
+        ("/tmp/x", "choose from"),
         ("ipc://relative", "absolute path"),
         ("ipc:///dir/", "absolute path"),
         ("ipc:///" + "x" * 200, "at most 107"),

@@ -151,7 +151,7 @@ _MUTATIONS = int(os.environ.get("RUNTIME_FUZZ", "30000"))
 def _samples() -> list[list[bytes]]:
     some = [
         messages.encode(messages.CallRecord(7, "ns.method", 2.5, 0, b"\x91\x01", (b"buffer",))),
-        messages.encode(messages.CallRecord(8, "m", None, 1, b"\xc0", "a-0.1")),
+        messages.encode(messages.CallRecord(8, "m", None, 1, b"\xc0")),
         messages.encode(messages.ResultRecord(1, bytes(40_000))),
         messages.encode(messages.ErrorRecord(2, b"\x90")),
         messages.encode(messages.CancelRecord(3)),

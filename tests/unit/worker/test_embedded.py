@@ -22,7 +22,7 @@ def test_without_init_the_error_names_it() -> None:
 
 
 def test_settings_that_mean_nothing_are_named() -> None:
-    with pytest.raises(MisuseError, match=r"timeout=0\): allowed are seconds above 0"):
+    with pytest.raises(MisuseError, match=r"timeout=0\): must be a positive number of seconds"):
         runtime.init(timeout=0)
     with pytest.raises(MisuseError, match="transport='tcp'"):
         runtime.init(transport="tcp")  # type: ignore[arg-type]

@@ -36,7 +36,7 @@ async def test_a_call_to_a_callee_that_still_starts_waits_for_it() -> None:
 async def test_a_call_may_give_up_while_its_callee_starts() -> None:
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")
-        with pytest.raises(Timeout, match=r"within 2 s: b-0 is starting"):
+        with pytest.raises(Timeout, match=r"after 2 s: b-0 is starting"):
             await a.call("b-0", "echo", (1,), timeout=2)
         given_up = a.call("b-0", "echo", (1,))
         await settle()

@@ -80,7 +80,7 @@ def test_a_process_that_no_agent_watches_refuses_the_call():
 
 @pytest.mark.parametrize("value", [0, -1, "3", True, float("nan")])
 def test_a_bad_limit_is_refused(value):
-    with pytest.raises(MisuseError, match=r"kill_after=.*: allowed are seconds above 0"):
+    with pytest.raises(MisuseError, match=r"kill_after=.*: must be a positive number of seconds"):
         rpc(kill_after=value)
 
 

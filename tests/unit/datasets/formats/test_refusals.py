@@ -12,7 +12,7 @@ from runtime.datasets.formats import json_stream
 @pytest.mark.parametrize(
     ("format", "options", "words"),
     [
-        ("parket", {}, "allowed are json, jsonl"),
+        ("parket", {}, "choose from json, jsonl"),
         ("tfrecord", {"lines": True}, "which has none$"),
         ("arrow", {"lines": True}, "which has columns, decode$"),
         ("csv", {"columns": "ab"}, "a list of names"),

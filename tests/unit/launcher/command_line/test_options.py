@@ -283,7 +283,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
             "--init-process-group can be given",
         ),
         ("-m a-b", "-m a-b: must be the dotted name of a module"),
-        ("--entry a:b c", "--entry: takes no program beside it (found 'c')"),
+        ("--entry a:b c", "--entry cannot be combined with a script (found 'c')"),
         (
             "--entry t.py",
             "--entry t.py: must be PKG.MOD:OBJ; scripts and modules go without --entry",
@@ -294,7 +294,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ),
         ("--job j.toml --entry a:b", "--entry and --job: one of them, not both"),
         ("--job j.toml -n 2", "-n: cannot be used with --job; set it for each role in the file"),
-        ("--job j.toml t.py", "--job: takes no program beside it (found 't.py')"),
+        ("--job j.toml t.py", "--job cannot be combined with a script (found 't.py')"),
     ],
 )
 def test_what_is_wrong_is_said_with_what_is_allowed(line: str, message: str | None) -> None:

@@ -62,5 +62,5 @@ def test_an_inner_phase_does_not_hide_that_an_outer_one_is_overdue(worker: Worke
 def test_wrong_arguments_are_refused_before_the_block(
     worker: Worker, name: Any, timeout: Any
 ) -> None:
-    with pytest.raises(MisuseError, match="allowed are"):
+    with pytest.raises(MisuseError, match="must be a"):
         worker.phase(name, timeout)

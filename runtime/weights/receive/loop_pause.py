@@ -30,6 +30,8 @@ _POLL_INTERVAL_S = 0.002
 _MAX_POLL_INTERVAL_S = 0.05
 _POOL_FUNCTIONS = {("concurrent.futures.thread", "run"), (user_loop.__name__, "_run_work")}
 """The functions in which a `ThreadPoolExecutor` and `asyncio.to_thread` run one piece of work."""
+_UPDATE_MODULES = {f"{__package__}.shared_updates", __name__}
+"""A request may also be in the receiver's other modules, as when it reads `version` or `newest`."""
 _BYSTANDER_MODULES = ("runtime.", "tqdm._monitor", "asyncio.unix_events", "zmq.")
 """Their threads never use a model.
 
@@ -160,7 +162,7 @@ def _list_modules(innermost: FrameType) -> set[str]:
 
 def _is_in_update(innermost: FrameType) -> bool:
     """Return whether a thread is in `update`, or runs a paused loop."""
-    return any(module.startswith(__package__) for module in _list_modules(innermost))
+    return not _UPDATE_MODULES.isdisjoint(_list_modules(innermost))
 
 
 def _is_idle(innermost: FrameType) -> bool:

@@ -148,6 +148,11 @@ def train(trainer, device=GPU):
 
 
 # This one comes first, while nothing has initialised CUDA.
+def check_a_cpu_state_leaves_cuda_alone(checkpoints):
+    assert_comes_back(checkpoints, Assigns([torch.ones(WIDTH, WIDTH)]), Assigns([torch.zeros(1)]))
+    assert not torch.cuda.is_initialized()
+
+
 def check_async_saves_and_restores_use_the_callers_device_and_stream(checkpoints):
     stream = torch.cuda.Stream(GPU)
     seen = []
@@ -169,11 +174,6 @@ def check_async_saves_and_restores_use_the_callers_device_and_stream(checkpoints
     with torch.cuda.device(GPU), torch.cuda.stream(stream):
         asyncio.run(main())
     assert seen == [(GPU.index, stream)] * 2
-
-
-def check_a_cpu_state_leaves_cuda_alone(checkpoints):
-    assert_comes_back(checkpoints, Assigns([torch.ones(WIDTH, WIDTH)]), Assigns([torch.zeros(1)]))
-    assert not torch.cuda.is_initialized()
 
 
 def check_saves_copy_to_pinned_memory(checkpoints):

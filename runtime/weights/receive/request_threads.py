@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from runtime.calls.handlers.gate import HandlerGate
+from runtime.calls.handlers.incoming import IncomingCall
 from runtime.errors import Timeout
 from runtime.weights.forward_passes import is_in_forward_pass
 from runtime.weights.receive import loop_pause
@@ -14,13 +16,40 @@ from runtime.weights.receive.update_waits import UpdateWaiter
 from runtime.weights.shards import Weights
 
 
+class RequestWork:
+    """Finds the work on threads that may belong to one of the requests in `list_requests()`.
+
+    A pool may also run an endless loop in the background, which no update could await. Such work
+    outlives all requests that were running when it was first seen.
+    """
+
+    def __init__(self, gate: HandlerGate, list_requests: Callable[[], set[IncomingCall]]) -> None:
+        self._gate = gate
+        self._list_requests = list_requests
+        self._possible_owners: dict[object, set[IncomingCall]] = {}
+
+    def find(self) -> dict[int, object]:
+        """Return what `find_thread_work` does, without the work that no request can own."""
+        work_by_thread = loop_pause.find_thread_work(self._gate)
+        running = self._gate.list_running()
+        self._possible_owners = {
+            work: self._possible_owners.get(work, running) for work in work_by_thread.values()
+        }
+        requests = self._list_requests()
+        return {
+            thread: work
+            for thread, work in work_by_thread.items()
+            if not requests.isdisjoint(self._possible_owners[work])
+        }
+
+
 class RequestThreads:
     """The wait of one attempt for sync handlers, and for the work of thread pools."""
 
-    def __init__(self, gate: HandlerGate, waiter: UpdateWaiter, patience: Patience) -> None:
+    def __init__(self, work: RequestWork, waiter: UpdateWaiter, patience: Patience) -> None:
         self.next_patience: Patience | None = None
         """The patience for later updates, if this one has given up on a thread."""
-        self._gate = gate
+        self._work = work
         self._waiter = waiter
         self._patience = patience
         self._clocks = ThreadClocks(watches_process=True)
@@ -30,14 +59,14 @@ class RequestThreads:
         # Those requests keep the process busy, which says nothing about the awaited threads.
         self._clocks = ThreadClocks()
         started_at = time.monotonic()
-        awaited = set(loop_pause.find_thread_work(self._gate).items())
+        awaited = set(self._work.find().items())
         while awaited and self._waiter.seconds_left > 0:
             threads = {thread for thread, _ in awaited}
             if self._clocks.is_sample_due and self._clocks.are_waiting(threads, self._patience):
                 self.next_patience = self._clocks.shorten(self._patience)
                 break
             loop_pause.sleep_between_looks(self._waiter, started_at)
-            awaited &= set(loop_pause.find_thread_work(self._gate).items())
+            awaited &= set(self._work.find().items())
         # Work that has begun meanwhile is awaited in the pause, which is too costly for polling.
         self._patience = self._patience.limit_polling(0)
 
@@ -48,7 +77,7 @@ class RequestThreads:
             # This comes first, so that a pool takes up what it was just given.
             loop_pause.sleep_between_looks(self._waiter, started_at)
             threads = loop_pause.find_loop_threads(pause.list_running_loops())
-            threads.update(loop_pause.find_thread_work(self._gate))
+            threads.update(self._work.find())
             has_ended = not threads and not pause.has_known_work()
             if not has_ended and not self._clocks.is_sample_due:
                 continue

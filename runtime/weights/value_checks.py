@@ -71,12 +71,12 @@ class ValueChecks:
                     f"{sent_dtypes[tensor.name]}. If the trainer has more bits, leave out dtype=",
                 )
 
-    def check_loader_used_all(self, ignored_names: list[str]) -> None:
-        if ignored_names:
+    def warn_of_unknown_names(self, unknown_names: list[str]) -> None:
+        if unknown_names:
             self._warn(
-                "ignored",
-                f"the engine's model does not know {format_count(len(ignored_names), 'tensor')}, "
-                f"such as {ignored_names[0]!r}, so what training changes there does not arrive",
+                "unknown",
+                f"the engine's model does not know {format_count(len(unknown_names), 'tensor')}, "
+                f"such as {unknown_names[0]!r}, so what training changes there does not arrive",
             )
 
     def _warn(self, kind: str, text: str) -> None:

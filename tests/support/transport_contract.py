@@ -15,7 +15,7 @@ from typing import Protocol
 import pytest
 
 from runtime.errors import Closed, ConfigError, MisuseError
-from runtime.transport.base import Link, Readers, Record, TrafficClass, Transport
+from runtime.transport.base import Link, Record, TrafficClass, Transport
 
 
 class Network(Protocol):
@@ -37,8 +37,8 @@ class Inbox:
         if self.answer is not None:
             self.answer(link, record)
 
-    def find_readers(self, header: bytes) -> Readers:
-        return Readers.RECEIVER
+    def may_be_shared(self, header: bytes) -> bool:
+        return False
 
     def on_link_lost(self, link: Link, reason: str) -> None:
         self.lost.append((link, reason))

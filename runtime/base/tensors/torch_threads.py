@@ -52,6 +52,7 @@ async def run_on_thread(name: str, work: Callable[[], T]) -> T:
 
 
 async def wait_despite_cancellation(ended: SafeFuture[Any]) -> None:
+    """Wait until `ended` is done, and ignore any cancellation of the task meanwhile."""
     has_ended = signal_first_done(ended)
     while not ended.done():
         with suppress(asyncio.CancelledError):

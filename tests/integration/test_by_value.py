@@ -24,7 +24,7 @@ def run_program(write, launch, tmp_path):
 
 def test_the_program_changes_globals_and_the_worker_keeps_its_own_state(run_program):
     job = run_program("state")
-    assert job.err.count("the global UNSEEDED") == 1
+    assert "the global UNSEEDED" not in job.err
     assert job.err.count("Counter.__call__ or its globals, and another worker has passed") == 1
 
 

@@ -24,6 +24,7 @@ def test_a_gpu_counts_if_its_driver_works(monkeypatch, works_in_child, works_her
         questions_here.append("is_available")
         return works_here if os.getpid() == own_pid else works_in_child
 
+    monkeypatch.setattr(torch.version, "cuda", "999.0")  # No installed driver is that new.
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "is_available", is_available)
     assert find_device_type(JobSpec("demo", {})) == found

@@ -17,6 +17,10 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
     The URL has no path, as in "http://10.0.0.2:20417". A server that is being restarted is waited
     for. Raise `Timeout` after `timeout` seconds (None: no limit), `PeerLostError` if the server is
     permanently gone, and `MisuseError` for a role without `ready`.
+
+    A restarted server gets a new URL only if its host was lost, or another process has taken its
+    port. The runtime then restarts each role whose `entry` or `env` uses `$RUNTIME_URL_<ROLE>`.
+    Other clients must call this function again.
     """
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(ask_sync(query, timeout, async_name="server_url_async"))

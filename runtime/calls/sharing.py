@@ -38,6 +38,9 @@ def put(value: T) -> EncodedFuture[T]:
     its memory until they write to it. Such a reader copies the tensors that are smaller than an
     eighth of the value, and the others are freed together. An argument that one call passes to
     several workers is shared in the same way.
+
+    The column `held` of `peer-runtime status` shows how much memory each worker uses for the values
+    that it has put.
     """
     if context.get_installed() is None and context.get_identity() is None:
         raise MisuseError(

@@ -138,6 +138,11 @@ class S3Backend(StorageBackend):
     key. A public bucket is read without any. If a bucket's policy demands headers, set
     `upload_args` in `[storage]`.
 
+    If you renew the keys in boto3's credentials file, even a running upload picks them up.
+
+    Prefer an `https://` endpoint, since plain HTTP costs more CPU time. Uploads to Amazon use CRC32
+    checksums. Uploads to other servers use MD5, which is slower.
+
     Google Cloud Storage does not honour S3's conditional writes. There `write_if_absent` may
     replace an object, and so may the delayed request of a lost host.
 

@@ -17,7 +17,7 @@ metadata:
   name: train
 spec:
   completionMode: Indexed
-  completions: 2  # Keep these two equal to --nnodes.
+  completions: 2  # Set these two to the number of GPU pods.
   parallelism: 2
   # A pod that fails is replaced, and the script resumes from its checkpoint.
   backoffLimit: 10  # When the script fails, each pod counts once.

@@ -117,9 +117,10 @@ async def test_one_deadline_holds_for_all_tries(job: World) -> None:
     assert loop.time() - begun < 0.15
 
 
+@pytest.mark.looptime
 async def test_a_cancelled_call_stays_where_it_was(job: World) -> None:
     call = RoleGroup("w").options(idempotent=True).call_any("hang")
-    await until(lambda: any(count_calls(e).running for e in job._open))
+    await asyncio.sleep(0.1)  # Readiness probes count as running calls, so let them end.
     (held,) = [e for e in job._open[1:] if count_calls(e).running]
     call.cancel()
     await job.kill(held, "SIGKILL", for_good=True)

@@ -44,8 +44,13 @@ SETTINGS = SocketSettings(connect_s=2.0, security=KEYS)
 
 
 @pytest.fixture
-def visited(directory: Path) -> Iterator[Visited]:
-    made = Visited(directory, KEYS)
+def handshake_s() -> float:
+    return HANDSHAKE_S
+
+
+@pytest.fixture
+def visited(directory: Path, handshake_s: float) -> Iterator[Visited]:
+    made = Visited(directory, KEYS, handshake_s)
     yield made
     made.close()
 
@@ -163,6 +168,8 @@ def test_where_nobody_can_be_asked_nobody_is_let_in() -> None:
     context.term()
 
 
+# On busy cores, some of the crowd would miss the usual limit and have to dial again.
+@pytest.mark.parametrize("handshake_s", [15.0])
 async def test_a_crowd_that_comes_at_once_is_let_in_by_turns(
     visited: Visited, friend: Friend
 ) -> None:

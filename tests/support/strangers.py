@@ -50,8 +50,8 @@ class Health(NamedTuple):
 class Visited:
     """That process, seen from outside."""
 
-    def __init__(self, directory: Path, keys: Security) -> None:
-        argv = [sys.executable, "-m", __name__, str(directory)]
+    def __init__(self, directory: Path, keys: Security, handshake_s: float = HANDSHAKE_S) -> None:
+        argv = [sys.executable, "-m", __name__, str(directory), str(handshake_s)]
         self.process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self.process.stdin is not None
         assert self.process.stdout is not None
@@ -226,9 +226,9 @@ class _Host:
         pass
 
 
-async def _main(directory: str) -> None:
+async def _main(directory: str, handshake_s: float) -> None:
     keys = pickle.load(sys.stdin.buffer)
-    settings = SocketSettings(connect_s=HANDSHAKE_S, security=keys, accept_from=("127.0.0.1",))
+    settings = SocketSettings(connect_s=handshake_s, security=keys, accept_from=("127.0.0.1",))
     transport = ZmqTransport(HOST, f"ipc://{directory}/h tcp://127.0.0.1:0", settings)
     await transport.start(_Host(transport))
     print(transport.address, flush=True)
@@ -236,4 +236,4 @@ async def _main(directory: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_main(sys.argv[1]))
+    asyncio.run(_main(sys.argv[1], float(sys.argv[2])))

@@ -112,10 +112,11 @@ class FolderStore:
             remaining = max(0, file_size - start)
             return file.read(remaining if size is None else min(size, remaining))
 
-    def read_into(self, name: str, start: int, into: memoryview) -> int:
+    @contextmanager
+    def open_range(self, name: str, start: int, size: int) -> Iterator[Callable[[memoryview], int]]:
         with self.open(name) as file:
             file.seek(start)
-            return file.readinto(into)
+            yield file.readinto
 
     @contextmanager
     def stage(

@@ -103,10 +103,13 @@ class Store(Protocol):
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Read up to `size` bytes of a file from byte `start` on. None reads to the end."""
 
-    def read_into(self, name: str, start: int, into: memoryview) -> int:
-        """Fill `into` from byte `start` on, and return the number of bytes read.
+    def open_range(
+        self, name: str, start: int, size: int
+    ) -> AbstractContextManager[Callable[[memoryview], int]]:
+        """Yield a function that fills a buffer with the range's next bytes, and counts them.
 
-        The number is less than the size of `into` only at the end of the file.
+        The count is less than the buffer's size only at the end of the file. The caller reads on
+        one thread, never beyond the range, and only from a file that nobody replaces meanwhile.
         """
 
     def stage(

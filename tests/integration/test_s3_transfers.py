@@ -144,6 +144,26 @@ def test_a_refused_part_lowers_the_number_of_connections(s3):
     assert store.read("x") == DATA
 
 
+def read_in_pieces(store, start, size):
+    piece = memoryview(bytearray(100))
+    data = b""
+    with store.open_range("x", start, size) as read_into:
+        while len(data) < size and (count := read_into(piece)):
+            data += piece[:count]
+    return data
+
+
+def test_a_range_takes_one_request_and_an_abandoned_one_disturbs_no_other(s3, monkeypatch):
+    ranges = []
+    intercept(monkeypatch, "GetObject", lambda request: ranges.append(request.headers["Range"]))
+    s3.client.put_object(Bucket=s3.bucket, Key="x", Body=DATA)
+    store = s3_store.S3Store(StoreAddress(s3.url, connections=1))
+    with store.open_range("x", 0, 5000) as read_into:
+        assert read_into(memoryview(bytearray(10))) == 10
+    assert read_in_pieces(store, 7, 5000) == DATA[7:5007]
+    assert len(ranges) == 2
+
+
 @pytest.mark.parametrize("is_in_place", [True, False])
 def test_ranges_arrive_in_memory_though_an_answer_breaks_off(s3, monkeypatch, caplog, is_in_place):
     if not is_in_place:
@@ -155,6 +175,9 @@ def test_ranges_arrive_in_memory_though_an_answer_breaks_off(s3, monkeypatch, ca
         into = memoryview(bytearray(size))
         count = store.read_into("x", start, into)
         assert into[:count] == DATA[start : start + size]
+    for start, size in [(5500, 100), (7, 4100), (3, 9000)]:
+        s3.fail("GET * truncate 2" if start < len(DATA) else "")
+        assert read_in_pieces(store, start, size) == DATA[start : start + size]
     assert "is off" not in caplog.text
 
 
@@ -179,6 +202,8 @@ def test_other_bytes_than_the_range_that_was_asked_for_are_refused(s3, monkeypat
         store.read("x", 100, 100)
     with pytest.raises(OSError, match=r"whole object|asked for"):
         store.read_into("x", 100, memoryview(bytearray(1000)))
+    with pytest.raises(OSError, match=r"whole object|asked for"):
+        read_in_pieces(store, 100, 1000)
     if served is None:
         assert store.read("x") == DATA[:300]
 

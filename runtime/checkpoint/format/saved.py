@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from runtime.base.concurrency.serial import map_on_threads
 from runtime.base.tensors.geometry import Box
-from runtime.checkpoint.format import blobs, coverage
+from runtime.checkpoint.format import coverage
 from runtime.checkpoint.format.blobs import BlobReader
 from runtime.checkpoint.format.coverage import ChunkReference, TensorCopy
 from runtime.checkpoint.format.index import INDEX, Leaf, Path, format_path, walk
@@ -294,9 +294,8 @@ class SavedStep:
         end = chunk.at + chunk.box.size * _get_element_size(dtype)
         key = (chunk.blob, chunk.at, end)
         if key not in self._chunk_digests:
-            digest = sha256()
-            self.blobs.fetch(blobs.cut_into_ranges(chunk.blob, chunk.at, end, digest.update))
-            self._chunk_digests[key] = digest.digest()
+            digests = self.blobs.map_pieces(lambda piece: sha256(piece).digest(), *key)
+            self._chunk_digests[key] = b"".join(digests)
         return self._chunk_digests[key]
 
 

@@ -74,6 +74,17 @@ def list_row_ranges(
     rows, *columns = box.slices(within=chunk.box)
     row_shape = chunk.box.shape[1:]
     row_bytes = math.prod(row_shape) * dtype.itemsize
+    if row_shape and row_bytes > blobs.SPAN_BYTES:
+        # Each thread has a buffer for the longest range, so long rows are cut too.
+        if isinstance(into, np.matrix):
+            into = np.asarray(into)  # The row of a matrix would keep both dimensions.
+        saved_row = Box(chunk.box.offset[1:], row_shape)
+        wanted_row = Box(box.offset[1:], box.shape[1:])
+        for index in range(box.shape[0]):
+            start = chunk.at + (rows.start + index) * row_bytes
+            row_chunk = chunk._replace(box=saved_row, at=start)
+            yield from list_row_ranges(row_chunk, wanted_row, into[index], dtype, put)
+        return
     if box.shape[1:] == row_shape:
         columns = []
 

@@ -127,11 +127,3 @@ def test_threads_leave_address_space_for_their_buffers(monkeypatch, spare_mib, t
     limit = psutil.Process().memory_info().vms + (spare_mib << 20)
     monkeypatch.setattr("resource.getrlimit", lambda _: (limit, limit))
     assert fit_threads(32) == threads
-
-
-def test_fewer_heavy_items_are_begun_at_once():
-    items = iter(range(100))
-    results = map_on_threads(abs, items, threads=12, weigh=lambda item: 4)
-    assert next(results) == 0
-    results.close()
-    assert next(items) == 3

@@ -1,0 +1,78 @@
+"""Run generators side by side on threads, and hand their items to one caller."""
+
+from __future__ import annotations
+
+import threading
+import traceback
+from collections import deque
+from collections.abc import Generator, Iterable
+from contextlib import closing, suppress
+from queue import SimpleQueue
+from typing import TypeVar
+
+from runtime.base import limits
+
+T = TypeVar("T")
+
+
+def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generator[T, None, None]:
+    """Run each generator on a thread of its own, and yield their items as they come.
+
+    A generator pauses until the caller is done with its item, so it may use that memory again.
+    Those for which no thread can be started run last, on the caller's thread. The first error ends
+    the iteration, and no thread outlasts it.
+    """
+    # A thread posts each item with the semaphore on which it pauses, and at last None or its error.
+    inbox: SimpleQueue[tuple[T, threading.Semaphore] | BaseException | None] = SimpleQueue()
+    is_over = threading.Event()
+
+    def run(generator: Generator[T, None, None], may_resume: threading.Semaphore) -> None:
+        try:
+            with closing(generator):
+                for item in generator:
+                    inbox.put((item, may_resume))
+                    del item
+                    may_resume.acquire()
+                    if is_over.is_set():
+                        break
+        except BaseException as error:  # noqa: BLE001 - the caller raises it
+            # The frames of an error that is kept would keep the generator's buffers.
+            traceback.clear_frames(error.__traceback__)
+            inbox.put(error)
+        else:
+            inbox.put(None)
+
+    unstarted = deque(generators)
+    threads: dict[threading.Thread, threading.Semaphore] = {}
+    try:
+        with suppress(limits.ThreadLimitError):
+            while unstarted:
+                may_resume = threading.Semaphore(0)
+                arguments = (unstarted[0], may_resume)
+                thread = threading.Thread(target=run, args=arguments, name="reader", daemon=True)
+                threads[thread] = may_resume
+                limits.start_thread(thread)
+                unstarted.popleft()
+        running_count = sum(thread.ident is not None for thread in threads)
+        while running_count:
+            match inbox.get():
+                case (item, may_resume):
+                    yield item
+                    may_resume.release()
+                case BaseException() as error:
+                    try:
+                        raise error
+                    finally:
+                        del error  # A cycle through this frame would keep the caller's tensors.
+                case None:
+                    running_count -= 1
+    finally:
+        is_over.set()
+        for may_resume in threads.values():
+            may_resume.release()
+        for thread in filter(threading.Thread.is_alive, threads):
+            thread.join()
+        while not inbox.empty():
+            inbox.get()
+    for generator in unstarted:
+        yield from generator

@@ -22,8 +22,8 @@ from typing import NamedTuple
 from runtime.errors import WireError
 from runtime.transport.base import Buffer
 
-MAX_DESCRIPTORS = 64
-"""The most file descriptors that one message may carry."""
+MAX_DESCRIPTORS = 253
+"""The most file descriptors that one message may carry. It is Linux's `SCM_MAX_FD`."""
 
 _MAX_WRITES_BEFORE_YIELDING = 64
 """After so many writes, the loop's other callbacks get their turn."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -55,6 +56,25 @@ def test_what_is_staged_is_a_copy_and_small_buffers_are_not_shared(pool: SharedM
     source[0][0] = source[1][0] = 0
     assert [bytes(one) for one in staged] == [b"a" * 10, b"b" * MIN_SHARED_BYTES, b""]
     assert [find_segment_use(one) is not None for one in staged] == [False, True, False]
+
+
+def test_a_kept_buffer_holds_at_most_eight_times_its_size(pool):
+    """Later rounds find the segments of earlier ones, some of which are too large."""
+    draw = random.Random(0)
+    for _ in range(30):
+        largest = draw.choice([1, 2, 12]) * MIN_SHARED_BYTES
+        sizes = [draw.randint(MIN_SHARED_BYTES, largest) for _ in range(draw.randint(1, 20))]
+        sources = [bytes([index]) * size for index, size in enumerate(sizes)]
+        for source, staged in zip(sources, pool.stage(sources), strict=True):
+            assert bytes(staged) == source
+            assert find_segment_use(staged).segment.size <= 8 * len(source)
+
+
+def test_a_record_has_no_more_segments_than_a_message_can_carry(pool, monkeypatch):
+    monkeypatch.setattr(shared_memory, "MAX_DESCRIPTORS", 3)
+    sources = [bytes(MIN_SHARED_BYTES)] * 40
+    assert len(set(map(address, pool.stage(sources)))) == 3
+    assert len(set(map(address, pool.stage(sources, broadcast=True)))) == 1
 
 
 def test_memory_is_used_again_once_nothing_shows_it(pool: SharedMemoryPool) -> None:

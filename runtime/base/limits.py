@@ -8,11 +8,13 @@ the old limit would have refused, and vLLM and NCCL raise the limit anyway.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import resource
 import threading
 from contextlib import ExitStack, suppress
 
+_FD_SETSIZE = 1024
 _WANTED_OPEN_FILES = 65536
 """The soft limit that our processes give themselves. A master needs about ten for each host.
 
@@ -78,6 +80,21 @@ def read_descriptor_budget() -> int:
     """
     soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return soft_limit // 2
+
+
+def leave_room_for_select(fd: int) -> int:
+    """Return `fd`, or a higher descriptor in its place if the low numbers are filling up.
+
+    `select` fails from number 1,024 on, so the program may need the lower ones for its own files.
+    """
+    if not _FD_SETSIZE // 4 <= fd < _FD_SETSIZE or read_descriptor_budget() < 8 * _FD_SETSIZE:
+        return fd
+    try:
+        higher_fd = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _FD_SETSIZE)
+    except OSError:  # All higher numbers are taken.
+        return fd
+    os.close(fd)
+    return higher_fd
 
 
 class ThreadLimitError(RuntimeError):

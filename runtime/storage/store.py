@@ -106,9 +106,9 @@ class Store(Protocol):
     def open_range(
         self, name: str, start: int, size: int
     ) -> AbstractContextManager[Callable[[memoryview], int]]:
-        """Yield a function that fills a buffer with the range's next bytes, and counts them.
+        """Yield a function that fills a buffer with the next bytes, and returns their number.
 
-        The count is less than the buffer's size only at the end of the file. The caller reads on
+        That is less than the buffer's size only at the end of the file. The caller reads on
         one thread, never beyond the range, and only from a file that nobody replaces meanwhile.
         """
 

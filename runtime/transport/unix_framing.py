@@ -13,12 +13,14 @@ parts are not copied again. This module does no I/O.
 
 from __future__ import annotations
 
+import math
 import mmap
 import struct
+from collections import deque
 from collections.abc import Iterator, Sequence, Set
 
 from runtime.errors import WireError
-from runtime.transport.memory import allocate
+from runtime.transport.memory import MAX_HELD_RATIO, allocate_unfilled
 from runtime.wire.frames import Buffer, FrameLimits
 
 PREFIX = struct.Struct("<III")
@@ -34,7 +36,6 @@ SCRATCH_BYTES = 4 * 1024 * 1024
 _PREFIX_BYTES = PREFIX.size
 _SIZE_FIELD_BYTES = 8
 _BUFFER_ALIGNMENT = 64
-_EMPTY_VIEW = memoryview(b"")
 _MAX_BYTES_PER_RECEIVE = 64 * 1024
 """How much is received into the scratch buffer at a time, so that other links get their turn."""
 
@@ -91,15 +92,15 @@ class StreamDecoder:
         self._leftover = b""
         """The beginning of an incomplete message, kept while others use the scratch buffer."""
 
-        # A large message is received into memory of its own.
-        self._large_message = _EMPTY_VIEW
-        self._large_part_sizes: list[int] = []
-        self._large_received_bytes = 0
+        self._blocks: list[tuple[list[int], memoryview]] = []
+        """The memory of a large message, with the sizes of the parts in each block of it."""
+        self._unfilled: deque[memoryview] = deque()
+        """The rest of each block that is not full yet."""
 
     def get_buffer(self) -> memoryview:
         """Return the memory into which the next bytes are to be received."""
-        if self._large_part_sizes:
-            return self._large_message[self._large_received_bytes :]
+        if self._unfilled:
+            return self._unfilled[0]
         if not self._leftover:
             return self._scratch_front
         end = len(self._leftover)
@@ -108,7 +109,7 @@ class StreamDecoder:
 
     def parse_messages(self, new_bytes: int) -> Iterator[list[Buffer]]:
         """Yield the parts of each message that `new_bytes` complete. Raises `WireError`."""
-        if self._large_part_sizes:
+        if self._unfilled:
             yield from self._continue_large_message(new_bytes)
             return
         scratch = self._scratch
@@ -168,20 +169,42 @@ class StreamDecoder:
     ) -> Iterator[list[Buffer]]:
         """Give a message memory of its own, and yield its parts if `received` is all of it."""
         padding = -sizes[0] % _BUFFER_ALIGNMENT  # The first buffer then begins where a tensor may.
-        self._large_message = allocate(padding + sum(sizes))[padding:]
-        self._large_part_sizes = sizes
-        self._large_message[: len(received)] = received
-        return self._continue_large_message(len(received))
+        for part_sizes in _group_parts(sizes):
+            block = allocate_unfilled(padding + sum(part_sizes))[padding:]
+            padding = 0
+            self._blocks.append((part_sizes, block))
+            count = min(len(block), len(received))
+            block[:count] = received[:count]
+            received = received[count:]
+            self._unfilled.append(block[count:])
+        return self._continue_large_message(0)
 
     def _continue_large_message(self, new_bytes: int) -> Iterator[list[Buffer]]:
         """Count `new_bytes` of the large message, and yield its parts if it is complete now."""
-        self._large_received_bytes += new_bytes
-        if self._large_received_bytes == len(self._large_message):
-            parts = _split_parts(self._large_part_sizes, self._large_message)
-            self._large_message = _EMPTY_VIEW
-            self._large_part_sizes = []
-            self._large_received_bytes = 0
+        self._unfilled[0] = self._unfilled[0][new_bytes:]
+        while self._unfilled and not self._unfilled[0]:
+            self._unfilled.popleft()
+        if not self._unfilled:
+            parts = [part for sizes, block in self._blocks for part in _split_parts(sizes, block)]
+            self._blocks = []
             yield parts
+
+
+def _group_parts(sizes: list[int]) -> list[list[int]]:
+    """Group the sizes of consecutive parts, so that a large one that is kept holds few others."""
+    groups: list[list[int]] = [[]]
+    total = 0
+    limit = math.inf
+    for size in sizes:
+        own_limit = MAX_HELD_RATIO * size if size >= LARGE_PART_BYTES else math.inf
+        limit = min(limit, own_limit)
+        total += size
+        if total > limit:
+            groups.append([])
+            total = size
+            limit = own_limit
+        groups[-1].append(size)
+    return groups
 
 
 def _split_parts(sizes: list[int], memory: memoryview) -> list[Buffer]:

@@ -22,7 +22,7 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
     Those for which no thread can be started run last, on the caller's thread. The first error ends
     the iteration, and no thread outlasts it.
     """
-    # A thread posts each item with the semaphore on which it pauses, and at last None or its error.
+    # A thread posts each item with the semaphore on which it pauses, and finally None or its error.
     inbox: SimpleQueue[tuple[T, threading.Semaphore] | BaseException | None] = SimpleQueue()
     is_over = threading.Event()
 
@@ -31,7 +31,7 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
             with closing(generator):
                 for item in generator:
                     inbox.put((item, may_resume))
-                    del item
+                    del item  # An error's traceback would keep it.
                     may_resume.acquire()
                     if is_over.is_set():
                         break
@@ -44,6 +44,7 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
 
     unstarted = deque(generators)
     threads: dict[threading.Thread, threading.Semaphore] = {}
+    running_count = 0
     try:
         with suppress(limits.ThreadLimitError):
             while unstarted:
@@ -53,7 +54,7 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
                 threads[thread] = may_resume
                 limits.start_thread(thread)
                 unstarted.popleft()
-        running_count = sum(thread.ident is not None for thread in threads)
+                running_count += 1
         while running_count:
             match inbox.get():
                 case (item, may_resume):
@@ -73,6 +74,6 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
         for thread in filter(threading.Thread.is_alive, threads):
             thread.join()
         while not inbox.empty():
-            inbox.get()
+            inbox.get()  # The error of another thread refers to the inbox, in a cycle.
     for generator in unstarted:
         yield from generator

@@ -294,8 +294,10 @@ class SavedStep:
         end = chunk.at + chunk.box.size * _get_element_size(dtype)
         key = (chunk.blob, chunk.at, end)
         if key not in self._chunk_digests:
-            digests = self.blobs.map_pieces(lambda piece: sha256(piece).digest(), *key)
-            self._chunk_digests[key] = b"".join(digests)
+            digests = self.blobs.map_pieces(
+                lambda piece: sha256(piece).digest(), chunk.blob, chunk.at, end
+            )
+            self._chunk_digests[key] = sha256(b"".join(digests)).digest()
         return self._chunk_digests[key]
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from runtime.base import syscalls
+from runtime.base import limits, syscalls
 from runtime.base.logs import warn_once
 from runtime.errors import WireError
 from runtime.transport import shared_memory
@@ -37,6 +37,11 @@ def pool() -> Iterator[SharedMemoryPool]:
     os.close(allowances._fd)
 
 
+@pytest.fixture
+def many_descriptors(monkeypatch):
+    monkeypatch.setattr(limits, "read_descriptor_budget", lambda: 32_768)
+
+
 def address(buffer: object) -> int:
     shown = find_segment_use(buffer)  # type: ignore[arg-type]
     assert shown is not None
@@ -58,6 +63,7 @@ def test_what_is_staged_is_a_copy_and_small_buffers_are_not_shared(pool: SharedM
     assert [find_segment_use(one) is not None for one in staged] == [False, True, False]
 
 
+@pytest.mark.usefixtures("many_descriptors")
 def test_a_kept_buffer_holds_at_most_eight_times_its_size(pool):
     """Later rounds find the segments of earlier ones, some of which are too large."""
     draw = random.Random(0)
@@ -70,11 +76,33 @@ def test_a_kept_buffer_holds_at_most_eight_times_its_size(pool):
             assert find_segment_use(staged).segment.size <= 8 * len(source)
 
 
+@pytest.mark.usefixtures("many_descriptors")
 def test_a_record_has_no_more_segments_than_a_message_can_carry(pool, monkeypatch):
     monkeypatch.setattr(shared_memory, "MAX_DESCRIPTORS", 3)
     sources = [bytes(MIN_SHARED_BYTES)] * 40
     assert len(set(map(address, pool.stage(sources)))) == 3
     assert len(set(map(address, pool.stage(sources, broadcast=True)))) == 1
+
+
+@pytest.mark.usefixtures("many_descriptors")
+def test_records_take_one_segment_each_where_descriptors_are_scarce(pool, monkeypatch):
+    sources = [bytes(MIN_SHARED_BYTES)] * 40
+    monkeypatch.setattr(shared_memory, "_MAX_SEGMENTS_FOR_GROUPING", 6)
+    held = [pool.stage(sources) for _ in range(2)]
+    assert [len(set(map(address, staged))) for staged in held] == [6, 1]
+    monkeypatch.setattr(shared_memory, "_MAX_SEGMENTS_FOR_GROUPING", 32_768)
+    assert len(set(map(address, pool.stage(sources)))) == 1
+
+
+@pytest.mark.usefixtures("many_descriptors")
+def test_held_segments_leave_descriptors_that_select_takes(pool, monkeypatch):
+    # A smaller set shows the same under any limit of open files.
+    set_size = len(os.listdir("/proc/self/fd")) + 50
+    monkeypatch.setattr(limits, "_FD_SETSIZE", set_size)
+    held = [pool.stage([bytes(MIN_SHARED_BYTES)])[0] for _ in range(100)]
+    held += [handed_over(staged, bool) for staged in held]
+    with open(os.devnull) as file:
+        assert file.fileno() < set_size
 
 
 def test_memory_is_used_again_once_nothing_shows_it(pool: SharedMemoryPool) -> None:

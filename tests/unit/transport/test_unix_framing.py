@@ -49,9 +49,12 @@ def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[
         room[: len(piece)] = piece
         at, turn = at + len(piece), turn + 1
         for parts in decoder.parse_messages(len(piece)):
+            for part in parts:
+                held_bytes = len(memoryview(part).obj)
+                assert held_bytes < 8 * len(part) + 64, "a kept part holds little more than itself"
             found.append(([bytes(part) for part in parts], decoder.descriptor_count))
         space[: len(piece)] = b"\xee" * len(piece)  # others use it, too
-    assert (decoder._leftover, decoder._large_part_sizes) == (b"", [])
+    assert (decoder._leftover, decoder._blocks) == (b"", [])
     return found
 
 
@@ -73,6 +76,12 @@ def test_the_messages_come_out_however_the_stream_is_cut(
     cuts = [max(cut, len(data) // 200) for cut in cuts]
     found = decoded(data, cuts, make_scratch())
     assert found == [(parts, number) for number, parts in enumerate(messages)]
+
+
+def test_many_large_parts_do_not_share_one_block():
+    parts = [b"head", *(bytes([index]) * 100_000 for index in range(40))]
+    data = b"".join(encode(parts, frozenset(), 0))
+    assert decoded(data, [300_000], make_scratch()) == [(parts, 0)]
 
 
 def test_a_small_message_may_come_byte_by_byte() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from runtime import DatasetRegistry, ShardedDataset, ShardIterator
 from runtime.datasets.cache import parts
-from runtime.storage.s3 import S3Store
+from runtime.storage.s3 import _RawObject
 
 ROWS = [{"id": number, "text": "x" * 200} for number in range(1000)]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
@@ -86,14 +86,14 @@ def downloads(s3, monkeypatch):
     """Provide the list of the sizes of all downloads, with small blocks."""
     monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
     sizes = []
-    read_into = S3Store.read_into
+    read_into = _RawObject.readinto
 
     def read_and_count(*arguments):
         count = read_into(*arguments)
         sizes.append(count)
         return count
 
-    monkeypatch.setattr(S3Store, "read_into", read_and_count)
+    monkeypatch.setattr(_RawObject, "readinto", read_and_count)
     return sizes
 
 

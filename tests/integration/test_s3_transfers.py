@@ -172,9 +172,9 @@ def test_ranges_arrive_in_memory_though_an_answer_breaks_off(s3, monkeypatch, ca
     store = s3_store.S3Store(StoreAddress(s3.url))
     s3.fail("GET * truncate 2")
     for start, size in [(0, 10), (7, 4100), (3, 9000), (5400, 200), (5500, 1), (0, 0)]:
-        into = memoryview(bytearray(size))
-        count = store.read_into("x", start, into)
-        assert into[:count] == DATA[start : start + size]
+        with store.open("x", ahead=10) as file:
+            file.seek(start)
+            assert file.read(size) == DATA[start : start + size]
     for start, size in [(5500, 100), (7, 4100), (3, 9000)]:
         s3.fail("GET * truncate 2" if start < len(DATA) else "")
         assert read_in_pieces(store, start, size) == DATA[start : start + size]
@@ -200,8 +200,8 @@ def test_other_bytes_than_the_range_that_was_asked_for_are_refused(s3, monkeypat
     store = s3_store.S3Store(StoreAddress(s3.url))
     with pytest.raises(OSError, match=r"whole object|asked for"):
         store.read("x", 100, 100)
-    with pytest.raises(OSError, match=r"whole object|asked for"):
-        store.read_into("x", 100, memoryview(bytearray(1000)))
+    with store.open("x", ahead=10) as file, pytest.raises(OSError, match=r"whole object|asked for"):
+        file.read(10)
     with pytest.raises(OSError, match=r"whole object|asked for"):
         read_in_pieces(store, 100, 1000)
     if served is None:

@@ -87,8 +87,11 @@ def leave_room_for_select(fd: int) -> int:
 
     `select` fails from number 1,024 on, so the program may need the lower ones for its own files.
     """
-    if not _FD_SETSIZE // 4 <= fd < _FD_SETSIZE or read_descriptor_budget() < 8 * _FD_SETSIZE:
+    are_low_numbers_filling = _FD_SETSIZE // 4 <= fd < _FD_SETSIZE
+    if not are_low_numbers_filling:
         return fd
+    if read_descriptor_budget() < 8 * _FD_SETSIZE:
+        return fd  # Skipping the low numbers would cost too much of the budget.
     try:
         higher_fd = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _FD_SETSIZE)
     except OSError:  # All higher numbers are taken.

@@ -11,6 +11,7 @@ from queue import SimpleQueue
 from typing import TypeVar
 
 from runtime.base import limits
+from runtime.base.concurrency.threads import start_daemon
 
 T = TypeVar("T")
 
@@ -43,18 +44,14 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
             inbox.put(None)
 
     unstarted = deque(generators)
-    threads: dict[threading.Thread, threading.Semaphore] = {}
-    running_count = 0
+    threads: list[threading.Thread] = []
+    semaphores = [threading.Semaphore(0) for _ in unstarted]
     try:
         with suppress(limits.ThreadLimitError):
-            while unstarted:
-                may_resume = threading.Semaphore(0)
-                arguments = (unstarted[0], may_resume)
-                thread = threading.Thread(target=run, args=arguments, name="reader", daemon=True)
-                threads[thread] = may_resume
-                limits.start_thread(thread)
+            for may_resume in semaphores:
+                threads.append(start_daemon("reader", run, unstarted[0], may_resume))
                 unstarted.popleft()
-                running_count += 1
+        running_count = len(threads)
         while running_count:
             match inbox.get():
                 case (item, may_resume):
@@ -69,9 +66,9 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
                     running_count -= 1
     finally:
         is_over.set()
-        for may_resume in threads.values():
+        for may_resume in semaphores:
             may_resume.release()
-        for thread in filter(threading.Thread.is_alive, threads):
+        for thread in threads:
             thread.join()
         while not inbox.empty():
             inbox.get()  # The error of another thread refers to the inbox, in a cycle.

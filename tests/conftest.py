@@ -211,6 +211,8 @@ def _loop_is_clean(_nothing_left_behind: None, request: pytest.FixtureRequest) -
     guard.functions["io.TextIOWrapper.read"].can_block_in("processes/cgroups.py", cgroup_readers)
     # At its first large message, pyzmq starts a thread and waits until that runs.
     guard.functions["threading.Lock.acquire"].can_block_in("zmq/utils/garbage.py", "start")
+    # The thread that frees memory for a loop is started in the same way.
+    guard.functions["threading.Lock.acquire"].can_block_in("freeing.py", "free_off_loop")
     guard.activate()
     try:
         yield

@@ -28,7 +28,7 @@ T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 _IDLE_THREAD_TIMEOUT_S = 10.0
-"""How long a thread of an `ElasticThreadPool` waits for more work before it ends."""
+"""How long a thread of an `ElasticThreadPool` waits for more work, by default."""
 
 
 def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -> threading.Thread:
@@ -110,7 +110,8 @@ class ThreadRunner:
     its process alive.
     """
 
-    _is_elastic = False
+    _idle_timeout_s: float | None = None
+    """How long a thread waits for more work before it ends. None means for ever."""
 
     def __init__(
         self, name: str, *, threads: float = 1, prepare: Callable[[], None] | None = None
@@ -160,7 +161,8 @@ class ThreadRunner:
             # A thread keeps its arguments for life, so it takes the work out of a list.
             thread = start_daemon(name, self._run_queued_work, [work])
         except limits.ThreadLimitError:
-            if self._is_elastic or not self._threads:
+            is_elastic = self._idle_timeout_s is not None
+            if is_elastic or not self._threads:
                 raise
             return False
         self._threads.append(thread)
@@ -175,7 +177,7 @@ class ThreadRunner:
             # The thread goes on, so that each handler can tell its caller what is missing.
             logger.exception("%s: preparing the thread failed", self._name)
 
-        timeout_s = _IDLE_THREAD_TIMEOUT_S if self._is_elastic else None
+        timeout_s = self._idle_timeout_s
         while True:
             try:
                 work = first_work.pop() if first_work else self._work_queue.get(timeout=timeout_s)
@@ -209,7 +211,8 @@ class ElasticThreadPool(ThreadRunner):
     Its work may wait for other work. So `submit` raises whenever a needed thread cannot be started.
     """
 
-    _is_elastic = True
-
-    def __init__(self, name: str, *, limit: float = math.inf) -> None:
+    def __init__(
+        self, name: str, *, limit: float = math.inf, idle_timeout_s: float | None = None
+    ) -> None:
         super().__init__(name, threads=limit)
+        self._idle_timeout_s = idle_timeout_s or _IDLE_THREAD_TIMEOUT_S

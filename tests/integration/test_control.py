@@ -95,15 +95,15 @@ except runtime.BarrierBroken as broken:
 def test_a_member_that_waits_longer_than_the_heartbeat_timeout_stays_alive(
     write: Write, launch: Launch
 ) -> None:
-    # 2 s is the time after which a host that says nothing is lost; rank 0 sits in the barrier for
+    # 3 s is the time after which a host that says nothing is lost; rank 0 sits in the barrier for
     # longer, rank 1 holds the interpreter lock for as long, which stops its peer thread, too.
     write(
         "train.py",
         """
         import os, time
         import runtime
-        runtime.barrier("begin")
         began = time.monotonic()
+        runtime.barrier("begin")
         if os.environ["RANK"] == "1":
             import ctypes
             ctypes.PyDLL(None).usleep(int(4e6))
@@ -114,7 +114,7 @@ def test_a_member_that_waits_longer_than_the_heartbeat_timeout_stays_alive(
     )
     env = {
         "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
-        "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "2000",
+        "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "3000",
     }
     job = launch("--nproc-per-node", "2", "train.py", env=env)
     assert job.wait(60) == 0, job.describe()

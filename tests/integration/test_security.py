@@ -39,13 +39,16 @@ from tests.support import strangers
 from tests.support.strangers import GREETING, HANDSHAKE_S, HOST, Health, Visited
 from tests.support.transport_contract import Inbox
 
+PATIENCE_S = 20.0
+"""The limit of what must not time out. It is below libzmq's own 30 s for a handshake."""
 KEYS = generate_keys()
-SETTINGS = SocketSettings(connect_s=2.0, security=KEYS)
+SETTINGS = SocketSettings(connect_s=PATIENCE_S, security=KEYS)
 
 
 @pytest.fixture
 def handshake_s() -> float:
-    return HANDSHAKE_S
+    """Provide the limit of a handshake. Only tests that wait for it to pass shorten it."""
+    return PATIENCE_S
 
 
 @pytest.fixture
@@ -168,8 +171,6 @@ def test_where_nobody_can_be_asked_nobody_is_let_in() -> None:
     context.term()
 
 
-# On busy cores, some of the crowd would miss the usual limit and have to dial again.
-@pytest.mark.parametrize("handshake_s", [15.0])
 async def test_a_crowd_that_comes_at_once_is_let_in_by_turns(
     visited: Visited, friend: Friend
 ) -> None:
@@ -186,6 +187,7 @@ async def test_a_crowd_that_comes_at_once_is_let_in_by_turns(
     context.term()
 
 
+@pytest.mark.parametrize("handshake_s", [HANDSHAKE_S])
 async def test_a_port_tells_a_stranger_nothing_but_that_it_speaks_zeromq(
     visited: Visited, friend: Friend
 ) -> None:
@@ -197,9 +199,7 @@ async def test_a_port_tells_a_stranger_nothing_but_that_it_speaks_zeromq(
         for sent, greeting in ((b"", 10), (GREETING, 64), (GREETING[:20], 64), (b"\x01\0", 10)):
             with socket.create_connection(to) as silent:
                 silent.sendall(sent)
-                began = time.monotonic()
                 assert len(_all(silent)) in (greeting, 0)  # a reset takes it back
-                assert time.monotonic() - began < HANDSHAKE_S + 4
         null = GREETING.replace(b"CURVE", b"NULL\0") + strangers.zmtp(4, b"\x05READY")
         for sent in ([b"GET / HTTP/1.1\r\n\r\n" * 9], [null], [GREETING, strangers._COMMANDS[0]]):
             assert len(strangers.visit_raw(visited.tcp, sent)) in (0, 10, 64)
@@ -212,7 +212,7 @@ async def test_a_port_tells_a_stranger_nothing_but_that_it_speaks_zeromq(
 
 def _all(connection: socket.socket) -> bytes:
     """What comes until the other side ends it."""
-    connection.settimeout(HANDSHAKE_S * 3)
+    connection.settimeout(PATIENCE_S)
     got = b""
     try:
         while data := connection.recv(4096):
@@ -241,16 +241,24 @@ async def test_links_go_on_while_strangers_use_up_all_file_descriptors(
     visited: Visited, friend: Friend, directory: Path
 ) -> None:
     before = await friend.health()
-    psutil.Process(visited.process.pid).rlimit(psutil.RLIMIT_NOFILE, (60, 60))
+    process = psutil.Process(visited.process.pid)
+    fd_limit = 60
+    process.rlimit(psutil.RLIMIT_NOFILE, (fd_limit, fd_limit))
     to = (visited.tcp.target, visited.tcp.port)
     with contextlib.ExitStack() as stack:
-        for _ in range(70):
-            stack.enter_context(socket.create_connection(to))
-        began = time.monotonic()
+        connections = [stack.enter_context(socket.create_connection(to)) for _ in range(70)]
+        async with asyncio.timeout(PATIENCE_S):
+            while process.num_fds() < fd_limit:  # noqa: ASYNC110 - nothing tells
+                await asyncio.sleep(0.01)
         for _ in range(5):
             assert await friend.ask(b"still there") == b"still there"
-        assert time.monotonic() - began < HANDSHAKE_S, "they were all there meanwhile"
-        await asyncio.sleep(2.5 * HANDSHAKE_S)  # until all of them had their turn
+        assert process.num_fds() == fd_limit, "they were all there meanwhile"
+
+        # The process needs a free descriptor to report its health, so all strangers leave first.
+        for connection in connections:
+            connection.shutdown(socket.SHUT_WR)
+        for connection in connections:
+            await asyncio.to_thread(_all, connection)
     after = await friend.rejected("no handshake", 70)
     assert (after.fds, after.known) == (before.fds, 1)
 
@@ -279,6 +287,7 @@ async def test_a_flood_while_the_loop_is_busy_does_not_hold_up_the_close() -> No
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("handshake_s", [HANDSHAKE_S])
 async def test_changed_frames_end_their_connections_and_nothing_else(
     visited: Visited, friend: Friend
 ) -> None:

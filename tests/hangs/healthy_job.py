@@ -1,7 +1,7 @@
 """A job that never hangs, but has the pauses that a hang detector could mistake for a hang.
 
 Its first step is slow, rank 0 evaluates while the others wait, and one server is never called.
-All times are multiples of the hang limit, which the job's config gives as `limit_s`.
+These pauses are multiples of the hang limit, which the job's config gives as `limit_s`.
 """
 
 import time
@@ -32,7 +32,8 @@ def train(config):
     worker = runtime.current_worker()
     limit_s = config["limit_s"]
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
-    steps_between_pauses = round(2 * limit_s / STEP_S)
+    # A limit is learned from the steps before a pause. One that is given needs only a few steps.
+    steps_between_pauses = round(2 * limit_s / STEP_S) if config["is_limit_learned"] else 25
     is_first_rank = dist.get_rank() == 0
 
     # The first step is slow, as when a model is compiled.

@@ -176,8 +176,21 @@ class InjectedJob:
         """Make `victim` show `fault`, and wait for the verdict. Release it if that is possible."""
         earlier_verdicts = len(self.read_verdicts())
         screen_start = len(self.read_screen())
-        process = self._strike(fault, victim)
+        confirmation = self._order_fault(fault, victim)
+
+        def is_confirmed():
+            # On a busy machine, the job may pause for longer than the limit before the victim
+            # obeys. A verdict that has come before the confirmation is not about this fault.
+            nonlocal earlier_verdicts, screen_start
+            so_far = len(self.read_verdicts()), len(self.read_screen())
+            if confirmation.exists():
+                return True
+            earlier_verdicts, screen_start = so_far
+            return False
+
+        self._wait_until(is_confirmed, f"{victim} to show {fault.name}")
         struck_at = time.monotonic()
+        process = json.loads(confirmation.read_text())
 
         def has_verdict():
             return len(self.read_verdicts()) > earlier_verdicts
@@ -203,17 +216,14 @@ class InjectedJob:
         self._launcher.terminate()
         self._launcher.wait(_PATIENCE_S)
 
-    def _strike(self, fault, victim):
-        """Order a fault, and return the host and the pid of the process that shows it."""
+    def _order_fault(self, fault, victim):
+        """Order a fault, and return the file in which the victim will confirm its host and pid."""
         self._order_count += 1
         order = {"number": self._order_count, "fault": fault.name, "victim": victim}
         draft = self._folder / "order.new"
         draft.write_text(json.dumps(order))
         draft.replace(self._folder / "order.json")
-
-        confirmation = self._folder / f"struck-{self._order_count}.json"
-        self._wait_until(confirmation.exists, f"{victim} to show {fault.name}")
-        return json.loads(confirmation.read_text())
+        return self._folder / f"struck-{self._order_count}.json"
 
     def _send_signal(self, process, number):
         command = ["sh", "-c", f"kill -{int(number)} {process['pid']}"]

@@ -37,6 +37,6 @@ def test_without_the_recorder_the_stacks_give_the_verdict_and_it_says_so(tmp_pat
 
 
 def test_a_slow_first_step_an_evaluation_and_an_idle_server_are_no_alarm(tmp_path):
-    screen = run_healthy_job(tmp_path, pauses=2, limit_s=5)
+    screen = run_healthy_job(tmp_path, pauses=2, limit_s=7)
     assert "finished in" in screen
     assert not has_alarm(screen), screen

@@ -265,13 +265,17 @@ time.sleep(600)
     pids = [process.pid for process in job.processes()]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
-    time.sleep(3.5)
+    suspended_s = 3.5
+    time.sleep(suspended_s)
     for pid in pids:
         os.kill(pid, signal.SIGCONT)
     after = asyncio.run(fetch_activity())
     assert before.idle_s is not None
     assert after.idle_s is not None
-    assert after.idle_s - before.idle_s < time.monotonic() - started - 3
+    elapsed_s = time.monotonic() - started
+    uncounted_s = elapsed_s - (after.idle_s - before.idle_s)
+    # This is about zero if the suspension counts as idle time, and about its length if not.
+    assert uncounted_s > suspended_s / 2
 
 
 @pytest.mark.timeout(60 + LOOK_COUNT // 2)

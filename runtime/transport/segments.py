@@ -17,15 +17,20 @@ import mmap
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from runtime.base import syscalls
-from runtime.transport.memory import HUGE_PAGE_BYTES, allocate_pages, make_no_memory_error
+from runtime.base.concurrency.freeing import SLOW_FREE_BYTES, free_off_loop
+from runtime.transport.memory import (
+    HUGE_PAGE_BYTES,
+    allocate_pages,
+    copy_into,
+    make_no_memory_error,
+)
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes
 
 _BUFFER_ALIGNMENT = 64
-_COPY_STEP_BYTES = 1024 * 1024
-"""How much is copied at a time, so that other threads get the interpreter lock in between."""
 _PROT_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 
 # Python's `mmap` has no names for these.
@@ -34,8 +39,8 @@ _MAP_FIXED = 0x10
 _MADV_COLLAPSE = 25
 _MAP_FAILED = ctypes.c_size_t(-1).value
 
-# Python's own `mmap` would keep one more descriptor for each mapping. These two calls are short,
-# so they keep the interpreter lock.
+# Python's own `mmap` would keep one more descriptor for each mapping. These two calls keep the
+# interpreter lock, so they are only for work that is short.
 _libc = ctypes.PyDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_size_t
 _libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
@@ -43,6 +48,9 @@ _libc.munmap.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
 # This call gives the lock up, since the kernel may have to compact memory.
 _madvise = ctypes.CDLL(None, use_errno=True).madvise
 _madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
+# This call gives the lock up too, since the last mapping of a segment frees all its pages.
+_munmap_without_gil = ctypes.CDLL(None).munmap
+_munmap_without_gil.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
 
 
 class SharedSegment:
@@ -71,7 +79,7 @@ class SharedSegment:
         try:
             address = _map_aligned_to_huge_page(fd, size, map_flags | _MAP_NORESERVE)
         except OSError:
-            os.close(fd)
+            free_off_loop(partial(os.close, fd), size)
             raise
         self.fd = fd
         """The descriptor, or -1 if it was closed to save descriptors."""
@@ -118,8 +126,18 @@ class SharedSegment:
         return memoryview(use).cast("B")[: self.size]
 
     def close(self) -> None:
-        """Unmap the segment, and close its descriptor."""
-        _libc.munmap(self.address, self.size)
+        """Have `close_now` called, on another thread if it could stall an event loop."""
+        free_off_loop(self.close_now, self.size)
+
+    def close_now(self) -> None:
+        """Unmap the segment and close its descriptor, on the calling thread."""
+        if self.size < SLOW_FREE_BYTES:
+            _libc.munmap(self.address, self.size)
+        else:
+            # No thread of a process can map memory during a `munmap`, so each call is kept short.
+            for offset in range(0, self.size, SLOW_FREE_BYTES):
+                step_bytes = min(SLOW_FREE_BYTES, self.size - offset)
+                _munmap_without_gil(self.address + offset, step_bytes)
         if self.fd >= 0:
             os.close(self.fd)
 
@@ -225,14 +243,7 @@ class SegmentWriter:
             self._huge_pages_end += HUGE_PAGE_BYTES
         if self._is_new:
             return self._write_to_file(data)
-        target = self._view[self._offset : end]
-        if isinstance(data, GpuBytes):
-            data.copy_into(target)
-        else:
-            source = memoryview(data)
-            for start in range(0, len(source), _COPY_STEP_BYTES):
-                stop = start + _COPY_STEP_BYTES
-                target[start:stop] = source[start:stop]
+        copy_into(self._view[self._offset : end], data)
         self._offset = end
         return True
 

@@ -213,6 +213,8 @@ def _loop_is_clean(_nothing_left_behind: None, request: pytest.FixtureRequest) -
     guard.functions["threading.Lock.acquire"].can_block_in("zmq/utils/garbage.py", "start")
     # The thread that frees memory for a loop is started in the same way.
     guard.functions["threading.Lock.acquire"].can_block_in("freeing.py", "free_off_loop")
+    # A plain function may wait for a future on a loop's thread, and `cancel` briefly does so too.
+    guard.functions["threading.Lock.acquire"].can_block_in("concurrency/wakeup.py", "wait")
     guard.activate()
     try:
         yield

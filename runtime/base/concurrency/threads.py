@@ -21,6 +21,7 @@ from typing import Protocol, TypeVar, TypeVarTuple
 
 from runtime.base import limits
 from runtime.base.awake_clock import split_timeout
+from runtime.base.concurrency.wakeup import SafeQueue
 
 logger = logging.getLogger(__name__)
 
@@ -120,7 +121,7 @@ class ThreadRunner:
         self._prepare = prepare
         self._max_threads = threads
         self._threads: list[threading.Thread] = []
-        self._work_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._work_queue = SafeQueue[Callable[[], None] | None]()
         """The work that waits for a thread. A None ends the thread that takes it."""
         self._unfinished_work_count = 0
         """How much of the submitted work is queued or running."""
@@ -142,7 +143,7 @@ class ThreadRunner:
         """End the threads after their current work, and drop the work that is still queued."""
         while True:
             try:
-                self._work_queue.get_nowait()
+                self._work_queue.get(timeout=0)
             except queue.Empty:
                 break
         self.finish()

@@ -30,9 +30,9 @@ _MAX_TASKS_READ = 10_000
 _MAX_TASK_STACKS = 50
 _COPY_ATTEMPTS = 10
 
-_WAITING_FILES = ("/threading.py", "/selectors.py", "/queue.py")
-"""The files of the standard library in which an idle thread sleeps."""
-_WAITING_FUNCTIONS = ("_run_queued_work", "_sleep_until_event")
+_WAITING_FILES = ("/threading.py", "/selectors.py", "/queue.py", "/concurrency/wakeup.py")
+"""The files of the standard library and of this package in which an idle thread sleeps."""
+_WAITING_FUNCTIONS = ("_sleep_until_event",)
 """The functions of this package in which an idle thread sleeps without a further frame."""
 
 _AWAITABLE_ATTRIBUTES = (("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom"))

@@ -140,7 +140,7 @@ class Store(Protocol):
         """Remove a file, if it exists."""
 
     def remove_all(self) -> None:
-        """Remove the folder with its files."""
+        """Remove the folder with its files. Of a symbolic link, remove only the link."""
 
     def sync(self) -> None:
         """Make earlier removals durable."""

@@ -22,6 +22,7 @@ def fit_and_save(folder, plugins, ckpt_path=None, **options):
 def check_checkpoints():
     check_against_torchs_files()
     check_replacing()
+    check_links()
     check_refusals()
 
 
@@ -56,6 +57,22 @@ def check_replacing():
     with pytest.raises(runtime.CheckpointError):
         storage.teardown()
     assert storage.load_checkpoint("one.ckpt") == {"global_step": 2}
+
+
+def check_links():
+    storage = RuntimeCheckpointIO()
+    storage.save_checkpoint({"global_step": 1}, "best.ckpt")
+    storage.teardown()
+    for slash in ("", "/"):
+        os.symlink("best.ckpt", "link.ckpt")
+        storage.remove_checkpoint(f"link.ckpt{slash}")
+        assert not os.path.lexists("link.ckpt")
+
+        os.symlink("best.ckpt", "link.ckpt")
+        storage.save_checkpoint({"global_step": 2}, f"link.ckpt{slash}")
+        storage.remove_checkpoint("link.ckpt")
+        assert storage.load_checkpoint("best.ckpt") == {"global_step": 1}
+        storage.teardown()
 
 
 def check_refusals():

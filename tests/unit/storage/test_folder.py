@@ -40,6 +40,22 @@ def test_a_short_write_is_gone_on_with(tmp_path: Path) -> None:
     assert (tmp_path / "a").read_bytes() == data
 
 
+@pytest.mark.parametrize("target", ["kept", "missing"])
+@pytest.mark.parametrize("removed", ["folder/link", "folder/link/", "folder"])
+def test_removing_a_folder_follows_no_link(tmp_path: Path, removed: str, target: str) -> None:
+    kept_file = tmp_path / "kept" / "file"
+    kept_file.parent.mkdir()
+    kept_file.touch()
+    link = tmp_path / "folder" / "link"
+    link.parent.mkdir()
+    link.symlink_to(tmp_path / target)
+
+    FolderStore(f"{tmp_path}/{removed}").remove_all()
+
+    assert kept_file.exists()
+    assert not link.is_symlink()
+
+
 def test_what_is_staged_but_not_published_is_gone(tmp_path: Path) -> None:
     with FolderStore(tmp_path).stage("a", [b"x"]) as staged:
         assert os.path.exists(staged.handle)

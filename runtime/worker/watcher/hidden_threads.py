@@ -16,7 +16,7 @@ from runtime.base.private_names import PYTHON, Feature
 
 _FAULT_SIGNALS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
 """The signals of a thread's own crash. If they were blocked, `faulthandler` could not report it."""
-_BLOCKED_SIGNALS = signal.valid_signals() - _FAULT_SIGNALS
+BLOCKABLE_SIGNALS = signal.valid_signals() - _FAULT_SIGNALS
 
 _HIDING = Feature(
     "hiding the runtime's threads", PYTHON, "threading.enumerate() may list some, which never end"
@@ -31,7 +31,7 @@ class HiddenThread:
         self._running = allocate_lock()
         self._running.acquire()
         # A new thread inherits the mask, so it is never open to a signal, even for a moment.
-        own_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
+        own_mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKABLE_SIGNALS)
         try:
             start_new_thread(self._run, (function,))
         finally:

@@ -50,6 +50,17 @@ async def test_a_file_that_cannot_be_compiled_is_left_to_the_worker(assignment, 
 
 
 @pytest.mark.may_block
+async def test_no_error_of_the_check_reaches_the_agent(assignment, monkeypatch):
+    def fail(source, path):
+        raise SystemError("AST constructor recursion depth mismatch")
+
+    monkeypatch.setattr("runtime.plan.role_files._compile_source", fail)
+    said = []
+    await EditedFiles(assignment, None, said.append).check("reward")
+    assert not said
+
+
+@pytest.mark.may_block
 async def test_a_host_with_another_copy_is_named_at_the_launch(assignment, tmp_path):
     said = []
     async with running(actors(("reward", 1))) as (_, [worker]):

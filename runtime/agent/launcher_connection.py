@@ -284,7 +284,7 @@ def _format_event_for_log(event: AgentEvent) -> str:
     match event:
         case LogEvent():
             return event.text  # It has its time already.
-        case MessageEvent() | DrainingEvent():
+        case MessageEvent() | DrainingEvent() if event.text:
             text = event.text
         case VerdictEvent():
             text = f"the job has stalled\n{event.box}"

@@ -13,7 +13,16 @@ from pathlib import Path
 
 from runtime.base import syscalls
 
+_SYNC_FILE_RANGE_WAIT_BEFORE = 1
 _SYNC_FILE_RANGE_WRITE = 2
+_WRITEBACK_UNSUPPORTED_ERRNOS = {
+    errno.EINVAL,
+    errno.ENOSYS,
+    errno.ENOTSUP,
+    errno.EPERM,
+    errno.ESPIPE,
+}
+"""The errors of file systems and sandboxes that have no `sync_file_range`."""
 _DIRECTORY_SYNC_UNSUPPORTED_ERRNOS = {errno.EINVAL, errno.ENOTSUP}
 """The errors of file systems that cannot sync a directory."""
 
@@ -36,6 +45,17 @@ class FileSystem:
             syscalls.call_libc(
                 "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WRITE
             )
+
+    def wait_for_writeback(self, fd: int, offset: int, size: int) -> None:
+        """Wait until the kernel has written a range for which `start_writeback` was called."""
+        try:
+            syscalls.call_libc(
+                "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WAIT_BEFORE
+            )
+        except OSError as error:
+            # The kernel reports an error of the disk only once, so fsync would succeed after it.
+            if error.errno not in _WRITEBACK_UNSUPPORTED_ERRNOS:
+                raise
 
     def fsync(self, fd: int) -> None:
         os.fsync(fd)

@@ -198,6 +198,23 @@ def test_the_command_stop_waits_for_the_write_beyond_its_time_limit(write, launc
     assert job.wait(120) == 0, job.describe()
 
 
+def test_a_rank_of_another_launcher_exits_with_1_if_it_has_not_seen_a_failed_save(write, shell):
+    program = """
+    import runtime
+    runtime.init()
+    manager = runtime.CheckpointManager("c")
+    manager.save({"step": 1}, 1).committed.result()
+    os.rename("c", "moved")
+    open("c", "w").close()
+    manager.save({"step": 2}, 2)
+    """
+    write("t.py", "import os" + dedent(program))
+    torchrun = f"{FORKING_TORCHRUN} --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
+    output = shell(f"{torchrun} 2>&1 || echo torchrun has failed")
+    assert "this program exits with 1: cannot save step 2" in output
+    assert "torchrun has failed" in output
+
+
 def test_under_torchrun_only_the_steps_at_the_interval_are_written(write, shell, tmp_path):
     write("t.py", "import runtime\nruntime.init()\n" + HEAD + "train(3, durable=False)")
     torchrun = f"{FORKING_TORCHRUN} --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"

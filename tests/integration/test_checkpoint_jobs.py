@@ -160,10 +160,11 @@ def test_a_writer_stays_without_the_memory_is_replaced_and_ends_with_its_trainer
     job.assert_nothing_left()
 
 
-def test_a_writer_that_hangs_keeps_the_job_for_the_drain_timeout_only(write, launch):
+def test_a_writer_that_hangs_is_given_up(write, launch):
     job = launch("--drain-timeout=1.1", write("t.py", HEAD + "save_held(1)\nos._exit(3)"))
     assert job.wait() == 3
     assert "is given up" in job.err
+    assert "the job has ended before step 1 was written" in job.err
     job.assert_nothing_left()
 
 

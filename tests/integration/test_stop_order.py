@@ -146,6 +146,28 @@ def test_a_failed_save_is_told_though_a_stop_ended_the_program(write, launch, en
     assert words in job.err, job.describe()
 
 
+def test_a_finished_job_fails_if_a_service_is_killed_while_it_writes_bytes(write, launch):
+    program = """
+        import asyncio, os, pathlib, time
+        from runtime import CheckpointManager
+
+        def buffer():
+            os.fsync = lambda fd: time.sleep(1000)
+            asyncio.run(CheckpointManager("ckpt").save_async(b"state", step=3))
+            pathlib.Path("begun").touch()
+            time.sleep(1000)
+
+        def train():
+            while not pathlib.Path("begun").exists():
+                time.sleep(0.05)
+    """
+    write("rl.py", program)
+    job_file = write("job.toml", FAILING_JOB.replace("rl:Buffer", "rl:buffer"))
+    job = launch("--shutdown-timeout=5", "--job", job_file)
+    assert job.wait() == 137, job.describe()
+    assert "step 3 was not written" in job.err, job.describe()
+
+
 @pytest.mark.parametrize("agrees", [False, True])
 def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell, agrees):
     program = f"""

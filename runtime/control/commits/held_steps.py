@@ -45,6 +45,10 @@ class Gathering(Payload):
         """Return whether every rank has made its offer."""
         return len(self.offers) == self.world
 
+    def list_steps(self) -> list[int]:
+        """Return the steps that any rank has offered."""
+        return [held.step for offer in self.offers.values() for held in offer]
+
     def choose(self) -> HeldChoice | None:
         """Return the step that was saved last among those that all ranks hold, if there is one."""
         places_by_rank = [{held.place for held in offer} for offer in self.offers.values()]
@@ -69,8 +73,6 @@ class HeldSteps(Payload):
     """The roles of which a rank has had to stop holding steps."""
     gatherings: dict[str, Gathering] = field(default_factory=dict)
     """Each is keyed by the token of its first offer, which the save then gets."""
-    progress: int = 0
-    """The number of times that writers have reported progress."""
 
     def record_holding(self, report: ReportHolding, agent: str) -> bool:
         """Note that a process holds steps, or has stopped. Return whether it is to warn of that."""
@@ -119,17 +121,23 @@ class HeldSteps(Payload):
         """Drop a role's gatherings that lack an offer. Return their tokens, and what is lost."""
         tokens = []
         losses = []
+        lost_steps = []
         for token, gathering in list(self.gatherings.items()):
             if gathering.role != role or gathering.is_complete:
                 continue
             del self.gatherings[token]
             tokens.append(token)
+            steps = gathering.list_steps()
+            if not steps:
+                continue  # The ranks have dropped their held steps.
+            lost_steps += steps
             missing = [str(rank) for rank in range(gathering.world) if rank not in gathering.offers]
             reason = f"rank {join_names(missing, 8)} has not ended, or had none"
-            losses.append(HeldStepsLost(role, gathering.path, reason))
+            losses.append(HeldStepsLost(role, gathering.path, reason, max(steps)))
         if role in self.losses:
             # The lost host is why the offers are missing.
-            losses = [HeldStepsLost(role, "", self.losses.pop(role))]
+            highest_step = max(lost_steps, default=None)
+            losses = [HeldStepsLost(role, "", self.losses.pop(role), highest_step)]
         return tokens, losses
 
     def list_roles(self) -> list[str]:

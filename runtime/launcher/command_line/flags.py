@@ -413,7 +413,9 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--drain-timeout",
-            "time to save after SIGTERM or SIGUSR1, and to finish writing at the job's end "
+            "after SIGTERM or SIGUSR1, the time for workers to exit, and then again for a "
+            "checkpoint to be written; any other end waits for a write until it has made no "
+            "progress for twice this time "
             f"(default: {WorkerOptions.drain_timeout:g})",
             "SECONDS",
             parse_seconds,

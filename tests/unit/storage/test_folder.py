@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from runtime.base import syscalls
 from runtime.errors import CheckpointError, MisuseError
+from runtime.storage import folder
 from runtime.storage.backends import LocalBackend
 from runtime.storage.files import FileSystem
 from runtime.storage.folder import FolderStore, compute_host_mark
@@ -168,6 +170,34 @@ def test_syncing_a_directory_may_be_unknown_to_the_file_system(
     refuse(errno.EIO)
     with pytest.raises(OSError, match="Input/output error"):
         FileSystem().sync_directory(str(tmp_path))
+
+
+def test_a_write_runs_only_a_little_ahead_of_the_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(folder, "WRITE_BYTES", 10)
+    monkeypatch.setattr(folder, "_WRITEBACK_LEAD_BYTES", 20)
+    awaited = []
+
+    class Waiting(FileSystem):
+        def wait_for_writeback(self, fd, offset, size):
+            super().wait_for_writeback(fd, offset, size)
+            awaited.append((offset, size, os.fstat(fd).st_size))
+
+    put(FolderStore(str(tmp_path), Waiting()), "part", [bytes(90)])
+    assert awaited == [(0, 20, 40), (20, 20, 60), (40, 20, 80)]
+
+
+def test_an_error_of_the_disk_is_raised_by_the_wait_that_gets_it(monkeypatch):
+    def refuse(number):
+        def call_libc(*arguments):
+            raise OSError(number, os.strerror(number))
+
+        monkeypatch.setattr(syscalls, "call_libc", call_libc)
+
+    refuse(errno.ENOSYS)
+    FileSystem().wait_for_writeback(0, 0, 1)
+    refuse(errno.EIO)
+    with pytest.raises(OSError, match="Input/output error"):
+        FileSystem().wait_for_writeback(0, 0, 1)
 
 
 # The public back-end

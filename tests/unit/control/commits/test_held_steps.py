@@ -2,12 +2,18 @@
 
 import pytest
 
-from runtime.control.commits.events import HeldStepChosen, HeldStepEnded, HeldStepsLost, RankExited
+from runtime.control.commits.events import (
+    HeldStepChosen,
+    HeldStepEnded,
+    HeldStepsLost,
+    RankExited,
+    SaveUnfinished,
+)
 from runtime.control.commits.held_steps import HeldSteps
 from runtime.control.commits.messages import (
     BeginSave,
     GetHeldChoice,
-    GetHeldProgress,
+    GetTimeSinceProgress,
     HeldStep,
     OfferHeldSteps,
     ReportCommitted,
@@ -27,12 +33,13 @@ class HeldRig:
         self._world = world
         self._count = 0
         self.events = []
+        self.now = 0.0
 
     def apply(self, method, *arguments):
         state = self._machine.dump()
         self._machine = Commits()
         self._machine.load(state)
-        effects = getattr(self._machine, method)(*arguments, 0.0)
+        effects = getattr(self._machine, method)(*arguments, self.now)
         self.events += [effect.event for effect in effects if isinstance(effect, Emit)]
         return effects
 
@@ -203,15 +210,23 @@ def test_only_the_first_rank_that_stops_holding_warns():
     assert list(map(rig.ask, reports)) == [True, False]
 
 
-def test_progress_is_counted_while_a_held_step_is_written():
+@pytest.mark.parametrize("is_held", [False, True])
+def test_the_time_since_a_save_made_progress_is_known(is_held):
     rig = HeldRig(world=1)
-    assert rig.ask(GetHeldProgress()) is None
-    token = rig.offer(0, 8)
-    before = rig.ask(GetHeldProgress())
+    rig.now = 100.0
+    token = rig.offer(0, 8) if is_held else rig.begin(0, 8)
+    rig.now = 130.0
+    assert rig.ask(GetTimeSinceProgress()) == 30
     rig.ask(ReportWriteProgress(token, 0))
-    assert rig.ask(GetHeldProgress()) > before
-    rig.ask(ReportCommitted(token, 0, "p", "t-0"))
-    assert rig.ask(GetHeldProgress()) is None
+    rig.now = 135.0
+    assert rig.ask(GetTimeSinceProgress()) == 5
+
+
+def test_the_end_of_the_job_announces_the_durable_saves_that_are_still_open():
+    rig = HeldRig(world=1)
+    rig.begin(0, 8)
+    rig.apply("handle_event", JobEnded())
+    assert rig.events == [SaveUnfinished("t", "p", 8)]
 
 
 def test_only_the_holders_of_a_lost_agent_are_forgotten():

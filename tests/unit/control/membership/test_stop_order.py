@@ -2,7 +2,14 @@
 
 import pytest
 
-from runtime.control.commits.events import HeldStepChosen, HeldStepEnded, SaveCommitted, SaveFailed
+from runtime.control.commits.events import (
+    HeldStepChosen,
+    HeldStepEnded,
+    HeldStepsLost,
+    SaveCommitted,
+    SaveFailed,
+    SaveUnfinished,
+)
 from runtime.control.membership.messages import WaitForDrivers
 from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
@@ -103,8 +110,8 @@ FAILED = "trainer could not save during the stop: step 6: disk full"
         (None, None, []),
         (COMMIT, None, [NONE]),
         (COMMIT, COMMIT | {"step": 6}, ["trainer committed step 6 in /ckpt during the stop"]),
-        (COMMIT, {"step": 6, "error": "disk full"}, [FAILED, NONE]),
-        ({"step": 4, "error": "long ago"}, None, []),
+        (COMMIT, {"step": 6, "path": "/ckpt", "error": "disk full"}, [NONE, FAILED]),
+        ({"step": 4, "path": "/ckpt", "error": "long ago"}, None, []),
     ],
 )
 def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
@@ -124,6 +131,13 @@ def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
 
 CHOSEN = HeldStepChosen("trainer", "/policy", 7)
 UNWRITTEN = HeldStepEnded("trainer", "/policy", 7, "disk full")
+UNFINISHED = SaveUnfinished("trainer", "/policy", 7)
+FAILED_DURABLE = SaveFailed("trainer", "/policy", 7, "disk full")
+INCOMPLETE = HeldStepsLost("trainer", "/policy", "rank 1 had none", 7)
+
+
+def make_commit(step):
+    return SaveCommitted("trainer", step, "/policy", "/policy")
 
 
 def make_held_commit(path):
@@ -143,16 +157,49 @@ def make_held_commit(path):
         ([CHOSEN, UNWRITTEN], 1, "step 7 could not be written: disk full"),
         ([CHOSEN, UNWRITTEN, *make_held_commit("/critic")], 1, "disk full"),
         ([CHOSEN, UNWRITTEN, *make_held_commit("/policy")], 0, "to /policy"),
+        ([UNFINISHED], 1, "the job has ended before step 7 was written"),
+        ([UNFINISHED, make_commit(6)], 1, "the job has ended before step 7 was written"),
+        ([UNFINISHED, FAILED_DURABLE], 1, "step 7: disk full"),
+        ([FAILED_DURABLE, CHOSEN, *make_held_commit("/policy")], 0, "to /policy"),
+        ([make_commit(6), INCOMPLETE], 1, "the newest in memory was step 7"),
+        ([make_commit(7), INCOMPLETE], 0, "the newest in memory was step 7"),
     ],
 )
-def test_a_finished_job_fails_if_its_last_held_step_is_not_written(events, code, first_line):
+def test_a_finished_job_fails_if_its_last_step_is_not_written(events, code, first_line):
     rig = Rig(role("trainer", 1))
     rig.exits("trainer-0", **WELL)
     for event in events:
         rig.machine.handle_event(event, rig.now)
     end = rig.ask("end")
     assert end["code"] == code
+    assert end["has_lost_save"] == bool(code)
     assert end["checkpoints"][0].endswith(first_line)
+
+
+def test_a_save_that_is_committed_after_the_workers_have_ended_is_no_loss():
+    rig = Rig(role("trainer", 1))
+    rig.exits("trainer-0", **WELL)
+    for event in (UNFINISHED, make_commit(7)):
+        rig.machine.handle_event(event, rig.now)
+    end = rig.ask("end")
+    assert (end["code"], end["checkpoints"]) == (0, [])
+
+
+@pytest.mark.parametrize("event", [FAILED_DURABLE, INCOMPLETE])
+def test_a_role_that_goes_on_after_a_failed_save_can_finish(event):
+    rig = Rig(role("trainer", 1))
+    rig.machine.handle_event(event, rig.now)
+    rig.exits("trainer-0", **WELL)
+    assert rig.ask("end")["code"] == 0
+
+
+@pytest.mark.parametrize(("later_events", "code"), [([], 1), ([make_commit(7)], 0)])
+def test_the_failed_save_of_a_removed_role_is_lost_unless_another_repeats_it(later_events, code):
+    rig = Rig(role("trainer", 1))
+    for event in (SaveFailed("removed", "/policy", 7, "disk full"), *later_events):
+        rig.machine.handle_event(event, rig.now)
+    rig.exits("trainer-0", **WELL)
+    assert rig.ask("end")["code"] == code
 
 
 def test_the_end_names_a_step_from_memory_once():
@@ -170,7 +217,7 @@ def test_the_status_has_the_last_committed_checkpoint_and_its_age():
     for step in (4, 2):
         rig.now += 30
         rig.machine.handle_event(SaveCommitted("trainer", step, "/ckpt"), rig.now)
-    rig.machine.handle_event(SaveFailed("trainer", 6, "disk full"), rig.now)
+    rig.machine.handle_event(SaveFailed("trainer", "/ckpt", 6, "disk full"), rig.now)
     rig.now += 5
     (checkpoint,) = rig.ask("status")["checkpoints"]
     assert tuple(checkpoint) == ("trainer", 2, "/ckpt", 5)

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from runtime.checkpoint.save import background_saves
+from runtime.base.user_program import background_saves
 
 
 @pytest.fixture(autouse=True)
@@ -14,9 +14,9 @@ def no_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background_saves, "_tracked_saves", {})
 
 
-def save(owner: object, step: int) -> Future[None]:
+def save(owner: object, step: int, *, has_writer: bool = True) -> Future[None]:
     written: Future[None] = Future()
-    background_saves.remember(owner, step, written)
+    background_saves.remember(owner, step, written, has_writer=has_writer)
     return written
 
 
@@ -36,6 +36,15 @@ def test_a_failure_is_told_once_and_to_its_owner_only() -> None:
     assert str(background_saves.find_unseen_failure()) == "b"
     background_saves.take_failures("b")
     assert background_saves.find_unseen_failure() is None
+
+
+def test_bytes_and_saves_that_wait_for_their_turn_need_the_process() -> None:
+    first = save("a", 1)
+    save("a", 2)
+    save("b", 3, has_writer=False)
+    assert background_saves.list_steps_that_need_process() == [2, 3]
+    first.set_result(None)
+    assert background_saves.list_steps_that_need_process() == [3]
 
 
 def test_what_is_still_being_written_is_no_failure_yet() -> None:

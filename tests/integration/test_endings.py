@@ -1,0 +1,357 @@
+"""End a job in each way while its last step is written slowly, and while a process dies slowly.
+
+The limits are a fraction of their defaults, and each delay outlasts the limit that it could meet.
+The jobs mostly sleep, so one fixture plays them side by side, and the tests judge what was seen.
+"""
+
+import os
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from runtime import CheckpointManager
+from tests.integration.test_cli import Terminal
+from tests.support import endings_program, processes
+from tests.support.endings_program import JOB_FILE, STATE_BYTES, STEP
+from tests.support.job import ROOT, Job
+from tests.support.programs import FORKING_TORCHRUN
+from tests.support.slowness import SlowDeath, SlowDisk
+
+# The first test waits for all jobs.
+pytestmark = pytest.mark.timeout(900)
+
+SHUTDOWN_TIMEOUT_S = 1
+DRAIN_TIMEOUT_S = 15
+DEATH_S = 12
+"""This outlasts the shutdown timeout and the launcher's margin of 8 s together."""
+WRITE_S = 32
+"""This outlasts the two drain timeouts after which a save without progress is given up."""
+FIRST_TIME_LIMIT_S = 8
+PATIENCE_S = 240
+JOBS_STARTING_AT_ONCE = 3
+"""More jobs that start at once would take the CPU from those whose limits are running."""
+
+JOB_NAME = "ending"
+WITH_BLOCK_ENDINGS = ("with-block", "with-block-error", "with-block-sigterm")
+
+
+class Case(NamedTuple):
+    """How one job saves and ends, and what is slow in it."""
+
+    ending: str
+    save: str
+    """Either "durable" or "in-memory"."""
+    disk: str = "slow"
+    """One of "slow", "hung" and "fast"."""
+    dies_slowly: str = ""
+    """One of "trainer", "engine" and "child", if any."""
+    shutdown_timeout_s: float = SHUTDOWN_TIMEOUT_S
+    drain_timeout_s: float = DRAIN_TIMEOUT_S
+
+    def __str__(self):
+        words = [self.ending, self.save, self.disk, self.dies_slowly]
+        return "-".join(filter(None, words))
+
+
+class Result(NamedTuple):
+    exit_code: int
+    output: str
+    steps: list[int]
+    """The steps in storage once all processes of the job are gone."""
+    restored_step: int | None
+    description: str
+
+
+# For each ending, this has its exit code and the process that dies slowly.
+ENDINGS = {
+    "finish": (0, "child"),
+    "ctrl-c": (130, "trainer"),
+    "sigterm-twice": (143, "engine"),
+    "sighup-twice": (129, "trainer"),
+    "stop": (143, "engine"),
+    "restart": (0, "trainer"),
+    "trainer-crash": (1, "trainer"),
+    "engine-crash": (1, "engine"),
+    "time-limit": (124, "child"),
+    "launcher-killed": (-signal.SIGKILL, "trainer"),
+    "with-block": (0, "child"),
+    "with-block-error": (1, "engine"),
+}
+
+
+def list_cases_that_keep_the_step():
+    cases = [Case("torchrun-crash", "durable")]
+    for ending, (_, dies_slowly) in ENDINGS.items():
+        # SIGTERM is a scheduler's stop, whose write must fit into the drain timeout.
+        drain_timeout_s = PATIENCE_S if ending == "sigterm-twice" else DRAIN_TIMEOUT_S
+        durable = Case(ending, "durable", drain_timeout_s=drain_timeout_s)
+        # A slow death and a slow write share a job, which saves a third of the CPU time. The write
+        # takes its full time after the death, so that neither delay hides the other.
+        in_memory = durable._replace(save="in-memory", dies_slowly=dies_slowly)
+        cases += [in_memory, durable]
+    return cases
+
+
+KEEPING_CASES = list_cases_that_keep_the_step()
+LOSING_CASES = [
+    Case("sigterm", "durable", disk="hung", drain_timeout_s=1),
+    Case("sigterm", "in-memory", disk="hung", drain_timeout_s=1),
+    Case("with-block-sigterm", "in-memory", disk="hung", drain_timeout_s=1),
+    Case("finish", "in-memory", disk="hung", drain_timeout_s=1),
+    Case("with-block", "durable", disk="hung", drain_timeout_s=1),
+]
+HEALTHY_CASE = Case("with-block", "durable", disk="fast", shutdown_timeout_s=PATIENCE_S)
+
+
+# -- the tests ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("case", KEEPING_CASES, ids=str)
+def test_the_last_step_is_kept(case, result):
+    assert result.steps == [STEP], result.description
+    expected_code = 1 if case.ending == "torchrun-crash" else ENDINGS[case.ending][0]
+    assert result.exit_code == expected_code, result.description
+    for sign_of_loss in ("given up", "loses its", "could not", "WorkerFailureError"):
+        assert sign_of_loss not in result.output, result.description
+    if case.ending == "restart":
+        assert result.restored_step == STEP, result.description
+
+
+@pytest.mark.parametrize("case", LOSING_CASES, ids=str)
+def test_a_lost_step_is_named_and_fails_the_job(case, result):
+    assert result.steps == [], result.description
+    assert result.exit_code != 0, result.description
+    assert f"the job has ended before step {STEP} was written" in result.output, result.description
+    if case.ending == "sigterm":
+        assert "was not written within 1 s" in result.output, result.description
+    if case.ending in WITH_BLOCK_ENDINGS:
+        assert "WorkerFailureError" in result.output, result.description
+        assert "the block has ended without an error" not in result.output, result.description
+
+
+@pytest.mark.parametrize("case", [HEALTHY_CASE], ids=str)
+def test_a_healthy_with_block_prints_no_warning(case, result):
+    assert (result.exit_code, result.steps) == (0, [STEP]), result.description
+    assert result.output == "the block has ended without an error\n", result.description
+
+
+# -- playing the cases ----------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def played_cases(request, tmp_path_factory):
+    """Play the cases of all selected tests to their ends, and return their futures by case."""
+    tests = [test for test in request.session.items if test.path == request.path]
+    cases = [test.callspec.params["case"] for test in tests]
+    # The cases that take longest begin first.
+    cases.sort(key=lambda case: (case.ending != "time-limit", not case.dies_slowly))
+    start_slots = threading.Semaphore(JOBS_STARTING_AT_ONCE)
+    futures = {}
+    with ThreadPoolExecutor(len(cases)) as pool:
+        for case in cases:
+            folder = tmp_path_factory.mktemp("ending")
+            start_slots.acquire()
+            futures[case] = pool.submit(play, case, folder, start_slots)
+    return futures
+
+
+@pytest.fixture
+def result(case, played_cases):
+    return played_cases[case].result()
+
+
+class EndedTooEarlyError(AssertionError):
+    """The job has ended before its trainer had saved."""
+
+
+def play(case, folder, start_slots):
+    """Run the job of a case, and return its `Result`. The caller has taken a start slot for it."""
+    time_limit_s = FIRST_TIME_LIMIT_S
+    while True:
+        with closing(EndingJob(case, folder / f"limit-{time_limit_s}")) as job:
+            try:
+                job.start_and_save(time_limit_s)
+            except EndedTooEarlyError:
+                # No event can hold back `--timeout`, so a busy machine needs a longer one.
+                if case.ending != "time-limit" or time_limit_s > PATIENCE_S / 2:
+                    start_slots.release()
+                    raise
+                time_limit_s *= 2
+                continue
+            except BaseException:
+                start_slots.release()
+                raise
+            start_slots.release()
+            return job.end()
+
+
+class EndingJob:
+    """The job of one case, with its slow disk and its slow death."""
+
+    def __init__(self, case, folder):
+        self._case = case
+        self._folder = folder
+        self._disk = SlowDisk(folder / "speed")
+        self._job = None
+        self._death = None
+        self._command = None
+
+    def start_and_save(self, time_limit_s):
+        """Start the job, and return once its trainer has called `save`."""
+        self._folder.mkdir()
+        # The disk hangs until the job ends, so that the whole write is left however late that is.
+        if self._case.disk != "fast":
+            self._disk.hang()
+        self._job = self._launch(time_limit_s)
+
+        self._wait_for_file("trainer.pid")
+        if self._case.ending != "torchrun-crash":
+            self._wait_for_file("engine.pid")
+        if self._case.dies_slowly:
+            pid = self._read_number(f"{self._case.dies_slowly}.pid")
+            try:
+                self._death = SlowDeath(pid, DEATH_S)
+            except OSError as error:
+                if processes.is_alive(pid):
+                    raise
+                raise EndedTooEarlyError(self._job.describe()) from error
+        self._touch(f"save-{self._case.save}")
+        self._wait_for_file("saved")
+
+    def end(self):
+        """End the job, let the disk write, and return the `Result` once all processes are gone."""
+        job = self._job
+        self._begin_ending()
+        self._wait_until(self._has_trainer_ended, "the trainer has ended")
+        if self._death is not None:
+            self._wait_until(lambda: self._death.has_ended, "the slow death was over")
+        if self._case.disk == "slow":
+            self._disk.limit_speed(STATE_BYTES / WRITE_S)
+
+        self._wait_until(lambda: job.popen.poll() is not None, "the launcher has ended")
+        # An agent goes on writing after its launcher or torchrun has ended.
+        self._wait_until(lambda: not job.processes(), "all processes were gone", interval_s=1)
+        exit_code = job.wait()
+        if self._command is not None:
+            _, errors = self._command.communicate(timeout=PATIENCE_S)
+            assert self._command.returncode == 0, errors + job.describe()
+
+        steps = CheckpointManager(self._folder / "checkpoints").list_checkpoints_sync()
+        restored_step = None
+        with suppress(FileNotFoundError):
+            restored_step = self._read_number("restored")
+        return Result(exit_code, job.out + job.err, steps, restored_step, job.describe())
+
+    def close(self):
+        if self._death is not None:
+            self._death.release()
+        if self._command is not None and self._command.returncode is None:
+            self._command.kill()
+            self._command.communicate()
+        if self._job is not None:
+            self._job.close()
+
+    def _launch(self, time_limit_s):
+        case = self._case
+        env = {
+            "PYTHONPATH": f"{ROOT}:{SlowDisk.SITE_FOLDER}",
+            "OMP_NUM_THREADS": "1",
+            SlowDisk.SPEED_FILE_VARIABLE: str(self._disk.speed_file),
+        }
+        if case.ending == "torchrun-crash":
+            env["RUNTIME_DRAIN_TIMEOUT"] = str(case.drain_timeout_s)
+            torchrun = FORKING_TORCHRUN.removeprefix("python -m ")
+            options = ["--standalone", "--local-addr=127.0.0.1", endings_program.__file__]
+            return Job(options, cwd=self._folder, env=env, program=torchrun)
+
+        options = [
+            f"--shutdown-timeout={case.shutdown_timeout_s}",
+            f"--drain-timeout={case.drain_timeout_s}",
+        ]
+        if case.ending in WITH_BLOCK_ENDINGS:
+            return Job(options, cwd=self._folder, env=env, program=endings_program.__name__)
+
+        (self._folder / "job.toml").write_text(JOB_FILE)
+        options += ["--job=job.toml", f"--name={JOB_NAME}", "--preload=none"]
+        if case.ending == "time-limit":
+            options.append(f"--timeout={time_limit_s}")
+        return Job(options, cwd=self._folder, env=env)
+
+    def _begin_ending(self):
+        match self._case.ending:
+            case "finish" | "with-block":
+                self._touch("finish")
+            case "trainer-crash" | "torchrun-crash":
+                self._touch("crash-trainer")
+            case "engine-crash":
+                self._touch("crash-engine")
+            case "with-block-error":
+                self._touch("crash-driver")
+            case "ctrl-c":
+                self._job.signal(signal.SIGINT)
+            case "sigterm":
+                self._job.signal(signal.SIGTERM)
+            case "with-block-sigterm":
+                # A scheduler signals all processes. This is its stop for a driver that survives.
+                os.kill(self._job.agent().pid, signal.SIGTERM)
+                self._wait_until(self._has_trainer_ended, "the trainer has ended")
+                self._touch("finish")
+            case "sigterm-twice":  # The command `timeout` signals its child and then its group.
+                self._signal_twice(signal.SIGTERM)
+            case "sighup-twice":  # When a terminal is closed, both the shell and the kernel signal.
+                self._signal_twice(signal.SIGHUP)
+            case "launcher-killed":
+                self._job.signal(signal.SIGKILL)
+            case "stop":
+                self._command = Terminal(self._job).start("stop", JOB_NAME)
+            case "restart":
+                self._command = Terminal(self._job).start("restart", "trainer", "--job", JOB_NAME)
+            case ending:
+                assert ending == "time-limit"
+
+    def _signal_twice(self, number):
+        self._job.signal(number)
+        # The kernel would merge the second signal with a first one that is still pending.
+        self._wait_until(
+            lambda: not is_signal_pending(self._job.pid, number),
+            "the launcher took the first signal",
+            interval_s=0.001,
+        )
+        self._job.signal(number)
+
+    def _has_trainer_ended(self):
+        """Tell whether the trainer's function has ended. Its process may wait for the save."""
+        if (self._folder / "trainer-ends").exists():
+            return True
+        return not processes.is_alive(self._read_number("trainer.pid"))
+
+    def _touch(self, name):
+        (self._folder / name).touch()
+
+    def _read_number(self, name):
+        return int((self._folder / name).read_text())
+
+    def _wait_for_file(self, name):
+        path = self._folder / name
+        self._wait_until(lambda: path.exists() or self._job.popen.poll() is not None, name)
+        if not path.exists():
+            raise EndedTooEarlyError(f"the file {name} is missing{self._job.describe()}")
+
+    def _wait_until(self, condition, what, interval_s=0.2):
+        """Wait for a condition. Unlike `Job.wait_until`, this outlasts the launcher."""
+        deadline = time.monotonic() + PATIENCE_S
+        while not condition():
+            assert time.monotonic() < deadline, f"waited in vain for: {what}{self._job.describe()}"
+            time.sleep(interval_s)
+
+
+def is_signal_pending(pid, number):
+    status_lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    (mask,) = [line.split()[1] for line in status_lines if line.startswith("ShdPnd:")]
+    return bool(int(mask, 16) & (1 << (number - 1)))

@@ -209,7 +209,8 @@ def test_a_rank_of_another_launcher_exits_with_1_if_it_has_not_seen_a_failed_sav
     manager.save({"step": 2}, 2)
     """
     write("t.py", "import os" + dedent(program))
-    torchrun = f"{FORKING_TORCHRUN} --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
+    # The ranks of the forking torchrun run no exit handlers.
+    torchrun = "torchrun --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
     output = shell(f"{torchrun} 2>&1 || echo torchrun has failed")
     assert "this program exits with 1: cannot save step 2" in output
     assert "torchrun has failed" in output

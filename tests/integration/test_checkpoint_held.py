@@ -209,7 +209,7 @@ def test_a_rank_of_another_launcher_exits_with_1_if_it_has_not_seen_a_failed_sav
     manager.save({"step": 2}, 2)
     """
     write("t.py", "import os" + dedent(program))
-    # The ranks of the forking torchrun run no exit handlers.
+    # A forked rank skips the exit handlers of the C library, one of which sets the exit code.
     torchrun = "torchrun --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
     output = shell(f"{torchrun} 2>&1 || echo torchrun has failed")
     assert "this program exits with 1: cannot save step 2" in output

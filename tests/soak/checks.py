@@ -10,6 +10,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from tests.soak.job import BATCH_SIZE, PROMPT_SHARDS, SAMPLES, train_step
+from tests.soak.schedule import KILLS_OF_WORKERS
 
 _EXIT_HOST_LOST = 69
 _EXIT_KILLED = 137
@@ -64,7 +65,8 @@ def _has_lost_quorum(outcome):
 def _find_fatal_kill(outcome):
     if outcome.setup.restarts:
         return None
-    return next((fault for fault in outcome.faults if fault.kind == "kill" and fault.has_hit), None)
+    kills = (fault for fault in outcome.faults if fault.kind in KILLS_OF_WORKERS)
+    return next((kill for kill in kills if kill.has_hit), None)
 
 
 def check_exit(outcome, site):

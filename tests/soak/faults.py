@@ -9,9 +9,12 @@ from itertools import product
 import psutil
 
 from tests.soak.records import read_start_ticks
-from tests.soak.schedule import KINDS
+from tests.soak.schedule import KILLS_OF_WORKERS, KINDS
+from tests.support.slowness import SlowDeath
 
 _CLOCK_JUMPS_S = [-86400, -3600, -40, 40, 3600]
+_SLOW_BYTES_PER_SECOND = 2000
+"""At this speed a rank's part of a checkpoint takes about 10 s."""
 _CUTS = ("cut", "cut-long", "deaf", "mute", "pair", "one-way", "split")
 
 
@@ -28,6 +31,7 @@ class Fault:
     has_hit: bool = False
     """False if its victim was not there, as on a host that another fault had switched off."""
     stopped: list = field(default_factory=list)
+    slow_deaths: list = field(default_factory=list)
 
     @property
     def may_lose_host(self):
@@ -80,12 +84,16 @@ class Injector:
         match fault.kind:
             case "kill" | "writer" | "agent":
                 self._send(fault, signal.SIGKILL)
+            case "slow-death":
+                self._kill_slowly(fault)
+            case "slow-write":
+                self._site.get_disk(fault.host).limit_speed(_SLOW_BYTES_PER_SECOND)
             case "stuck":
                 fault.stopped = self._send(fault, signal.SIGSTOP)
             case "shutdown":
                 self._send(fault, signal.SIGTERM)
             case "power":
-                self._hosts.kill(fault.host)
+                self._switch_off(fault.host)
             case "freeze" | "freeze-long":
                 self._hosts.freeze(fault.host)
             case "delay":
@@ -104,6 +112,13 @@ class Injector:
             self._mend(fault)
         fault.ended = time.monotonic()
 
+    def release_slow_deaths(self, host=None):
+        """Let the held processes of one host, or of all hosts, die now."""
+        for fault in self._under_way:
+            if host in (None, fault.host):
+                for death in fault.slow_deaths:
+                    death.release()
+
     def _mend(self, fault):
         has_power = self._hosts.has_power(fault.host)
         match fault.kind:
@@ -111,8 +126,13 @@ class Injector:
                 for process in fault.stopped:
                     with suppress(psutil.NoSuchProcess):
                         process.resume()
+            case "slow-death":
+                for death in fault.slow_deaths:
+                    death.release()
+            case "slow-write":
+                self._site.get_disk(fault.host).lift_limit()
             case "power" | "shutdown":
-                self._hosts.kill(fault.host)
+                self._switch_off(fault.host)
                 self._site.boot(fault.host)
                 self._lay_cuts()
             case "freeze" | "freeze-long" if has_power:
@@ -137,6 +157,20 @@ class Injector:
         fault.has_hit = bool(reached)
         return reached
 
+    def _kill_slowly(self, fault):
+        """Kill the victim of a fault, and hold it in its exit until the fault ends."""
+        for victim in self._find_victims(fault):
+            # The kernel refuses to trace a process that has just ended, or that is held already.
+            with suppress(ProcessLookupError, PermissionError, psutil.NoSuchProcess):
+                fault.slow_deaths.append(SlowDeath(victim.pid))
+                victim.kill()
+        fault.has_hit = bool(fault.slow_deaths)
+
+    def _switch_off(self, host):
+        # A test host is off only once its processes are gone, so none of them may be held.
+        self.release_slow_deaths(host)
+        self._hosts.kill(host)
+
     def _find_victims(self, fault):
         if fault.kind in ("agent", "stuck"):
             agent = self._site.find_agent(fault.host)
@@ -144,7 +178,7 @@ class Injector:
         processes = self._site.list_processes(fault.host)
         if fault.kind == "writer":
             return [process for process, command in processes if "checkpoint.writer" in command]
-        if fault.kind == "kill":
+        if fault.kind in KILLS_OF_WORKERS:
             start = self._find_last_start(fault.target)
             return [process for process, _ in processes if _has_recorded(process, start)]
         return [process for process, _ in processes]

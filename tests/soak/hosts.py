@@ -13,6 +13,7 @@ from tests.soak.job import SAMPLES
 from tests.soak.records import FOLDER_VARIABLE
 from tests.support.hosts import make_testbed
 from tests.support.job import ROOT
+from tests.support.slowness import SlowDisk
 from tests.support.testbed import clocks
 
 LAUNCHING_HOST = "host6"
@@ -33,9 +34,13 @@ class Site:
     def get_home(self, host):
         return self.folder / "homes" / ("shared" if self._has_shared_home else host)
 
+    def get_disk(self, host):
+        """Return what sets the speed at which a host writes checkpoints."""
+        return SlowDisk(self.folder / "speeds" / host)
+
     def prepare(self, variables):
         """Write what all hosts need. `variables` are set for every process of the job."""
-        for name in ("records", "logs", "clocks", "passwd"):
+        for name in ("records", "logs", "clocks", "speeds", "passwd"):
             (self.folder / name).mkdir()
         (self.folder / "numbers.jsonl").write_text("".join(f"{n}\n" for n in range(SAMPLES)))
         self._write_python(variables)
@@ -51,7 +56,7 @@ class Site:
         library = clocks.build_library(self.folder)
         fixed = {
             FOLDER_VARIABLE: self.folder,
-            "PYTHONPATH": ROOT,
+            "PYTHONPATH": f"{ROOT}:{SlowDisk.SITE_FOLDER}",
             "OMP_NUM_THREADS": 1,
             **variables,
         }
@@ -60,6 +65,7 @@ class Site:
         lines.append("read -r host < /etc/hostname")
         by_host = {
             "HOME": self.get_home("$host"),
+            SlowDisk.SPEED_FILE_VARIABLE: self.get_disk("$host").speed_file,
             **clocks.make_environment(library, self.folder / "clocks" / "$host"),
         }
         lines += [f'export {name}="{value}"' for name, value in by_host.items()]

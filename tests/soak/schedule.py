@@ -17,6 +17,7 @@ class Kind(NamedTuple):
 
 KINDS = {
     "kill": Kind(0, 0, False),  # SIGKILL to a worker
+    "slow-death": Kind(0.5, 2.6, False),  # SIGKILL to a worker that takes this long to die
     "writer": Kind(0, 0, False),  # SIGKILL to a checkpoint writer
     "agent": Kind(0, 0, True),  # SIGKILL to the agent
     "stuck": Kind(0.2, 2, True),  # SIGSTOP to the agent
@@ -33,9 +34,11 @@ KINDS = {
     "split": Kind(1.4, 2, True),  # two hosts are cut off from the others
     "delay": Kind(0.5, 1, False),  # late and lost packets
     "steps-full": Kind(0.4, 0.8, False),  # the disk of the checkpoints is full
+    "slow-write": Kind(0.5, 2.6, False),  # a host writes its checkpoints slowly
     "home-full": Kind(0.4, 0.8, False),  # the disk of the logs is full
     "clock": Kind(0, 0, False),  # the wall clock jumps
 }
+KILLS_OF_WORKERS = ("kill", "slow-death")
 _TRAINERS = ["trainer-0", "trainer-1"]
 _WORKERS = [*_TRAINERS, "rollout-0", "rollout-3", "buffer-0", "grading-0", "grader"]
 _SHARE_OF_DOUBLE_FAULTS = 0.35
@@ -65,11 +68,12 @@ def draw_schedule(draw, rounds, setup):
 def _draw_fault(draw, setup):
     # The two commonest faults of real jobs come more often.
     kind = draw.choice([*KINDS, "kill", "power", "power"])
-    if kind == "kill" and not setup.restarts:
+    if kind in KILLS_OF_WORKERS and not setup.restarts:
         kind = "agent"
 
-    target = draw.choice(_TRAINERS if kind == "writer" else _WORKERS)
-    if kind not in ("kill", "writer"):
+    needs_trainer = kind in ("writer", "slow-write")
+    target = draw.choice(_TRAINERS if needs_trainer else _WORKERS)
+    if kind not in KILLS_OF_WORKERS and not needs_trainer:
         target = draw.choice(["master", "master", target, target, draw.choice(setup.hosts)])
     timeouts = draw.uniform(KINDS[kind].shortest, KINDS[kind].longest)
     return Planned(kind, target, round(timeouts * setup.heartbeat_timeout, 1))

@@ -234,9 +234,13 @@ class _Soak:
             timeline.append((second, self._begin, fault))
             timeline.append((second + planned.seconds, self._injector.end, fault))
         start = time.monotonic()
-        for moment, action, fault in sorted(timeline, key=lambda event: event[0]):
-            time.sleep(max(0, start + moment - time.monotonic()))
-            action(fault)
+        try:
+            for moment, action, fault in sorted(timeline, key=lambda event: event[0]):
+                time.sleep(max(0, start + moment - time.monotonic()))
+                action(fault)
+        finally:
+            # If the soak is interrupted, a held process would keep its host from being removed.
+            self._injector.release_slow_deaths()
 
         for path in hold_files:
             path.unlink()

@@ -38,6 +38,18 @@ def _do(machine: PlainDataAdapter, op: str, now: float = 0, **fields: Any) -> An
     return effect.value
 
 
+def test_the_keys_of_a_prefix_come_in_one_answer_once_the_awaited_key_exists() -> None:
+    machine = PlainDataAdapter(KvStore())
+    _do(machine, "put", key="g/0", value=b"0")
+    _do(machine, "put", key="g/old", value=b"", ttl_s=1)
+    _do(machine, "put", key="other", value=b"")
+    request = {"op": "prefix", "key": "g/1", "prefix": "g/"}
+    (effect,) = machine.handle(request, CallId("c", 0), 0)
+    assert not isinstance(effect, Reply)
+    _do(machine, "put", key="g/1", value=b"1")
+    assert _do(machine, "prefix", now=2, key="g/1", prefix="g/") == {"g/0": b"0", "g/1": b"1"}
+
+
 _OPERATIONS = st.lists(
     st.tuples(
         st.sampled_from(["put", "delete", "get"]),

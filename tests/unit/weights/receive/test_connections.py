@@ -34,6 +34,14 @@ def test_a_new_group_replaces_that_of_its_members_or_else_the_one_unused_for_lon
     assert [group.is_open for group in groups] == [True, False, False]
 
 
+def test_the_group_with_all_senders_outlasts_those_with_peer_replicas(kept):
+    senders = tuple(Participant(f"trainer-{rank}", "", "") for rank in range(4))
+    with_senders = kept.join_group(SideGroupSpec("senders", senders), None, 1)
+    with_peers = [join(kept, peer, peer) for peer in "abc"]
+    assert with_senders.is_open
+    assert [group.is_open for group in with_peers] == [False, False, True]
+
+
 def test_a_group_is_reused_only_while_all_its_ends_are_open(kept):
     join(kept, "1", "a")
     second = join(kept, "2", "b")

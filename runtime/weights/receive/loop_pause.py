@@ -65,12 +65,8 @@ class RequestPause:
             self._closed_gate.enter_context(self._gate.close())
             yield
         finally:
-            self.resume()
-
-    def resume(self) -> None:
-        """End the pause, if it has not ended yet."""
-        self._closed_gate.close()
-        self._may_resume.set()
+            self._closed_gate.close()
+            self._may_resume.set()
 
     def _block_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         self._paused_by_loop[loop].settle()

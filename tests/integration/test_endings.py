@@ -38,7 +38,7 @@ JOBS_STARTING_AT_ONCE = 3
 """More jobs that start at once would take the CPU from those whose limits are running."""
 
 JOB_NAME = "ending"
-WITH_BLOCK_ENDINGS = ("with-block", "with-block-error", "with-block-sigterm")
+WITH_BLOCK_ENDINGS = ("with-block", "with-block-error", "with-block-sigusr1")
 
 
 class Case(NamedTuple):
@@ -102,7 +102,7 @@ KEEPING_CASES = list_cases_that_keep_the_step()
 LOSING_CASES = [
     Case("sigterm", "durable", disk="hung", drain_timeout_s=1),
     Case("sigterm", "in-memory", disk="hung", drain_timeout_s=1),
-    Case("with-block-sigterm", "in-memory", disk="hung", drain_timeout_s=1),
+    Case("with-block-sigusr1", "in-memory", disk="hung", drain_timeout_s=1),
     Case("finish", "in-memory", disk="hung", drain_timeout_s=1),
     Case("with-block", "durable", disk="hung", drain_timeout_s=1),
 ]
@@ -128,8 +128,9 @@ def test_a_lost_step_is_named_and_fails_the_job(case, result):
     assert result.steps == [], result.description
     assert result.exit_code != 0, result.description
     assert f"the job has ended before step {STEP} was written" in result.output, result.description
-    if case.ending == "sigterm":
-        assert "was not written within 1 s" in result.output, result.description
+    is_scheduler_stop = case.ending in ("sigterm", "with-block-sigusr1")
+    reason = "was not written within 1 s" if is_scheduler_stop else "has made no progress for 10 s"
+    assert reason in result.output, result.description
     if case.ending in WITH_BLOCK_ENDINGS:
         assert "WorkerFailureError" in result.output, result.description
         assert "the block has ended without an error" not in result.output, result.description
@@ -287,8 +288,11 @@ class EndingJob:
         match self._case.ending:
             case "finish" | "with-block":
                 self._touch("finish")
-            case "trainer-crash" | "torchrun-crash":
+            case "trainer-crash":
                 self._touch("crash-trainer")
+            case "torchrun-crash":
+                # After an exception, the rank itself would wait for its save.
+                os.kill(self._read_number("trainer.pid"), signal.SIGKILL)
             case "engine-crash":
                 self._touch("crash-engine")
             case "with-block-error":
@@ -297,9 +301,9 @@ class EndingJob:
                 self._job.signal(signal.SIGINT)
             case "sigterm":
                 self._job.signal(signal.SIGTERM)
-            case "with-block-sigterm":
-                # A scheduler signals all processes. This is its stop for a driver that survives.
-                os.kill(self._job.agent().pid, signal.SIGTERM)
+            case "with-block-sigusr1":
+                # The agent takes this for a scheduler's stop, and waits for the driver to leave.
+                os.kill(self._job.agent().pid, signal.SIGUSR1)
                 self._wait_until(self._has_trainer_ended, "the trainer has ended")
                 self._touch("finish")
             case "sigterm-twice":  # The command `timeout` signals its child and then its group.

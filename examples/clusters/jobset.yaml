@@ -24,7 +24,7 @@ spec:
           template:
             spec:
               restartPolicy: Never
-              # This is above --drain-timeout, so that Kubernetes does not cut a save short.
+              # This must cover the rest of a step, the workers' death and the write.
               terminationGracePeriodSeconds: 180
               containers:
                 - name: train

@@ -14,14 +14,15 @@ from dataclasses import replace
 from typing import Any
 
 from runtime.base.messages import Payload, decode, encode
-from runtime.base.text.excerpts import shorten_texts
+from runtime.base.text.excerpts import shorten_text, shorten_texts
+from runtime.base.user_program.unsaved_step import UnsavedStep
 from runtime.base.wall_clock import read_wall_clock
 from runtime.control.failures import Death, is_rank_missing_in, put_real_error_first
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
-from runtime.processes.jobdir import locate_exit_note
+from runtime.processes.jobdir import locate_exit_note, locate_unsaved_steps
 from runtime.processes.proctable import ProcessInfo
 from runtime.processes.spawn import ExitStatus
 
@@ -152,6 +153,16 @@ def add_error_file(death: Death, path: str) -> Death:
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as problem:
         logger.warning("cannot read %s: %s", path, problem)
         return death
+
+
+def read_unsaved_steps(address: str) -> list[UnsavedStep]:
+    """Return the last saves that the worker at `address` has not seen to their end."""
+    try:
+        with open(locate_unsaved_steps(address), "rb") as file:
+            rows = json.load(file)
+    except (OSError, ValueError):  # It has none, or was killed while it wrote the file.
+        return []
+    return [UnsavedStep(path, step, shorten_text(error)) for path, step, error in rows]
 
 
 def add_exit_note(death: Death, address: str) -> Death:

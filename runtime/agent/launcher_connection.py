@@ -20,7 +20,6 @@ from dataclasses import replace
 from runtime.agent.messages import (
     AgentEvent,
     DetachedEvent,
-    DrainingEvent,
     ExitedEvent,
     JobCommand,
     LogEvent,
@@ -284,7 +283,7 @@ def _format_event_for_log(event: AgentEvent) -> str:
     match event:
         case LogEvent():
             return event.text  # It has its time already.
-        case MessageEvent() | DrainingEvent() if event.text:
+        case MessageEvent():
             text = event.text
         case VerdictEvent():
             text = f"the job has stalled\n{event.box}"

@@ -274,9 +274,7 @@ class VerdictEvent(Event, tag="verdict"):
 class DrainingEvent(Event, tag="draining"):
     """The job's end takes longer, and the launcher is not to take this agent for frozen."""
 
-    text: str
-    """What the user is to be told, if anything."""
-    limit_s: float = 0.0
+    limit_s: float
     """How long the agent waits from now on, before it ends or sends this event again."""
 
 

@@ -131,7 +131,7 @@ driver = false
     ("end", "code", "words"),
     [
         ("finished", 1, "buffer-0 could not save at the end of the job"),
-        ("stopped", 143, "checkpoint buffer could not save during the stop"),
+        ("stopped", 143, "checkpoint buffer loses its checkpoint in"),
     ],
 )
 def test_a_failed_save_is_told_though_a_stop_ended_the_program(write, launch, end, code, words):
@@ -163,9 +163,9 @@ def test_a_finished_job_fails_if_a_service_is_killed_while_it_writes_bytes(write
     """
     write("rl.py", program)
     job_file = write("job.toml", FAILING_JOB.replace("rl:Buffer", "rl:buffer"))
-    job = launch("--shutdown-timeout=5", "--job", job_file)
-    assert job.wait() == 137, job.describe()
-    assert "step 3 was not written" in job.err, job.describe()
+    job = launch("--shutdown-timeout=1", "--job", job_file)
+    assert job.wait() == 1, job.describe()
+    assert "the job has ended before step 3 was written" in job.err, job.describe()
 
 
 @pytest.mark.parametrize("agrees", [False, True])

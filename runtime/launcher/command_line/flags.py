@@ -415,7 +415,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             "--drain-timeout",
             "after SIGTERM or SIGUSR1, the time for workers to exit, and then again for a "
             "checkpoint to be written; any other end waits for a write until it has made no "
-            "progress for twice this time "
+            "progress for twice this time; also the time for a killed worker to die "
             f"(default: {WorkerOptions.drain_timeout:g})",
             "SECONDS",
             parse_seconds,

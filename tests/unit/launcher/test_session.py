@@ -447,15 +447,15 @@ async def test_a_frozen_agent_ends_the_session_and_the_job_does_not_count_as_fin
         await asyncio.sleep(2)
         assert job.agents[0].exit.done()
     assert job.code == 69
-    assert "an unfinished save is lost" in job.box
+    assert "did not end in time" in job.box
 
 
 async def test_a_stop_waits_for_as_long_as_an_agent_announces() -> None:
     async with play("h1", local=True) as job:
         job.session.stop(130, "stopped by Ctrl-C")
         for _ in range(5):
-            job.agents[0].says("draining", text="", limit_s=120.0)
-            job.agents[0].says("draining", text="", limit_s=0.0)
+            job.agents[0].says("draining", limit_s=120.0)
+            job.agents[0].says("draining", limit_s=0.0)
             await asyncio.sleep(120)
         assert not job.agents[0].exit.done()
         job.ends_with(130)

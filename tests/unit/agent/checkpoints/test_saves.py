@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from runtime.agent.checkpoints.saves import Saves
-from runtime.agent.messages import DrainingEvent
+from runtime.agent.messages import DrainingEvent, MessageEvent
 from runtime.control.commits.messages import GetTimeSinceProgress
 from runtime.errors import Closed
 
@@ -45,7 +45,7 @@ async def test_how_long_the_end_waits(tmp_path, progress_until_s, may_extend, ex
         has_ended = await saves.drain(LIMIT_S, may_extend=may_extend, tells_user=True)
         assert clock() - began == pytest.approx(expected_s)
     assert has_ended == (expected_s == WRITE_S)
-    texts = [event.text for event in events if event.text]
+    texts = [event.text for event in events if isinstance(event, MessageEvent)]
     assert "still being written" in texts[0]
     assert ["is given up" in text for text in texts[1:]] == ([] if has_ended else [True])
 
@@ -54,7 +54,7 @@ async def test_an_agent_that_leaves_the_words_to_the_master_still_holds_its_laun
     events = []
     async with Saves(str(tmp_path), make_master(WRITE_S), events.append) as saves:
         assert await saves.drain(LIMIT_S, may_extend=True, tells_user=False)
-    assert all(isinstance(event, DrainingEvent) and not event.text for event in events)
+    assert all(isinstance(event, DrainingEvent) for event in events)
     assert sum(event.limit_s for event in events) >= WRITE_S
 
 

@@ -6,7 +6,9 @@ from concurrent.futures import Future
 
 import pytest
 
+from runtime.agent.exits import read_unsaved_steps
 from runtime.base.user_program import background_saves
+from runtime.worker.unsaved_steps import keep_file_up_to_date
 
 
 @pytest.fixture(autouse=True)
@@ -14,9 +16,9 @@ def no_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background_saves, "_tracked_saves", {})
 
 
-def save(owner: object, step: int, *, has_writer: bool = True) -> Future[None]:
+def save(owner: object, step: int) -> Future[None]:
     written: Future[None] = Future()
-    background_saves.remember(owner, step, written, has_writer=has_writer)
+    background_saves.remember(owner, f"/{owner}", step, written)
     return written
 
 
@@ -38,13 +40,21 @@ def test_a_failure_is_told_once_and_to_its_owner_only() -> None:
     assert background_saves.find_unseen_failure() is None
 
 
-def test_bytes_and_saves_that_wait_for_their_turn_need_the_process() -> None:
-    first = save("a", 1)
-    save("a", 2)
-    save("b", 3, has_writer=False)
-    assert background_saves.list_steps_that_need_process() == [2, 3]
-    first.set_result(None)
-    assert background_saves.list_steps_that_need_process() == [3]
+def test_the_agent_reads_the_newest_save_of_each_path_that_is_not_seen_to_its_end(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(background_saves, "_listeners", [])
+    address = f"ipc://{tmp_path}/worker"
+    keep_file_up_to_date(address)
+    save("a", 1).set_exception(OSError("disk full"))
+    assert read_unsaved_steps(address) == [("/a", 1, "disk full")]
+    later = save("a", 2)
+    other = save("b", 3)
+    assert read_unsaved_steps(address) == [("/a", 2, ""), ("/b", 3, "")]
+    later.set_result(None)
+    other.set_exception(OSError("disk full"))
+    background_saves.take_failures("b")
+    assert read_unsaved_steps(address) == []
 
 
 def test_what_is_still_being_written_is_no_failure_yet() -> None:

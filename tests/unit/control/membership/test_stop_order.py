@@ -101,7 +101,7 @@ def test_a_program_that_has_got_no_signal_is_not_waited_for():
 
 COMMIT = {"step": 5, "path": "/ckpt"}
 NONE = "trainer committed none during the stop; its last is step 5 in /ckpt"
-FAILED = "trainer could not save during the stop: step 6: disk full"
+FAILED = "trainer loses its checkpoint in /ckpt: step 6 could not be written: disk full"
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def make_held_commit(path):
         ([CHOSEN, UNWRITTEN, *make_held_commit("/policy")], 0, "to /policy"),
         ([UNFINISHED], 1, "the job has ended before step 7 was written"),
         ([UNFINISHED, make_commit(6)], 1, "the job has ended before step 7 was written"),
-        ([UNFINISHED, FAILED_DURABLE], 1, "step 7: disk full"),
+        ([UNFINISHED, FAILED_DURABLE], 1, "step 7 could not be written: disk full"),
         ([FAILED_DURABLE, CHOSEN, *make_held_commit("/policy")], 0, "to /policy"),
         ([make_commit(6), INCOMPLETE], 1, "the newest in memory was step 7"),
         ([make_commit(7), INCOMPLETE], 0, "the newest in memory was step 7"),
@@ -202,6 +202,33 @@ def test_the_failed_save_of_a_removed_role_is_lost_unless_another_repeats_it(lat
     assert rig.ask("end")["code"] == code
 
 
+@pytest.mark.parametrize(
+    ("before", "unsaved_steps", "after", "code"),
+    [
+        pytest.param([], [["/policy", 7, ""]], [], 1, id="killed while it writes"),
+        pytest.param([], [["/policy", 7, "disk full"]], [], 1, id="an unseen error"),
+        pytest.param([FAILED_DURABLE], [["/policy", 7, ""]], [], 1, id="failed while it dies"),
+        pytest.param([FAILED_DURABLE], [], [], 0, id="an error that it has handled"),
+        pytest.param([make_commit(7)], [["/policy", 7, ""]], [], 0, id="committed while it dies"),
+        pytest.param([], [["/policy", 7, ""]], [make_commit(7)], 0, id="committed later"),
+        pytest.param([], [["/policy", 8, ""]], [make_commit(7)], 1, id="behind another"),
+    ],
+)
+def test_a_service_s_last_save_decides_whether_the_job_has_finished(
+    before, unsaved_steps, after, code
+):
+    rig = Rig(role("main", 1), role("trainer", 1, driver=False))
+    rig.exits("main-0", **WELL)
+    for event in before:
+        rig.machine.handle_event(event, rig.now)
+    rig.exits("trainer-0", unsaved_steps=unsaved_steps)
+    for event in after:
+        rig.machine.handle_event(event, rig.now)
+    end = rig.ask("end")
+    assert end["code"] == code
+    assert len(end["checkpoints"]) <= 1
+
+
 def test_the_end_names_a_step_from_memory_once():
     rig = Rig(role("trainer", 1))
     rig.tell(**SIGTERM)
@@ -235,4 +262,4 @@ def test_the_plane_tells_the_actors_of_a_save_that_fails():
     for number, (machine, message) in enumerate(messages):
         command = Envelope(machine, message, open=[])
         effects = plane.handle(command, CallId("agent", number), 0.0)
-    assert effects[0][-1]["checkpoints"] == ["w could not save during the stop: step 6: disk full"]
+    assert effects[0][-1]["checkpoints"] == [FAILED.replace("trainer", "w")]

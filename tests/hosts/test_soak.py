@@ -20,7 +20,9 @@ SHRINKING = Setup(
 WITH_SPARE = Setup(
     seed=8,
     schedule=parse_schedule(
-        "pair:master:3.5+freeze-long:master:16.4,steps-full:rollout-3:6.9,power:master:14.1"
+        "pair:master:3.5+freeze-long:master:16.4,"
+        "steps-full:rollout-3:6.9+slow-death:trainer-1:5,"
+        "power:master:14.1+slow-write:trainer-1:13"
     ),
 )
 

@@ -114,6 +114,10 @@ class Launcher:
         return self._session is not None and self._session.has_had_rollouts
 
     @property
+    def is_waiting_for_save(self) -> bool:
+        return self._session is not None and self._session.is_waiting_for_save
+
+    @property
     def shows_outcome(self) -> bool:
         """Return False if another launcher shows the job's outcome in the same output of `srun`."""
         if not self.options.slurm_step or self._session is None:

@@ -229,6 +229,13 @@ def test_a_service_s_last_save_decides_whether_the_job_has_finished(
     assert len(end["checkpoints"]) <= 1
 
 
+def test_a_failed_job_names_the_checkpoint_that_was_committed_while_it_ended():
+    rig = Rig(role("trainer", 1, policy="never"))
+    rig.exits("trainer-0", code=1, signal=0)
+    rig.machine.handle_event(make_commit(7), rig.now)
+    assert rig.ask("end")["checkpoints"] == ["trainer committed step 7 in /policy during the stop"]
+
+
 def test_the_end_names_a_step_from_memory_once():
     rig = Rig(role("trainer", 1))
     rig.tell(**SIGTERM)

@@ -19,6 +19,7 @@ async def send_signals(monkeypatch, *signals_and_pauses):
     launcher = SimpleNamespace(
         options=LaunchOptions(),
         is_first=True,
+        is_waiting_for_save=False,
         stop=lambda reason, code, force, grace_s: forces.append(force),
     )
     console = SimpleNamespace(write=lambda stream, data: lines.append(data.decode()))

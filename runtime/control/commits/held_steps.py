@@ -69,6 +69,10 @@ class HeldSteps(Payload):
     """By role, the processes that hold steps and have made no offer yet, each with its agent."""
     losses: dict[str, str] = field(default_factory=dict)
     """By role, the loss of a host with held steps that the user has not been told of yet."""
+    mismatches: dict[str, list[HeldStepsLost]] = field(default_factory=dict)
+    """By role, the losses for want of a common step. They are announced when the role starts again
+    or the job ends, since only then is it known whether they are final.
+    """
     warned_roles: list[str] = field(default_factory=list)
     """The roles of which a rank has had to stop holding steps."""
     gatherings: dict[str, Gathering] = field(default_factory=dict)
@@ -138,12 +142,12 @@ class HeldSteps(Payload):
             # The lost host is why the offers are missing.
             highest_step = max(lost_steps, default=None)
             losses = [HeldStepsLost(role, "", self.losses.pop(role), highest_step)]
-        return tokens, losses
+        return tokens, losses + self.mismatches.pop(role, [])
 
     def list_roles(self) -> list[str]:
         """Return the roles for which `give_up` may have something to do."""
         gathering_roles = [gathering.role for gathering in self.gatherings.values()]
-        return sorted({*self.losses, *gathering_roles})
+        return sorted({*self.losses, *self.mismatches, *gathering_roles})
 
     def _forget_holder(self, role: str, peer: str) -> None:
         agents_by_peer = self.holders.get(role, {})

@@ -96,11 +96,18 @@ def test_the_last_save_that_all_ranks_hold_is_chosen(first, second, expected):
 
 
 @pytest.mark.parametrize("second", [[], [9, 10], [HeldStep(1, 8)]])
-def test_without_a_common_step_nothing_is_written_and_the_user_is_told(second):
+@pytest.mark.parametrize("job_ends", [False, True])
+def test_without_a_common_step_nothing_is_written_and_the_user_is_told(second, job_ends):
     rig = HeldRig()
     token = rig.offer(0, 7, 8)
     rig.offer(1, *second)
     assert rig.get_choice(token) is None
+    assert rig.list_losses() == [], "it is not known yet whether the role starts again"
+    rig.exit(0)
+    if job_ends:
+        rig.apply("handle_event", JobEnded())
+    else:
+        rig.announce(0)
     assert rig.list_losses() == ["there is none that all ranks have"]
     assert not rig.must_restore_wait()
 

@@ -40,7 +40,7 @@ def test_a_value_that_cannot_travel_is_the_callers_mistake():
         ({"op": "get", "key": 3}, "'get' needs 'key' of type str, found 3"),
         ({"op": "put", "key": "k", "if_version": True}, "'if_version' of type int, found True"),
         ({"op": ["get"]}, "kv has no operation"),
-        ({}, "kv has no operation None; it has delete, get, put, watch"),
+        ({}, "kv has no operation None; it has delete, get, prefix, put, watch"),
     ],
 )
 def test_a_malformed_request_is_refused_in_words(data, words):

@@ -212,6 +212,8 @@ def test_deaths(run):
     assert not g.shutdown()
 
     g = WorkerGroup(cluster, W, restart_on_failure=True, max_restarts=2)
+    # The job would fail for the lost step, unless the new group saves it.
+    each(g, lambda _: runtime.CheckpointManager("c").save(1, 1).committed.result())
     for _ in range(3):
         assert len(g.run_all_workers_single_data("echo")) == 3
         raises(WorkerFailureError, each, g, die)

@@ -116,6 +116,21 @@ def test_a_wait_for_an_evaluation_is_no_part_of_the_step(evaluating_s, cause):
     assert (bottleneck.cause, bottleneck.waiting_share) == (cause, evaluating_s / STEP_S)
 
 
+@pytest.mark.parametrize(
+    ("step_s", "sharing_s", "cause"),
+    [(10, 4, "sharing"), (10, 0.5, "trainer"), (0.01, 0.005, "trainer")],
+)
+def test_a_slow_way_to_the_other_ranks_is_no_part_of_the_step(step_s, sharing_s, cause):
+    meter = BottleneckMeter(PromptWindow(WindowLimits(100, 1, 0, 0), PromptLedger()))
+    call = SimpleNamespace(called_in_batch=1, called_at=0, answered_at=1, calls_ahead=0)
+    meter.record_call(call, is_kept=True)
+    for _ in range(3):
+        meter.record_step(step_s, workers_idle_s=0, sharing_s=sharing_s)
+    bottleneck = meter.find_bottleneck("")
+    assert (bottleneck.cause, bottleneck.seconds) == (cause, pytest.approx(3 * step_s))
+    assert ("takes 4 s. Let the workers return runtime.put" in bottleneck.advice) == (sharing_s > 1)
+
+
 def test_short_calls_are_not_rounded_to_nothing():
     assert _compare(0.0281, 0.02) == "0.028 s, or 1.4 steps"
     assert _compare(90, 10) == "1 min 30 s, or 9.0 steps"

@@ -100,3 +100,17 @@ def test_padded_shards_are_cut_at_the_same_rows(batch):
 
 def test_a_shard_with_a_row_less_keeps_in_step():
     assert plan_padded(range(5), [1, 1, 1, 9, 9], 2, BUDGET) == [[[0, 2], [4]], [[1], [3]]]
+
+
+def test_long_rows_run_beside_long_rows_although_all_micro_batches_are_nearly_full():
+    lengths = [32_000, 31_000, *[4_000] * 15, 3_500]
+    by_work = plan_packed(range(18), lengths, 2, budget=32_000, in_order=False)
+    assert [list(map(len, shard)) for shard in by_work] == [[1, 8], [1, 8]]
+    by_tokens = plan_packed(range(18), lengths, 2, budget=32_000, in_order=False, by_tokens=True)
+    assert [list(map(len, shard)) for shard in by_tokens] == [[1, 8], [8, 1]]
+
+
+def test_short_rows_are_ordered_by_their_tokens():
+    # By attention alone, the row of 3,000 would come before the three of 1,350.
+    lengths = [3_000, 1_350, 1_350, 1_350]
+    assert plan_packed(range(4), lengths, 1, budget=4_096, in_order=False) == [[[1, 2, 3], [0]]]

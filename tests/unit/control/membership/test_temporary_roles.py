@@ -102,6 +102,24 @@ def test_a_host_that_offers_fewer_devices_for_a_while_gets_its_own_back():
     assert describe(rig, "a.1")["devices"] == [["4", "5"]]
 
 
+@pytest.mark.parametrize(
+    ("cpus", "needs", "counts"),
+    [
+        ((0, 8), {}, [0, 10]),
+        ((4, 8), {}, [2, 8]),
+        ((8, 8), {}, [4, 6]),
+        ((1, 3), {"cpu": 1}, [1, 9]),
+        ((8, 64), {"cpu": 1}, [4, 6]),
+    ],
+)
+def test_workers_that_no_amount_limits_are_placed_by_the_cpus_of_the_hosts(cpus, needs, counts):
+    rig = job_on(0, 0)  # The two drivers count as workers of h0.
+    for host, count in zip(["h0", "h1"], cpus, strict=True):
+        send(rig, OfferAmounts(host, {"cpu": count}))
+    hosts = [add(rig, needs=needs)["hosts"][0] for _ in range(10)]
+    assert [hosts.count("h0"), hosts.count("h1")] == counts
+
+
 def test_a_long_wait_is_announced_once_with_the_holders():
     rig = job_on(1)
     send(rig, OfferAmounts("h0", {"licence": 1}))

@@ -193,6 +193,7 @@ def load(data: bytes, buffers: Sequence[Buffer], *, is_trusted: bool, may_import
     if is_trusted:
         # An `Unpickler` needs a file, which costs two more copies.
         return pickle.loads(pickled, buffers=buffers)
+    # The sender could change shared memory between the dry run and the real one, hence the copy.
     return load_restricted(bytes(pickled), buffers, _REBUILDERS)
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 import importlib
 import pickle as pickling
+import tracemalloc
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy
@@ -222,3 +224,17 @@ def test_a_value_that_may_import_is_left_for_a_thread_that_may(value, library, m
 
 def test_a_tensor_needs_no_import_once_torch_is_there():
     assert codec.decode(*codec.encode(torch.ones(1)), may_import=False) == torch.ones(1)
+
+
+def test_a_large_pickle_is_read_where_it_lies() -> None:
+    size = 4 * 1024**2
+    value = SimpleNamespace(state=b"x" * size, tokens=list(range(1000)))
+    body, buffers = codec.encode(value)
+    tracemalloc.start()
+    try:
+        decoded = codec.decode(body, buffers)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert decoded == value
+    assert peak_bytes < 1.5 * size

@@ -102,8 +102,8 @@ def test_an_unpicklable_result_fails_that_call_only(results: Results) -> None:
 
 
 def test_thousands_of_arrays_arrive_and_too_many_fail_that_call_only(results: Results) -> None:
-    # The pickle that lists the 262,200 arrays is one more large part.
-    raised(results, "too_many_arrays", "MisuseError", "arrays", "262201", "262144")
+    # The pickle that lists the 20,100 arrays is one more large part.
+    raised(results, "too_many_arrays", "MisuseError", "arrays", "20101", "20000")
 
 
 def test_a_group_that_was_made_before_a_fork_says_so_in_the_child(results: Results) -> None:

@@ -21,6 +21,8 @@ from typing import Any
 import numpy as np
 
 from runtime import MisuseError, RoleGroup, current_worker, rpc
+from runtime.calls import endpoint
+from runtime.wire.frames import FrameLimits
 
 
 class Server:
@@ -50,6 +52,11 @@ class Server:
     async def arrays(self, count: int) -> list[Any]:
         numbers = np.zeros(count + 300)
         return [numbers[at : at + 300] for at in range(count)]
+
+    @rpc
+    def limit_buffers(self, count: int) -> None:
+        """Lower the limit of a message, since two million arrays would take long to make."""
+        endpoint.LIMITS = FrameLimits(record_buffers=count)
 
     @rpc
     def slow(self, seconds: float, name: str) -> str:
@@ -132,7 +139,8 @@ class Driver:
 
     def try_too_many_arrays(self) -> Any:
         assert len(server().call("arrays", 10_000).result(timeout=10)) == 10_000
-        return server().call("arrays", 262_200).result(timeout=20)
+        server().call("limit_buffers", 20_000).result(timeout=10)
+        return server().call("arrays", 20_100).result(timeout=20)
 
     def try_forked_child(self) -> Any:
         """What the parent had been given and made."""

@@ -12,6 +12,7 @@ from runtime.errors import WireError
 from runtime.transport.unix_framing import (
     HANDLE_FLAG,
     LARGE_PART_BYTES,
+    MAX_SMALL_MESSAGE_BYTES,
     PREFIX,
     SCRATCH_BYTES,
     StreamDecoder,
@@ -31,7 +32,7 @@ SIZES = st.sampled_from(
         LARGE_PART_BYTES,
         LARGE_PART_BYTES + 1,
         200_000,
-        SCRATCH_BYTES + 3,
+        MAX_SMALL_MESSAGE_BYTES + 3,
     ]
 )
 
@@ -109,6 +110,11 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
     view = memoryview(parts[1])
     assert not view.readonly
     assert view[0] == 7
+
+
+def test_the_scratch_buffer_holds_the_part_sizes_of_a_batch_with_many_turns() -> None:
+    assert LIMITS.buffers >= LIMITS.record_buffers > 8192 * 50
+    assert PREFIX.size + 8 * LIMITS.buffers + LARGE_PART_BYTES <= SCRATCH_BYTES
 
 
 def test_handles_are_told_apart_from_buffers() -> None:

@@ -8,8 +8,10 @@ import pytest
 
 from runtime.calls.calling.routes import SEND_WINDOW_BYTES
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
+from runtime.calls.outgoing import CALL_OVERHEAD_BYTES, CallOptions
+from runtime.calls.serving import callee
 from runtime.errors import Full, PeerLostError, Timeout
+from runtime.wire import codec
 from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
@@ -112,6 +114,38 @@ async def test_a_call_that_runs_for_long_gives_its_credit_back_when_it_starts() 
         assert on_way(a) == 0
         slow.gate.set()
         assert await asyncio.gather(*calls) == list(range(50))
+        assert on_way(a) == 0
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("concurrency", "blocks", "unlimited_calls", "runs_all"),
+    [
+        (None, True, 600, True),
+        (None, True, 100, False),
+        (600, True, 100, True),
+        (None, False, 100, True),
+    ],
+    ids=["few calls", "a loop of calls", "the handler's limit", "the caller's limit"],
+)
+async def test_small_calls_reach_the_concurrency_that_was_asked_for(
+    monkeypatch: pytest.MonkeyPatch,
+    concurrency: int | None,
+    blocks: bool,
+    unlimited_calls: int,
+    runs_all: bool,
+) -> None:
+    monkeypatch.setattr(callee, "_MAX_UNLIMITED_CALLS", unlimited_calls)
+    async with world(a=1, b=1) as job:
+        a, b, slow = await slow_pair(job)
+        b.export("park", slow.hold, concurrency=concurrency)
+        payload = codec.encode_arguments((0, bytes(40_000)))
+        options = CallOptions(blocks=blocks)
+        calls = [a.caller.call_async("b-0", "park", payload, options) for _ in range(600)]
+        await asyncio.sleep(1)
+        assert (count_calls(b).running == 600) == runs_all
+        slow.gate.set()
+        await asyncio.gather(*calls)
         assert on_way(a) == 0
 
 

@@ -3,6 +3,9 @@
 A keeper answers each request within `_ANSWER_WITHIN_S`, if only to say that the value is still
 arriving. So a slow network can be told from a keeper that is frozen, or whose program holds the
 interpreter lock. A value stops arriving when its link ends, which bounds the wait for it.
+
+A keeper serves the neighbours before it uses a value itself, since unpickling the value, or the
+handler that gets it, may hold the interpreter lock for longer than they would wait.
 """
 
 from __future__ import annotations
@@ -10,23 +13,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
 from runtime.base.messages import decode, decode_answer, encode
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.discovery.locator import PING
+from runtime.calls.handlers.handler_context import get_current_call
 from runtime.calls.neighbours.hosts import KEEP_S
 from runtime.calls.neighbours.messages import KEEPER_METHOD, CopyState, FetchCopy
 from runtime.calls.outgoing import CallOptions, OutgoingCall, measure_size
 from runtime.errors import RuntimeFault, Timeout
+from runtime.transport.base import Link
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
 _ANSWER_WITHIN_S = 1.0
 _SILENCE_LIMIT_S = 3.0
 """How long a reader waits for an answer of a keeper."""
+_LATE_READER_S = 0.02
+"""How long a keeper puts off its own use of a value for expected readers that have not asked."""
+_WRITE_POLL_INTERVAL_S = 0.001
 _MAX_KEPT_BYTES = 256 * 1024**2
 """Beyond this total the oldest copies are dropped. The newest one stays, whatever its size."""
 
@@ -50,9 +58,15 @@ CallFunction = Callable[[PeerAddress, str, Encoded, CallOptions], _PendingAnswer
 class _KeptCopy:
     payload: Encoded
     size: int
-    expiry: asyncio.TimerHandle
-    readers_left: int | None
+    expiry: asyncio.TimerHandle | None = None
+    """The timer that drops the value of a future."""
+    source: Link | None = None
+    """The link of the caller that has sent these arguments."""
+    readers_left: int | None = None
     """How many neighbours have yet to ask for it, if that is known."""
+    reader_links: list[Link] = field(default_factory=list)
+    """The links on which it has been given out."""
+    dropped: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class HostCopies:
@@ -98,11 +112,22 @@ class HostCopies:
         self._arrival_ended.set()
         self._arrival_ended = asyncio.Event()
 
-    def keep(self, key: str, payload: Encoded, neighbour_count: int | None = None) -> None:
-        """Keep `payload`, which nobody may change, until `neighbour_count` readers have had it.
+    def keep_value(self, future_id: str, payload: Encoded) -> None:
+        """Keep the value of a future, which nobody may change, for `KEEP_S`."""
+        copy = self._keep(future_id, payload)
+        copy.expiry = self._loop.call_later(KEEP_S, self.drop, future_id)
 
-        It is dropped after `KEEP_S` in any case.
+    def keep_arguments(self, key: str, payload: Encoded, source: Link, reader_count: int) -> None:
+        """Keep arguments, which nobody may change, until `reader_count` readers have had them.
+
+        No timer drops them, since a reader may be busy for long. If fewer readers come, the caller
+        sends `DropCopy`, or its link `source` ends.
         """
+        copy = self._keep(key, payload)
+        copy.source = source
+        copy.readers_left = reader_count
+
+    def _keep(self, key: str, payload: Encoded) -> _KeptCopy:
         self.drop(key)
         size = measure_size(*payload)
         excess = size + sum(copy.size for copy in self._kept.values()) - _MAX_KEPT_BYTES
@@ -110,8 +135,27 @@ class HostCopies:
             oldest_key, oldest = next(iter(self._kept.items()))
             excess -= oldest.size
             self.drop(oldest_key)
-        expiry = self._loop.call_later(KEEP_S, self.drop, key)
-        self._kept[key] = _KeptCopy(payload, size, expiry, neighbour_count)
+        self._kept[key] = _KeptCopy(payload, size)
+        return self._kept[key]
+
+    async def serve_readers(self, key: str) -> None:
+        """End the arrival of `key`, and return when those who wait for it have been sent it."""
+        copy = self._kept.get(key)
+        self.end_arrival(key)
+        if copy is None:
+            return
+        await asyncio.sleep(0)  # This lets the requests that have waited be answered.
+        if copy.readers_left:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LATE_READER_S):
+                    await copy.dropped.wait()
+
+        # An answer with many small buffers does not fit into a socket at once.
+        give_up_at = self._loop.time() + _SILENCE_LIMIT_S
+        while self._loop.time() < give_up_at:
+            if not any(link.count_queued_bytes() for link in copy.reader_links):
+                return
+            await asyncio.sleep(_WRITE_POLL_INTERVAL_S)
 
     def find(self, key: str) -> Encoded | None:
         """Return this process's copy of the value `key`, if it has one."""
@@ -121,8 +165,17 @@ class HostCopies:
     def drop(self, key: str) -> None:
         """Drop the copy of the value `key`, if one is kept."""
         copy = self._kept.pop(key, None)
-        if copy is not None:
+        if copy is None:
+            return
+        copy.dropped.set()
+        if copy.expiry is not None:
             copy.expiry.cancel()
+
+    def drop_arguments_from(self, source: Link) -> None:
+        """Drop the arguments that have come on a link which has ended."""
+        for key, copy in list(self._kept.items()):
+            if copy.source is source:
+                self.drop(key)
 
     async def handle_request(self, packed_request: Encoded) -> Encoded:
         """Answer a neighbour's `FetchCopy`."""
@@ -139,12 +192,15 @@ class HostCopies:
         payload = self.find(key)
         if payload is None:
             return codec.join_payloads("arriving" if key in self._arriving else "gone")
-        self._count_reader(key)
+        self._count_reader(key, get_current_call().link)
         return codec.join_payloads("here", [payload])
 
-    def _count_reader(self, key: str) -> None:
+    def _count_reader(self, key: str, link: Link) -> None:
         copy = self._kept.get(key)
-        if copy is not None and copy.readers_left is not None:
+        if copy is None:
+            return
+        copy.reader_links.append(link)
+        if copy.readers_left is not None:
             copy.readers_left -= 1
             if not copy.readers_left:
                 self.drop(key)

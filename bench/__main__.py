@@ -32,6 +32,7 @@ PARTS = {
     "s3": "bench.s3",
     "weights": "bench.weights",
     "weight-options": "bench.weights_options",
+    "width": "bench.width",
     "data": "bench.data",
     "size": "bench.scale",
     "history": "bench.history",

@@ -18,4 +18,8 @@ of each lane travels.
 A *pin* is a source's promise to one receiver that its tensors stay as they are. It has nothing to
 do with CUDA's pinned memory. A receiver maps the copies of its own host. All other pieces reach it
 through a *side group*, which is a gloo or NCCL group beside the default process group.
+
+With `fetch = "host"`, a *host copy* keeps in shared memory the buckets that the receivers of one
+host have in common. Its *writer* is the receiver that gets them through a side group, and the
+*followers* are those that read them there.
 """

@@ -73,6 +73,7 @@ def handle_arrival(
         held_version=request.held_version,
         min_version=request.min_version,
         known_senders=request.known_senders,
+        may_follow=request.may_follow,
     )
     if len(replica.arrivals) == len(replica.workers):
         _record_need(weights, replica)
@@ -109,6 +110,7 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     need = Need(
         hosts=tuple(arrival.receiver.host for arrival in arrivals),
         min_version=max(min_versions, default=None),
+        may_follow=all(arrival.may_follow for arrival in arrivals),
     )
     first = arrivals[0]
     if first.held and all(arrival.held == first.held for arrival in arrivals):

@@ -1,7 +1,8 @@
 """Choose from where a replica fetches the newest publication: the senders, or a peer replica.
 
 A peer replica on the same host is preferred to senders on another. Once eight groups fetch from the
-senders, further replicas fetch from any peer replica, each of which serves two at a time.
+senders, further replicas fetch from any peer replica, each of which serves two at a time. A
+replica that only has to read its host copies needs no such place.
 
 No other replica is a source. A peer replica has the same names, dtypes and sharding, so its rank k
 has exactly what rank k needs. It sends from its live model, since a copy would double its memory,
@@ -63,6 +64,9 @@ class SourceSupply:
         senders = self._newest.sources
         if senders and all(host in need.hosts for host in self._newest.hosts):
             return self._choose_senders(need)
+        if senders and need.may_follow and self._are_written_or_mapped(need.hosts):
+            # Followers only pin the senders.
+            return SourceChoice(senders, peer_replica="", group_count=0)
 
         peer_replicas = self._list_peer_replicas_with_room(replica)
         neighbors = [holder for holder in peer_replicas if _is_on_hosts(holder, need.hosts)]
@@ -100,6 +104,11 @@ class SourceSupply:
             if self._pulls_by_peer_replica[holder.name] < MAX_PULLS_PER_PEER_REPLICA
         ]
         return peer_replicas
+
+    def _are_written_or_mapped(self, hosts: tuple[str, ...]) -> bool:
+        """Return whether each of these hosts has a writer of the publication, or all senders."""
+        newest = self._newest
+        return all(host in newest.hosts_with_writer or (host,) == newest.hosts for host in hosts)
 
     def _choose_senders(self, need: Need) -> SourceChoice:
         # A host needs a side group unless it has all the senders.

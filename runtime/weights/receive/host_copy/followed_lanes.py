@@ -1,0 +1,64 @@
+"""Take the buckets of an attempt from the host copy, as its writer adds them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import torch
+
+from runtime.weights.receive.host_copy.buckets import HostBuckets
+from runtime.weights.receive.host_copy.parts import CopyFollower, WriterStopped
+from runtime.weights.receive.update_waits import AttemptFailed, AttemptWaiter
+
+
+class FollowedLanes:
+    """The buckets that another receiver of this host writes, or has written.
+
+    This takes the place of `GroupLanes` in a follower on `device`.
+    """
+
+    def __init__(
+        self,
+        follower: CopyFollower,
+        buckets: HostBuckets,
+        device: torch.device,
+        waiter: AttemptWaiter,
+        note_progress: Callable[[], None],
+    ) -> None:
+        self._follower = follower
+        self._buckets = buckets
+        self._device = device
+        self._waiter = waiter
+        self._note_progress = note_progress
+
+    def post_round(self, *_: object) -> None:
+        """Do nothing, since the writer asks for the round."""
+
+    def finish_round(self, number: int) -> dict[int, Iterator[torch.Tensor]]:
+        """Wait until a round is written, and return for each source its bytes of each run."""
+        try:
+            while not self._follower.has_round(number):
+                self._wait_for_writer(number)
+        except WriterStopped:
+            raise AttemptFailed("the receiver that fetched for this host has stopped") from None
+        runs_by_source = self._buckets.split_round(number, self._device)
+        return {source: iter(runs) for source, runs in runs_by_source.items()}
+
+    def check_not_overwritten(self) -> None:
+        """Raise `AttemptFailed` unless all rounds that were read belong to the publication."""
+        if self._follower.is_overwritten():
+            raise AttemptFailed("a later version has replaced this one in the host's memory")
+
+    def _wait_for_writer(self, number: int) -> None:
+        """Wait for any step of the writer. One that replaces another begins at the first round."""
+        copy = self._follower.copy
+        header = copy.read_header()
+
+        def has_advanced() -> bool:
+            # This rank is not the one that stalls, so its sources must keep their pins.
+            self._note_progress()
+            return self._follower.has_round(number) or copy.read_header() != header
+
+        if not self._waiter.poll(has_advanced, header.writer):
+            copy.stop_following(self._follower.publication)
+            raise AttemptFailed(f"{header.writer}, which fetches for this host, makes no progress")

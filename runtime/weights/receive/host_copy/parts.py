@@ -1,0 +1,182 @@
+"""Decide whether a receiver writes a host copy, follows its writer, or fetches alone.
+
+The file's header says how many rounds of which publication are written. These rules keep it true:
+
+- Only the holder of the writer's lock changes the file. Nobody takes that lock from a frozen
+  writer, which may wake and go on.
+- The header's publication never goes down, and changes before any round is overwritten.
+- The header counts a round only after that is written.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import zlib
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+from runtime.weights.receive.host_copy.shared_file import SharedFile
+
+_MAX_FOLLOWS = 2
+"""How often a receiver relies on a writer for one publication. Senders give up at 3 failures."""
+
+# The locks have nothing to do with the content of their bytes.
+_USERS_BYTE = 0
+"""All receivers that have the file open share a lock on this byte."""
+_FIRST_REPLICA_BYTE = 1
+"""From here on, each replica has a byte. The rank that has locked it writes for its replica."""
+_WRITER_BYTE = 1 << 33
+"""The writer's lock begins here. Its length is the number of the publication."""
+
+_HEADER_FIELDS = struct.Struct("qq256p")
+_HEADER = struct.Struct(f"{_HEADER_FIELDS.size}sI")
+"""The fields and their checksum, which shows a read that has overlapped a write."""
+
+
+class CopyHeader(NamedTuple):
+    """How many rounds of a publication are written, and by which worker."""
+
+    publication: int = 0
+    round_count: int = 0
+    writer: str = ""
+
+
+class WriterStopped(Exception):
+    """The writer has died or given up before it had written the round that a follower needs."""
+
+
+class HostCopy:
+    """One receiver's opening of the host copy of a plan that has `round_count` rounds."""
+
+    def __init__(self, file: SharedFile, round_count: int) -> None:
+        self.file = file
+        self.round_count = round_count
+        self._is_new = True
+        self._follows_by_publication = Counter[int]()
+        file.try_lock(_USERS_BYTE, is_shared=True)
+
+    def choose_part(
+        self, publication: int, replica: str, worker: str, has_room: Callable[[], bool]
+    ) -> CopyWriter | CopyFollower | None:
+        """Return this receiver's part in an attempt, or None if it is to fetch alone.
+
+        `replica` is any text that is equal for the ranks of a replica. `has_room` says whether the
+        host can spare the memory for the copy. This never waits.
+        """
+        # If the ranks of a replica raced for the lock, each would sooner or later have to form a
+        # side group. So one rank always writes. But that rank takes no memory while it sees no
+        # neighbor, and it may have looked before this one had opened the file.
+        writes_for_replica = self.file.try_lock(_FIRST_REPLICA_BYTE + zlib.crc32(replica.encode()))
+        may_write = writes_for_replica or self._is_new
+        self._is_new = False
+
+        has_neighbors = bool(self.file.measure_lock(_USERS_BYTE))
+        if may_write and has_neighbors and has_room():
+            writer = self._try_to_write(publication, worker)
+            if writer is not None:
+                return writer
+
+        # The lock is read first, since a writer ends it after the last round.
+        locked_publication = self.find_locked_publication()
+        header = self.read_header()
+        if header.publication == publication and header.round_count == self.round_count:
+            return CopyFollower(self, publication)
+
+        will_be_written = not locked_publication and not may_write and has_room()
+        follows = self._follows_by_publication[publication]
+        if (locked_publication == publication or will_be_written) and follows < _MAX_FOLLOWS:
+            self._follows_by_publication = Counter({publication: follows + 1})
+            return CopyFollower(self, publication)
+        return None
+
+    def stop_following(self, publication: int) -> None:
+        """Rely on no writer for this publication any more."""
+        self._follows_by_publication[publication] = _MAX_FOLLOWS
+
+    def find_locked_publication(self) -> int:
+        """Return the publication that a living receiver is writing, or 0."""
+        return self.file.measure_lock(_WRITER_BYTE)
+
+    def read_header(self) -> CopyHeader:
+        """Return how far the copy is written."""
+        self._order_memory()
+        while True:
+            data = os.pread(self.file.descriptor, _HEADER.size, 0)
+            if not any(data):
+                return CopyHeader()
+            fields, checksum = _HEADER.unpack(data)
+            if zlib.crc32(fields) == checksum:
+                break
+        self._order_memory()
+        publication, round_count, writer = _HEADER_FIELDS.unpack(fields)
+        return CopyHeader(publication, round_count, writer.decode(errors="ignore"))
+
+    def write_header(self, header: CopyHeader) -> None:
+        """Say how far the copy is written. Only the writer may."""
+        fields = _HEADER_FIELDS.pack(header.publication, header.round_count, header.writer.encode())
+        self._order_memory()
+        os.pwrite(self.file.descriptor, _HEADER.pack(fields, zlib.crc32(fields)), 0)
+        self._order_memory()
+
+    def _order_memory(self) -> None:
+        """Keep an access to the header in order with the accesses to rounds before and after it.
+
+        ARM may reorder them, and Python has no memory barrier. But Linux answers a question about a
+        file's locks under one spinlock for that file (`posix_test_lock` in fs/locks.c). The writer
+        and its followers all pass that spinlock between the header and the rounds.
+        """
+        self.file.measure_lock(_USERS_BYTE)
+
+    def _try_to_write(self, publication: int, worker: str) -> CopyWriter | None:
+        """Take the writer's lock, unless another has it, or the copy needs no writing."""
+        lock = self.file.reopen()
+        if lock.try_lock(_WRITER_BYTE, publication):
+            header = self.read_header()
+            if (header.publication, header.round_count) < (publication, self.round_count):
+                return CopyWriter(self, lock, CopyHeader(publication, 0, worker))
+        lock.close()
+        return None
+
+
+class CopyWriter:
+    """One attempt's right to write a host copy. It ends with the last round, or with `close`."""
+
+    def __init__(self, copy: HostCopy, lock: SharedFile, header: CopyHeader) -> None:
+        self._copy = copy
+        self._lock = lock
+        self._header = header
+        copy.write_header(header)
+
+    def count_round(self) -> None:
+        """Tell the followers that one more round is written."""
+        self._header = self._header._replace(round_count=self._header.round_count + 1)
+        self._copy.write_header(self._header)
+        if self._header.round_count == self._copy.round_count:
+            self.close()
+
+    def close(self) -> None:
+        """Let another receiver write. Any thread may call this, also more than once."""
+        self._lock.close()
+
+
+class CopyFollower(NamedTuple):
+    """One attempt's view of the host copy from which it reads `publication`."""
+
+    copy: HostCopy
+    publication: int
+
+    def has_round(self, number: int) -> bool:
+        """Return whether a round can be read. Raise `WriterStopped` if it will not come."""
+        is_being_written = self.copy.find_locked_publication() == self.publication
+        header = self.copy.read_header()
+        if header.publication == self.publication and header.round_count > number:
+            return True
+        if not is_being_written:
+            raise WriterStopped
+        return False
+
+    def is_overwritten(self) -> bool:
+        """Return whether a later publication may have replaced rounds that were read."""
+        return self.copy.read_header().publication != self.publication

@@ -23,6 +23,7 @@ from runtime.as_ray.failures import UserCodeFailure, note_lost_worker
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.task_functions import StoredFunction
 from runtime.as_ray.tasks.cpu_budget import CpuBudget, CpuClaim
+from runtime.as_ray.tasks.idle_limit import IdleWorkerLimit
 from runtime.as_ray.tasks.task_runner import BLOCKED_CHECK_INTERVAL_S, INTERRUPT_METHOD
 from runtime.as_ray.tasks.task_workers import (
     TaskWorker,
@@ -77,6 +78,8 @@ class TaskScheduler:
         living_hosts = [host for host in ask_sync(ListHosts()) if host.is_up]
         self._cpus_by_host = {host.name: host.total.get(CPU, 0.0) for host in living_hosts}
         self._client = get_client()
+        job_cpus = sum(self._cpus_by_host.values())
+        self._idle_limit = IdleWorkerLimit(job_cpus, self._client.ask, self._endpoint)
         self._budgets: dict[str, CpuBudget] = {}
         self._pools: dict[Hashable, TaskWorkerPool] = {}
         self._keeps_idle_workers = True
@@ -240,9 +243,10 @@ class TaskScheduler:
         location = (place.group, place.bundle, place.captures_children, place.host, place.soft_host)
         key = (variables, python, working_dir, needs, location)
         if key not in self._pools:
-            self._pools[key] = TaskWorkerPool(self._session, task.runtime_env, place)
+            pool = TaskWorkerPool(self._session, task.runtime_env, place, self._idle_limit)
             if not self._keeps_idle_workers:
-                self._pools[key].stop_keeping_idle_workers()
+                pool.stop_keeping_idle_workers()
+            self._pools[key] = pool
         return self._pools[key]
 
     def _find_budget(self, place: RolePlace) -> CpuBudget:

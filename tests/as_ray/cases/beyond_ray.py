@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from contextlib import ExitStack
 
 import psutil
@@ -28,8 +29,28 @@ def test_a_restart_after_a_kill_still_has_the_references_among_its_arguments():
     pid = ray.get(actor.pid.remote())
     assert ray.get(actor.add.remote()) == 8
     ray.kill(actor, no_restart=False)
-    wait_for_exit(pid)
     assert ray.get(actor.add.remote()) == 8
+    assert ray.get(actor.pid.remote()) != pid
+
+
+def test_no_call_reaches_a_killed_actor_although_its_death_is_not_awaited():
+    keeper = Keeper.remote()
+    ray.get(keeper.pid.remote())
+    ray.kill(keeper)
+    with pytest.raises(ActorDiedError, match=r"killed by ray\.kill"):
+        ray.get(keeper.pid.remote())
+
+
+def test_a_wait_runs_no_python_code_for_the_references_behind_a_ready_one():
+    def count_calls(refs):
+        events = []
+        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        ray.wait(refs)
+        sys.setprofile(None)
+        return events.count("call")
+
+    refs = [ray.put(number) for number in range(200)]
+    assert count_calls(refs) < len(refs) / 4
 
 
 def test_a_failed_constructor_frees_its_name_and_is_not_run_again(tmp_path):
@@ -194,6 +215,7 @@ def test_a_stream_has_the_same_retries_before_and_after_its_first_item(gate, tmp
 
 
 def test_an_idle_worker_of_tasks_ends_but_not_while_it_owns_a_value(monkeypatch):
+    monkeypatch.setattr(task_workers, "_IDLE_GRACE_S", 0.0)
     monkeypatch.setattr(task_workers, "_IDLE_TIMEOUT_S", 0.0)
     pid = ray.get(ray.remote(lambda: os.getpid()).remote())
     wait_for_exit(pid)
@@ -209,6 +231,7 @@ def test_an_idle_worker_of_tasks_ends_but_not_while_it_owns_a_value(monkeypatch)
 def test_an_idle_worker_stays_for_the_tasks_that_it_has_started(monkeypatch, gate):
     go = gate("go")
     finished = gate("finished")
+    monkeypatch.setattr(task_workers, "_IDLE_GRACE_S", 0.0)
     monkeypatch.setattr(task_workers, "_IDLE_TIMEOUT_S", 0.0)
 
     @ray.remote(num_cpus=0)
@@ -218,7 +241,7 @@ def test_an_idle_worker_stays_for_the_tasks_that_it_has_started(monkeypatch, gat
 
     @ray.remote
     def start_and_leave():
-        task_workers._IDLE_TIMEOUT_S = 3600.0  # No timer ends the workers of this one's tasks.
+        task_workers._IDLE_GRACE_S = 3600.0  # No timer ends the workers of this one's tasks.
         finish_later.remote()
         return os.getpid()
 

@@ -1,10 +1,10 @@
-"""What a steady step of an RL job with many engines costs, in counts and not in time."""
+"""What an RL job with many engines costs, in counts and not in time."""
 
 from __future__ import annotations
 
 import pytest
 
-from bench import width_loop
+from bench import width_fetch, width_loop
 
 
 @pytest.mark.timeout(600)
@@ -33,3 +33,10 @@ def test_a_steady_step_with_ten_engines_forms_no_group_and_opens_no_connection(h
     assert 0 < counts[width_loop.ENGINE_CALLS] <= 10 * loop.trainers
     assert 0 < counts[width_loop.ENGINE_HOST_MODELS] <= 1.5 * loop.engines
     hosts.assert_empty()
+
+
+@pytest.mark.timeout(600)
+def test_a_host_that_fetches_for_eight_engines_receives_one_model(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.3")
+    figures = width_fetch.measure_fetch(hosts, tmp_path, width_fetch.PER_HOST)
+    assert 1 <= figures[width_fetch.MODELS] <= 1.1

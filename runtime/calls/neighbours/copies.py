@@ -32,6 +32,8 @@ from runtime.wire.codec import Encoded
 _ANSWER_WITHIN_S = 1.0
 _SILENCE_LIMIT_S = 3.0
 """How long a reader waits for an answer of a keeper."""
+_SILENCE_PER_BUFFER_S = 0.0002
+"""How much longer it waits for each buffer, which the keeper's loop handles for every reader."""
 _LATE_READER_S = 0.02
 """How long a keeper puts off its own use of a value for expected readers that have not asked."""
 _WRITE_POLL_INTERVAL_S = 0.001
@@ -151,7 +153,7 @@ class HostCopies:
                     await copy.dropped.wait()
 
         # An answer with many small buffers does not fit into a socket at once.
-        give_up_at = self._loop.time() + _SILENCE_LIMIT_S
+        give_up_at = self._loop.time() + _compute_silence_limit(len(copy.payload.buffers))
         while self._loop.time() < give_up_at:
             if not any(link.count_queued_bytes() for link in copy.reader_links):
                 return
@@ -208,15 +210,24 @@ class HostCopies:
     # -- as a reader ----------------------------------------------------------------------------
 
     async def fetch(
-        self, keeper: PeerAddress, key: str, *, awaits_announcement: bool = False
+        self,
+        keeper: PeerAddress,
+        key: str,
+        *,
+        awaits_announcement: bool = False,
+        buffer_count: int = 0,
     ) -> Encoded | None:
-        """Return the value `key` from `keeper`, or None if its source has to send it after all."""
+        """Return the value `key` from `keeper`, or None if its source has to send it after all.
+
+        `buffer_count` is the number of the value's buffers, if that is known.
+        """
         if not self.is_enabled or keeper.peer in self._silent_peers:
             return None
+        timeout = _compute_silence_limit(buffer_count)
         try:
-            state, payloads = await self._ask(keeper, FetchCopy(key, awaits_announcement))
+            state, payloads = await self._ask(keeper, FetchCopy(key, awaits_announcement), timeout)
             while state == "arriving":
-                state, payloads = await self._ask(keeper, FetchCopy(key, False))
+                state, payloads = await self._ask(keeper, FetchCopy(key, False), timeout)
         except Timeout:
             self._avoid_until_it_answers(keeper)
             return None
@@ -225,9 +236,9 @@ class HostCopies:
         return payloads[0] if state == "here" else None
 
     async def _ask(
-        self, keeper: PeerAddress, request: FetchCopy
+        self, keeper: PeerAddress, request: FetchCopy, timeout: float
     ) -> tuple[CopyState, list[Encoded]]:
-        options = _REQUEST_OPTIONS._replace(timeout=_SILENCE_LIMIT_S)
+        options = _REQUEST_OPTIONS._replace(timeout=timeout)
         answer = self._call(keeper, KEEPER_METHOD, codec.join_payloads(encode(request)), options)
         link = answer.call.link
         if link is None or not link.delivers_after_death:
@@ -250,3 +261,7 @@ class HostCopies:
         self._silent_peers.discard(peer)
         if not ping.cancelled():
             ping.exception()  # This tells asyncio that an error is of no interest.
+
+
+def _compute_silence_limit(buffer_count: int) -> float:
+    return _SILENCE_LIMIT_S + buffer_count * _SILENCE_PER_BUFFER_S

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from bench import batches, hosts_work, timing, weights
 from bench import hosts as between_hosts
-from bench import hosts_work, timing, weights
 
 
 @pytest.mark.timeout(600)
@@ -34,3 +34,9 @@ def test_each_row_between_hosts_gets_a_figure(hosts, tmp_path, monkeypatch):
     assert set(figures) == set(hosts_work.CASES) | paused | counted
     assert all(value > 0 for value in figures.values())
     hosts.assert_empty()
+
+
+def test_a_batch_of_futures_crosses_the_network_once(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    figures = batches.measure_loop(hosts, tmp_path, batch_size=800, uses_put=True)
+    assert 1 <= figures[batches.TRAFFIC] < 1.5

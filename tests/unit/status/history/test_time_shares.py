@@ -10,13 +10,13 @@ import pytest
 
 from runtime.base.wait_records import DRAINING
 from runtime.diagnosis.activity import Sample
-from runtime.diagnosis.worker_state import LoopBottleneck, Pulse
+from runtime.diagnosis.worker_state import LoopBottleneck, Pulse, RepeatedFetches
 from runtime.errors import WireError
 from runtime.job import ActorInfo, Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.status.history import time_tracker
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.time_records import JobTimes, read_times
-from runtime.status.history.time_shares import build_time_document, sum_job
+from runtime.status.history.time_shares import build_time_document, describe_times, sum_job
 from runtime.status.history.time_tracker import TimeTracker, find_gpu_claims
 from runtime.status.history.timeline import build_timeline
 from runtime.status.history.why_screen import format_times
@@ -278,3 +278,30 @@ def test_a_bottleneck_is_stored_and_shown_from_a_fifth_of_the_time_on(
     assert build_time_document(times)["bottlenecks"]["trainer"]["cause"] == cause
     assert format_times(times, min_lost_share=0)[-1].endswith(remedy)
     assert ("bottleneck" in "".join(format_times(times))) == is_shown
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "lacks_room", "is_on", "cause", "words"),
+    [
+        (6, False, False, "engines", "waits 15 % of the time"),
+        (6, False, False, None, "Set RUNTIME_WEIGHTS_FETCH=host"),
+        (6, True, False, None, "too little free memory on node2 to keep a copy of 16.0 GiB"),
+        (1, True, True, "trainer", "too little free memory on node2"),
+        (1, False, False, None, None),
+        (6, False, False, "trainer", None),
+    ],
+)
+def test_fetching_once_for_each_host_is_advised_where_repeats_hold_the_job_up(
+    waited_s, lacks_room, is_on, cause, words
+):
+    tracker = TimeTracker()
+    bottleneck = cause and LoopBottleneck(cause, 20.0, 0.5, 0.5, "Use more")
+    FakeProcess(tracker, make_spec()).spend(WORK, 20, bottleneck=bottleneck)
+    repeats = RepeatedFetches("node2", waited_s, 16 << 30, lacks_room, is_on)
+    for rank, fetches in enumerate([None, repeats]):
+        engine = FakeProcess(tracker, make_spec("engine", rank))
+        engine.spend(WORK, 21, calls_served=1, repeated_fetches=fetches)
+    times = read(tracker)
+    advice = dict(describe_times(times, min_lost_share=0)).get("weights")
+    assert words in advice if words else advice is None
+    assert list(build_time_document(times)["repeated_fetches"]) == ["engine"] * bool(words)

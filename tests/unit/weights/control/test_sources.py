@@ -196,3 +196,34 @@ def test_a_side_group_has_the_ranks_of_a_peer_replica_that_its_own_ranks_do_not_
     ]
     members = tuple(map(rig.describe, [*second, *first]))
     assert [pin.answer.group.members for pin in pins] == [members, members]
+
+
+def test_a_follower_needs_no_place_at_the_senders_once_its_host_has_a_writer(rig: Rig) -> None:
+    rig.hosts = dict.fromkeys(["rollout-0", "rollout-1", "rollout-2"], "second host")
+    writer = rig.begin("rollout-0", may_follow=True)
+    occupy_senders(rig)
+    follower = rig.begin("rollout-1", may_follow=True)
+    without_setting = rig.begin("rollout-2")
+    on_another_host = rig.begin("rollout-3", may_follow=True)
+    assert follower.answer == WAITING
+
+    rig.pin("rollout-0", writer.answer.attempt, group_sources=("trainer-0",), is_writer=True)
+    assert list_source_workers(follower.answer) == ["trainer-0"]
+    assert without_setting.answer == on_another_host.answer == WAITING
+
+
+def test_a_rank_learns_that_its_host_has_fetched_the_same_bytes(rig: Rig) -> None:
+    rig.hosts = dict.fromkeys(["rollout-0", "rollout-1", "rollout-2"], "second host")
+
+    def is_repeated(worker: str, digest: str) -> bool:
+        attempt = rig.begin(worker).answer.attempt
+        pinned = rig.pin(worker, attempt, group_sources=("trainer-0",), fetched_digest=digest)
+        return pinned.answer.is_repeated
+
+    assert not is_repeated("rollout-0", "whole")
+    assert not is_repeated("rollout-0", "whole"), "a further attempt is no other receiver"
+    assert is_repeated("rollout-1", "whole")
+    assert not is_repeated("rollout-2", "a slice")
+    assert not is_repeated("rollout-3", "whole")
+    rig.publish(1)
+    assert not is_repeated("rollout-1", "whole")

@@ -1,0 +1,162 @@
+"""Run the modelled replicas of `test_weight_updates.py` with host copies, which are real files.
+
+A round is one number, which names what the senders held when it was sent. The locks and the header
+are the product's. A killed process closes its files, and a frozen one keeps them.
+"""
+
+import os
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.weights.control import messages
+from runtime.weights.control.messages import AttemptReport
+from runtime.weights.control.name_runs import shorten_names
+from runtime.weights.control.sender_lists import complete_group, digest_texts
+from runtime.weights.receive.host_copy.parts import (
+    CopyFollower,
+    CopyWriter,
+    HostCopy,
+    WriterStopped,
+)
+from runtime.weights.receive.host_copy.shared_file import open_shared_file
+from tests.sim.test_weight_updates import NAME, World, lower_limits, simulate  # noqa: F401
+
+ROUND_COUNT = 3
+STALL_TIMEOUT_S = 30
+
+
+def locate_round(number):
+    return 4096 + 8 * number
+
+
+class HostCopyWorld(World):
+    may_follow = True
+    host_count = 2
+
+    def __init__(self, seed, job_dir):
+        self.job_dir = job_dir
+        self.copies = {}
+        """For each worker, the key of its host copy and its opening of that."""
+        self.writers = {}
+        super().__init__(seed)
+
+    def kill(self, worker):
+        self.stop_writing(worker)
+        self.close_copy(worker)
+        super().kill(worker)
+
+    def close_copy(self, worker):
+        with suppress(KeyError):
+            _, copy = self.copies.pop(worker)
+            copy.file.close()
+
+    def stop_writing(self, worker):
+        with suppress(KeyError):
+            self.writers.pop(worker).close()
+
+    def choose_part(self, me, order):
+        senders = [repr(source.participant) for source in order.sources]
+        key = digest_texts([me.participant.host, *senders])
+        if me.worker not in self.copies or self.copies[me.worker][0] != key:
+            self.close_copy(me.worker)
+            self.copies[me.worker] = key, HostCopy(open_shared_file(self.job_dir, key), ROUND_COUNT)
+        _, copy = self.copies[me.worker]
+        has_room = not self.has_faults or self.random.random() < 0.95
+        part = copy.choose_part(order.publication, repr(order.replica), me.worker, lambda: has_room)
+        if isinstance(part, CopyWriter):
+            self.writers[me.worker] = part
+        self.seen[type(part).__name__] += 1
+        return copy, part
+
+    def fetch(self, me, order):
+        try:
+            yield from self.fetch_with_host_copy(me, order)
+        finally:
+            # A killed process's generator ends late, when its successor may be writing.
+            if self.processes.get(me.worker) is me:
+                self.stop_writing(me.worker)
+
+    def fetch_with_host_copy(self, me, order):
+        copy, part = self.choose_part(me, order)
+        is_writer = isinstance(part, CopyWriter)
+        is_follower = isinstance(part, CopyFollower)
+        runs = shorten_names(get_actor_name(source.participant.peer) for source in order.sources)
+        request = messages.ReportPinned(NAME, order.attempt, self.check_sources(order))
+        request.group_sources = () if is_follower else runs
+        request.is_writer = is_writer
+        transfer = yield request
+        if transfer.report.outcome != "ok":
+            return
+        group = complete_group(transfer, order)
+        assert (group is None) == is_follower
+        assert not is_writer or len(group.members) == 1 + len(order.sources)
+
+        me.held = 0
+        me.content = None
+        if is_follower:
+            rounds = yield from self.follow(part)
+        else:
+            rounds = yield from self.receive_rounds(order, copy, part)
+        report = self.check_sources(order) if rounds else AttemptReport("retry", "no writer")
+        if report.outcome == "ok":
+            expected = order.sources[0].copy
+            assert rounds == [expected] * ROUND_COUNT, "a rank has a round of another publish"
+            me.content = self.publish_by_copy[expected]
+            self.whole_ranks[order.attempt] += 1
+            self.seen["followed to the end"] += is_follower
+        answer = yield messages.ConfirmUpdate(NAME, order.attempt, report, 1)
+        if answer.outcome == "ok":
+            me.held = order.publication
+
+    def receive_rounds(self, order, copy, writer):
+        """Receive what the first sender holds by then, which is wrong if its pin has broken."""
+        rounds = []
+        for number in range(ROUND_COUNT):
+            yield None
+            sender = self.processes.get(get_actor_name(order.sources[0].participant.peer))
+            rounds.append(sender.copy if sender else 0)
+            if writer is not None:
+                os.pwrite(copy.file.descriptor, rounds[-1].to_bytes(8), locate_round(number))
+                yield None
+                writer.count_round()
+        return rounds
+
+    def follow(self, follower):
+        """Return the rounds in the host copy, or None if its writer has failed."""
+        rounds = []
+        for number in range(ROUND_COUNT):
+            stalls_at = self.now + STALL_TIMEOUT_S
+            try:
+                while not follower.has_round(number):
+                    if self.now > stalls_at:
+                        self.seen["writer stalled"] += 1
+                        follower.copy.stop_following(follower.publication)
+                        return None
+                    yield None
+            except WriterStopped:
+                self.seen["writer stopped"] += 1
+                return None
+            yield None
+            data = os.pread(follower.copy.file.descriptor, 8, locate_round(number))
+            rounds.append(int.from_bytes(data))
+        return None if follower.is_overwritten() else rounds
+
+
+def simulate_host_copies(seed, job_dir):
+    world = HostCopyWorld(seed, job_dir)
+    try:
+        return simulate(world)
+    finally:
+        for worker in list(world.copies):
+            world.stop_writing(worker)
+            world.close_copy(worker)
+
+
+@pytest.mark.usefixtures("lower_limits")
+def test_followers_get_whole_publications_and_reach_the_newest_once_faults_stop(tmp_path):
+    seen = sum((simulate_host_copies(seed, str(tmp_path)) for seed in range(30)), Counter())
+    kinds = ["CopyWriter", "followed to the end", "writer stopped", "writer stalled"]
+    assert all(seen[kind] >= 3 for kind in kinds), seen

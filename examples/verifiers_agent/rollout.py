@@ -1,8 +1,11 @@
 """The rollout workers: each keeps one `vllm serve` up to date, and plays episodes against it."""
 
 import asyncio
+from statistics import mean
 from types import SimpleNamespace
 from typing import Any
+
+import numpy as np
 
 import runtime
 from environment import Environment
@@ -32,4 +35,30 @@ class Rollout:
         # The episodes that are running on this server go on with the new weights.
         oldest_version = await self.policy.update_async()
         plays = [self.environment.play(task_index) for _ in range(self.config.group_size)]
-        return {"version": oldest_version, "episodes": await asyncio.gather(*plays)}
+        episodes = await asyncio.gather(*plays)
+
+        reward = mean(episode["reward"] for episode in episodes)
+        samples = list_samples(episodes, baseline=reward)
+        # Every trainer gets the numbers. The samples stay here until one trainer fetches them.
+        return {
+            "version": oldest_version,
+            "reward": reward,
+            "sample_count": len(samples),
+            "token_count": sum(int(sample["is_sampled"].sum()) for sample in samples),
+            "samples": runtime.put(samples),
+        }
+
+
+def list_samples(episodes: list[dict[str, Any]], baseline: float) -> list[dict[str, Any]]:
+    """Return all sequences as arrays, each with its episode's advantage over `baseline`."""
+    samples = []
+    for episode in episodes:
+        for sequence in episode["sequences"]:
+            sample = {
+                "tokens": np.array(sequence["tokens"]),
+                "is_sampled": np.array(sequence["is_sampled"], dtype=bool),
+                "log_probs": np.array(sequence["log_probs"], dtype=np.float32),
+                "advantage": episode["reward"] - baseline,
+            }
+            samples.append(sample)
+    return samples

@@ -15,11 +15,14 @@ import runtime
 
 MAX_IMPORTANCE_WEIGHT = 2.0
 MAX_GRADIENT_NORM = 1.0
+FETCH_TIMEOUT_S = 300
 
 
 def train(user_config: dict[str, Any]) -> None:
     """Resume if there is a checkpoint, and train on each task once."""
     config = SimpleNamespace(**user_config)
+    if config.tasks_per_step < dist.get_world_size():
+        raise ValueError("each trainer needs a task in each step: raise config.tasks_per_step")
     worker = runtime.current_worker()
     is_on_cpu = worker.job_info.accelerator_type == "CPU"
     dtype = torch.float32 if is_on_cpu else torch.bfloat16
@@ -43,7 +46,7 @@ def train(user_config: dict[str, Any]) -> None:
 
     for groups in batches:
         age = state["step"] - min(group["version"] for group in groups)
-        gap = accumulate_gradients(model, list_samples(groups))
+        gap = accumulate_gradients(model, groups)
         torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_GRADIENT_NORM)
         optimizer.step()
         optimizer.zero_grad()
@@ -52,33 +55,33 @@ def train(user_config: dict[str, Any]) -> None:
         step = state["step"]
         policy.publish(step)
         checkpoints.save(state, step, durable=step % config.save_every == 0)
-        reward = mean(episode["reward"] for group in groups for episode in group["episodes"])
+        reward = mean(group["reward"] for group in groups)
         worker.report(step=step, reward=reward, age=age, log_prob_gap=gap)
         if dist.get_rank() == 0:
             print(f"step {step}: reward {reward:.2f}, age {age}, log-prob gap {gap:.1e}")
     checkpoints.wait_sync()
 
 
-def list_samples(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return all sequences, each with its episode's advantage over the mean of its group."""
-    samples = []
-    for group in groups:
-        baseline = mean(episode["reward"] for episode in group["episodes"])
-        for episode in group["episodes"]:
-            advantage = episode["reward"] - baseline
-            samples += [sequence | {"advantage": advantage} for sequence in episode["sequences"]]
-    return samples
-
-
-def accumulate_gradients(model: Any, samples: list[dict[str, Any]]) -> float:
-    """Backpropagate the mean loss per sampled token. Return this rank's log-prob gap."""
+def fetch_own_samples(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Fetch this rank's share of the batch from the rollout workers."""
     world_size = dist.get_world_size()
-    # FSDP2 averages the gradients of the ranks, where their sum is needed.
-    scale = world_size / sum(sum(sample["is_sampled"]) for sample in samples)
+    shares = [groups[rank::world_size] for rank in range(world_size)]
+    samples = []
+    for group in shares[dist.get_rank()]:
+        samples += group["samples"].result(timeout=FETCH_TIMEOUT_S)
+
     # Every rank must take part in every pass, since it holds a shard of the model.
-    padding = [samples[0] | {"advantage": 0.0}] * (-len(samples) % world_size)
+    pass_count = max(sum(group["sample_count"] for group in share) for share in shares)
+    padding = [samples[0] | {"advantage": 0.0}] * (pass_count - len(samples))
+    return samples + padding
+
+
+def accumulate_gradients(model: Any, groups: list[dict[str, Any]]) -> float:
+    """Backpropagate the mean loss per sampled token. Return this rank's log-prob gap."""
+    # FSDP2 averages the gradients of the ranks, where their sum is needed.
+    scale = dist.get_world_size() / sum(group["token_count"] for group in groups)
     gaps = []
-    for sample in (samples + padding)[dist.get_rank() :: world_size]:
+    for sample in fetch_own_samples(groups):
         tokens = torch.tensor(sample["tokens"], device=model.device)
         is_sampled = torch.tensor(sample["is_sampled"][1:], device=model.device)
         old_log_probs = torch.tensor(sample["log_probs"][1:], device=model.device)[is_sampled]

@@ -66,6 +66,6 @@ def test_the_trainers_learn_while_an_episode_outlasts_updates(launch, tmp_path):
     ages = [int(age) for age in re.findall(r"reward 0.50, age (\d+)", job.out)]
     assert len(ages) == 8
     assert max(ages) >= 2
-    # Rank 0 has the rewarded samples, so its gap is their negative log-probability.
+    # Only the rewarded token counts as sampled, so the gap is its negative log-probability.
     gaps = [float(gap) for gap in re.findall(r"log-prob gap (\S+)", job.out)]
     assert gaps[-1] < gaps[0] - 1

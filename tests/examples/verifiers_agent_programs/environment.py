@@ -24,10 +24,12 @@ class Environment:
             await asyncio.sleep(0.05)
         sequence = {
             "tokens": [1, 2, 5 if reward else 6, 3],
-            "is_sampled": [False, False, True, False],
+            "is_sampled": [False, False, bool(reward), False],
             "log_probs": [0.0] * 4,
         }
-        return {"reward": reward, "sequences": [sequence]}
+        # Some tasks have more sequences, so the trainers' shares differ in size.
+        sequence_count = 2 if task_index % 4 == 1 else 1
+        return {"reward": reward, "sequences": [sequence] * sequence_count}
 
     async def fetch_version(self):
         async with self.session.get("/weight_info") as response:

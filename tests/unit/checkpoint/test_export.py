@@ -11,10 +11,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from runtime import CheckpointManager
+from runtime import CheckpointManager, MisuseError
 from runtime.checkpoint import export as module
-from runtime.checkpoint.output import replace_atomically
+from runtime.checkpoint.output import begin_export, replace_atomically
 from runtime.cli import main
+from runtime.storage.folder import compute_host_mark
+from runtime.storage.store import ABANDONED_S
 from tests.unit.checkpoint.test_writer import bits, save, shard
 
 
@@ -46,8 +48,9 @@ def assert_same(found, expected):
 
 def test_a_name_without_a_suffix_is_told_how_to_become_a_folder(capsys):
     save_ranks({"weight": torch.ones(2)})
+    assert run_export("model", "--key", "missing")
+    assert "end the name with a slash" in capsys.readouterr().out, "the hint comes after the work"
     assert run_export("model") == 0
-    assert "end the name with a slash" in capsys.readouterr().out
     assert_same(torch.load("model", weights_only=True), {"weight": torch.ones(2)})
 
 
@@ -208,6 +211,7 @@ def test_an_export_is_on_the_disk_before_the_old_one_goes(out, monkeypatch):
         record(name)
     export(out)
     assert calls[0] == "fsync"
+    assert calls.pop() == "unlink"  # This removes the export's lock.
     if out == "out/":
         assert calls.pop() == "unlink"
     assert calls[-2:] == ["replace", "fsync"]
@@ -262,6 +266,47 @@ def test_two_exports_to_one_path_do_not_mix():
         last.write(b"last")
         first.write(b"the first")
     assert Path("model.pt").read_bytes() == b"last"
+
+
+def leave_export(token, *names, age_s=0):
+    """Make the files that an export leaves when it is killed, and return their names."""
+    left = [f"{name}.peer-runtime-export.{token}.part" for name in names]
+    left.append(f".peer-runtime-export.{token}.tmp")
+    for name in left:
+        Path(name).touch()
+        os.utime(name, (0, os.path.getmtime(name) - age_s))
+    return left
+
+
+def test_an_export_removes_the_files_of_killed_exports_and_no_others():
+    leave_export(compute_host_mark() + "000000", "model-00001-of-00002.safetensors", "other.pt")
+    leave_export("aaaaaa000000", "model.pt", age_s=2 * ABANDONED_S)
+    # This export of another host has written its first shard long ago, and is still writing.
+    kept = leave_export("bbbbbb000000", "first.safetensors", age_s=2 * ABANDONED_S)
+    kept += [name for name in leave_export("bbbbbb000000", "second.safetensors") if "part" in name]
+    for name in ("model.pt.0123abcd.part", ".notes.0123456789ab.tmp"):
+        Path(name).touch()
+        os.utime(name, (0, 0))
+        kept.append(name)
+
+    with begin_export(".") as replace_file, replace_file("running.pt") as running:
+        os.utime(running.name, (0, 0))
+        with replace_atomically("model.pt"):
+            pass
+    assert sorted(os.listdir()) == sorted([*kept, "model.pt", "running.pt"])
+
+
+@pytest.mark.parametrize("values", [[torch.nan, -1e6], [-torch.inf, 1e6], [0.0, -1e6]])
+def test_an_overflow_is_found_beside_values_that_are_not_finite(values):
+    save_ranks({"w": torch.tensor(values), "empty": torch.ones(0)})
+    with pytest.raises(MisuseError, match="too large"):
+        CheckpointManager("saved").export("model", dtype=torch.float16)
+
+
+def test_a_dtype_that_cannot_show_an_overflow_is_refused():
+    save_ranks({"w": torch.tensor([1e6])})
+    with pytest.raises(MisuseError, match="has no infinity"):
+        CheckpointManager("saved").export("model", dtype=torch.float8_e4m3fn)
 
 
 def test_a_full_disk_is_named_for_a_file_of_torch(monkeypatch, capsys):

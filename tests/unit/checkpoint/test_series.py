@@ -218,6 +218,21 @@ def test_equal_bytes_are_stored_once_whoever_comes_first(
     assert _series(tmp_path, rank=1).fetch(1) == b"the same"
 
 
+@pytest.mark.parametrize("last_rank", [0, 9])
+def test_a_rank_with_a_shard_reads_no_digests_of_most_others(
+    tmp_path: Path, last_rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for rank in set(range(10)) - {last_rank}:
+        _save(_series(tmp_path, rank=rank), 1, b"shard %d" % rank)
+    read_names = set()
+    read = FolderStore.read
+    monkeypatch.setattr(
+        FolderStore, "read", lambda store, name: read_names.add(name) or read(store, name)
+    )
+    _save(_series(tmp_path, rank=last_rank), 1, b"the last shard")
+    assert 1 <= len(read_names) <= 2
+
+
 def test_equal_bytes_of_another_rank_are_not_written_at_all(tmp_path: Path) -> None:
     _save(_series(tmp_path), 1, b"the same")
     files = RecordingFiles()

@@ -15,13 +15,13 @@ from runtime.weights.control import messages
 from runtime.weights.control.messages import AttemptReport
 from runtime.weights.control.name_runs import shorten_names
 from runtime.weights.control.sender_lists import complete_group, digest_texts
-from runtime.weights.receive.host_copy.parts import (
+from runtime.weights.receive.host_copy.shared_file import open_shared_file
+from runtime.weights.receive.host_copy.writing import (
     CopyFollower,
     CopyWriter,
     HostCopy,
     WriterStopped,
 )
-from runtime.weights.receive.host_copy.shared_file import open_shared_file
 from tests.sim.test_weight_updates import NAME, World, lower_limits, simulate  # noqa: F401
 
 ROUND_COUNT = 3
@@ -57,7 +57,7 @@ class HostCopyWorld(World):
         with suppress(KeyError):
             self.writers.pop(worker).close()
 
-    def choose_part(self, me, order):
+    def write_or_follow(self, me, order):
         senders = [repr(source.participant) for source in order.sources]
         key = digest_texts([me.participant.host, *senders])
         if me.worker not in self.copies or self.copies[me.worker][0] != key:
@@ -65,11 +65,13 @@ class HostCopyWorld(World):
             self.copies[me.worker] = key, HostCopy(open_shared_file(self.job_dir, key), ROUND_COUNT)
         _, copy = self.copies[me.worker]
         has_room = not self.has_faults or self.random.random() < 0.95
-        part = copy.choose_part(order.publication, repr(order.replica), me.worker, lambda: has_room)
-        if isinstance(part, CopyWriter):
-            self.writers[me.worker] = part
-        self.seen[type(part).__name__] += 1
-        return copy, part
+        access = copy.write_or_follow(
+            order.publication, repr(order.replica), me.worker, lambda: has_room
+        )
+        if isinstance(access, CopyWriter):
+            self.writers[me.worker] = access
+        self.seen[type(access).__name__] += 1
+        return copy, access
 
     def fetch(self, me, order):
         try:
@@ -80,9 +82,9 @@ class HostCopyWorld(World):
                 self.stop_writing(me.worker)
 
     def fetch_with_host_copy(self, me, order):
-        copy, part = self.choose_part(me, order)
-        is_writer = isinstance(part, CopyWriter)
-        is_follower = isinstance(part, CopyFollower)
+        copy, access = self.write_or_follow(me, order)
+        is_writer = isinstance(access, CopyWriter)
+        is_follower = isinstance(access, CopyFollower)
         runs = shorten_names(get_actor_name(source.participant.peer) for source in order.sources)
         request = messages.ReportPinned(NAME, order.attempt, self.check_sources(order))
         request.group_sources = () if is_follower else runs
@@ -97,9 +99,9 @@ class HostCopyWorld(World):
         me.held = 0
         me.content = None
         if is_follower:
-            rounds = yield from self.follow(part)
+            rounds = yield from self.follow(access)
         else:
-            rounds = yield from self.receive_rounds(order, copy, part)
+            rounds = yield from self.receive_rounds(order, copy, access)
         report = self.check_sources(order) if rounds else AttemptReport("retry", "no writer")
         if report.outcome == "ok":
             expected = order.sources[0].copy
@@ -142,7 +144,7 @@ class HostCopyWorld(World):
             yield None
             data = os.pread(follower.copy.file.descriptor, 8, locate_round(number))
             rounds.append(int.from_bytes(data))
-        return None if follower.is_overwritten() else rounds
+        return rounds
 
 
 def simulate_host_copies(seed, job_dir):

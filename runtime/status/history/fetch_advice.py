@@ -44,7 +44,7 @@ def find_fetch_advice(
         if advice is None:
             continue
         is_costly = advice.share >= max(min_share, _MIN_SHARE) and not is_trainer_slower
-        # Whoever has turned the setting on wants to know that it has no effect.
+        # Whoever has turned the setting on wants to know that a host lacks the memory for it.
         if is_costly or advice.is_host_copy_on:
             advice_by_role[role] = advice
     return advice_by_role

@@ -8,5 +8,5 @@ A follower pins the senders as if it received from them. If its pins have held, 
 have not changed since before the writing began. So each round that it has read is right, whatever
 became of the writer, and the master needs no record of who has written what.
 
-Begin with `parts.py`, which says who writes. `sharing.py` is what a receiver uses.
+Begin with `writing.py`, which says who writes. `sharing.py` is what a receiver uses.
 """

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import torch
 
 from runtime.weights.receive.host_copy.buckets import HostBuckets
-from runtime.weights.receive.host_copy.parts import CopyFollower, WriterStopped
+from runtime.weights.receive.host_copy.writing import CopyFollower, WriterStopped
 from runtime.weights.receive.update_waits import AttemptFailed, AttemptWaiter
 
 
@@ -43,11 +43,6 @@ class FollowedLanes:
             raise AttemptFailed("the receiver that fetched for this host has stopped") from None
         runs_by_source = self._buckets.split_round(number, self._device)
         return {source: iter(runs) for source, runs in runs_by_source.items()}
-
-    def check_not_overwritten(self) -> None:
-        """Raise `AttemptFailed` unless all rounds that were read belong to the publication."""
-        if self._follower.is_overwritten():
-            raise AttemptFailed("a later version has replaced this one in the host's memory")
 
     def _wait_for_writer(self, number: int) -> None:
         """Wait for any step of the writer. One that replaces another begins at the first round."""

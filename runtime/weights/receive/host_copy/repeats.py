@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
+from runtime.base.logs import advisory
 from runtime.calls import context
 from runtime.diagnosis.worker_state import RepeatedFetches
 from runtime.status import pulse
-from runtime.weights.receive.host_copy.sharing import RemoteFetch
+from runtime.weights.receive.host_copy.sharing import HostSharing, RemoteFetch
 
 
-def note_repeated_fetch(
-    fetch: RemoteFetch, waited_s: float, *, lacks_room: bool, is_host_copy_on: bool
-) -> None:
-    """Add one transfer to the sum in this process's pulse."""
-    if is_host_copy_on and not lacks_room:
+@advisory
+def note_repeated_fetch(fetch: RemoteFetch, waited_s: float, sharing: HostSharing | None) -> None:
+    """Add one transfer to the sum in this process's pulse. `sharing` is None by default."""
+    if sharing is not None and not sharing.lacks_room:
         # The first version may be fetched twice, and so may one whose writer has failed.
         return
     earlier = pulse.repeated_fetches
+    copy_bytes = fetch.size_bytes * fetch.copy_count
+    if sharing is not None:
+        lacks_room = True
+    elif earlier is not None and earlier.copy_bytes == copy_bytes:
+        lacks_room = earlier.lacks_room  # A job without the setting measures its memory only once.
+    else:
+        lacks_room = not fetch.has_room()
+
     pulse.repeated_fetches = RepeatedFetches(
         host=context.get_identity().info.host,
         seconds=waited_s + (0.0 if earlier is None else earlier.seconds),
-        copy_bytes=fetch.size_bytes * fetch.copy_count,
+        copy_bytes=copy_bytes,
         lacks_room=lacks_room,
-        is_host_copy_on=is_host_copy_on,
+        is_host_copy_on=sharing is not None,
     )
+
+
+def forget_repeated_fetches() -> None:
+    """Take back an earlier report of too little memory, since the host has a copy now."""
+    pulse.repeated_fetches = None

@@ -35,6 +35,7 @@ PARTS = {
     "weight-options": "bench.weights_options",
     "width": "bench.width",
     "data": "bench.data",
+    "corpus": "bench.corpus",
     "size": "bench.scale",
     "history": "bench.history",
 }

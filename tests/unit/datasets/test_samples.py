@@ -16,7 +16,7 @@ import pytest
 
 from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
 from runtime.calls import identity
-from runtime.datasets import index
+from runtime.datasets import scans
 from runtime.datasets.cache import fetching, parts
 from runtime.datasets.files import read_ahead
 
@@ -37,7 +37,7 @@ def cache(tmp_path, monkeypatch):
     monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("TMPDIR", str(tmp_path / "temporary"))
     monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
-    monkeypatch.setattr(index, "_MIN_PARQUET_BLOCK_ROWS", 50)
+    monkeypatch.setattr(scans, "_MIN_PARQUET_BLOCK_ROWS", 50)
     return tmp_path / "cache"
 
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from runtime.datasets.cache import folders
 from runtime.datasets.cache.folders import Cache, CacheUnwritable, EntryBusy
 
 KEY = "0" * 32
@@ -85,6 +86,14 @@ def test_the_oldest_entries_go_but_not_those_in_use_nor_other_files(folder, monk
     for name in (old, abandoned, "notes.entry"):
         os.utime(folder / name, (1, 1))
 
+    # A process's first write looks at no other entry. A later one does.
+    monkeypatch.setattr(folders, "_BYTES_BETWEEN_SPACE_CHECKS", 1000)
+
+    def build_beside_old(writer):
+        assert (folder / old).exists()
+        build(writer)
+
+    Cache().make(KEY, build_beside_old, wait=True)
     Cache().make(KEY, build, wait=True)
     assert set(os.listdir(folder)) == {in_use, also_in_use, "notes.entry", f"{KEY}.entry"}
 

@@ -1,0 +1,239 @@
+"""Count the samples of a dataset's files once, and keep the results for later launches.
+
+The results are small, and lie in a cache of their own, so that they outlast the files' unpacked
+copies. One entry has those of all files, and the process that scans holds its lock. Each file also
+has an entry, through which other processes help, and which serves when only some files are new.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from runtime.datasets.cache import fetching
+from runtime.datasets.cache.entries import EntryWriter
+from runtime.datasets.cache.folders import Cache, EntryBusy
+from runtime.datasets.cache.parts import (
+    FilePart,
+    FileVersion,
+    ReportProgress,
+    WholeFile,
+    ignore_progress,
+    read_head_and_tail,
+)
+from runtime.datasets.cache.progress_bar import ProgressBar
+from runtime.datasets.files import storage
+from runtime.datasets.formats import compression, json, parquet
+
+_MIN_PARQUET_BLOCK_ROWS = 1000
+"""The fewest parquet rows in one cache entry. Small row groups share one, to keep the files few."""
+_UNPACKED_GROWTH = 4
+"""About how many times its size a compressed text takes in the cache."""
+_FIRST_WAIT_S = 0.1
+_QUICK_SCAN_S = 3.0
+"""A scan that the cache knows takes less. Work for another cache would only make a rank late."""
+
+
+class DatasetScan(NamedTuple):
+    """The results of scanning all files. `Index` describes the fields but the first."""
+
+    sample_counts: list[int]
+    hows: list[dict[str, Any]]
+    blocks: list[list[list[int]]]
+    file_digest: str
+
+
+class _ScanResult(NamedTuple):
+    """The result of scanning one file. `ends` is a digest of its first and last bytes."""
+
+    samples: int
+    how: dict[str, Any]
+    blocks: list[list[int]]
+    ends: str
+
+
+class _DatasetScanEntry(FilePart):
+    """The entry that has a `DatasetScan`. Making it scans the files, unless that is `known`."""
+
+    def __init__(self, files: list[FileVersion], known: DatasetScan | None = None) -> None:
+        super().__init__(files[0], 0, "dataset scan", list(map(vars, files)))
+        self._files = files
+        self._known = known
+
+    def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
+        writer.add_samples([])
+        writer.notes = (self._known or _scan_dataset(self._files))._asdict()
+
+
+class _FileScanEntry(FilePart):
+    """The entry that has the `_ScanResult` of a file, which must not be parquet."""
+
+    def __init__(self, file: FileVersion) -> None:
+        super().__init__(file, file.size, "file scan")
+
+    def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
+        entry = fetching.load_part(Cache(), WholeFile(self.file), report, wait=True).entry
+        scan = _ScanResult(entry.count, **entry.notes)
+        if entry.has_copy:
+            scan.how["copy_bytes"] = entry.table
+        writer.add_samples([])
+        writer.notes = scan._asdict()
+
+
+# -- for the process whose turn it is -------------------------------------------------------------
+
+
+def scan_files(files: list[FileVersion]) -> DatasetScan:
+    """Read the files that the cache does not know; of parquet files, only the ends."""
+    cache = Cache(for_scans=True)
+    part = _DatasetScanEntry(files)
+    try:
+        loaded = fetching.load_part(cache, part, ignore_progress, wait=False)
+    except EntryBusy:
+        # Without a master, as under torchrun, it is every rank's turn.
+        _scan_unclaimed_files(files, is_over=lambda: False, needs_own_entries=False)
+        loaded = fetching.load_part(cache, part, ignore_progress, wait=True)
+    return DatasetScan(**loaded.entry.notes)
+
+
+def _scan_dataset(files: list[FileVersion]) -> DatasetScan:
+    scan_all = _read_footers if files[0].format == "parquet" else _scan_whole_files
+    scans = scan_all(files)
+    for number in json.find_misjudged_arrays([scan.how for scan in scans]):
+        scans[number] = _scan_as_one_sample(files[number])
+
+    facts = [f"{scan.samples} {scan.ends}" for scan in scans]
+    return DatasetScan(
+        sample_counts=[scan.samples for scan in scans],
+        hows=[scan.how for scan in scans],
+        blocks=[scan.blocks for scan in scans],
+        file_digest=f"{_digest_strings(sorted(facts))}-{_digest_strings(facts)}",
+    )
+
+
+def _scan_whole_files(files: list[FileVersion]) -> list[_ScanResult]:
+    parts = [_FileScanEntry(file) for file in files]
+    scans = {
+        part: _ScanResult(**loaded.entry.notes)
+        for part, loaded in fetching.load_parts(Cache(for_scans=True), parts)
+    }
+    return [scans[part] for part in parts]
+
+
+def _scan_as_one_sample(file: FileVersion) -> _ScanResult:
+    (scan,) = _scan_whole_files([replace(file, options=file.options | {"lines": True})])
+    doubt = (
+        f"{file.path}: is one JSON array, and is taken for one sample, since other files have "
+        "lists as samples. lines=True confirms that; with lines=False its items are the samples"
+    )
+    return scan._replace(how=scan.how | {"warnings": [doubt]})
+
+
+def _read_footers(files: list[FileVersion]) -> list[_ScanResult]:
+    total_bytes = sum(file.size for file in files)
+    with ProgressBar(f"indexing {len(files)} files", total_bytes) as bar:
+
+        def read_footer(number: int) -> _ScanResult:
+            scan = _scan_parquet(files[number])
+            bar.report(number, files[number].size)
+            return scan
+
+        return storage.map_files(read_footer, [file.path for file in files])
+
+
+def _scan_parquet(file: FileVersion) -> _ScanResult:
+    """Count the rows of a parquet file from its footer, and join its row groups into blocks."""
+    file.wait_for_next_tick()
+    how = dict(file.options)
+    with storage.open_listed_file(file.path, file.size) as source:
+        # In this order, the head is still in the buffer when its format is checked.
+        ends = hashlib.sha256(read_head_and_tail(source, file.size)).hexdigest()
+        samples = parquet.count_rows(source, file.path, how)
+
+    bounds = [0]
+    for row in how["ends"]:
+        if row - bounds[-1] >= _MIN_PARQUET_BLOCK_ROWS:
+            bounds.append(row)
+    if bounds[-1] != samples:
+        bounds.append(samples)
+    return _ScanResult(samples, how, [[row, row] for row in bounds], ends)
+
+
+def _digest_strings(facts: list[str]) -> str:
+    return hashlib.sha256(" ".join(facts).encode()).hexdigest()[:8]
+
+
+# -- for the other processes ----------------------------------------------------------------------
+
+
+def help_to_scan(find_files: Callable[[], list[FileVersion]], scan: Future[None]) -> None:
+    """Work on the files until another process's `scan` is done, as far as that is of use.
+
+    A process that shares the scanner's cache takes files off its hands. Any other reads only files
+    that its host would have to read whole in the first step.
+    """
+    began_at = time.monotonic()
+    wait_s = _FIRST_WAIT_S
+    if _wait_until_done(scan, wait_s):
+        return
+    files = find_files()
+    scan_key = _DatasetScanEntry(files).key
+    # The scanner takes its lock only when it has found the versions of all files.
+    while not Cache(for_scans=True).is_being_made(scan_key):
+        if time.monotonic() - began_at > _QUICK_SCAN_S and _must_host_read_whole(files):
+            _scan_unclaimed_files(files, scan.done, needs_own_entries=True)
+            return
+        wait_s *= 2
+        if _wait_until_done(scan, wait_s):
+            return
+    _scan_unclaimed_files(files, scan.done, needs_own_entries=False)
+
+
+def keep_scan(files: list[FileVersion], scan: DatasetScan) -> None:
+    """Store another host's results here, since it may be this host's turn at the next launch."""
+    fetching.make_if_unclaimed(Cache(for_scans=True), _DatasetScanEntry(files, scan))
+
+
+def _wait_until_done(scan: Future[None], seconds: float) -> bool:
+    with suppress(TimeoutError, CancelledError):
+        scan.exception(seconds)
+    return scan.done()
+
+
+def _scan_unclaimed_files(
+    files: list[FileVersion], is_over: Callable[[], bool], *, needs_own_entries: bool
+) -> None:
+    """Scan each file that no other user of this cache has begun.
+
+    With `needs_own_entries`, also make again the entries that were evicted after their scan.
+    """
+    if files[0].format == "parquet":
+        return  # One process reads many footers at once.
+    make_scan = partial(fetching.make_if_unclaimed, Cache(for_scans=True))
+    make_entry = partial(fetching.make_if_unclaimed, Cache())
+    for file in files:
+        if is_over():
+            return
+        if not needs_own_entries or make_entry(WholeFile(file)):
+            make_scan(_FileScanEntry(file))
+
+
+def _must_host_read_whole(files: list[FileVersion]) -> bool:
+    """Return whether each host has to scan or to convert the files, and can keep the results."""
+    first = files[0]
+    cache = Cache()
+    if first.format == "parquet" or not cache.has_locks():
+        return False  # Without locks, each rank of the host would do all the work.
+    with first.open() as stream:
+        is_compressed = compression.detect_codec(stream.read(32)) is not None
+    if is_compressed or first.format == "arrow":
+        growth = _UNPACKED_GROWTH if is_compressed else 1
+        return cache.can_hold(growth * sum(file.size for file in files))
+    # The scanner's offsets hold only for its own copy of a file.
+    return storage.is_on_local_disk(first.path)

@@ -1,24 +1,20 @@
 """Count the samples of a dataset's files once, and keep the results for later launches.
 
 The results are small, and lie in a cache of their own, so that they outlast the files' unpacked
-copies. One entry has those of all files, and the process that scans holds its lock. Each file also
-has an entry, through which other processes help, and which serves when only some files are new.
+copies. One entry has those of all files. Each file also has an entry, through which other processes
+help (`scan_help.py`), and which serves when only some files are new.
 """
 
 from __future__ import annotations
 
 import hashlib
-import time
-from collections.abc import Callable
-from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.datasets.cache import fetching
 from runtime.datasets.cache.entries import EntryWriter
-from runtime.datasets.cache.folders import Cache, EntryBusy
+from runtime.datasets.cache.folders import Cache, CacheUnwritable, EntryBusy
 from runtime.datasets.cache.parts import (
     FilePart,
     FileVersion,
@@ -29,15 +25,10 @@ from runtime.datasets.cache.parts import (
 )
 from runtime.datasets.cache.progress_bar import ProgressBar
 from runtime.datasets.files import storage
-from runtime.datasets.formats import compression, json, parquet
+from runtime.datasets.formats import json, parquet
 
 _MIN_PARQUET_BLOCK_ROWS = 1000
 """The fewest parquet rows in one cache entry. Small row groups share one, to keep the files few."""
-_UNPACKED_GROWTH = 4
-"""About how many times its size a compressed text takes in the cache."""
-_FIRST_WAIT_S = 0.1
-_QUICK_SCAN_S = 3.0
-"""A scan that the cache knows takes less. Work for another cache would only make a rank late."""
 
 
 class DatasetScan(NamedTuple):
@@ -81,12 +72,9 @@ class _FileScanEntry(FilePart):
         entry = fetching.load_part(Cache(), WholeFile(self.file), report, wait=True).entry
         scan = _ScanResult(entry.count, **entry.notes)
         if entry.has_copy:
-            scan.how["copy_bytes"] = entry.table
+            scan.how["copy_bytes"] = entry.table  # The table begins where the copy ends.
         writer.add_samples([])
         writer.notes = scan._asdict()
-
-
-# -- for the process whose turn it is -------------------------------------------------------------
 
 
 def scan_files(files: list[FileVersion]) -> DatasetScan:
@@ -97,14 +85,41 @@ def scan_files(files: list[FileVersion]) -> DatasetScan:
         loaded = fetching.load_part(cache, part, ignore_progress, wait=False)
     except EntryBusy:
         # Without a master, as under torchrun, it is every rank's turn.
-        _scan_unclaimed_files(files, is_over=lambda: False, needs_own_entries=False)
+        if files[0].format != "parquet":
+            for file in files:
+                scan_if_unclaimed(file)
         loaded = fetching.load_part(cache, part, ignore_progress, wait=True)
     return DatasetScan(**loaded.entry.notes)
 
 
+def scan_if_unclaimed(file: FileVersion) -> None:
+    """Scan a file, unless another user of this cache has begun to."""
+    # The process that collects the results falls back to its memory.
+    with suppress(CacheUnwritable):
+        fetching.make_if_unclaimed(Cache(for_scans=True), _FileScanEntry(file))
+
+
+def is_scan_seen(paths: list[str]) -> bool:
+    """Return whether a process is scanning these files into this process's cache."""
+    return Cache(for_scans=True).is_marked(_name_mark(paths))
+
+
+def store_scan(files: list[FileVersion], scan: DatasetScan) -> None:
+    """Store another host's results here, since it may be this host's turn at the next launch."""
+    fetching.make_if_unclaimed(Cache(for_scans=True), _DatasetScanEntry(files, scan))
+
+
+def _name_mark(paths: list[str]) -> str:
+    """Return a key for these files. Unlike an entry's, it needs no look at any of them."""
+    return hashlib.sha256(ascii(paths).encode()).hexdigest()[:32]
+
+
 def _scan_dataset(files: list[FileVersion]) -> DatasetScan:
-    scan_all = _read_footers if files[0].format == "parquet" else _scan_whole_files
-    scans = scan_all(files)
+    if files[0].format == "parquet":
+        scans = _read_footers(files)
+    else:
+        with Cache(for_scans=True).mark(_name_mark([file.path for file in files])):
+            scans = _scan_whole_files(files)
     for number in json.find_misjudged_arrays([scan.how for scan in scans]):
         scans[number] = _scan_as_one_sample(files[number])
 
@@ -167,73 +182,3 @@ def _scan_parquet(file: FileVersion) -> _ScanResult:
 
 def _digest_strings(facts: list[str]) -> str:
     return hashlib.sha256(" ".join(facts).encode()).hexdigest()[:8]
-
-
-# -- for the other processes ----------------------------------------------------------------------
-
-
-def help_to_scan(find_files: Callable[[], list[FileVersion]], scan: Future[None]) -> None:
-    """Work on the files until another process's `scan` is done, as far as that is of use.
-
-    A process that shares the scanner's cache takes files off its hands. Any other reads only files
-    that its host would have to read whole in the first step.
-    """
-    began_at = time.monotonic()
-    wait_s = _FIRST_WAIT_S
-    if _wait_until_done(scan, wait_s):
-        return
-    files = find_files()
-    scan_key = _DatasetScanEntry(files).key
-    # The scanner takes its lock only when it has found the versions of all files.
-    while not Cache(for_scans=True).is_being_made(scan_key):
-        if time.monotonic() - began_at > _QUICK_SCAN_S and _must_host_read_whole(files):
-            _scan_unclaimed_files(files, scan.done, needs_own_entries=True)
-            return
-        wait_s *= 2
-        if _wait_until_done(scan, wait_s):
-            return
-    _scan_unclaimed_files(files, scan.done, needs_own_entries=False)
-
-
-def keep_scan(files: list[FileVersion], scan: DatasetScan) -> None:
-    """Store another host's results here, since it may be this host's turn at the next launch."""
-    fetching.make_if_unclaimed(Cache(for_scans=True), _DatasetScanEntry(files, scan))
-
-
-def _wait_until_done(scan: Future[None], seconds: float) -> bool:
-    with suppress(TimeoutError, CancelledError):
-        scan.exception(seconds)
-    return scan.done()
-
-
-def _scan_unclaimed_files(
-    files: list[FileVersion], is_over: Callable[[], bool], *, needs_own_entries: bool
-) -> None:
-    """Scan each file that no other user of this cache has begun.
-
-    With `needs_own_entries`, also make again the entries that were evicted after their scan.
-    """
-    if files[0].format == "parquet":
-        return  # One process reads many footers at once.
-    make_scan = partial(fetching.make_if_unclaimed, Cache(for_scans=True))
-    make_entry = partial(fetching.make_if_unclaimed, Cache())
-    for file in files:
-        if is_over():
-            return
-        if not needs_own_entries or make_entry(WholeFile(file)):
-            make_scan(_FileScanEntry(file))
-
-
-def _must_host_read_whole(files: list[FileVersion]) -> bool:
-    """Return whether each host has to scan or to convert the files, and can keep the results."""
-    first = files[0]
-    cache = Cache()
-    if first.format == "parquet" or not cache.has_locks():
-        return False  # Without locks, each rank of the host would do all the work.
-    with first.open() as stream:
-        is_compressed = compression.detect_codec(stream.read(32)) is not None
-    if is_compressed or first.format == "arrow":
-        growth = _UNPACKED_GROWTH if is_compressed else 1
-        return cache.can_hold(growth * sum(file.size for file in files))
-    # The scanner's offsets hold only for its own copy of a file.
-    return storage.is_on_local_disk(first.path)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow.parquet
 import pytest
 
-from runtime.datasets import formats, scans
+from runtime.datasets import formats, scan_help
 from runtime.datasets.cache import folders
 from runtime.datasets.files import storage
 from runtime.datasets.formats import parquet
@@ -94,7 +94,7 @@ def test_no_later_launch_scans_on_any_host(tmp_path, ending, use_cache, scanned,
     evict_all(tmp_path / "host1")
     assert corpus.scan() == first
     use_cache("host2")
-    first.keep_scan()
+    first.store_scan()
     assert corpus.scan() == first
     assert len(scanned) == FILE_COUNT
 
@@ -112,11 +112,22 @@ def test_only_a_file_that_was_written_is_scanned_again(tmp_path, scanned):
 def test_copies_that_fit_the_cache_are_made_again_by_the_scan(tmp_path, scanned):
     corpus = make_corpus(tmp_path, "jsonl.gz")
     corpus.scan()
-    evict_all(tmp_path / "host1")
+    evicted, *oldest = (tmp_path / "host1").glob("*.entry")
+    evicted.unlink()
+    for entry in oldest:
+        os.utime(entry, (1, 1))
     index = corpus.scan()
-    scanned.clear()
-    assert SampleReader(index).read([0, index.total - 1]) == [{"n": 0}, {"n": index.total - 1}]
-    assert scanned == []
+    assert len(scanned) == FILE_COUNT + 1
+    assert all(entry.stat().st_mtime > 1 for entry in oldest), "the new copy could evict them"
+    assert len(SampleReader(index).read(range(0, index.total, ROW_COUNT))) == FILE_COUNT
+    assert len(scanned) == FILE_COUNT + 1
+
+
+def test_a_cache_that_takes_no_scans_is_no_cause_for_a_warning(tmp_path, caplog):
+    (tmp_path / "host1").mkdir()
+    (tmp_path / "host1" / f"scans-{os.geteuid()}").touch()
+    assert make_corpus(tmp_path, "jsonl").scan().total == FILE_COUNT * ROW_COUNT
+    assert not caplog.text
 
 
 def test_a_rank_with_the_scanners_cache_takes_files_off_its_hands(tmp_path, scanned, monkeypatch):
@@ -136,7 +147,7 @@ def test_a_rank_with_the_scanners_cache_takes_files_off_its_hands(tmp_path, scan
         scanning = pool.submit(corpus.scan)
         try:
             has_begun.wait()
-            scans.help_to_scan(lambda: corpus.find_files({}), scanning)
+            scan_help.help_to_scan(corpus, scanning)
             assert scanned == ["1.jsonl", "2.jsonl", "3.jsonl"]
         finally:
             may_go_on.set()
@@ -160,10 +171,10 @@ def test_another_host_reads_only_what_it_would_read_in_its_first_step(
     corpus = make_corpus(tmp_path, ending)
     monkeypatch.setattr(storage, "is_on_local_disk", lambda path: is_local)
     monkeypatch.setattr(folders.Cache, "can_hold", lambda *_: has_room)
-    monkeypatch.setattr(scans, "_QUICK_SCAN_S", -1)
+    monkeypatch.setattr(scan_help, "_OWN_WORK_AFTER_S", -1)
     has_ended = iter([False, True])
-    monkeypatch.setattr(scans, "_wait_until_done", lambda *_: next(has_ended))
-    scans.help_to_scan(lambda: corpus.find_files({}), Future())
+    monkeypatch.setattr(scan_help, "_wait_until_done", lambda *_: next(has_ended))
+    scan_help.help_to_scan(corpus, Future())
     assert len(scanned) == FILE_COUNT * is_read
 
 

@@ -61,7 +61,8 @@ def describe_fetch_advice(role: str, advice: FetchAdvice) -> str:
         hosts = fold_names(advice.hosts_without_room)
         lack = f"there is too little free memory on {hosts} to keep a copy of {size}"
         return f"{cost}. {_SETTING} cannot help, since {lack}"
-    return f"{cost}. Set {_SETTING} to fetch them once for each host, which then keeps {size}"
+    remedy = f"Set {_SETTING} in the env of the engines' role"
+    return f"{cost}. {remedy}. Each host then fetches them once, and keeps {size} in memory"
 
 
 def _sum_fetches(processes: list[ProcessTime]) -> FetchAdvice | None:

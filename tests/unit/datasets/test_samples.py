@@ -16,8 +16,7 @@ import pytest
 
 from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
 from runtime.calls import identity
-from runtime.datasets import scans
-from runtime.datasets.cache import fetching, parts
+from runtime.datasets.cache import fetching, parts, scans
 from runtime.datasets.files import read_ahead
 
 ROWS = [{"id": str(n), "text": random.Random(n).randbytes(500).hex()} for n in range(400)]

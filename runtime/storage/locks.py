@@ -40,10 +40,10 @@ def lock_folder(path: str) -> Iterator[None]:
         os.close(fd)
 
 
-def try_lock(fd: int) -> bool | None:
+def try_lock(fd: int, operation: int = fcntl.LOCK_EX) -> bool | None:
     """Take a lock. Return False if another has it, and None if the file system has no locks."""
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, operation | fcntl.LOCK_NB)
     except OSError as error:
         return False if error.errno in _LOCK_HELD_ERRNOS else None
     return True

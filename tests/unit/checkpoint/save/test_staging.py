@@ -255,5 +255,6 @@ def test_an_exported_file_is_on_the_disk_before_it_gets_its_name(tmp_path, monke
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append((path.exists(), os.fstat(fd))))
     with output.replace_atomically(str(path)) as file:
         file.write(b"data")
+    del synced[0]  # This is the export's lock.
     assert [has_name for has_name, _ in synced] == [False, True]
     assert synced[0][1].st_size == 4

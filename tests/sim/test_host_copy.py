@@ -22,7 +22,7 @@ from runtime.weights.receive.host_copy.writing import (
     HostCopy,
     WriterStopped,
 )
-from tests.sim.test_weight_updates import NAME, World, lower_limits, simulate  # noqa: F401
+from tests.sim.test_weight_updates import NAME, World, lower_limits, run_world  # noqa: F401
 
 ROUND_COUNT = 3
 STALL_TIMEOUT_S = 30
@@ -150,7 +150,7 @@ class HostCopyWorld(World):
 def simulate_host_copies(seed, job_dir):
     world = HostCopyWorld(seed, job_dir)
     try:
-        return simulate(world)
+        return run_world(world)
     finally:
         for worker in list(world.copies):
             world.stop_writing(worker)

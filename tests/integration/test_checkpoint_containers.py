@@ -11,7 +11,8 @@ assert _live_pools, "the rank has no shared memory for calls"
 manager = runtime.CheckpointManager("c")
 for step in (1, 2):
     manager.save({"w": numpy.arange(step)}, step).committed.result()
-print("restored", manager.restore()["w"].tolist())
+# The two arguments of a print could be written apart, and mix with those of the other rank.
+print(f"restored {manager.restore()['w'].tolist()}")
 """
 
 

@@ -708,6 +708,17 @@ def test_a_worker_to_which_no_wait_leads_is_listed_as_standing() -> None:
     assert [(each.worker, each.line) for each in verdict.also_standing] == [("producer-0", 20)]
 
 
+def test_a_restarted_owner_in_a_barrier_is_listed_if_its_queue_has_no_known_consumer() -> None:
+    (producer,) = make_role("trainer", 1)
+    (owner,) = make_role("learner", 1)
+    owner.queues.append(QueueLevel("samples", owner.name, 8, 8, (producer.name,)))
+    producer.wait("queue put", [owner.name], queue="samples")
+    owner.wait("barrier", [producer.name], "barrier 'ready'")
+    (standing,) = judge_trainers([producer, owner]).also_standing
+    assert standing.worker == owner.name
+    assert "waits for barrier 'ready'" in standing.detail
+
+
 def test_ranks_that_wait_for_a_key_lead_to_the_one_that_does_not() -> None:
     first, second = make_role("trainer", 2)
     verdict = judge_trainers([first.run("prepare", 15), second.wait("key", [])])

@@ -80,6 +80,17 @@ async def test_what_is_posted_while_delivering_waits_for_the_next_pass() -> None
     assert passes >= 5
 
 
+async def test_a_wake_up_that_a_nested_loop_has_handled_is_no_error() -> None:
+    mailbox = Mailbox(asyncio.get_running_loop())
+    seen = []
+    mailbox.post(seen.append, 1)
+    mailbox._on_wakeup()  # The inner turn of the loop.
+    mailbox._on_wakeup()  # The outer turn has found the descriptor readable too.
+    mailbox.post(seen.append, 2)
+    await mailbox.wait_for_posted_work()
+    assert seen == [1, 2]
+
+
 def test_the_mailbox_of_a_closed_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     mailbox = Mailbox(loop)

@@ -215,7 +215,7 @@ async def test_a_second_owner_of_a_living_name_is_refused() -> None:
         for _ in range(2):  # it may be tried again, for when the owner is dead
             second = _queue(other, is_master=True)
             await asyncio.sleep(0.1)
-            with pytest.raises(MisuseError, match=r"owned by a-0\."):
+            with pytest.raises(MisuseError, match=r"owned by a-0\..*is_master=True in one"):
                 await second.get_async()
         with pytest.raises(MisuseError, match="queue 'q' is already owned by this process"):
             _queue(one, is_master=True)

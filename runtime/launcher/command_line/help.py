@@ -12,7 +12,6 @@ _DESCRIPTION_COLUMN = 30
 
 _SHORT_HELP = """\
 usage: {command} [options] script.py [its arguments]
-
 Starts the workers of a job, monitors them, and returns their exit code.
 
 Examples:
@@ -22,10 +21,11 @@ Examples:
 
 Common options:
   --nproc-per-node N|gpu   workers on each host; gpu means one for each GPU
+  -n N                     or else the number of workers on all hosts together
   --hosts H1:8,H2:8        hosts to reach by ssh, each with its workers
   -H, --hostfile FILE      the same from a file; under Slurm, give neither
-  -m MODULE                run a module in place of a script
   --job FILE               run a job of several roles in place of a script
+  --set KEY=VALUE          change a value of the job file, such as config.lr
   --config-file FILE       take the settings from a config of accelerate
   -x NAME[=VALUE]          set a variable for the workers, or pass on a secret
   --max-restarts N         restart all workers up to N times when one fails
@@ -33,7 +33,7 @@ Common options:
   --detach                 run in the background
   --dry-run                print the plan and start nothing
 
-torchrun's options work too. --help-all lists all options.
+torchrun's options, such as -m MODULE, work too. --help-all lists all options.
 """
 _FULL_USAGE = """\
 usage: {command} [options] script.py [its arguments]

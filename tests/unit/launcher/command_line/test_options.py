@@ -346,7 +346,7 @@ def test_the_short_help_fits_a_screen_and_its_examples_and_flags_exist() -> None
     examples = [line.removeprefix(f"  {command}") for line in lines if f"  {command}" in line]
     assert [bool(options(example)) for example in examples] == [True] * 3
     flags = {line.split()[0].rstrip(",") for line in lines if line.startswith("  -")}
-    assert flags <= set(FLAGS_BY_NAME)
+    assert {"-n", "--set"} <= flags <= set(FLAGS_BY_NAME)
 
 
 def test_the_options_for_workers_are_one_value_without_the_launchers_own() -> None:

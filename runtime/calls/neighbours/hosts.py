@@ -14,7 +14,7 @@ MIN_SHARED_VALUE_BYTES = 1024**2
 """A smaller value is sent to each of its readers, which spares them a request to a neighbour."""
 
 KEEP_S = 5.0
-"""How long a keeper keeps the value of a future, and how long new calls are referred to one."""
+"""How long a keeper keeps the value of a future, and how long it expects more calls."""
 
 
 class FutureKeeper(NamedTuple):

@@ -91,6 +91,37 @@ class WaitForScan(_ShardLeasesRequest[None], tag="scanned"):
         return OpenWait("other", f"the scan of dataset {self.dataset!r}", on)
 
 
+class BeginUnpacking(_ShardLeasesRequest[bool], tag="unpacking"):
+    """Have the ranks of `role` that register a dataset wait for the caller, until `EndUnpacking`.
+
+    The answer is whether the caller is late, since other ranks have registered `facts` and gone on.
+    """
+
+    dataset: str
+    role: str
+    facts: str
+
+
+class EndUnpacking(_ShardLeasesRequest[None], tag="unpacked"):
+    """Report that the caller has unpacked a dataset's files for its host, or has given up."""
+
+    dataset: str
+    role: str
+    facts: str
+
+
+class WaitForUnpacking(_ShardLeasesRequest[None], tag="all_unpacked"):
+    """Wait until each rank of `role` that has begun to unpack a dataset's files has ended."""
+
+    read_only = True
+    dataset: str
+    role: str
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait, as one `on` a worker that still unpacks."""
+        return OpenWait("other", f"the unpacking of dataset {self.dataset!r}", on)
+
+
 class SetWorkerWeight(_ShardLeasesRequest[None], tag="change"):
     """Add a worker, or change its weight in the division of shards. A weight of 0 removes it."""
 
@@ -223,6 +254,9 @@ ShardLeasesRequest = (
     ClaimDataset
     | RegisterDataset
     | WaitForScan
+    | BeginUnpacking
+    | EndUnpacking
+    | WaitForUnpacking
     | SetWorkerWeight
     | ListWeightChanges
     | DescribeDataset

@@ -29,6 +29,8 @@ from runtime.errors import LeaseLost, MisuseError, join_names, suggest_name
 _SHARD_LEASES_TOPIC = "shard_leases"
 """The one topic that wakes all waiting queries about datasets and their shards."""
 
+_UnpackingRequest = requests.BeginUnpacking | requests.EndUnpacking | requests.WaitForUnpacking
+
 
 class _OpenShard(Payload):
     """A shard that has been handed out and is not fully consumed."""
@@ -48,6 +50,17 @@ class _DatasetClaim(NamedTuple):
     rank: int
     round: str
     facts: str
+
+
+class _Unpacking(Payload):
+    """The ranks of one role that have come to register a dataset, and to unpack its files."""
+
+    members: list[str] = field(default_factory=list)
+    """The processes that have come, and still live."""
+    busy: list[str] = field(default_factory=list)
+    """The members that the others wait for."""
+    finished_facts: str = ""
+    """The digest of the last registration after which the members have gone on."""
 
 
 class _ShardWait(NamedTuple):
@@ -107,6 +120,8 @@ class _ShardLeasesState(Payload, omit_defaults=False):
     """For each dataset, the process that scans its files on behalf of all ranks."""
     claims: dict[str, _DatasetClaim] = field(default_factory=dict)
     """By dataset, the last claim of a rank that still lives."""
+    unpackings: dict[str, _Unpacking] = field(default_factory=dict)
+    """The keys come from `_name_unpacking`."""
     weight_changes: list[tuple[str, int | float]] = field(default_factory=list)
 
 
@@ -134,12 +149,13 @@ class ShardLeases(StateMachine):
             request, requests.RegisterDataset | requests.ReleaseShard | requests.RestoreLeases
         )
         closes_last_shard = isinstance(request, requests.AckShard) and answer
-        if frees_something or closes_last_shard:
+        ends_unpacking = isinstance(request, requests.EndUnpacking) and not self._list_busy(request)
+        if frees_something or closes_last_shard or ends_unpacking:
             return [Reply(call, answer), Changed(_SHARD_LEASES_TOPIC)]
         return [Reply(call, answer)]
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        """End the claims, scans and leases of a process that is gone."""
+        """End the claims, scans, unpacking and leases of a process that is gone."""
         self._shard_waits = {}
         state = self._state
         state.claims = {
@@ -151,7 +167,8 @@ class ShardLeases(StateMachine):
         leased = [shard for shard in self._iter_open_shards() if shard.holder == peer]
         for shard in leased:
             shard.holder = ""
-        return [Changed(_SHARD_LEASES_TOPIC)] if scanned or leased else []
+        was_unpacking = self._remove_from_unpackings(peer)
+        return [Changed(_SHARD_LEASES_TOPIC)] if scanned or leased or was_unpacking else []
 
     def dump(self) -> dict[str, Any]:
         """Return the whole state as plain data."""
@@ -198,6 +215,12 @@ class ShardLeases(StateMachine):
                 self._register_dataset(request)
             case requests.WaitForScan():
                 return self._wait_for_scan(request.dataset)
+            case requests.BeginUnpacking():
+                return self._begin_unpacking(request, client)
+            case requests.EndUnpacking():
+                self._end_unpacking(request, client)
+            case requests.WaitForUnpacking():
+                return self._wait_for_unpacking(request)
             case requests.DescribeDataset():
                 return self._wait_for_scan(request.dataset) or self._describe_dataset(request)
             case requests.AdvanceEpoch():
@@ -313,6 +336,56 @@ class ShardLeases(StateMachine):
         current_weights = dict(self._state.weight_changes)
         if current_weights.get(worker) != weight:
             self._state.weight_changes.append((worker, weight))
+
+    # -- waiting for the hosts that unpack a dataset's files ----------------------------------
+
+    def _begin_unpacking(self, request: requests.BeginUnpacking, client: str) -> bool:
+        """Count the caller as busy, and return whether other ranks have gone on without it."""
+        unpacking = self._state.unpackings.setdefault(_name_unpacking(request), _Unpacking())
+        if client not in unpacking.members:
+            unpacking.members.append(client)
+        if client not in unpacking.busy:
+            unpacking.busy.append(client)
+        return unpacking.finished_facts == request.facts
+
+    def _end_unpacking(self, request: requests.EndUnpacking, client: str) -> None:
+        if client not in self._list_busy(request):
+            return
+        unpacking = self._state.unpackings[_name_unpacking(request)]
+        unpacking.busy.remove(client)
+        if not unpacking.busy:
+            unpacking.finished_facts = request.facts
+
+    def _wait_for_unpacking(self, request: requests.WaitForUnpacking) -> Later | None:
+        busy = self._list_busy(request)
+        if not busy:
+            return None
+        # If each waiting rank named all busy ones, the master would pay for ranks times ranks.
+        worker = get_actor_name(busy[0])
+        why = f"{worker} unpacks the files of dataset {request.dataset!r}"
+        return Later(_SHARD_LEASES_TOPIC, why, request.describe_wait(on=(worker,)))
+
+    def _list_busy(self, request: _UnpackingRequest) -> list[str]:
+        unpacking = self._state.unpackings.get(_name_unpacking(request))
+        return unpacking.busy if unpacking else []
+
+    def _remove_from_unpackings(self, peer: str) -> bool:
+        """Forget a process that is gone, and return whether others may be waiting for it."""
+        was_busy = False
+        for name, unpacking in list(self._state.unpackings.items()):
+            if peer in unpacking.busy:
+                unpacking.busy.remove(peer)
+                was_busy = True
+            if peer in unpacking.members:
+                unpacking.members.remove(peer)
+            # After a restart of all ranks, none of the new ones is late.
+            if not unpacking.members:
+                del self._state.unpackings[name]
+        return was_busy
+
+
+def _name_unpacking(request: _UnpackingRequest) -> str:
+    return f"{request.role} {request.dataset}"
 
 
 # -- leases, in dynamic mode --------------------------------------------------------------------

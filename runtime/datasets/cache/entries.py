@@ -36,6 +36,8 @@ _TABLE_ROW_STRUCT = struct.Struct("<QII")
 _TRAILER_STRUCT = struct.Struct("<QQ")
 _CHUNK_BYTES = 1 << 20
 
+TABLE_ROW_BYTES = _TABLE_ROW_STRUCT.size
+
 
 class DamagedEntry(Exception):
     """An entry was cut off, overwritten or deleted."""

@@ -33,6 +33,35 @@ def test_one_process_scans_and_its_death_passes_the_turn_on(master):
     assert master.ask(claim, "a-1.0") == "yours"
 
 
+def test_ranks_wait_for_those_of_their_role_that_unpack_and_live(master):
+    begin = messages.BeginUnpacking("d", "a", "facts")
+    wait = messages.WaitForUnpacking("d", "a")
+    for rank in range(3):
+        master.ask(begin, f"a-{rank}.0")
+    master.ask(messages.EndUnpacking("d", "a", "facts"), "a-0.0")
+    assert not master.wakeups
+    assert master.ask(wait) == "a-1 unpacks the files of dataset 'd'"
+    assert master.ask(messages.WaitForUnpacking("d", "b")) is None
+
+    assert master.handle_loss("a-1.0", "SIGKILL", 0)
+    master.load(master.dump())
+    assert master.ask(wait) == "a-2 unpacks the files of dataset 'd'"
+    master.ask(messages.EndUnpacking("d", "a", "facts"), "a-2.0")
+    assert master.wakeups
+    assert master.ask(wait) is None
+
+
+def test_a_rank_is_late_to_unpack_only_while_one_that_has_gone_on_lives(master):
+    begin = messages.BeginUnpacking("d", "a", "facts")
+    assert master.ask(begin, "a-0.0") is False
+    master.ask(messages.EndUnpacking("d", "a", "facts"), "a-0.0")
+    assert master.ask(begin, "a-1.0") is True
+    assert master.ask(messages.BeginUnpacking("d", "a", "new facts"), "a-0.0") is False
+    for process in ("a-0.0", "a-1.0"):
+        master.handle_loss(process, "SIGKILL", 0)
+    assert master.ask(begin, "a-0.1") is False
+
+
 def test_only_living_ranks_of_one_round_must_agree(master):
     for facts, rank, turn in [("x", 0, "1"), ("y", 0, "1"), ("y", 1, "1"), ("z", 0, "2")]:
         master.ask(messages.ClaimDataset("d", facts, rank, turn))

@@ -156,7 +156,8 @@ def compute_share(
 class ShardManager:
     """Assigns shards as a `DatasetRegistry` does, without one.
 
-    Processes that make the same calls get the same answers.
+    Processes that make the same calls get the same answers, so add and remove workers in the same
+    order in every process. The manager does not notice when a worker dies.
     """
 
     def __init__(

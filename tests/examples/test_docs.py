@@ -133,9 +133,10 @@ def test_code_that_needs_more_gpus_is_refused(page, write, shell):
         assert re.search(REFUSAL, output), output
 
 
-def test_the_readme_has_no_python_that_is_only_shown():
+def test_the_only_fragment_of_the_readme_is_the_loop_of_the_guide_to_rl():
     assert "README.md" in RUNNABLE
-    assert "py" not in [kind for kind, _ in list_blocks("README.md")]
+    [fragment] = [code for kind, code in list_blocks("README.md") if kind == "py"]
+    assert fragment in PAGES["rl.md"]
 
 
 def test_the_page_on_upgrading_names_the_current_version():

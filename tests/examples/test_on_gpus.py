@@ -92,10 +92,10 @@ def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
 
 def test_fsdp_resumes_on_another_number_of_ranks(shell):
     # The checkpoint goes from GPUs to the CPU, and back to fewer GPUs.
-    machines = [(3, 8), (2, 1), (1, 1)]
+    runs = [(LAUNCH, 3, 8), ("torchrun --standalone", 2, 1), (LAUNCH, 1, 1)]
     fingerprint = None
-    for step, (ranks, gpus) in enumerate(machines, start=2):
-        command = f"{LAUNCH} -n {ranks} {EXAMPLES}/fsdp/train.py --steps {step}"
+    for step, (launcher, ranks, gpus) in enumerate(runs, start=2):
+        command = f"{launcher} --nproc-per-node {ranks} {EXAMPLES}/fsdp/train.py --steps {step}"
         output = shell(export_standin(gpus) + command, timeout=540)
         assert_quiet(output)
         assert_a_gpu_each_or_the_cpu(output, ranks, gpus)

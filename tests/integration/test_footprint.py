@@ -1,4 +1,4 @@
-"""A worker differs from a rank of torchrun only in what docs/worker-process.md lists."""
+"""A worker differs from a rank of torchrun only in what docs/api/worker-process.md lists."""
 
 import json
 import re
@@ -11,7 +11,7 @@ import pytest
 from tests.support.job import ROOT
 
 PROGRAMS = Path(__file__).with_name("footprint_programs")
-PAGE = (ROOT / "docs" / "worker-process.md").read_text()
+PAGE = (ROOT / "docs" / "api" / "worker-process.md").read_text()
 WATCHER = "runtime.worker.watcher."
 SIZES_OF_THE_JOB = {"WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE"}
 OWNERS_OF_HIDDEN_THREADS = (WATCHER, "runtime.worker.signals", "runtime.checkpoint.claims")

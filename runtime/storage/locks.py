@@ -27,11 +27,14 @@ _folders_with_lock_timeout: set[str] = set()
 
 
 @contextmanager
-def lock_folder(path: str) -> Iterator[None]:
-    """Hold the lock of a folder, or go on without it if another process does not let go."""
+def lock_folder(path: str, timeout_s: float | None = None) -> Iterator[None]:
+    """Hold the lock of a folder, or go on without it if another process does not let go.
+
+    The timeout is `LOCK_TIMEOUT_S` by default.
+    """
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        _wait_for_lock(fd, path)
+        _wait_for_lock(fd, path, LOCK_TIMEOUT_S if timeout_s is None else timeout_s)
         yield
     finally:
         # Closing is not enough: a child that was forked meanwhile shares the descriptor's lock.
@@ -49,9 +52,9 @@ def try_lock(fd: int, operation: int = fcntl.LOCK_EX) -> bool | None:
     return True
 
 
-def _wait_for_lock(fd: int, path: str) -> None:
-    """Take the lock of a folder, or give up after `LOCK_TIMEOUT_S`."""
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
+def _wait_for_lock(fd: int, path: str, timeout_s: float) -> None:
+    """Take the lock of a folder, or give up after `timeout_s`."""
+    deadline = time.monotonic() + timeout_s
     while try_lock(fd) is False:
         # A holder that hangs is to delay one save, not every save.
         if path in _folders_with_lock_timeout:
@@ -61,7 +64,7 @@ def _wait_for_lock(fd: int, path: str) -> None:
                 "%s: going on without the folder's lock, which has been taken for %g s; "
                 "its holder may be stopped, or on a host that is lost",
                 path,
-                LOCK_TIMEOUT_S,
+                timeout_s,
             )
             _folders_with_lock_timeout.add(path)
             return

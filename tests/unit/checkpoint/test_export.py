@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import weakref
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,10 @@ from safetensors.torch import load_file
 
 from runtime import CheckpointManager, MisuseError
 from runtime.checkpoint import export as module
-from runtime.checkpoint.output import begin_export, replace_atomically
+from runtime.checkpoint.output import begin_export, lock_for_renaming, replace_atomically
+from runtime.checkpoint.safetensors_files import write_folder
 from runtime.cli import main
+from runtime.storage import locks
 from runtime.storage.folder import compute_host_mark
 from runtime.storage.store import ABANDONED_S
 from tests.unit.checkpoint.test_writer import bits, save, shard
@@ -294,6 +297,33 @@ def test_an_export_removes_the_files_of_killed_exports_and_no_others():
         with replace_atomically("model.pt"):
             pass
     assert sorted(os.listdir()) == sorted([*kept, "model.pt", "running.pt"])
+
+
+def test_old_leftovers_are_removed_where_a_folders_time_never_changes(monkeypatch):
+    leave_export("aaaaaa000000", "model.pt", age_s=2 * ABANDONED_S)
+    getmtime = os.path.getmtime
+    monkeypatch.setattr(
+        os.path, "getmtime", lambda path: 0 if os.path.isdir(path) else getmtime(path)
+    )
+    with begin_export("."):
+        pass
+    assert not os.listdir()
+
+
+def test_an_export_outwaits_the_slow_renames_of_another_but_no_other_holder(monkeypatch, caplog):
+    monkeypatch.setattr(locks, "LOCK_TIMEOUT_S", 0.0)
+    folder = os.getcwd()
+    with ThreadPoolExecutor() as pool:
+        with begin_export(folder), lock_for_renaming(folder):
+            second = pool.submit(write_folder, {}, lambda sources: iter(()), folder, 1000)
+            wait([second], timeout=0.1)
+            assert not second.done()
+        second.result()
+    assert not caplog.text
+
+    with locks.lock_folder(folder):
+        write_folder({}, lambda sources: iter(()), folder, 1000)
+    assert "going on without the folder's lock" in caplog.text
 
 
 @pytest.mark.parametrize("values", [[torch.nan, -1e6], [-torch.inf, 1e6], [0.0, -1e6]])

@@ -348,6 +348,23 @@ def test_a_queue_needs_only_one_producer() -> None:
     assert outline(verdict) == ("deadlock", {"trainer-0": 30, "rollout-0": 30, "rollout-1": 30})
 
 
+@pytest.mark.parametrize(
+    ("waiting", "is_deadlock"),
+    [(("trainer-0", "rollout-0"), True), (("trainer-0",), False), (("rollout-0",), False)],
+)
+def test_a_put_or_get_whose_items_are_on_their_way_is_no_deadlock(
+    waiting: tuple[str, ...], is_deadlock: bool
+) -> None:
+    (trainer,) = make_role("trainer", 1)
+    (rollout,) = make_role("rollout", 1)
+    users = ((rollout.name,), (trainer.name,))
+    trainer.queues.append(QueueLevel("samples", trainer.name, 0, 64, *users, waiting=waiting))
+    trainer.wait("queue get", [trainer.name], queue="samples")
+    rollout.wait("queue put", [trainer.name], queue="samples")
+    verdict = judge_trainers([trainer, rollout])
+    assert (verdict.verdict == "deadlock") == is_deadlock
+
+
 def test_producers_that_have_exited_are_named_only_if_none_is_left() -> None:
     trainers = make_role("trainer", 1)
     rollouts = make_role("rollout", 2)

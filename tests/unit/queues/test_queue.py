@@ -269,7 +269,7 @@ async def test_waits_levels_and_moved_items_are_visible_to_a_watcher() -> None:
         putting = asyncio.create_task(put)
         await asyncio.sleep(1)
         assert list_awaited() == [("queue put", "q", ("a-0",))]
-        level = QueueLevel("q", "a-0", 2, 2, ("a-0",), ("a-1",), put_total=3)
+        level = QueueLevel("q", "a-0", 2, 2, ("a-0",), ("a-1",), put_total=3, waiting=("a-0",))
         assert waits.list_queue_levels() == [level]
         assert waits.list_served_calls() == []
 

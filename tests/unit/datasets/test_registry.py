@@ -1,9 +1,13 @@
 """What `register` says and when it looks at the files again; members and epochs."""
 
+import math
+
 import pytest
 
 from runtime import DatasetError, DatasetRegistry, MisuseError, ShardedDataset
+from runtime.calls.identity import identify_launched_rank
 from runtime.coordinator import links
+from runtime.datasets.index import Index
 
 
 @pytest.fixture
@@ -19,6 +23,31 @@ def registry(monkeypatch):
     link = links.InProcessLink()
     monkeypatch.setattr(links, "_get_in_process_link", lambda: link)
     return DatasetRegistry()
+
+
+def test_a_rank_unpacks_before_it_waits_for_the_others_and_briefly_if_late(rows, monkeypatch):
+    events = []
+    limits_s = []
+    leases = links.InProcessLink()
+
+    class SharedLink(links.ControlLink):
+        def submit(self, request, timeout=None):
+            if "Unpacking" in type(request).__name__:
+                events.append(type(request).__name__)
+            return leases.submit(request)
+
+    def unpack_files(index, seconds):
+        events.append("unpack")
+        limits_s.append(seconds)
+
+    link = SharedLink(identify_launched_rank())
+    link.world_size = 2
+    monkeypatch.setattr(links, "_get_in_process_link", lambda: link)
+    monkeypatch.setattr(Index, "unpack_files", unpack_files)
+    for _ in range(2):
+        DatasetRegistry().register("together", rows, "jsonl")
+    assert events == 2 * ["BeginUnpacking", "unpack", "EndUnpacking", "WaitForUnpacking"]
+    assert limits_s == [math.inf, 60]
 
 
 def test_it_says_once_what_it_took(rows, capsys, caplog):

@@ -283,7 +283,9 @@ class Checks:
 
     def check_sleep(self):
         self.control("sleep", level=2)
-        self.expect_error("asleep", self.rollout.call("update", "policy"), "asleep")
+        self.update()
+        self.expect_same_answer("after an update has woken the engine")
+        self.control("sleep", level=2)
         self.control("wake_up", tags=["weights"])
         self.update()
         self.control("wake_up", tags=["kv_cache"])

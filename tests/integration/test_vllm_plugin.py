@@ -159,11 +159,20 @@ def check_status():
 def check_sleep(llm):
     receiver = VllmWeightReceiver("policy", llm)
     llm.collective_rpc("sleep", [2])
-    with pytest.raises(MisuseError, match="asleep"):
-        receiver.update()
-    llm.collective_rpc("wake_up", [["weights"]])
-    assert all("sleep(level=2) has discarded them" in answer for answer in generate(llm))
+    llm.events.clear()
     assert (receiver.update(), generate(llm)) == (1, [11, 11])
+    assert llm.events == ["wake weights", "reset", "wake all"]
+
+    # A user who wakes the weights decides when the KV cache follows.
+    llm.collective_rpc("sleep", [2])
+    llm.collective_rpc("wake_up", [["weights"]])
+    llm.events.clear()
+    assert all("sleep(level=2) has discarded them" in answer for answer in generate(llm))
+    assert (receiver.update(), generate(llm), llm.events) == (1, [11, 11], ["reset"])
+
+    llm.collective_rpc("sleep", [1])
+    llm.events.clear()
+    assert (receiver.update(), llm.events) == (1, ["wake weights", "wake all"])
 
 
 def check_failure_in_one_rank(llm):
@@ -264,8 +273,8 @@ def check_other_engines(old_llm):
 
     asleep_from_the_start = InProcessLlm(Worker(0, 1))
     asleep_from_the_start.collective_rpc("sleep", [1])
-    with pytest.raises(MisuseError, match="asleep"):
-        VllmWeightReceiver("policy", asleep_from_the_start).update()
+    assert VllmWeightReceiver("policy", asleep_from_the_start).update() == 3
+    assert asleep_from_the_start.events == ["wake weights", "reset", "wake all"]
 
     balancing = Worker(0, 1)
     balancing.vllm_config.parallel_config.enable_eplb = True

@@ -45,7 +45,7 @@ class Worker:
         self.is_asleep = False
         self.vllm_config = SimpleNamespace(
             weight_transfer_config=SimpleNamespace(backend=backend),
-            model_config=SimpleNamespace(seed=0),
+            model_config=SimpleNamespace(seed=0, enable_sleep_mode=True),
             parallel_config=SimpleNamespace(world_size=size, enable_eplb=False),
         )
 
@@ -110,6 +110,10 @@ class Llm:
         for connection in self._connections:
             connection.send((method, args))
         return [connection.recv() for connection in self._connections]
+
+    def wake_up(self, tags):
+        self.events.append(f"wake {tags[0] if tags else 'all'}")
+        self.collective_rpc("wake_up", [tags])
 
     def reset_prefix_cache(self, reset_running_requests, reset_connector):
         self.events.append("reset")

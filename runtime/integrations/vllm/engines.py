@@ -40,6 +40,9 @@ class EngineControl(Protocol):
     def resume(self) -> None:
         """Let generation go on."""
 
+    def wake_up(self, tag: str | None = None) -> None:
+        """Give the engine back the memory of this tag, or all that a sleep has taken."""
+
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports, as in `get_weight_version`."""
 
@@ -71,6 +74,10 @@ class LlmControl:
 
     def resume(self) -> None:
         """Do nothing, since `pause` has stopped nothing."""
+
+    def wake_up(self, tag: str | None = None) -> None:
+        """Give the engine back the memory of this tag, or all."""
+        self._llm.wake_up(tags=[tag] if tag else None)
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""
@@ -105,7 +112,11 @@ class AsyncLlmControl:
 
     def resume(self) -> None:
         """Let generation go on."""
-        self._run(self._llm.wake_up(tags=["scheduling"]))
+        self.wake_up("scheduling")
+
+    def wake_up(self, tag: str | None = None) -> None:
+        """Give the engine back the memory of this tag, or all."""
+        self._run(self._llm.wake_up(tags=[tag] if tag else None))
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""
@@ -144,7 +155,11 @@ class ServerControl:
 
     def resume(self) -> None:
         """Let generation go on."""
-        self._request("/wake_up?tags=scheduling", {})
+        self.wake_up("scheduling")
+
+    def wake_up(self, tag: str | None = None) -> None:
+        """Give the server back the memory of this tag, or all."""
+        self._request(f"/wake_up?tags={tag}" if tag else "/wake_up", {})
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""

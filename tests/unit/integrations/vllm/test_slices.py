@@ -55,9 +55,11 @@ def move_parameter(loader):
 
 def test_only_the_first_update_is_whole(engine, caplog):
     assert [engine.step(), engine.step(), engine.update()] == [WHOLE, SLICED, [0, 0]]
+    receivers = [rank._receiver for rank in engine.ranks.values()]
     for rank in engine.ranks.values():
         rank.invalidate("a deep sleep")
     assert engine.update() == SLICED
+    assert [rank._receiver for rank in engine.ranks.values()] == receivers
     assert [engine.step(sharded=False), engine.step(sharded=False)] == [WHOLE, WHOLE]
     assert engine.loaders[0].plan_count == 1
     assert not caplog.messages

@@ -60,6 +60,14 @@ def test_ten_versions_with_a_kill_of_each_side(tmp_path):
     assert "the rollout has stopped in order" in output
 
 
+def test_an_update_follows_each_release_of_the_memory(tmp_path):
+    config = {"model_type": "llama", "architectures": ["LlamaForCausalLM"]}
+    exit_code, _ = run_job(
+        tmp_path, config, trainer="TurnTakingTrainer", rollout="SleepingRollout", restarts=0
+    )
+    assert exit_code == 0
+
+
 def test_overlapping_requests_on_two_ranks_with_experts(tmp_path):
     config = {
         "model_type": "qwen3_moe",

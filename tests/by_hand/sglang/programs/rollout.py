@@ -5,6 +5,7 @@ import os
 import signal
 
 import sglang
+from sglang.srt.managers.io_struct import ReleaseMemoryOccupationReqInput
 
 import runtime
 from runtime.integrations.sglang import SglangWeightReceiver
@@ -55,6 +56,22 @@ class BlockingRollout:
 
     def teardown(self):
         print("the rollout has stopped in order")
+
+
+class SleepingRollout:
+    def __init__(self):
+        self.engine = start_engine(enable_memory_saver=True)
+        self.policy = SglangWeightReceiver("policy", self.engine)
+
+    @runtime.rpc
+    async def generate(self):
+        version = await self.policy.update_async()
+        return make_answer(version, await self.engine.async_generate(**make_request(8)))
+
+    @runtime.rpc
+    async def sleep(self):
+        manager = self.engine.tokenizer_manager
+        await manager.release_memory_occupation(ReleaseMemoryOccupationReqInput())
 
 
 class AsyncRollout:

@@ -95,6 +95,16 @@ class KillingTrainer(Trainer):
         check_answer(self.call("generate").result(), 13)
 
 
+class TurnTakingTrainer(Trainer):
+    def run(self):
+        self.call("sleep").result()
+        for version in range(5):
+            self.publish(version)
+            for _ in range(2):  # The second turn gets no new version.
+                check_answer(self.call("generate").result(), version)
+                self.call("sleep").result()
+
+
 class OverlappingTrainer(Trainer):
     def run(self):
         self.publish(0)

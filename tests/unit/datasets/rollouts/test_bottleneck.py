@@ -144,3 +144,19 @@ def test_bad_prompts_that_fill_the_window_are_named():
     bottleneck = run_loop(lambda rng: rng.uniform(15, 25), 12, 3, bad=range(0, 2000, 8))
     assert bottleneck.cause == "repeats"
     assert bottleneck.advice.endswith("see the bad prompts")
+
+
+@pytest.mark.parametrize(("sharing_s", "cause"), [(0, None), (8, "sharing")])
+def test_roles_that_take_turns_are_told_only_of_large_batches(sharing_s, cause):
+    window = PromptWindow(WindowLimits(100, 1, 0, 0), PromptLedger())
+    meter = BottleneckMeter(window, takes_turns=True)
+    for step in range(5):
+        [prompt] = window.take_calls(60 * step)
+        meter.record_wait(30)
+        prompt.answered_at = 60 * step + 30
+        meter.record_call(prompt, is_kept=True)
+        window.record_result(prompt, True, prompt.answered_at)
+        window.fill_batch()
+        window.take_batch()
+        meter.record_step(30, workers_idle_s=30, evaluating_s=10, sharing_s=sharing_s)
+    assert getattr(meter.find_bottleneck(""), "cause", None) == cause

@@ -59,6 +59,27 @@ def test_only_a_loop_that_begins_within_a_step_is_its_evaluation(job):
     assert training._collector._evaluating_s == 0
 
 
+def test_no_call_outlasts_a_batch_of_roles_that_take_turns(job, monkeypatch):
+    monkeypatch.setattr(context.get_identity().job, "collocations", [{"driver", "engine"}])
+    running = []
+
+    async def generate(prompt):
+        running.append(prompt)
+        await asyncio.sleep(0.05 if prompt == "canary" else 0)
+        running.remove(prompt)
+        return prompt
+
+    job["engine-0"].export("generate", generate)
+    batches = make_rollouts(["first", "second", "canary"], global_batch_size=1)
+    iterator = iter(batches)
+    next(iterator)
+    window = batches._collector._window
+    batches._collector._last_error = ValueError("an earlier prompt has failed")
+    window.retries.canary = retries.Prompt(2)
+    batches._collector._call([window.retries.canary])
+    assert (next(iterator), running, window.retries.canary) == (["second"], [], None)
+
+
 def test_a_resume_trains_each_prompt_once_in_each_epoch(job):
     serve(job, lambda prompt: None if prompt == 1 else prompt)
     batches = make_rollouts(epochs=2)

@@ -26,6 +26,9 @@ class Generator:
     def __init__(self) -> None:
         self.config = SimpleNamespace(**runtime.current_worker().job_info.user_config)
         self.tokenizer = AutoTokenizer.from_pretrained(self.config.model)
+
+    def setup(self) -> None:
+        """Start the engine. The runtime calls this before the worker answers any call."""
         if self.config.engine == "transformers":
             self.engine = TransformersEngine(self.config, self.tokenizer.eos_token_id)
         elif self.config.engine == "vllm":

@@ -34,14 +34,16 @@ class Trainer:
         """
         self.prepare()
         self.resume()
-        self.publish_and_evaluate()
+        self.publish()
+        self.evaluate_if_due()
         steps_left = max(self.config.steps - self.state["step"], 0)
         for groups in islice(self.batches, steps_left):
             self.train_step(list(chain(*groups)))
             # Every step is held in memory. Only a lost host needs one that is on disk already.
             is_durable = self.is_due(self.config.save_every)
             self.checkpoints.save(self.state, self.state["step"], durable=is_durable)
-            self.publish_and_evaluate()
+            self.publish()
+            self.evaluate_if_due()
         self.checkpoints.wait_sync()
         self.export()
 
@@ -138,12 +140,15 @@ class Trainer:
             self.worker.report(step=step, reward=reward)
             self.log(f"{line}, no sample has an advantage")
 
-    def publish_and_evaluate(self) -> None:
-        """Offer the weights to the generators. Now and then, score their greedy answers."""
-        step = self.state["step"]
-        self.sender.publish(version=step)
+    def publish(self) -> None:
+        """Offer the weights to the generators."""
+        self.sender.publish(version=self.state["step"])
+
+    def evaluate_if_due(self) -> None:
+        """Score the generators' greedy answers to the held-out problems, now and then."""
         if not self.is_due(self.config.evaluate_every):
             return
+        step = self.state["step"]
         problems = self.held_out_problems
         size = HELD_OUT_PROBLEMS_PER_CALL
         parts = [problems[start : start + size] for start in range(0, len(problems), size)]

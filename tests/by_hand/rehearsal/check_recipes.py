@@ -148,6 +148,27 @@ def test_example(job, gpus, settings):
     assert (job.folder / "out/model/model.safetensors").exists()
 
 
+def test_example_with_turns(job):
+    shutil.copytree(ROOT / "examples/smollm_grpo", job.folder, dirs_exist_ok=True)
+    with open(job.folder / "task.py", "a") as task:
+        task.write(RANDOM_REWARD)
+    page = read_page("example").partition("## Taking turns")[2]
+    options = find_arguments(page, LAUNCH)
+    for setting in ["roles.trainer.total=2", "roles.generator.total=2"]:
+        options += ["--set", setting]
+    job.launch("example", 2, options)
+    job.wait_for_text("step 2/")
+    assert_quiet(job.output)
+
+    job.kill("trainer-0")
+    job.wait_for_text(r"(?s)resumed step .* step \d+/")
+    job.kill("generator-0")
+    job.finish()
+    assert job.output.count("Initializing a V1 LLM engine") == 3
+    assert job.output.count("seconds to fall asleep") >= 2 * 19
+    assert "exported step 20" in job.output
+
+
 def test_async_grpo_trainer(job):
     page = read_page("trl")
     job.write_block("job.toml", page, "toml")

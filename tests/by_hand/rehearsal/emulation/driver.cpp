@@ -7,19 +7,14 @@ DO_NOTHING(cuPointerGetAttribute)
 DO_NOTHING(cuTensorMapEncodeTiled)
 DO_NOTHING(cudaFuncGetAttributes)
 
-// vLLM imports its allocator for sleep mode even where it does not use it.
+// vLLM's allocator for sleep mode calls these. Memory exists only while it is mapped, see below.
 DO_NOTHING(cuCtxSetCurrent)
 DO_NOTHING(cuDeviceGetAttribute)
 DO_NOTHING(cuDevicePrimaryCtxRetain)
 DO_NOTHING(cuGetErrorString)
-DO_NOTHING(cuMemAddressFree)
-DO_NOTHING(cuMemAddressReserve)
 DO_NOTHING(cuMemCreate)
-DO_NOTHING(cuMemGetAllocationGranularity)
-DO_NOTHING(cuMemMap)
 DO_NOTHING(cuMemRelease)
 DO_NOTHING(cuMemSetAccess)
-DO_NOTHING(cuMemUnmap)
 
 DO_NOTHING(nvmlInit)
 DO_NOTHING(nvmlInit_v2)
@@ -36,6 +31,32 @@ int cuDriverGetVersion(int* version) {
 cudaError_t cudaHostGetDevicePointer(void** on_device, void* on_host, unsigned) {
   *on_device = on_host;
   return cudaSuccess;
+}
+
+// Driver API, "Virtual Memory Management": an address outlives the memory that is mapped to it.
+// Here an unmapped range loses its values, and any access to it ends the process.
+
+int cuMemGetAllocationGranularity(size_t* granularity, const void*, int) {
+  *granularity = 2 << 20;
+  return 0;
+}
+
+int cuMemAddressReserve(void** address, size_t size, size_t, void*, unsigned long long) {
+  cudaMalloc(address, size);
+  return mprotect(*address, size, PROT_NONE);
+}
+
+int cuMemAddressFree(void* address, size_t) {
+  return cudaFree(address);
+}
+
+int cuMemMap(void* address, size_t size, size_t, unsigned long long, unsigned long long) {
+  return mprotect(address, size, PROT_READ | PROT_WRITE);
+}
+
+int cuMemUnmap(void* address, size_t size) {
+  madvise(address, size, MADV_DONTNEED);
+  return mprotect(address, size, PROT_NONE);
 }
 
 // With NVML, torch and vLLM find the GPUs without initializing CUDA. It ignores the mask.

@@ -4,6 +4,7 @@ Each stub is installed right after the import of its module, so the order of imp
 recipe's own. None of them touches the package `runtime`.
 """
 
+import ctypes
 import gc
 import random
 import sys
@@ -85,6 +86,11 @@ def skip_vllm_warmup(warmup):
     warmup.kernel_warmup = do_nothing
 
 
+def copy_without_driver(cuda_wrapper):
+    """Let vLLM's sleep save buffers. It opens CUDA's real library, past the preloaded mock."""
+    cuda_wrapper.CudaRTLibrary.cudaMemcpy = staticmethod(ctypes.memmove)
+
+
 STUBS = {
     "torch": compute_on_cpu,
     "triton.runtime.jit": skip_triton_kernels,
@@ -92,6 +98,7 @@ STUBS = {
     "trl.kernels.chunked_logprob": use_trls_torch_code,
     "trl.rewards.accuracy_rewards": grade_at_random,
     "vllm.engine.arg_utils": simplify_vllm,
+    "vllm.distributed.device_communicators.cuda_wrapper": copy_without_driver,
     "vllm.vllm_flash_attn.flash_attn_interface": skip_vllm_attention,
     "vllm.v1.sample.ops.topk_topp_triton": skip_vllm_top_k,
     "vllm.v1.worker.gpu.sample.sampler": count_vllm_samples,

@@ -170,9 +170,11 @@ def check_sleep(llm):
     assert all("sleep(level=2) has discarded them" in answer for answer in generate(llm))
     assert (receiver.update(), generate(llm), llm.events) == (1, [11, 11], ["reset"])
 
+    # After level 1 the engine still has its version, and the trainers may still have the GPU.
     llm.collective_rpc("sleep", [1])
     llm.events.clear()
-    assert (receiver.update(), llm.events) == (1, ["wake weights", "wake all"])
+    assert (receiver.update(), llm.events) == (1, [])
+    llm.collective_rpc("wake_up", [None])
 
 
 def check_failure_in_one_rank(llm):
@@ -198,10 +200,10 @@ def check_async_engine(llm, publish):
     one_update = ["sleep 0 wait", "pause keep", "wake scheduling"]
     assert llm.events == [*one_update, "pause keep"]
 
-    # A receiver that has died has left the engine paused.
+    # A receiver that has died has left the engine paused, and perhaps without its KV cache.
     llm.collective_rpc(WORKER_METHOD, [msgspec.json.encode(RecordPause(is_paused=True))])
     asyncio.run(receiver.update_async())
-    assert llm.events[4:] == one_update
+    assert llm.events[4:] == ["pause keep", "wake all"]
 
     async def overlap():
         return await asyncio.gather(*(receiver.update_async() for _ in range(100)))
@@ -271,6 +273,7 @@ def check_other_engines(old_llm):
     for llm in (Llm("fork"), InProcessLlm(Worker(0, 1))):
         assert (VllmWeightReceiver("policy", llm).update(), generate(llm)) == (3, [30])
 
+    llm._worker.weight_transfer_engine.weights.close()  # A process has one receiver of a name.
     asleep_from_the_start = InProcessLlm(Worker(0, 1))
     asleep_from_the_start.collective_rpc("sleep", [1])
     assert VllmWeightReceiver("policy", asleep_from_the_start).update() == 3

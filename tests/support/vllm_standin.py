@@ -156,7 +156,7 @@ class AsyncLlm:
         self.llm.events.append(f"pause {mode}")
 
     async def wake_up(self, tags):
-        self.llm.events.append(f"wake {tags[0]}")
+        self.llm.events.append(f"wake {tags[0] if tags else 'all'}")
 
     async def update_weight_version(self, label):
         self.llm.label = label

@@ -22,9 +22,7 @@ from runtime.processes.process_tree import ProcessTree
 
 LIMIT_S = 120.0
 """How long a process may take to exit after SIGKILL. One that hangs in a GPU driver never does.
-
-An engine that has pinned the weights of a large model may need half a minute.
-"""
+The limit leaves a margin for an engine with much pinned memory, which may need half a minute."""
 _EXIT_POLL_INTERVAL_S = 0.02
 
 

@@ -37,11 +37,8 @@ class EngineControl(Protocol):
     def clear_caches(self) -> None:
         """Drop what the paused engine has cached under the old weights."""
 
-    def resume(self) -> None:
-        """Let generation go on."""
-
     def wake_up(self, tag: str | None = None) -> None:
-        """Give the engine back the memory of this tag, or all that a sleep has taken."""
+        """Wake the "weights", end a pause with "scheduling", or without a tag wake everything."""
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports, as in `get_weight_version`."""
@@ -58,7 +55,7 @@ class LlmControl:
         return list(self._llm.collective_rpc(WORKER_METHOD, args=(request,)))
 
     def is_paused(self) -> bool:
-        """Return False, since `resume` could not disturb a sleeping `LLM` anyway."""
+        """Return False, since the end of a pause could not disturb a sleeping `LLM` anyway."""
         return False
 
     def pause(self, mode: PauseMode) -> None:
@@ -72,12 +69,10 @@ class LlmControl:
             raise RuntimeFault("vLLM could not reset its prefix cache, so it was not updated")
         self._llm.llm_engine.reset_encoder_cache()
 
-    def resume(self) -> None:
-        """Do nothing, since `pause` has stopped nothing."""
-
     def wake_up(self, tag: str | None = None) -> None:
-        """Give the engine back the memory of this tag, or all."""
-        self._llm.wake_up(tags=[tag] if tag else None)
+        """Wake a part of the engine, or all of it."""
+        if tag != "scheduling":  # `pause` has stopped nothing.
+            self._llm.wake_up(tags=[tag] if tag else None)
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""
@@ -110,12 +105,8 @@ class AsyncLlmControl:
         """Drop what the paused engine has cached under the old weights."""
         self._run(self._llm.pause_generation(mode="keep", clear_cache=True))
 
-    def resume(self) -> None:
-        """Let generation go on."""
-        self.wake_up("scheduling")
-
     def wake_up(self, tag: str | None = None) -> None:
-        """Give the engine back the memory of this tag, or all."""
+        """Wake a part of the engine, or all of it."""
         self._run(self._llm.wake_up(tags=[tag] if tag else None))
 
     def set_version_label(self, label: str) -> None:
@@ -153,12 +144,8 @@ class ServerControl:
         """Drop what the paused server has cached under the old weights."""
         self._request("/pause?mode=keep&clear_cache=true", {})
 
-    def resume(self) -> None:
-        """Let generation go on."""
-        self.wake_up("scheduling")
-
     def wake_up(self, tag: str | None = None) -> None:
-        """Give the server back the memory of this tag, or all."""
+        """Wake a part of the server, or all of it."""
         self._request(f"/wake_up?tags={tag}" if tag else "/wake_up", {})
 
     def set_version_label(self, label: str) -> None:

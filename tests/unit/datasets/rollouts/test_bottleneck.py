@@ -146,17 +146,23 @@ def test_bad_prompts_that_fill_the_window_are_named():
     assert bottleneck.advice.endswith("see the bad prompts")
 
 
-@pytest.mark.parametrize(("sharing_s", "cause"), [(0, None), (8, "sharing")])
-def test_roles_that_take_turns_are_told_only_of_large_batches(sharing_s, cause):
+@pytest.mark.parametrize(
+    ("waiting_s", "evaluating_s", "advice"),
+    [(30, 0, None), (1, 0, "shorten its step"), (1, 20, "Evaluate less often")],
+)
+def test_roles_that_take_turns_get_only_advice_that_they_can_follow(
+    waiting_s, evaluating_s, advice
+):
     window = PromptWindow(WindowLimits(100, 1, 0, 0), PromptLedger())
-    meter = BottleneckMeter(window, takes_turns=True)
+    meter = BottleneckMeter(window, shares_gpus=True)
     for step in range(5):
         [prompt] = window.take_calls(60 * step)
-        meter.record_wait(30)
-        prompt.answered_at = 60 * step + 30
+        meter.record_wait(waiting_s)
+        prompt.answered_at = 60 * step + waiting_s
         meter.record_call(prompt, is_kept=True)
         window.record_result(prompt, True, prompt.answered_at)
         window.fill_batch()
         window.take_batch()
-        meter.record_step(30, workers_idle_s=30, evaluating_s=10, sharing_s=sharing_s)
-    assert getattr(meter.find_bottleneck(""), "cause", None) == cause
+        meter.record_step(30, workers_idle_s=30, evaluating_s=evaluating_s)
+    bottleneck = meter.find_bottleneck("")
+    assert bottleneck.advice.endswith(advice) if advice else bottleneck is None

@@ -156,9 +156,10 @@ def check_status():
     assert "rollout-0: version 1, lag 0" in screen, screen
 
 
-def check_sleep(llm):
+def check_sleep(llm, publish):
     receiver = VllmWeightReceiver("policy", llm)
     llm.collective_rpc("sleep", [2])
+    assert "has closed its receiver" in publish(1, 11, wait="rollout").result(timeout=60)
     llm.events.clear()
     assert (receiver.update(), generate(llm)) == (1, [11, 11])
     assert llm.events == ["wake weights", "reset", "wake all"]
@@ -299,7 +300,7 @@ if __name__ == "__main__":
     publish = partial(runtime.RoleGroup("trainer")[0].call, "publish")
     check_updates(llm, publish)
     check_status()
-    check_sleep(llm)
+    check_sleep(llm, publish)
     check_failure_in_one_rank(llm)
     check_async_engine(llm, publish)
     check_engines_of_a_role(publish)

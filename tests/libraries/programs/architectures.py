@@ -24,7 +24,7 @@ from with_transformers import SETTINGS
 
 import runtime
 from runtime import cli
-from runtime.integrations.file_names import FileNameConverter
+from runtime.base.tensors.file_names import FileNameConverter
 from runtime.integrations.transformers import RuntimeTrainerCallback
 
 warnings.simplefilter("ignore")  # peft has many remarks.

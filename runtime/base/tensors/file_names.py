@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 
-from runtime.weights.receive.loader_use import NamedTensors
-
 logger = logging.getLogger(__name__)
+
+_NamedTensors = list[tuple[str, torch.Tensor]]
 
 _BLOCK_PREFIX = re.compile(r".*?\.\d+\.")
 """Matches a name up to its first number, as in "model.layers.3."."""
@@ -51,9 +51,9 @@ class FileNameConverter:
         """Drop the tensors that an unfinished load has left."""
         self._held_by_block = {}
 
-    def convert(self, batch: NamedTensors) -> NamedTensors:
+    def convert(self, batch: _NamedTensors) -> _NamedTensors:
         """Return the tensors that can be loaded now, and hold the others back."""
-        ready: NamedTensors = []
+        ready: _NamedTensors = []
         for name, tensor in batch:
             if self._shapes_to_convert.get(name) != tensor.shape:
                 ready.append((name, tensor))
@@ -65,7 +65,7 @@ class FileNameConverter:
                 ready += _revert_conversion(self._model, self._held_by_block.pop(block)).items()
         return ready
 
-    def flush(self) -> NamedTensors:
+    def flush(self) -> _NamedTensors:
         """Return the tensors of the blocks that have not been published whole."""
         held: dict[str, torch.Tensor] = {}
         for tensors in self._held_by_block.values():

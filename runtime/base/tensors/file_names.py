@@ -24,6 +24,9 @@ _NamedTensors = list[tuple[str, torch.Tensor]]
 _BLOCK_PREFIX = re.compile(r".*?\.\d+\.")
 """Matches a name up to its first number, as in "model.layers.3."."""
 
+_ENGINE_NAMES_FOR_YARN = ("deepseek_yarn", "deepseek_llama_scaling")
+"""The types of RoPE that vLLM writes into a config while it builds a model like DeepSeek's."""
+
 
 class FileNameConverter:
     """Converts the tensors of one version, batch by batch. Unknown names pass unchanged.
@@ -108,7 +111,9 @@ def _build_meta_model(hf_config: Any) -> Any:
         # A model that brings its own code is not found here. It has the names of its files.
         model_class = getattr(transformers, hf_config.architectures[0])
         # vLLM has classes of its own for some configs, and building a model changes its config.
-        config = model_class.config_class.from_dict(copy.deepcopy(hf_config.to_dict()))
+        settings = copy.deepcopy(hf_config.to_dict())
+        _restore_rope_types(settings)
+        config = model_class.config_class.from_dict(settings)
         with torch.device("meta"):
             model = model_class(config)
         # This is where `from_pretrained` notes what `save_pretrained` has to undo.
@@ -123,6 +128,18 @@ def _build_meta_model(hf_config: Any) -> Any:
         )
         return None
     return model
+
+
+def _restore_rope_types(settings: dict[str, Any]) -> None:
+    """Give YaRN the name that transformers knows, in a config and in the configs within it.
+
+    Reading the config from the model's files again would lose the user's `hf_overrides`.
+    """
+    if settings.get("rope_type") in _ENGINE_NAMES_FOR_YARN:
+        settings["rope_type"] = "yarn"
+    for value in settings.values():
+        if isinstance(value, dict):
+            _restore_rope_types(value)
 
 
 def _list_usual_conversions(model: Any) -> list[Any]:

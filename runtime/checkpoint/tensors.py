@@ -10,6 +10,7 @@ from runtime.base.tensors.local_shards import (
     find_local_shard,
     is_sharded,
     is_storage_freed,
+    is_torch_instance,
     is_wrapper,
     unwrap_subclasses,
 )
@@ -26,6 +27,20 @@ def is_plain_tensor(value: Any) -> bool:
     if value.layout != torch.strided or value.is_nested or value.is_quantized or value.is_meta:
         return False
     return value.numel() > 0 and not is_storage_freed(value)
+
+
+def is_lazy(value: Any) -> bool:
+    """Return whether this is a tensor of a lazy module, which has no shape yet."""
+    return is_torch_instance(value, "UninitializedTensorMixin")
+
+
+def find_dim_order(tensor: Any) -> list[int] | None:
+    """Return a tensor's dimensions from the outermost in its memory to the innermost.
+
+    Return None if its elements overlap or leave gaps, so that no order describes its memory.
+    """
+    order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    return order if tensor.permute(order).is_contiguous() else None
 
 
 def shard_of(tensor: Any, path: Path, *, warns: bool = True) -> LocalShard:

@@ -15,7 +15,8 @@ from torch.utils.data import DataLoader, dataloader
 from runtime import CheckpointError, CheckpointManager
 from runtime.base.tensors import fsdp_groups, local_shards
 from runtime.checkpoint import snapshot
-from runtime.checkpoint.restore import objects, optimizers
+from runtime.checkpoint.restore import modules as restored_modules
+from runtime.checkpoint.restore import optimizers
 from runtime.cluster import collectives
 from runtime.datasets.prefetch import offload
 from runtime.errors import MisuseError, RuntimeFault
@@ -56,13 +57,21 @@ def make_recorder():
 
 def test_all_features_are_on_in_this_torch(group):
     model = torch.nn.BatchNorm1d(2)
-    checked = (offload, objects, optimizers, snapshot, collectives, modules, flight_recorder)
+    checked = (
+        offload,
+        restored_modules,
+        optimizers,
+        snapshot,
+        collectives,
+        modules,
+        flight_recorder,
+    )
     dist.barrier()
     with collect_off_warnings(*checked) as warnings:
         assert offload._can_use_helpers()
         offload.DataLoaderIter(DataLoader([1]))
         assert collectives._find_count_readers(group)
-        assert objects._find_resizable_buffers(model) == set()
+        assert restored_modules._find_loaders(model).special == ()
         assert not optimizers._has_custom_loading(torch.optim.SGD(model.parameters()))
         assert hasattr(snapshot.make_empty_module_state(), "_metadata")
         modules.list_weights(model, writable=True)
@@ -119,8 +128,8 @@ def test_buffers_and_optimizers_load_by_themselves_if_their_hooks_are_hidden():
     optimizer = torch.optim.SGD(model.parameters())
     del model._load_state_dict_pre_hooks
     del optimizer._optimizer_load_state_dict_post_hooks
-    with expect_off("buffers in place", objects):
-        assert objects._find_resizable_buffers(model) == dict(model.named_buffers()).keys()
+    with expect_off("buffers in place", restored_modules):
+        assert restored_modules._find_loaders(model).special == ("",)
     with expect_off("optimizers in place", optimizers):
         assert optimizers._has_custom_loading(optimizer)
 
@@ -136,10 +145,10 @@ def test_versions_of_modules_are_neither_lost_silently_nor_ignored(monkeypatch):
     monkeypatch.setattr(torch.nn.Module, "state_dict", get_state_without_versions)
     model = torch.nn.Linear(2, 2)
     with expect_off("saving the versions", snapshot):
-        assert snapshot._encode_versions(model.state_dict()) == {}
-        objects.plan_module(model, model.state_dict(), versions={})
+        assert snapshot._read_versions(model.state_dict()) == {}
+        restored_modules.plan_module(model, model.state_dict(), versions={})
         with expect_refusal("_metadata"):
-            objects.plan_module(model, model.state_dict(), versions={".": {"version": 0}})
+            restored_modules.plan_module(model, model.state_dict(), versions={".": {"version": 0}})
 
 
 def test_weights_are_listed_without_the_cache_of_parametrizations(monkeypatch):

@@ -10,30 +10,28 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
-from runtime.base.tensors.local_shards import (
-    is_sharded,
-    is_storage_freed,
-    is_tensor,
-    is_torch_instance,
-)
+from runtime.base.tensors.local_shards import is_sharded, is_storage_freed, is_tensor
 from runtime.base.tensors.memory_layouts import MemoryLayout, group_overlapping
+from runtime.checkpoint.restore.parameters import HandedParameters
 from runtime.checkpoint.snapshot import LARGE_BYTES
-from runtime.checkpoint.tensors import shard_of
+from runtime.checkpoint.tensors import find_dim_order, is_lazy, shard_of
 
 
 @dataclass(frozen=True)
 class LiveValue:
     """The value that the running program has at one place of the state.
 
-    `load_plan` belongs to the object whose `state_dict()` has the value. Without a plan, the value
+    `load_plan` belongs to the object whose `state_dict()` has that place. Without a plan, the value
     only says on which device the restored one belongs.
     """
 
     value: Any = None
     load_plan: ObjectLoadPlan | None = None
+    is_neighbour: bool = False
+    """True if the value stands at another place of the state, so that its memory is not reused."""
 
     def get_child(self, key: Any) -> LiveValue:
         """Return the live value at a key or a position of this one, or an empty one."""
@@ -42,18 +40,18 @@ class LiveValue:
             is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
             if is_number and key not in self.value:
                 key = int(key)
-            return LiveValue(self.value.get(key), self.load_plan)
+            return LiveValue(self.value.get(key), self.load_plan, self.is_neighbour)
         if isinstance(self.value, list | tuple | deque) and self.value and isinstance(key, int):
             if key < len(self.value):
-                return LiveValue(self.value[key], self.load_plan)
+                return LiveValue(self.value[key], self.load_plan, self.is_neighbour)
             # A history was longer when it was saved. Its further items go where the last one is.
-            return LiveValue(self.value[-1])
-        return LiveValue()
+            return LiveValue(self.value[-1], self.load_plan, is_neighbour=True)
+        return LiveValue(None, self.load_plan)
 
     def is_on_device(self) -> bool:
         """Return whether this is a tensor in the memory of a GPU or another accelerator."""
         # A lazy module makes its parameters itself, on their device.
-        if not is_tensor(self.value) or is_torch_instance(self.value, "UninitializedTensorMixin"):
+        if not is_tensor(self.value) or is_lazy(self.value):
             return False
         return self.value.device.type not in ("cpu", "meta")
 
@@ -131,8 +129,7 @@ class StagedTensor:
 
         if self.is_in_place:
             return self.own.detach()
-        if not is_sharded(self.own):
-            return self.host.to(self.own.device)
+        # This also takes over the layout of the object's tensor, such as channels_last.
         tensor = torch.empty_like(self.own)
         shard_of(tensor, (), warns=False).local.copy_(self.host)
         return tensor
@@ -152,6 +149,7 @@ class ObjectLoadPlan:
     def __init__(self, memory: DeviceMemory) -> None:
         self._memory = memory
         self._staged_tensors: list[StagedTensor] = []
+        self.parameters = HandedParameters()
 
     def stage(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
         """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
@@ -165,6 +163,7 @@ class ObjectLoadPlan:
         is_small = (
             sum(staged.host.nbytes for staged in self._staged_tensors) <= self._memory.spare_bytes
         )
+        load = partial(self.parameters.call_with_new, load)
         if is_small or not self._try_loading_in_place(load):
             load()
 
@@ -194,7 +193,8 @@ class ObjectLoadPlan:
 
     def _may_overwrite_live_tensor(self, staged: StagedTensor) -> bool:
         local = staged.local
-        if not local.numel() or not _is_dense(local) or self._memory.is_contested(local):
+        is_dense = find_dim_order(local) is not None
+        if not local.numel() or not is_dense or self._memory.is_contested(local):
             return False
         # The rest of a shard's memory is padding.
         return is_sharded(staged.own) or not self._memory.is_borrowed(local)
@@ -210,9 +210,3 @@ def can_be_filled(tensor: Any) -> bool:
     return not (
         tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or is_storage_freed(tensor)
     )
-
-
-def _is_dense(tensor: Any) -> bool:
-    """Return whether the elements neither overlap nor leave gaps, in any order of dimensions."""
-    by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
-    return bool(tensor.permute(by_stride).is_contiguous())

@@ -14,7 +14,7 @@ from runtime.base.tensors.local_shards import LocalShard, is_sharded, is_tensor
 from runtime.base.tensors.memory_layouts import MemoryLayout, group_overlapping
 from runtime.base.tensors.tensor_names import get_dtype
 from runtime.checkpoint.format.blobs import BlobRange
-from runtime.checkpoint.format.index import Leaf, MisfitError, Path, format_path
+from runtime.checkpoint.format.index import DIM_ORDER, Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.format.saved import SavedStep, TensorChunk
 from runtime.checkpoint.restore import aliases, optimizers
 from runtime.checkpoint.restore.conversion import Conversion
@@ -56,6 +56,8 @@ class TensorFiller:
         self._new_fills: list[_Fill] = []
         self._in_place_fills: dict[tuple[MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill] = {}
         """The fills of the program's own memory. Tied weights have one key."""
+        self.optimizer_dict_paths: list[Path] = []
+        """The paths of the dicts in the format of torch's optimizers, whoever will load them."""
         self._has_shards = False
         self._gathered_path: Path = ()
         """The path of a sharded tensor that had no target, and so is restored whole."""
@@ -92,7 +94,10 @@ class TensorFiller:
 
         if target is None and _was_sharded(leaf):
             self._gathered_path = path
-        return self._plan_read_via_host_memory(leaf, get_dtype(leaf["dtype"]), path, live)
+        read = self._plan_read_via_host_memory(leaf, get_dtype(leaf["dtype"]), path, live)
+        if live.load_plan is None:
+            return read
+        return live.load_plan.parameters.plan(read, leaf, live.value)
 
     def fill_in_place(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to read saved values directly into the program's existing tensor or array."""
@@ -188,7 +193,8 @@ class TensorFiller:
         """Plan a tensor that is read into new host memory, and then goes where `live` is."""
         import torch
 
-        if live.load_plan and live.matches(leaf["shape"], dtype) and can_be_filled(live.value):
+        has_own_tensor = not live.is_neighbour and live.matches(leaf["shape"], dtype)
+        if live.load_plan and has_own_tensor and can_be_filled(live.value):
             own = shard_of(live.value, path, warns=parameter_target is None)
             host = torch.empty(own.local.shape, dtype=dtype, device="cpu")
             self._new_fills.append(
@@ -196,13 +202,25 @@ class TensorFiller:
             )
             return live.load_plan.stage(host, live.value, leaf).hand_out
 
-        host = torch.empty(leaf["shape"], dtype=dtype, device="cpu")
+        if DIM_ORDER in leaf and self._needs_saved_layout(path, live):
+            host = torch.empty_permuted(leaf["shape"], leaf[DIM_ORDER], dtype=dtype, device="cpu")
+        else:
+            host = torch.empty(leaf["shape"], dtype=dtype, device="cpu")
         is_new = parameter_target is None and live.value is None
         self._new_fills.append(
             self._make_fill(LocalShard.whole(host), leaf, path, parameter_target, is_new)
         )
         device = live.value.device if live.is_on_device() else host.device
         return partial(host.to, device)
+
+    def _needs_saved_layout(self, path: Path, live: LiveValue) -> bool:
+        """Return whether a `load_state_dict` may keep this tensor, and so compute with its layout.
+
+        Any other new tensor is row-major, which `view` and the safetensors library need.
+        """
+        if live.load_plan is not None:
+            return True
+        return any(path[: len(outer)] == outer for outer in self.optimizer_dict_paths)
 
     def _make_fill(
         self,

@@ -5,25 +5,18 @@ Each `plan_…` function returns an `ObjectPlan`, or raises `LookupError` for wh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from runtime.base import private_names
-from runtime.base.annotations import read_signature
-from runtime.base.tensors.local_shards import is_tensor, is_torch_instance, is_wrapper
+from runtime.base.tensors.local_shards import is_tensor, is_wrapper
 from runtime.base.tensors.tensor_names import DDP_PREFIX, strip_wrapper_names
 from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.checkpoint.format.index import SCALARS, MisfitError, Path, format_path, is_flat_list
-from runtime.checkpoint.snapshot import find_stateful, make_empty_module_state, strip_compile_prefix
-from runtime.errors import CheckpointError, join_names
+from runtime.checkpoint.snapshot import find_stateful
 
 OPTIMIZER_ADVICE = (
     "put each optimizer itself into the state, in place of its state_dict() or of an object that "
     "wraps it"
-)
-
-_BUFFERS_IN_PLACE = private_names.Feature(
-    "restoring buffers in place", "torch", "a restore holds a second copy of a module's buffers"
 )
 
 
@@ -64,92 +57,13 @@ class ObjectPlan(NamedTuple):
     """The object's present state, by the saved keys. It says on which devices the rest belongs."""
     load: Callable[[Any], object]
     """The function that gives the object the state that was read."""
+    resized: Sequence[Any] = ()
+    """The object's tensors that have another shape than was saved, until it has loaded."""
 
 
 def needs_dict(owner: Any) -> bool:
     """Return whether an object loads its state with torch's code, which takes only a dict."""
-    return _is_defined_in_package(owner.load_state_dict, "torch.")
-
-
-def list_module_paths(state: Any) -> Iterator[Path]:
-    """Yield the paths of the tensors of a module, or of the modules that are entries of a dict."""
-    entries: dict[Path, Any] = {(): state}
-    if isinstance(state, Mapping) and find_stateful(state) is None:
-        entries = {(key,): value for key, value in state.items()}
-    for path, value in entries.items():
-        module = find_stateful(value)
-        if is_torch_instance(module, "Module"):
-            for name, entry in module.state_dict().items():
-                if is_tensor(entry):
-                    yield (*path, strip_compile_prefix(name))
-
-
-def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> ObjectPlan:
-    """Plan to restore a torch module in place, except for buffers that loading may resize."""
-    own_state = module.state_dict()
-    # Either side may have been compiled, so entries are matched by their plain names.
-    own_names = {strip_compile_prefix(name): name for name in own_state}
-    saved_names = {strip_compile_prefix(name): name for name in saved}
-
-    # The module is told which versions of its parts have saved the state.
-    if versions:
-        operation = "restoring a module with the versions of its parts"
-        private_names.require(operation, "torch", make_empty_module_state(), "_metadata")
-    own_versions = getattr(own_state, "_metadata", {})
-    own_state._metadata = {
-        name: versions.get(strip_compile_prefix(f"{name}."), version)
-        for name, version in own_versions.items()
-    }
-    # If the versions differ, the module converts the state, and other entries are expected.
-    if own_state._metadata == own_versions:
-        _refuse_different_entries(set(own_names), set(saved_names))
-
-    resizable = _find_resizable_buffers(module)
-
-    def is_fixed(name: str) -> bool:
-        value = own_state[name]
-        is_lazy = is_torch_instance(value, "UninitializedTensorMixin")
-        varies = is_lazy or name in resizable or name.endswith("_extra_state")
-        return is_wrapper(value) or not varies
-
-    def load(state: Mapping[str, Any]) -> None:
-        # The module's own dict is used again, since it carries the versions.
-        own_state.clear()
-        for saved_name, value in state.items():
-            own_state[own_names.get(strip_compile_prefix(saved_name), saved_name)] = value
-        _load_module(module, own_state)
-
-    in_place = Template()
-    live = {}
-    for stripped_name, own_name in own_names.items():
-        if stripped_name in saved_names:
-            saved_name = saved_names[stripped_name]
-            live[saved_name] = own_state[own_name]
-            if is_fixed(own_name):
-                in_place[saved_name] = own_state[own_name]
-    return ObjectPlan(in_place, live, load)
-
-
-def _load_module(module: Any, state: Mapping[str, Any]) -> None:
-    """Load a state strictly, except for entries that the module lists and does not take back.
-
-    The 4-bit layers of bitsandbytes do that with their scales, which have been filled in place.
-    """
-    try:
-        module.load_state_dict(state)
-    except RuntimeError as error:
-        if "strict" not in read_signature(module.load_state_dict).parameters:
-            raise
-        missing, unexpected = module.load_state_dict(state, strict=False) or ((), ())
-        present = module.state_dict()
-        if missing or not unexpected or not all(is_tensor(present.get(key)) for key in unexpected):
-            raise
-        differing = [key for key in unexpected if not present[key].cpu().equal(state[key].cpu())]
-        if differing:
-            raise CheckpointError(
-                f"the module does not load {join_names(differing, 3)}, and has other values there "
-                "than were saved: build and quantize it from the same weights as the saved one"
-            ) from error
+    return is_defined_in_package(owner.load_state_dict, "torch.")
 
 
 def match_wrapped_names(own: Mapping[Any, Any], saved: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -174,33 +88,8 @@ def _map_plain_names(entries: Mapping[Any, Any]) -> dict[str, Any]:
     return keys
 
 
-def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> None:
-    differences = []
-    if own_names - saved_names:
-        differences.append(f"not saved: {join_names(sorted(own_names - saved_names), 5)}")
-    if saved_names - own_names:
-        differences.append(f"only saved: {join_names(sorted(saved_names - own_names), 5)}")
-    if differences:
-        raise LookupError(f"and what was saved have different entries ({'; '.join(differences)})")
-
-
-def _find_resizable_buffers(module: Any) -> set[str]:
-    """Return the names of the buffers below modules that load with code of their own."""
-    buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
-    if not buffers or not _is_defined_in_package(module.load_state_dict, "torch.nn."):
-        return buffers
-    if not _BUFFERS_IN_PLACE.finds(module, "_load_from_state_dict", "_load_state_dict_pre_hooks"):
-        return buffers
-    custom_prefixes = []
-    for name, submodule in module.named_modules(remove_duplicate=False):
-        uses_torch_loader = _is_defined_in_package(submodule._load_from_state_dict, "torch.nn.")
-        if submodule._load_state_dict_pre_hooks or not uses_torch_loader:
-            custom_prefixes.append(f"{name}." if name else "")
-    prefixes = tuple(custom_prefixes)
-    return {name for name in buffers if name.startswith(prefixes)}
-
-
-def _is_defined_in_package(method: Any, package: str) -> bool:
+def is_defined_in_package(method: Any, package: str) -> bool:
+    """Return whether the name of a function's module begins with `package`."""
     return str(getattr(method, "__module__", "")).startswith(package)
 
 

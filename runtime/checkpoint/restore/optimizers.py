@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from runtime.base.tensors.local_shards import (
 )
 from runtime.checkpoint.restore.objects import ObjectPlan, Template
 from runtime.checkpoint.snapshot import strip_compile_prefix
+from runtime.checkpoint.tensors import is_lazy
 from runtime.errors import join_names
 
 log = logging.getLogger(__name__)
@@ -62,9 +63,12 @@ class SavedOptimizer(NamedTuple):
 
 
 def plan_optimizer(
-    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
+    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]], resized: Set[Any]
 ) -> ObjectPlan:
-    """Plan to restore an optimizer. `names` maps each restored tensor's memory to its names."""
+    """Plan to restore an optimizer. `names` maps each restored tensor's memory to its names.
+
+    `resized` has the memory of the parameters that get another shape while their module loads.
+    """
     own_groups = optimizer.param_groups
     own_sizes = [len(group["params"]) for group in own_groups]
     saved_sizes = [len(group["params"]) for group in saved.groups]
@@ -98,14 +102,17 @@ def plan_optimizer(
                 group["param_names"] = [group["param_names"][position] for position in order]
         optimizer.load_state_dict(state | {"state": by_number})
 
-    moments = _MOMENT_KEYS if _is_torch_optimizer(optimizer) else ()
+    moments = _MOMENT_KEYS if is_torch_optimizer(optimizer) else ()
     is_cast = not _has_custom_loading(optimizer)
     find_ranks = saved.find_ranks if is_identified else None
-    targets = Template(
-        (key, ParameterTarget(parameters[str(key)], moments, is_cast, find_ranks))
-        for key in saved.state_keys
-        if str(key) in parameters
-    )
+    targets = Template()
+    for key in saved.state_keys:
+        parameter = parameters.get(str(key))
+        if parameter is None:
+            continue
+        is_resized = bool(resized) and identify_memory(parameter) in resized
+        same_shape = () if is_resized or is_lazy(parameter) else moments
+        targets[key] = ParameterTarget(parameter, same_shape, is_cast, find_ranks)
     return ObjectPlan(Template(state=targets), _read_live_state(optimizer, flat_keys), load)
 
 
@@ -114,7 +121,7 @@ def make_state_template(optimizer: Any, groups: Sequence[Mapping[str, Any]]) -> 
 
     The parameters are matched by position, since another object will give it that dict.
     """
-    moments = _MOMENT_KEYS if _is_torch_optimizer(optimizer) else ()
+    moments = _MOMENT_KEYS if is_torch_optimizer(optimizer) else ()
     pairs = zip(_list_params(groups), _list_params(optimizer.param_groups), strict=False)
     return Template(
         (key, ParameterTarget(parameter, moments, is_cast=False, find_ranks=None))
@@ -250,7 +257,8 @@ def _warn_of_renamed(renamed: Sequence[tuple[str, set[str]]]) -> None:
 
 def _has_equal_shapes(optimizer: Any) -> bool:
     """Return whether two parameters have one shape, so that swapped states would not show."""
-    shapes = [parameter.shape for parameter in _list_params(optimizer.param_groups)]
+    parameters = _list_params(optimizer.param_groups)
+    shapes = [parameter.shape for parameter in parameters if not is_lazy(parameter)]
     return len(set(shapes)) < len(shapes)
 
 
@@ -305,7 +313,7 @@ def _strip_wrapper_prefixes(name: str) -> str:
 
 def _refuse_state_of_other_algorithm(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
     """Refuse the state of another algorithm, with which the next step would fail."""
-    if not _is_torch_optimizer(optimizer) or _has_custom_loading(optimizer):
+    if not is_torch_optimizer(optimizer) or _has_custom_loading(optimizer):
         return
     if all(optimizer.defaults.keys() <= group.keys() for group in groups):
         return
@@ -327,7 +335,8 @@ def _refuse_state_of_other_algorithm(optimizer: Any, groups: list[Mapping[str, A
         )
 
 
-def _is_torch_optimizer(optimizer: Any) -> bool:
+def is_torch_optimizer(optimizer: Any) -> bool:
+    """Return whether an optimizer is of one of torch's own classes, and not of a subclass."""
     return bool(type(optimizer).__module__.startswith("torch.optim"))
 
 

@@ -27,6 +27,10 @@ _BITS_OF_INFINITIES = {
 }
 """The size of a value, and the bits of +inf and -inf. Bits also serve where numpy has no dtype."""
 _RUNNING_STATISTICS = ("running_mean", "running_var")
+_ADVICE_WITHOUT_OPTIMIZER = (
+    ". If that is intended, as in a replay buffer, put the optimizer itself into the state beside "
+    "its model, so that only trained tensors are checked"
+)
 
 
 def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int]]) -> None:
@@ -56,4 +60,5 @@ def refuse_diverged_state(memory: memoryview, blobs: Mapping[str, tuple[int, int
             # The bits of a NaN are above those of the infinity with the same sign.
             has_positive = bits.view(f"i{width}").max(initial=0) > highest_positive
             if has_positive or bits.max(initial=0) > negative:
-                raise CheckpointError(f"{format_path(path)} has become NaN or infinite")
+                advice = "" if is_trained else _ADVICE_WITHOUT_OPTIMIZER
+                raise CheckpointError(f"{format_path(path)} has become NaN or infinite{advice}")

@@ -79,8 +79,8 @@ def test_a_live_value_is_found_by_its_saved_key():
     items = live.get_child("list")
     assert items.get_child(2) == LiveValue("c", "plan")
     # A further item goes to the device of the last one, but must not overwrite it.
-    assert items.get_child(3) == LiveValue("c")
-    assert items.get_child("key") == LiveValue([]).get_child(0) == LiveValue()
+    assert items.get_child(3) == LiveValue("c", "plan", is_neighbour=True)
+    assert items.get_child("key") == LiveValue([], "plan").get_child(0) == LiveValue(None, "plan")
 
 
 def test_only_a_like_tensor_on_a_device_matches():

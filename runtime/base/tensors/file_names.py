@@ -1,4 +1,4 @@
-"""Give published tensors the names and shapes that they have in the model's files.
+"""Give published or exported tensors the names and shapes that they have in the model's files.
 
 The loaders of vLLM and SGLang are written for those. In memory, transformers fuses the experts of a
 layer and renames many modules, and only its `save_pretrained` undoes that.
@@ -32,10 +32,11 @@ class FileNameConverter:
     """Converts the tensors of one version, batch by batch. Unknown names pass unchanged.
 
     Several tensors may become one, so it converts a block when all of its tensors have arrived.
+    Pass `model` if you have built it with `build_meta_model` already.
     """
 
-    def __init__(self, hf_config: Any) -> None:
-        self._model = _build_meta_model(hf_config)
+    def __init__(self, hf_config: Any, model: Any = None) -> None:
+        self._model = _try_building_meta_model(hf_config) if model is None else model
         in_memory = {} if self._model is None else self._model.state_dict(keep_vars=True)
         self.in_files = _revert_conversion(self._model, in_memory)
         """The tensors of the model's files, without their values."""
@@ -101,23 +102,29 @@ def find_block(name: str) -> str:
     return name if prefix is None else prefix.group()
 
 
-def _build_meta_model(hf_config: Any) -> Any:
-    """Build the model of transformers without its values, or return None if there is none."""
-    if hf_config is None:
-        return None
+def build_meta_model(hf_config: Any) -> Any:
+    """Build the model of transformers without its values. Raise whatever transformers raises."""
     import transformers
 
+    # A model that brings its own code is not found here. It has the names of its files.
+    model_class = getattr(transformers, hf_config.architectures[0])
+    # vLLM has classes of its own for some configs, and building a model changes its config.
+    settings = copy.deepcopy(hf_config.to_dict())
+    _restore_rope_types(settings)
+    config = model_class.config_class.from_dict(settings)
+    with torch.device("meta"):
+        model = model_class(config)
+    # This is where `from_pretrained` notes what `save_pretrained` has to undo.
+    model._weight_conversions = _list_usual_conversions(model)
+    return model
+
+
+def _try_building_meta_model(hf_config: Any) -> Any:
+    """Build the model of an engine's config, or return None if transformers has none."""
+    if hf_config is None:
+        return None
     try:
-        # A model that brings its own code is not found here. It has the names of its files.
-        model_class = getattr(transformers, hf_config.architectures[0])
-        # vLLM has classes of its own for some configs, and building a model changes its config.
-        settings = copy.deepcopy(hf_config.to_dict())
-        _restore_rope_types(settings)
-        config = model_class.config_class.from_dict(settings)
-        with torch.device("meta"):
-            model = model_class(config)
-        # This is where `from_pretrained` notes what `save_pretrained` has to undo.
-        model._weight_conversions = _list_usual_conversions(model)
+        return build_meta_model(hf_config)
     except Exception as error:  # noqa: BLE001 - vLLM may well know the published names
         logger.warning(
             "transformers cannot build the model %s by itself (%r). So the engine gets the "
@@ -127,7 +134,6 @@ def _build_meta_model(hf_config: Any) -> Any:
             error,
         )
         return None
-    return model
 
 
 def _restore_rope_types(settings: dict[str, Any]) -> None:
@@ -146,11 +152,10 @@ def _list_usual_conversions(model: Any) -> list[Any]:
     """Return what transformers does to the published files of such a model, which vLLM expects."""
     from transformers.conversion_mapping import get_model_conversion_mapping
 
-    # A text model can also be read from the files of a multimodal one, which are not its own.
     conversions = [
         copy.deepcopy(conversion)
         for conversion in get_model_conversion_mapping(model, add_legacy=False)
-        if getattr(conversion, "prefix_to_remove", None) != "language_model"
+        if not _adds_foreign_prefix(conversion)
     ]
     for conversion in conversions:
         for operation in getattr(conversion, "operations", ()):
@@ -158,6 +163,15 @@ def _list_usual_conversions(model: Any) -> list[Any]:
             if hasattr(operation, "check_dims"):
                 operation.check_dims = False
     return conversions
+
+
+def _adds_foreign_prefix(conversion: Any) -> bool:
+    """Return whether undoing a conversion would add a prefix that the model's own files lack."""
+    prefix = getattr(conversion, "prefix_to_remove", None)
+    # A text model can also be read from the files of a multimodal one. And within a whole CLIP, a
+    # tower's names begin already with the prefix that the tower alone has in its files.
+    scope = getattr(conversion, "scope_prefix", None)
+    return prefix is not None and prefix in ("language_model", scope)
 
 
 def _revert_conversion(model: Any, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

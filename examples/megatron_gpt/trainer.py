@@ -64,8 +64,7 @@ def train(config) -> None:
 
     checkpoints.wait_sync()
     if dist.get_rank() == 0:
-        checkpoints.export(f"{config['out']}/model", key="llama")
-        LLAMA.save_pretrained(f"{config['out']}/model")
+        checkpoints.export(f"{config['out']}/model", key="llama", config=LLAMA)
 
 
 def compare_with_engine(chunks: list, step: int) -> None:

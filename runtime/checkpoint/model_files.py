@@ -11,12 +11,14 @@ import os
 import pathlib
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
 import torch
+from torch.overrides import TorchFunctionMode
 
+from runtime.base.tensors import module_facts
 from runtime.base.tensors.file_names import FileNameConverter, build_meta_model, find_block
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.checkpoint import safetensors_files
@@ -28,15 +30,22 @@ try:
 except ModuleNotFoundError as error:
     raise MisuseError("an export with a config needs transformers: install it") from error
 
+_FACTORIES = frozenset(
+    (torch.empty, torch.zeros, torch.ones, torch.full, torch.rand, torch.randn, torch.tensor)
+)
+"""The functions with which modules make their weights."""
+
 
 class ModelFiles:
     """The files of the model that `config` describes. It is a config, or a folder that has one.
 
     `architecture` is the class of the saved model, if that is known. As in `save_pretrained`, it
-    takes the place of the config's, which may be that of a base model with another head.
+    takes the place of the config's, which may be that of a base model with another head. `dtype` is
+    that of the export, or None for the saved one.
     """
 
-    def __init__(self, config: Any, architecture: str | None) -> None:
+    def __init__(self, config: Any, architecture: str | None, dtype: torch.dtype | None) -> None:
+        self._dtype = dtype
         self._config = _read_config(config)
         if architecture is not None:
             self._config.architectures = [architecture]
@@ -45,9 +54,21 @@ class ModelFiles:
                 "neither the config nor the step names the class of the model: "
                 "set config.architectures, as in ['LlamaForCausalLM']"
             )
-        self._model = _build_model(self._config)
+        with _DefaultDtype(dtype or torch.float32):
+            self._model = _build_model(self._config)
         self.tied_names = set(getattr(self._model, "all_tied_weights_keys", ()))
         """The names of the weights that the model ties to others, and its files leave out."""
+
+    def list_float32_names(self) -> set[str]:
+        """Return the tensors that `from_pretrained` keeps in float32 under the export's dtype."""
+        if self._model is None or self._dtype is None:
+            return set()
+        tensors = self._model.state_dict()
+        # A constructor may ask for float32, as for a router, without declaring that.
+        made = {name for name, tensor in tensors.items() if tensor.dtype == torch.float32}
+        submodules = module_facts.walk_modules(module_facts.Submodule(self._model))
+        declared = module_facts.find_float32_names(submodules, tensors)
+        return made | declared.get(name_dtype(self._dtype), set())
 
     def write(
         self,
@@ -55,7 +76,6 @@ class ModelFiles:
         read_saved: ReadTensors,
         folder: str,
         max_shard_bytes: int,
-        dtype: torch.dtype | None,
     ) -> None:
         """Write the weights and `config.json`. `saved` has the names of the `state_dict()`."""
         tensors = saved
@@ -67,7 +87,7 @@ class ModelFiles:
             self._drop_quantization(saved)
             conversion.refuse_other_model()
 
-        config_files = self._encode_config(dtype or _find_first_float_dtype(saved))
+        config_files = self._encode_config(self._dtype or _find_first_float_dtype(saved))
         safetensors_files.write_folder(tensors, read, folder, max_shard_bytes, config_files)
 
     def _drop_quantization(self, saved: Mapping[str, LazyTensor]) -> None:
@@ -90,6 +110,31 @@ class ModelFiles:
         with tempfile.TemporaryDirectory() as folder:
             self._config.save_pretrained(folder)
             return {path.name: path.read_bytes() for path in pathlib.Path(folder).iterdir()}
+
+
+class _DefaultDtype(TorchFunctionMode):
+    """Does for new tensors what `torch.set_default_dtype` would, but only in this thread.
+
+    Another thread may be training while this one exports.
+    """
+
+    def __init__(self, dtype: torch.dtype) -> None:
+        super().__init__()
+        self._dtype = dtype
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        takes_default = func in _FACTORIES and kwargs.get("dtype") is None
+        if takes_default and result.is_floating_point():
+            return result.to(self._dtype)
+        return result
 
 
 class _Converted(NamedTuple):

@@ -392,6 +392,31 @@ def check_a_small_object_gets_new_tensors(checkpoints):
     assert not zeros.any()
 
 
+def check_moments_get_the_layout_of_their_parameter(checkpoints):
+    def make_state():
+        model = torch.nn.Conv2d(3, 4, 2).to(GPU, memory_format=torch.channels_last)
+        return {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+
+    saved = make_state()
+    saved["model"].weight.sum().backward()
+    saved["optimizer"].step()
+    fresh = make_state()
+    # The second time, the optimizer has a state whose memory the restore reuses.
+    for _ in range(2):
+        assert_comes_back(checkpoints, saved, fresh)
+        weight = fresh["model"].weight
+        assert fresh["optimizer"].state[weight]["exp_avg"].stride() == weight.stride()
+
+
+def check_an_adopted_parameter_is_trained_on_its_gpu(checkpoints):
+    def make_object():
+        return Assigns([torch.nn.Parameter(matrix) for matrix in draw_matrices()])
+
+    fresh = make_object()
+    assert_comes_back(checkpoints, {"object": make_object()}, {"object": fresh})
+    assert all(each.requires_grad and each.device == GPU for each in fresh.values)
+
+
 def check_an_object_that_clears_itself_first(checkpoints):
     assert_comes_back(checkpoints, ClearsAndAdds(draw_matrices()), ClearsAndAdds(draw_matrices()))
 

@@ -168,10 +168,13 @@ def _list_usual_conversions(model: Any) -> list[Any]:
 def _adds_foreign_prefix(conversion: Any) -> bool:
     """Return whether undoing a conversion would add a prefix that the model's own files lack."""
     prefix = getattr(conversion, "prefix_to_remove", None)
-    # A text model can also be read from the files of a multimodal one. And within a whole CLIP, a
-    # tower's names begin already with the prefix that the tower alone has in its files.
+    if prefix is None:
+        return False
     scope = getattr(conversion, "scope_prefix", None)
-    return prefix is not None and prefix in ("language_model", scope)
+    # A model can be read from the files of a larger one, such as a multimodal one.
+    is_of_larger_model = prefix == "language_model" or not (scope or conversion.model_prefix)
+    # Within a whole CLIP, a tower's names have the prefix already.
+    return is_of_larger_model or prefix == scope
 
 
 def _revert_conversion(model: Any, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -8,6 +8,7 @@ parameter of a living FSDP2 model. Any other gets the rows of `distribute_tensor
 
 from __future__ import annotations
 
+import functools
 import logging
 import sys
 import weakref
@@ -95,9 +96,14 @@ def is_storage_freed(tensor: Any) -> bool:
 
 def is_torch_instance(value: Any, name: str) -> bool:
     """Return whether a value is an instance of torch's class `name`, without importing torch."""
+    kind: type = type(value)
+    return _derives_from_torch_class(kind, name)
+
+
+@functools.lru_cache(maxsize=1024)
+def _derives_from_torch_class(kind: type, name: str) -> bool:
     return any(
-        base.__name__ == name and base.__module__.startswith("torch.")
-        for base in type(value).__mro__
+        base.__name__ == name and base.__module__.startswith("torch.") for base in kind.__mro__
     )
 
 

@@ -1,0 +1,118 @@
+"""Export with a config in the ways that the sweep of architectures does not try."""
+
+import json
+import logging
+from pathlib import Path
+from unittest import TestCase
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+
+import runtime
+from runtime import cli
+
+MIXTURE = {
+    "vocab_size": 32,
+    "hidden_size": 16,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "num_experts": 2,
+    "num_experts_per_tok": 1,
+    "moe_intermediate_size": 6,
+    "tie_word_embeddings": True,
+}
+
+
+class OwnMixture(transformers.Qwen3MoeForCausalLM):
+    """Stands for a user's subclass, whose name no engine knows."""
+
+
+def read_weights(folder):
+    files = Path(folder).glob("*.safetensors")
+    return {name: tensor for file in files for name, tensor in load_file(file).items()}
+
+
+def read_config(folder):
+    return json.loads(Path(folder, "config.json").read_text())
+
+
+def assert_same_weights(folder, expected_folder):
+    torch.testing.assert_close(read_weights(folder), read_weights(expected_folder), rtol=0, atol=0)
+
+
+def check_exports_with_a_config():
+    if runtime.current_worker().actor_info.rank != 0:
+        return
+    config = transformers.Qwen3MoeConfig(**MIXTURE)
+    model = OwnMixture(config)
+    plain = transformers.Qwen3MoeForCausalLM(transformers.Qwen3MoeConfig(**MIXTURE))
+    plain.load_state_dict(model.state_dict())
+    plain.save_pretrained("published")
+
+    checkpoints = runtime.CheckpointManager("mixture-steps")
+    agent = torch.nn.ModuleDict({"value": torch.nn.Linear(2, 2), "policy": model})
+    # The head comes first here, but the files have the embeddings to which it is tied.
+    weights = dict(reversed(model.state_dict().items()))
+    checkpoints.save({"agent": agent, "weights": weights}, 1, alone=True)
+
+    check_the_step_knows_the_class(checkpoints, config)
+    check_the_command_takes_a_folder()
+    check_a_dict_needs_the_class_in_its_config(checkpoints, config)
+    check_other_configs_are_refused(checkpoints)
+    check_one_warning_without_a_config(checkpoints)
+
+
+def check_the_step_knows_the_class(checkpoints, config):
+    checkpoints.export("policy", key="agent.policy", config=config)
+    assert_same_weights("policy", "published")
+    assert read_config("policy") == read_config("published")
+    assert config.architectures is None, "the user's config was changed"
+
+
+def check_the_command_takes_a_folder():
+    """The base model was published in FP8, and has been trained in float32."""
+    quantized = read_config("published") | {"quantization_config": {"quant_method": "fp8"}}
+    Path("fp8-base").mkdir()
+    Path("fp8-base/config.json").write_text(json.dumps(quantized))
+
+    command = "ckpt export mixture-steps shards/ --key agent.policy --config fp8-base"
+    assert cli.main([*command.split(), "--dtype=bfloat16", "--max-shard-size=1KB"]) == 0
+    expected = {name: tensor.bfloat16() for name, tensor in read_weights("published").items()}
+    torch.testing.assert_close(read_weights("shards"), expected, rtol=0, atol=0)
+    assert read_config("shards") == read_config("published") | {"dtype": "bfloat16"}
+
+
+def check_a_dict_needs_the_class_in_its_config(checkpoints, config):
+    with pytest.raises(runtime.MisuseError, match=r"set config\.architectures"):
+        checkpoints.export("from-dict", key="weights", config=config)
+    checkpoints.export("from-dict", key="weights", config="published")
+    assert_same_weights("from-dict", "published")
+
+
+def check_other_configs_are_refused(checkpoints):
+    refusals = [
+        (transformers.Qwen3MoeConfig(**MIXTURE | {"vocab_size": 40}), "has other shapes there"),
+        (transformers.Qwen3MoeConfig(**MIXTURE | {"num_hidden_layers": 3}), "model.layers.2"),
+        (transformers.Qwen3MoeConfig(**MIXTURE | {"tie_word_embeddings": False}), "lm_head"),
+        ("mixture-steps", "no folder with a config.json"),
+        (MIXTURE, "has to be a config of transformers"),
+    ]
+    for config, message in refusals:
+        with pytest.raises(runtime.MisuseError, match=message):
+            checkpoints.export("refused", key="agent.policy", config=config)
+    with pytest.raises(runtime.MisuseError, match="a config is for a folder"):
+        checkpoints.export("refused.safetensors", key="agent.policy", config="published")
+    assert not list(Path().glob("refused*"))
+
+
+def check_one_warning_without_a_config(checkpoints):
+    with TestCase().assertLogs("runtime", logging.WARNING) as logs:
+        checkpoints.export("value", key="agent.value")
+        checkpoints.export("fused", key="agent.policy")
+        checkpoints.export("fused", key="agent.policy")
+    (warning,) = logs.output
+    assert "experts.gate_up_proj" in warning
+    assert "config=model.config" in warning

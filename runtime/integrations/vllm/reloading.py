@@ -83,7 +83,7 @@ class Reloader:
             raise MisuseError(
                 "vLLM was started from quantized files, but the published weights are not "
                 "quantized, and it would cast them without scales. Start it from the trainer's "
-                'files, if need be with quantization="fp8"'
+                'files, if need be with quantization="fp8_per_block"'
             )
 
         unloaded = {

@@ -68,6 +68,21 @@ def test_an_update_follows_each_release_of_the_memory(tmp_path):
     assert exit_code == 0
 
 
+def test_the_constants_of_llama_4_survive_a_release_with_the_manuals_options(tmp_path):
+    config = {
+        "model_type": "llama4_text",
+        "architectures": ["Llama4ForCausalLM"],
+        "intermediate_size_mlp": 128,
+        "num_local_experts": 2,
+        "moe_layers": [],
+        "interleave_moe_layer_step": 4,
+    }
+    exit_code, _ = run_job(
+        tmp_path, config, trainer="ConstantsTrainer", rollout="RolloutWithBackup", restarts=0
+    )
+    assert exit_code == 0
+
+
 def test_overlapping_requests_on_two_ranks_with_experts(tmp_path):
     config = {
         "model_type": "qwen3_moe",

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support import venvs
 
 HERE = Path(__file__).resolve().parent
-MODELS = {"llama", "qwen3_moe"}
+MODELS = {"llama", "llama4", "qwen3_moe"}
 """The models that SGLang imports. Each of its processes would otherwise import hundreds."""
 
 

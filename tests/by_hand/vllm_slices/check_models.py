@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 
 import torch
-from models import ARCHITECTURES
+from models import ARCHITECTURES, ENVIRONMENT
 from roles import Rank, Trainer
 
 import runtime
@@ -134,13 +134,7 @@ CHECKS = {
 def main(names):
     if not set(names) <= CHECKS.keys():
         sys.exit(f"the checks are: {' '.join(CHECKS)}")
-    os.environ.update(
-        VLLM_NO_USAGE_STATS="1",
-        VLLM_HOST_IP="127.0.0.1",
-        VLLM_LOGGING_LEVEL="ERROR",
-        HF_HUB_OFFLINE="1",
-        HF_HUB_DISABLE_PROGRESS_BARS="1",
-    )
+    os.environ.update(ENVIRONMENT)
     builder = runtime.JobBuilder()
     builder.role("trainer").train(Trainer).total(2).not_driver()
     builder.role("rollout").train(Rank).total(4).not_driver()

@@ -3,6 +3,15 @@
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+ENVIRONMENT = {
+    "VLLM_NO_USAGE_STATS": "1",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "VLLM_LOGGING_LEVEL": "ERROR",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",
+}
+"""These variables keep vLLM quiet and off the network."""
+
 SIZES = {
     "hidden_size": 256,
     "intermediate_size": 512,
@@ -49,10 +58,12 @@ def make_model(architecture, version, dtype=torch.bfloat16):
 def read_bits(model):
     """Return the bytes of each parameter."""
     assert all(parameter.numel() for parameter in model.parameters())
-    return {
-        name: parameter.data.contiguous().view(torch.uint8).cpu().numpy().tobytes()
-        for name, parameter in model.named_parameters()
-    }
+    bits = {}
+    for name, parameter in model.named_parameters():
+        # A scale may be a scalar, or have the stride 0. Neither can be viewed as bytes.
+        values = parameter.data.flatten().clone(memory_format=torch.contiguous_format)
+        bits[name] = values.view(torch.uint8).cpu().numpy().tobytes()
+    return bits
 
 
 def prepare_vllm():

@@ -13,12 +13,12 @@ from runtime.integrations.sglang import SglangWeightReceiver
 PROMPT = list(range(3, 20))
 
 
-def start_engine(**options):
+def start_engine(dtype="float32", **options):
     return sglang.Engine(
         model_path="model",
         load_format="dummy",
         device="cpu",
-        dtype="float32",
+        dtype=dtype,
         attention_backend="torch_native",
         sampling_backend="pytorch",
         grammar_backend="none",
@@ -30,8 +30,8 @@ def start_engine(**options):
     )
 
 
-def make_request(length):
-    sampling = {"max_new_tokens": length, "ignore_eos": True}
+def make_request(length, **sampling):
+    sampling |= {"max_new_tokens": length, "ignore_eos": True}
     return {"input_ids": PROMPT, "sampling_params": sampling, "return_logprob": True}
 
 
@@ -71,7 +71,34 @@ class SleepingRollout:
     @runtime.rpc
     async def sleep(self):
         manager = self.engine.tokenizer_manager
+        await manager.flush_cache(timeout_s=60)
         await manager.release_memory_occupation(ReleaseMemoryOccupationReqInput())
+
+    @runtime.rpc
+    async def cancel_and_sleep(self):
+        """Release the memory while the scheduler still runs a request that was cancelled."""
+        await self.policy.update_async()
+        request = asyncio.create_task(self.engine.async_generate(**make_request(400)))
+        await asyncio.wait([request], timeout=0.3)
+        assert request.cancel()
+        await asyncio.wait([request])
+        await self.sleep()
+
+
+class RolloutWithBackup(SleepingRollout):
+    """Has the manual's options. SGLang computes Llama 4 only in bfloat16."""
+
+    def __init__(self):
+        self.engine = start_engine(
+            "bfloat16", enable_memory_saver=True, enable_weights_cpu_backup=True
+        )
+        self.policy = SglangWeightReceiver("policy", self.engine)
+
+    @runtime.rpc
+    async def generate_greedily(self):
+        await self.policy.update_async()
+        output = await self.engine.async_generate(**make_request(8, temperature=0))
+        return output["meta_info"]["output_token_logprobs"]
 
 
 class AsyncRollout:

@@ -103,6 +103,20 @@ class TurnTakingTrainer(Trainer):
             for _ in range(2):  # The second turn gets no new version.
                 check_answer(self.call("generate").result(), version)
                 self.call("sleep").result()
+            self.call("cancel_and_sleep").result()
+
+
+class ConstantsTrainer(Trainer):
+    def run(self):
+        """Check that a release changes no answer, and that a new version does."""
+        answers = []
+        for version in range(2):
+            self.publish(version)
+            answers.append(self.call("generate_greedily").result())
+            self.call("sleep").result()
+            assert self.call("generate_greedily").result() == answers[-1]
+            self.call("sleep").result()
+        assert answers[0] != answers[1]
 
 
 class OverlappingTrainer(Trainer):

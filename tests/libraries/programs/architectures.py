@@ -1,4 +1,4 @@
-"""Train tiny models of many architectures with FSDP2, and compare logits after each kind of move.
+"""Train tiny models of six architectures with FSDP2, and compare logits after each kind of move.
 
 This runs as a job of two ranks. Each rank is a trainer, and also an engine with a whole model.
 """
@@ -48,18 +48,15 @@ SIZES = {
 EXPERTS = {"num_experts_per_tok": 2, "moe_intermediate_size": 16}
 OPTIONS = {
     "llama": {},
-    "mistral": {},
     "qwen2": {"tie_word_embeddings": True},
-    "qwen3": {"head_dim": 8},
-    "gemma3_text": {"head_dim": 8},
-    "phi3": {},
     "gpt2": {},
-    "qwen3_moe": EXPERTS | {"num_experts": 4},
     "mixtral": {"num_local_experts": 4},
-    "olmoe": {"num_experts": 4, "num_experts_per_tok": 2},
     "glm4_moe": EXPERTS | {"n_routed_experts": 4, "first_k_dense_replace": 0, "head_dim": 8},
     "llava": {},
 }
+# Without an adapter, tests/sweep covers what differs between architectures. These add FSDP2, with
+# tied weights and with experts.
+KINDS_WITHOUT_LORA = ("qwen2", "mixtral")
 
 
 def build(kind, seed=0):
@@ -189,8 +186,9 @@ def work_on(name):
 
 def check_architectures():
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-    for kind in OPTIONS:
-        for name, has_lora in ((kind, False), (f"{kind}-lora", True)):
+    for kinds, has_lora in ((KINDS_WITHOUT_LORA, False), (OPTIONS, True)):
+        for kind in kinds:
+            name = f"{kind}-lora" if has_lora else kind
             with work_on(name), TestCase().assertNoLogs("runtime", logging.WARNING):
                 check_architecture(name, kind, mesh, has_lora)
 

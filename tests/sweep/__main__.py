@@ -34,7 +34,7 @@ from tests.sweep.verdicts import (
 )
 
 
-def main() -> int:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.sweep", description=__doc__)
     parser.add_argument(
         "names",
@@ -44,25 +44,36 @@ def main() -> int:
         "transformers:mixtral; default: all groups",
     )
     parser.add_argument(
+        "--checks",
+        nargs="+",
+        choices=groups.CHECK_NAMES,
+        default=groups.CHECK_NAMES,
+        help="default: all",
+    )
+    parser.add_argument(
         "--output",
         type=argparse.FileType("w"),
         default=sys.stdout,
         help="a file for the lines of JSON; default: stdout",
     )
     options = parser.parse_args()
-    warnings.simplefilter("ignore")  # The libraries have many remarks.
-    torch.set_num_threads(1)
     try:
-        names = groups.expand_names(options.names)
+        options.names = groups.expand_names(options.names)
     except LookupError as error:
         parser.error(str(error))
+    return options
 
+
+def main() -> int:
+    warnings.simplefilter("ignore")  # The libraries have many remarks.
+    torch.set_num_threads(1)
+    options = parse_options()
     start_job()
     counts_by_check = defaultdict(Counter)
-    for name in names:
+    for name in options.names:
         # Each collection would otherwise look through all that the libraries have imported.
         gc.freeze()
-        report = run_checks(name)
+        report = run_checks(name, options.checks)
         gc.collect()
         print(json.dumps(report), file=options.output, flush=True)
         for check_name, result in report["results"].items():
@@ -76,7 +87,7 @@ def main() -> int:
     return 1 if has_fault else 0
 
 
-def run_checks(name: str) -> dict[str, Any]:
+def run_checks(name: str, check_names: list[str]) -> dict[str, Any]:
     """Build and train a subject, and return the report of its checks."""
     start = time.process_time()
     with tempfile.TemporaryDirectory() as folder:
@@ -85,9 +96,11 @@ def run_checks(name: str) -> dict[str, Any]:
         except Exception as error:
             return {"subject": name, "results": {"build": f"{NO_ORACLE}: {describe_error(error)}"}}
         checks = groups.find_group(name).checks
-        results = {key: judge(partial(check, trained)) for key, check in checks.items()}
+        results = {
+            key: judge(partial(checks[key], trained)) for key in checks if key in check_names
+        }
         report = {"subject": name, "results": results}
-        if name.startswith("transformers:"):
+        if "export_config" in results:
             # The results have told already if `save_pretrained` fails.
             with suppress(VerdictError):
                 report["change_in_files"] = find_change_in_files(trained)

@@ -26,7 +26,8 @@ def check_export_without_config(trained: Trained, dtype: torch.dtype | None = No
 
     unknown_names = read_tensors(folder).keys() - trained.model.state_dict().keys()
     require_same(sorted(unknown_names), [])
-    require_right_load(trained, folder, dtype)
+    expected = load_expected(trained, dtype)
+    require_same(load_pretrained(trained, folder, dtype), expected)
 
     messages = [warning.getMessage() for warning in warnings]
     expected_count = 1 if find_change_in_files(trained) == "reshaped" else 0
@@ -46,9 +47,7 @@ def check_export_with_config(trained: Trained, dtype: torch.dtype | None = None)
         theirs |= {name: theirs[name].to(ours[name].dtype) for name in theirs.keys() & ours.keys()}
     require_same(ours, theirs)
     require_same(read_config(folder), read_config(trained.pretrained_folder))
-
-    with ask_oracle():
-        expected = load_pretrained(trained, trained.pretrained_folder, dtype)
+    expected = load_expected(trained, dtype)
     require_same(load_pretrained(trained, folder, dtype=None), expected)
 
 
@@ -57,7 +56,8 @@ def check_export_for_diffusers(trained: Trained, dtype: torch.dtype | None = Non
     trained.model.save_config(folder)
     file = folder / "diffusion_pytorch_model.safetensors"
     trained.checkpoints.export(file, key="model", dtype=dtype)
-    require_right_load(trained, folder, dtype)
+    expected = load_expected(trained, dtype)
+    require_same(load_pretrained(trained, folder, dtype), expected)
 
 
 def check_export_of_adapter(trained: Trained) -> None:
@@ -82,11 +82,13 @@ def check_export_of_adapter(trained: Trained) -> None:
     require_same(load(folder), expected)
 
 
-def require_right_load(trained: Trained, folder: Path, dtype: torch.dtype | None) -> None:
-    """Require that `from_pretrained` gets from an export what it gets from the library's files."""
-    with ask_oracle():
-        expected = load_pretrained(trained, trained.pretrained_folder, dtype)
-    require_same(load_pretrained(trained, folder, dtype), expected)
+def load_expected(trained: Trained, dtype: torch.dtype | None) -> dict[str, Any]:
+    """Return what `from_pretrained` gets from the files that the library itself has written."""
+    loads = trained.pretrained_loads
+    if dtype not in loads:
+        with ask_oracle():
+            loads[dtype] = load_pretrained(trained, trained.pretrained_folder, dtype)
+    return loads[dtype]
 
 
 def load_pretrained(trained: Trained, folder: Path, dtype: torch.dtype | None) -> dict[str, Any]:

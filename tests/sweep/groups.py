@@ -46,6 +46,7 @@ GROUPS = {
     "diffusers": Group("diffusion", CHECKS_OF_ANY_MODEL | DIFFUSERS_EXPORTS),
     "transformers": Group("architectures", CHECKS_OF_ANY_MODEL | TRANSFORMERS_EXPORTS),
 }
+CHECK_NAMES = sorted({name for group in GROUPS.values() for name in group.checks})
 
 CI_SUBJECTS = (
     "torch",

@@ -1,9 +1,11 @@
 """A subject after two steps of training, with the files that several checks share."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
+import torch
 from torch import nn
 
 import runtime
@@ -21,6 +23,8 @@ class Trained:
     subject: Subject
     state: State
     folder: Path
+    pretrained_loads: dict[torch.dtype | None, Any] = field(default_factory=dict)
+    """What `from_pretrained` has read from `pretrained_folder`, for each dtype."""
 
     @property
     def model(self) -> nn.Module:

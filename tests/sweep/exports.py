@@ -7,6 +7,7 @@ from typing import Any, Literal
 import safetensors.torch
 import torch
 
+from runtime.base.logs import warn_once
 from tests.sweep.trained import SAVED_STEP, Trained
 from tests.sweep.verdicts import (
     WRONG_WARNINGS,
@@ -20,6 +21,8 @@ from tests.sweep.verdicts import (
 def check_export_without_config(trained: Trained, dtype: torch.dtype | None = None) -> None:
     """Export a model of transformers under the names of its state dict, and load it."""
     folder = trained.folder / f"without-config-{dtype}"
+    # An earlier export of this model would have used up the warning.
+    warn_once.cache_clear()
     with record_warnings("runtime.checkpoint.export") as warnings:
         trained.checkpoints.export(folder, key="model", dtype=dtype)
     trained.model.config.save_pretrained(folder)

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from tests.sweep import groups
-from tests.sweep.checks import start_job
+from tests.sweep.checks import join_job
 from tests.sweep.exports import find_change_in_files
 from tests.sweep.trained import train_subject
 from tests.sweep.verdicts import (
@@ -68,7 +68,7 @@ def main() -> int:
     warnings.simplefilter("ignore")  # The libraries have many remarks.
     torch.set_num_threads(1)
     options = parse_options()
-    start_job()
+    join_job()
     counts_by_check = defaultdict(Counter)
     for name in options.names:
         # Each collection would otherwise look through all that the libraries have imported.

@@ -15,9 +15,9 @@ from tests.sweep.verdicts import ask_oracle, require_same
 TIMEOUT_S = 120
 
 
-def start_job() -> None:
-    """Make this process a job of one worker, which weight sync and calls need."""
-    runtime.init(config={})
+def join_job() -> None:
+    """Make this process a worker, which weight sync and calls need."""
+    runtime.init()
     runtime.export_rpc_method("echo", lambda value: value)
 
 

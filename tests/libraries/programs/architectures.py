@@ -126,8 +126,9 @@ def send(name, trainer, engine, **options):
 
 def load_export(kind, model, has_lora):
     if not has_lora:
-        assert not cli.main(["ckpt", "export", "saves", "export/", "--key", "model"])
-        model.config.save_pretrained("export")
+        model.config.save_pretrained("base")
+        options = ["--key", "model", "--config", "base"]
+        assert not cli.main(["ckpt", "export", "saves", "export/", *options])
         return type(build(kind)).from_pretrained("export")
     model.peft_config["default"].save_pretrained("export")
     output = "export/adapter_model.safetensors"

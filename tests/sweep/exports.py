@@ -24,7 +24,7 @@ def check_export_without_config(trained: Trained, dtype: torch.dtype | None = No
     # An earlier export of this model would have used up the warning.
     warn_once.cache_clear()
     with record_warnings("runtime.checkpoint.export") as warnings:
-        trained.checkpoints.export(folder, key="model", dtype=dtype)
+        export_model(trained, folder, dtype=dtype)
     trained.model.config.save_pretrained(folder)
 
     unknown_names = read_tensors(folder).keys() - trained.model.state_dict().keys()
@@ -41,7 +41,7 @@ def check_export_without_config(trained: Trained, dtype: torch.dtype | None = No
 def check_export_with_config(trained: Trained, dtype: torch.dtype | None = None) -> None:
     """Export a model of transformers as engines read it, and compare the files and their load."""
     folder = trained.folder / f"with-config-{dtype}"
-    trained.checkpoints.export(folder, key="model", dtype=dtype, config=trained.model.config)
+    export_model(trained, folder, dtype=dtype, config=trained.model.config)
 
     ours = read_tensors(folder)
     theirs = read_tensors(trained.pretrained_folder)
@@ -83,6 +83,12 @@ def check_export_of_adapter(trained: Trained) -> None:
     trained.checkpoints.export(folder / "adapter_model.safetensors", key="adapter")
     require_same(read_tensors(folder), read_tensors(trained.pretrained_folder))
     require_same(load(folder), expected)
+
+
+def export_model(trained: Trained, folder: Path, **options: Any) -> None:
+    # The export tells when it rounds the bias of a router, even if transformers rounds it too.
+    with record_warnings("runtime.checkpoint.export_dtypes"):
+        trained.checkpoints.export(folder, key="model", **options)
 
 
 def load_expected(trained: Trained, dtype: torch.dtype | None) -> dict[str, Any]:

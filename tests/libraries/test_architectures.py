@@ -61,7 +61,7 @@ CHANGES_IN_FILES = {
     "transformers:t5": "none",
     "transformers:wav2vec2": "none",
 }
-"""What `save_pretrained` does to the tensors of each model. An export with a config must too."""
+"""How each model's files differ from its state dict, which an export with a config must match."""
 
 
 def test_models_agree_with_their_own_libraries(shell, tmp_path):

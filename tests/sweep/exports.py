@@ -8,6 +8,7 @@ import safetensors.torch
 import torch
 
 from runtime.base.logs import warn_once
+from tests.sweep.published import transpose_as_published, undo_published_prefix
 from tests.sweep.trained import SAVED_STEP, Trained
 from tests.sweep.verdicts import (
     WRONG_WARNINGS,
@@ -43,8 +44,10 @@ def check_export_with_config(trained: Trained, dtype: torch.dtype | None = None)
     folder = trained.folder / f"with-config-{dtype}"
     export_model(trained, folder, dtype=dtype, config=trained.model.config)
 
-    ours = read_tensors(folder)
-    theirs = read_tensors(trained.pretrained_folder)
+    theirs = read_expected_tensors(trained)
+    ours = {
+        undo_published_prefix(name, theirs): tensor for name, tensor in read_tensors(folder).items()
+    }
     if dtype is not None:
         # The load below shows whether the right tensors were spared from the conversion.
         theirs |= {name: theirs[name].to(ours[name].dtype) for name in theirs.keys() & ours.keys()}
@@ -114,12 +117,12 @@ def load_pretrained(trained: Trained, folder: Path, dtype: torch.dtype | None) -
 
 
 def find_change_in_files(trained: Trained) -> Literal["reshaped", "renamed", "none"]:
-    """Say what `save_pretrained` does to the tensors. To fuse, split or transpose is to reshape.
+    """Say how the files differ from the state dict. To fuse, split or transpose is to reshape.
 
     This goes by the values, so that it shares no mistake with the runtime, which asks transformers.
     """
     in_memory = trained.model.state_dict()
-    in_files = read_tensors(trained.pretrained_folder)
+    in_files = read_expected_tensors(trained)
     values_in_memory = {identify_tensor(tensor) for tensor in in_memory.values()}
     if any(identify_tensor(tensor) not in values_in_memory for tensor in in_files.values()):
         return "reshaped"
@@ -128,6 +131,11 @@ def find_change_in_files(trained: Trained) -> Literal["reshaped", "renamed", "no
 
 def identify_tensor(tensor: torch.Tensor) -> tuple[torch.Size, bytes]:
     return tensor.shape, tensor.flatten().view(torch.uint8).numpy().tobytes()
+
+
+def read_expected_tensors(trained: Trained) -> dict[str, torch.Tensor]:
+    saved = read_tensors(trained.pretrained_folder)
+    return transpose_as_published(saved, trained.model.config.model_type)
 
 
 def read_tensors(folder: Path) -> dict[str, torch.Tensor]:

@@ -50,15 +50,8 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
     own_names = {strip_compile_prefix(name): name for name in own_state}
     saved_names = {strip_compile_prefix(name): name for name in saved}
 
-    # The module is told which versions of its parts have saved the state.
-    if versions:
-        operation = "restoring a module with the versions of its parts"
-        private_names.require(operation, "torch", make_empty_module_state(), "_metadata")
     own_versions = getattr(own_state, "_metadata", {})
-    saved_versions = {
-        name: versions.get(strip_compile_prefix(f"{name}."), version)
-        for name, version in own_versions.items()
-    }
+    saved_versions = _match_versions(own_versions, versions)
     loaders = _find_loaders(module)
     added = set()
     # If the versions differ, the module converts the state, and other entries are expected.
@@ -99,6 +92,16 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
             _load_module(module, renamed)
 
     return ObjectPlan(in_place, live, load, list(resized.values()))
+
+
+def _match_versions(own: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `_metadata` that tells a module which versions of its parts have saved a state."""
+    if saved:
+        operation = "restoring a module with the versions of its parts"
+        private_names.require(operation, "torch", make_empty_module_state(), "_metadata")
+    return {
+        name: saved.get(strip_compile_prefix(f"{name}."), version) for name, version in own.items()
+    }
 
 
 def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> None:

@@ -81,11 +81,11 @@ class ModelFiles:
         tensors = saved
         read = read_saved
         if self._model is not None:
-            conversion = _Conversion(self._model, saved, read_saved)
-            tensors = conversion.tensors
-            read = conversion.read
+            in_files = _FileTensors(self._model, saved, read_saved)
+            tensors = in_files.tensors
+            read = in_files.read
             self._drop_quantization(saved)
-            conversion.refuse_other_model()
+            in_files.refuse_other_model()
 
         config_files = self._encode_config(self._dtype or _find_first_float_dtype(saved))
         safetensors_files.write_folder(tensors, read, folder, max_shard_bytes, config_files)
@@ -144,7 +144,7 @@ class _Converted(NamedTuple):
     name: str
 
 
-class _Conversion:
+class _FileTensors:
     """Plans and reads the tensors of the files. It holds one converted block at a time.
 
     A block is one saved tensor, or those of a layer if the model joins tensors.

@@ -5,6 +5,7 @@ The jobs mostly sleep, so one fixture plays them side by side, and the tests jud
 """
 
 import os
+import secrets
 import signal
 import threading
 import time
@@ -16,6 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from runtime import CheckpointManager
+from runtime.processes.ports import PortChooser
 from tests.integration.test_cli import Terminal
 from tests.support import endings_program, processes
 from tests.support.endings_program import JOB_FILE, STATE_BYTES, STEP
@@ -48,19 +50,24 @@ class Case(NamedTuple):
     save: str
     """Either "durable" or "in-memory"."""
     disk: str = "slow"
-    """One of "slow", "hung" and "fast"."""
+    """One of "slow", "hung", "fast", and "late" for one that is fast once the trainer has ended."""
     dies_slowly: str = ""
-    """One of "trainer", "engine" and "child", if any."""
+    """One of "trainer", "engine", "child" and "writer", if any."""
     shutdown_timeout_s: float = SHUTDOWN_TIMEOUT_S
     drain_timeout_s: float = DRAIN_TIMEOUT_S
+    is_per_node: bool = False
+    """Whether the job has two nodes, each with a launcher and a rank, and no engine."""
 
     def __str__(self):
         words = [self.ending, self.save, self.disk, self.dies_slowly]
+        if self.is_per_node:
+            words.append("per-node")
         return "-".join(filter(None, words))
 
 
 class Result(NamedTuple):
-    exit_code: int
+    exit_codes: set[int]
+    """The exit codes of the job's launchers."""
     output: str
     steps: list[int]
     """The steps in storage once all processes of the job are gone."""
@@ -95,6 +102,11 @@ def list_cases_that_keep_the_step():
         # takes its full time after the death, so that neither delay hides the other.
         in_memory = durable._replace(save="in-memory", dies_slowly=dies_slowly)
         cases += [in_memory, durable]
+
+    # The second node's writer outlasts the master, which leaves soon after the commit.
+    per_node = Case("finish", "in-memory", "late", "writer", drain_timeout_s=PATIENCE_S)
+    for ending in ("finish", "sigterm-twice", "trainer-crash"):
+        cases.append(per_node._replace(ending=ending, is_per_node=True))
     return cases
 
 
@@ -105,6 +117,7 @@ LOSING_CASES = [
     Case("with-block-sigusr1", "in-memory", disk="hung", drain_timeout_s=1),
     Case("finish", "in-memory", disk="hung", drain_timeout_s=1),
     Case("with-block", "durable", disk="hung", drain_timeout_s=1),
+    Case("finish", "in-memory", disk="hung", drain_timeout_s=1, is_per_node=True),
 ]
 HEALTHY_CASE = Case("with-block", "durable", disk="fast", shutdown_timeout_s=PATIENCE_S)
 
@@ -116,9 +129,10 @@ HEALTHY_CASE = Case("with-block", "durable", disk="fast", shutdown_timeout_s=PAT
 def test_the_last_step_is_kept(case, result):
     assert result.steps == [STEP], result.description
     expected_code = 1 if case.ending == "torchrun-crash" else ENDINGS[case.ending][0]
-    assert result.exit_code == expected_code, result.description
+    assert result.exit_codes == {expected_code}, result.description
     for sign_of_loss in ("given up", "loses its", "could not", "WorkerFailureError"):
         assert sign_of_loss not in result.output, result.description
+    assert "left running did not end" not in result.output, result.description
     if case.ending == "restart":
         assert result.restored_step == STEP, result.description
 
@@ -126,7 +140,7 @@ def test_the_last_step_is_kept(case, result):
 @pytest.mark.parametrize("case", LOSING_CASES, ids=str)
 def test_a_lost_step_is_named_and_fails_the_job(case, result):
     assert result.steps == [], result.description
-    assert result.exit_code != 0, result.description
+    assert 0 not in result.exit_codes, result.description
     assert f"the job has ended before step {STEP} was written" in result.output, result.description
     is_scheduler_stop = case.ending in ("sigterm", "with-block-sigusr1")
     reason = "was not written within 1 s" if is_scheduler_stop else "has made no progress for 10 s"
@@ -138,7 +152,7 @@ def test_a_lost_step_is_named_and_fails_the_job(case, result):
 
 @pytest.mark.parametrize("case", [HEALTHY_CASE], ids=str)
 def test_a_healthy_with_block_prints_no_warning(case, result):
-    assert (result.exit_code, result.steps) == (0, [STEP]), result.description
+    assert (result.exit_codes, result.steps) == ({0}, [STEP]), result.description
     assert result.output == "the block has ended without an error\n", result.description
 
 
@@ -151,7 +165,9 @@ def played_cases(request, tmp_path_factory):
     tests = [test for test in request.session.items if test.path == request.path]
     cases = [test.callspec.params["case"] for test in tests]
     # The cases that take longest begin first.
-    cases.sort(key=lambda case: (case.ending != "time-limit", not case.dies_slowly))
+    cases.sort(
+        key=lambda case: (case.disk != "slow", case.ending != "time-limit", not case.dies_slowly)
+    )
     start_slots = threading.Semaphore(JOBS_STARTING_AT_ONCE)
     futures = {}
     with ThreadPoolExecutor(len(cases)) as pool:
@@ -199,9 +215,14 @@ class EndingJob:
         self._case = case
         self._folder = folder
         self._disk = SlowDisk(folder / "speed")
-        self._job = None
+        self._launchers = []
         self._death = None
         self._command = None
+
+    @property
+    def _job(self):
+        """Return the launcher of the rank on which the test acts."""
+        return self._launchers[-1]
 
     def start_and_save(self, time_limit_s):
         """Start the job, and return once its trainer has called `save`."""
@@ -209,12 +230,12 @@ class EndingJob:
         # The disk hangs until the job ends, so that the whole write is left however late that is.
         if self._case.disk != "fast":
             self._disk.hang()
-        self._job = self._launch(time_limit_s)
+        self._launchers = self._launch(time_limit_s)
 
         self._wait_for_file("trainer.pid")
-        if self._case.ending != "torchrun-crash":
+        if self._case.ending != "torchrun-crash" and not self._case.is_per_node:
             self._wait_for_file("engine.pid")
-        if self._case.dies_slowly:
+        if self._case.dies_slowly not in ("", "writer"):
             pid = self._read_number(f"{self._case.dies_slowly}.pid")
             try:
                 self._death = SlowDeath(pid, DEATH_S)
@@ -223,31 +244,36 @@ class EndingJob:
                     raise
                 raise EndedTooEarlyError(self._job.describe()) from error
         self._touch(f"save-{self._case.save}")
-        self._wait_for_file("saved")
+        self._wait_for_file("trainer-saved")
+        if self._case.is_per_node:
+            self._wait_for_file("first-rank-saved")
 
     def end(self):
         """End the job, let the disk write, and return the `Result` once all processes are gone."""
-        job = self._job
         self._begin_ending()
         self._wait_until(self._has_trainer_ended, "the trainer has ended")
         if self._death is not None:
             self._wait_until(lambda: self._death.has_ended, "the slow death was over")
+        if self._case.dies_slowly == "writer":
+            self._wait_until(self._list_writers, "the writer has started")
+            (writer,) = self._list_writers()
+            self._death = SlowDeath(writer.pid, DEATH_S)
         if self._case.disk == "slow":
             self._disk.limit_speed(STATE_BYTES / WRITE_S)
+        elif self._case.disk == "late":
+            self._disk.lift_limit()
 
-        self._wait_until(lambda: job.popen.poll() is not None, "the launcher has ended")
-        # An agent goes on writing after its launcher or torchrun has ended.
-        self._wait_until(lambda: not job.processes(), "all processes were gone", interval_s=1)
-        exit_code = job.wait()
+        exit_codes = {self._wait_for_exit(launcher) for launcher in self._launchers}
         if self._command is not None:
             _, errors = self._command.communicate(timeout=PATIENCE_S)
-            assert self._command.returncode == 0, errors + job.describe()
+            assert self._command.returncode == 0, errors + self._describe()
 
         steps = CheckpointManager(self._folder / "checkpoints").list_checkpoints_sync()
         restored_step = None
         with suppress(FileNotFoundError):
             restored_step = self._read_number("restored")
-        return Result(exit_code, job.out + job.err, steps, restored_step, job.describe())
+        output = "".join(launcher.out + launcher.err for launcher in self._launchers)
+        return Result(exit_codes, output, steps, restored_step, self._describe())
 
     def close(self):
         if self._death is not None:
@@ -255,10 +281,11 @@ class EndingJob:
         if self._command is not None and self._command.returncode is None:
             self._command.kill()
             self._command.communicate()
-        if self._job is not None:
-            self._job.close()
+        for launcher in self._launchers:
+            launcher.close()
 
     def _launch(self, time_limit_s):
+        """Start the job's launchers, and return them."""
         case = self._case
         env = {
             "PYTHONPATH": f"{ROOT}:{SlowDisk.SITE_FOLDER}",
@@ -269,20 +296,29 @@ class EndingJob:
             env["RUNTIME_DRAIN_TIMEOUT"] = str(case.drain_timeout_s)
             torchrun = FORKING_TORCHRUN.removeprefix("python -m ")
             options = ["--standalone", "--local-addr=127.0.0.1", endings_program.__file__]
-            return Job(options, cwd=self._folder, env=env, program=torchrun)
+            return [Job(options, cwd=self._folder, env=env, program=torchrun)]
 
         options = [
             f"--shutdown-timeout={case.shutdown_timeout_s}",
             f"--drain-timeout={case.drain_timeout_s}",
         ]
         if case.ending in WITH_BLOCK_ENDINGS:
-            return Job(options, cwd=self._folder, env=env, program=endings_program.__name__)
+            return [Job(options, cwd=self._folder, env=env, program=endings_program.__name__)]
+        if case.is_per_node:
+            env["RUNTIME_JOB_KEY"] = secrets.token_hex(32)
+            endpoint = f"127.0.0.1:{PortChooser(None).choose()}"
+            options += ["--nnodes=2", f"--rdzv-endpoint={endpoint}", "--preload=none"]
+            script = endings_program.__file__
+            return [
+                Job([*options, f"--node-rank={node}", script], cwd=self._folder, env=env)
+                for node in range(2)
+            ]
 
         (self._folder / "job.toml").write_text(JOB_FILE)
         options += ["--job=job.toml", f"--name={JOB_NAME}", "--preload=none"]
         if case.ending == "time-limit":
             options.append(f"--timeout={time_limit_s}")
-        return Job(options, cwd=self._folder, env=env)
+        return [Job(options, cwd=self._folder, env=env)]
 
     def _begin_ending(self):
         match self._case.ending:
@@ -320,14 +356,30 @@ class EndingJob:
                 assert ending == "time-limit"
 
     def _signal_twice(self, number):
-        self._job.signal(number)
+        def is_any_pending():
+            return any(is_signal_pending(launcher.pid, number) for launcher in self._launchers)
+
+        for launcher in self._launchers:
+            launcher.signal(number)
         # The kernel would merge the second signal with a first one that is still pending.
         self._wait_until(
-            lambda: not is_signal_pending(self._job.pid, number),
-            "the launcher took the first signal",
-            interval_s=0.001,
+            lambda: not is_any_pending(), "the launchers took the first signal", interval_s=0.001
         )
-        self._job.signal(number)
+        for launcher in self._launchers:
+            launcher.signal(number)
+
+    def _wait_for_exit(self, launcher):
+        """Return a launcher's exit code, once all of its processes are gone."""
+        self._wait_until(lambda: launcher.popen.poll() is not None, "the launcher has ended")
+        # An agent goes on writing after its launcher or torchrun has ended.
+        self._wait_until(lambda: not launcher.processes(), "all processes were gone", interval_s=1)
+        return launcher.wait()
+
+    def _list_writers(self):
+        return [each for each in self._job.processes() if "checkpoint.writer" in each.command]
+
+    def _describe(self):
+        return "".join(launcher.describe() for launcher in self._launchers)
 
     def _has_trainer_ended(self):
         """Tell whether the trainer's function has ended. Its process may wait for the save."""
@@ -345,13 +397,13 @@ class EndingJob:
         path = self._folder / name
         self._wait_until(lambda: path.exists() or self._job.popen.poll() is not None, name)
         if not path.exists():
-            raise EndedTooEarlyError(f"the file {name} is missing{self._job.describe()}")
+            raise EndedTooEarlyError(f"the file {name} is missing{self._describe()}")
 
     def _wait_until(self, condition, what, interval_s=0.2):
         """Wait for a condition. Unlike `Job.wait_until`, this outlasts the launcher."""
         deadline = time.monotonic() + PATIENCE_S
         while not condition():
-            assert time.monotonic() < deadline, f"waited in vain for: {what}{self._job.describe()}"
+            assert time.monotonic() < deadline, f"waited in vain for: {what}{self._describe()}"
             time.sleep(interval_s)
 
 

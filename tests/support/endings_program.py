@@ -1,7 +1,7 @@
 """The job of `tests/integration/test_endings.py`: a trainer that saves one step, and an engine.
 
 The test and the job signal each other with files in the working directory. As a program, this
-module is a driver with a `with runtime.start()` block or, under torchrun, the trainer.
+module is a driver with a `with runtime.start()` block or, under a launcher, a rank of the trainer.
 """
 
 import argparse
@@ -50,19 +50,22 @@ def wait_for_any(*names):
 
 def train():
     checkpoints = runtime.CheckpointManager("checkpoints")
-    if os.path.exists("trainer.pid"):
+    # The test acts on the last rank. Of two ranks, the first has files of its own.
+    is_last_rank = int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1
+    name = "trainer" if is_last_rank else "first-rank"
+    if os.path.exists(f"{name}.pid"):
         write_whole("restored", checkpoints.restore()["step"])
         return
 
-    write_whole("trainer.pid", os.getpid())
+    write_whole(f"{name}.pid", os.getpid())
     is_durable = wait_for_any("save-durable", "save-in-memory") == "save-durable"
     checkpoints.save({"step": STEP, "weights": bytes(STATE_BYTES)}, STEP, durable=is_durable)
     try:
-        write_whole("saved")
+        write_whole(f"{name}-saved")
         if wait_for_any("finish", "crash-trainer") == "crash-trainer":
             raise ValueError("a bad batch")
     finally:
-        write_whole("trainer-ends")
+        write_whole(f"{name}-ends")
 
 
 def serve():

@@ -227,6 +227,30 @@ def test_a_thread_that_hangs_does_not_hang_a_failed_worker(tmp_path: Path) -> No
     assert "stuck-one" in ended.stderr
 
 
+@pytest.mark.parametrize("has_stuck_thread", [False, True])
+def test_a_crash_during_a_save_blames_the_program_only_for_its_own_threads(
+    tmp_path: Path, has_stuck_thread: bool
+) -> None:
+    ended = run_script(
+        tmp_path,
+        f"""
+        import threading, time
+        from runtime.checkpoint.save.save_queue import SaveQueue
+        SaveQueue("/ckpt").submit(7, 0, lambda: time.sleep(60))
+        if {has_stuck_thread}:
+            threading.Thread(target=time.sleep, args=(60,), name="stuck-one").start()
+        1 / 0
+        """,
+        options=WorkerOptions(shutdown_timeout=0.3),
+    )
+    assert ended.code == 1
+    if has_stuck_thread:
+        assert "still running: stuck-one" in ended.stderr
+    else:
+        assert "stops waiting for the save of step 7 in /ckpt" in ended.stderr
+        assert "did not end" not in ended.stderr
+
+
 def test_a_child_that_the_program_forks_writes_no_error_file(tmp_path: Path) -> None:
     ended = run_script(
         tmp_path,

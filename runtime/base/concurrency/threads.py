@@ -92,6 +92,10 @@ def call_and_settle_future(
         future.set_result(result)
 
 
+class ExecutorThread(threading.Thread):
+    """A thread of `serial.py`. By this class, a worker tells it from its program's own threads."""
+
+
 class SyncRunner(Protocol):
     """Runs sync functions one at a time, in order, on a thread that is not the event loop's."""
 

@@ -41,6 +41,27 @@ if __name__ == "__main__":
         run.group("trainer").call("save", True).result()
         sys.exit(0)
 """
+SWEEP = """
+import os, runtime
+
+class Trial:
+    def train(self):
+        import torch
+        diverged = {"weights": torch.full([4], torch.nan)}
+        runtime.CheckpointManager("held").save(diverged, 1, durable=False)
+        if os.environ["RANK"] == "0":
+            raise MemoryError("the evaluation has failed")
+        runtime.CheckpointManager("durable").save({"step": 1}, 1)
+
+if __name__ == "__main__":
+    cluster = runtime.VirtualCluster([2], launch_options={"preload": "none"})
+    group = runtime.WorkerGroup(cluster, runtime.WorkerBuilder(Trial))
+    try:
+        group.run_all_workers_single_data("train")
+    except runtime.WorkerFailureError:
+        print("shutdown:", group.shutdown())
+    cluster.shutdown()
+"""
 
 
 @pytest.fixture
@@ -72,6 +93,14 @@ def test_a_program_does_not_exit_with_0_after_a_failed_last_save(write, shell, p
     assert "step 7 could not be written" in output
     assert "WorkerFailureError" in output
     assert "the program has failed" in output
+
+
+def test_a_failed_trial_does_not_fail_the_program_that_has_handled_it(write, shell):
+    write("t.py", SWEEP)
+    output = shell("python t.py 2>&1 || echo the program has failed")
+    assert "shutdown: False" in output
+    assert "has become NaN" in output
+    assert "the program has failed" not in output
 
 
 def test_stop_by_force_names_the_step_that_it_gives_up(

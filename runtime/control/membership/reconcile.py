@@ -5,6 +5,7 @@ from __future__ import annotations
 from runtime.control.membership import (
     admission,
     job_end,
+    last_saves,
     pending,
     servers,
     stop_order,
@@ -83,6 +84,7 @@ def _forget_removed_roles(job: JobState) -> None:
             job.place_role_actors(role, [], role.removal_cause)
             del job.roles[role.name]
             job.record_role_removal(role)
+            last_saves.record_removal(job, role)
             is_program_needed = any(other.added == role.added for other in job.roles.values())
             if not is_program_needed:
                 job.programs.pop(role.added, None)

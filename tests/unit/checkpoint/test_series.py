@@ -158,6 +158,23 @@ def test_a_rank_whose_own_saves_have_ended_is_told_that_it_gets_rank_zeros(
     assert "load(10)" in caplog.text
 
 
+def test_a_duplicate_that_rank_zero_has_left_is_no_sign_of_a_rank_that_has_died(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    ranks = [_series(tmp_path, rank=rank) for rank in range(4)]
+    # Ranks 0 and 2 have the same bytes. Rank 0 saves step 10 last, and step 20 first.
+    for step, order in ((10, [3, 2, 1, 0]), (20, [0, 1, 2, 3])):
+        for rank in order:
+            _save(ranks[rank], step, f"part {rank % 2} of {step}".encode())
+    assert ranks[2].fetch(20) == b"part 0 of 20"
+    assert not caplog.records
+
+    _save(ranks[2], 5, b"its own")
+    caplog.clear()
+    ranks[2].fetch(20)
+    assert "load(5)" in caplog.text
+
+
 # By hand
 
 

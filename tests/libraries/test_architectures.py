@@ -27,6 +27,7 @@ CHECKS = [
     "adapters.check_one_receiver_follows_changing_senders",
     "adapters.check_peer_replicas",
     "adapters.check_quantized_bases",
+    "exports.check_exports_with_a_config",
 ]
 
 JOB = f"""

@@ -27,6 +27,9 @@ _BLOCK_PREFIX = re.compile(r".*?\.\d+\.")
 _ENGINE_NAMES_FOR_YARN = ("deepseek_yarn", "deepseek_llama_scaling")
 """The types of RoPE that vLLM writes into a config while it builds a model like DeepSeek's."""
 
+_TOWER_PREFIXES = ("vision_model", "text_model")
+"""The prefixes that transformers takes off the names of CLIP's and SigLIP's towers."""
+
 
 class FileNameConverter:
     """Converts the tensors of one version, batch by batch. Unknown names pass unchanged.
@@ -170,11 +173,12 @@ def _adds_foreign_prefix(conversion: Any) -> bool:
     prefix = getattr(conversion, "prefix_to_remove", None)
     if prefix is None:
         return False
+    # Most prefixes let a model be read from the files of a larger one, such as a multimodal one.
+    if conversion.model_prefix:
+        return bool(prefix == "language_model")
+    # A tower keeps its prefix within another model. Within a whole CLIP, its names have it already.
     scope = getattr(conversion, "scope_prefix", None)
-    # A model can be read from the files of a larger one, such as a multimodal one.
-    is_of_larger_model = prefix == "language_model" or not (scope or conversion.model_prefix)
-    # Within a whole CLIP, a tower's names have the prefix already.
-    return is_of_larger_model or prefix == scope
+    return prefix not in _TOWER_PREFIXES or not scope or scope == prefix
 
 
 def _revert_conversion(model: Any, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -117,6 +117,7 @@ def build_meta_model(hf_config: Any) -> Any:
     config = model_class.config_class.from_dict(settings)
     with torch.device("meta"):
         model = model_class(config)
+    model.tie_weights()  # Version 5.0 of transformers leaves that out on this device.
     # This is where `from_pretrained` notes what `save_pretrained` has to undo.
     model._weight_conversions = _list_usual_conversions(model)
     return model

@@ -148,6 +148,17 @@ def test_a_restart_unpacks_the_sources_that_fit_together(
         host.unpacked.clear()
 
 
+def test_small_sources_are_cached_before_the_first_read_only_if_they_fit_together(
+    host, make_corpus, monkeypatch
+):
+    monkeypatch.setattr(samples, "_MAX_PRECACHED_BYTES", LIMIT_BYTES)
+    indexes = [make_corpus(name, 3).scan() for name in ("first", "second")]
+    host.evict_all()
+    for index in indexes:
+        SampleReader(index).prepare()
+    assert host.unpacked == ["first0", "first1", "first2"]
+
+
 def test_files_that_are_registered_twice_count_once(host, make_corpus):
     train = make_corpus("train", 3).scan()
     test = make_corpus("test", 2).scan()

@@ -36,6 +36,7 @@ PARTS = {
     "width": "bench.width",
     "data": "bench.data",
     "corpus": "bench.corpus",
+    "cache": "bench.cache",
     "size": "bench.scale",
     "history": "bench.history",
 }

@@ -10,6 +10,7 @@ from bench import (
     busy,
     busy_model,
     busy_work,
+    cache,
     calls,
     common,
     coordination,
@@ -74,6 +75,12 @@ def test_a_long_run_with_failures_is_played_in_virtual_time():
     figures = long_run.measure_run("single", steps=100, seed=0)
     assert 0 < figures["last"] <= 100
     assert figures["tries"] >= 7
+
+
+def test_a_corpus_that_fits_the_simulated_cache_is_unpacked_once():
+    costs = cache.measure(cache.Case("jsonl.gz", 0.5, 1, "default shuffle"))
+    assert costs["first launch, written"] == costs["first launch, peak"] > 0
+    assert costs["restart, written"] == 0
 
 
 def test_the_row_of_a_leaking_process_shows_what_grows():

@@ -32,6 +32,8 @@ def undo_published_prefix(name: str, saved_names: Container[str]) -> str:
     # The towers of CLIP and SigLIP have a prefix, but only once.
     if len(_TOWER_PREFIX.findall(name)) == 1:
         candidates.append(_TOWER_PREFIX.sub("", name))
+    # ColQwen2 and HyperCLOVA X have a further "model".
+    candidates.append(re.sub(r"\b(vlm|language_model)\.model\.", r"\1.", name))
     # Qwen2-VL and its relatives lack one.
     candidates.append(re.sub(r"^model\.", "model.language_model.", name))
     return next((candidate for candidate in candidates if candidate in saved_names), name)

@@ -71,7 +71,7 @@ def test_all_features_are_on_in_this_torch(group):
         assert offload._can_use_helpers()
         offload.DataLoaderIter(DataLoader([1]))
         assert collectives._find_count_readers(group)
-        assert restored_modules._find_loaders(model).special == ()
+        assert restored_modules._find_loaders(model).custom == ()
         assert not optimizers._has_custom_loading(torch.optim.SGD(model.parameters()))
         assert hasattr(snapshot.make_empty_module_state(), "_metadata")
         modules.list_weights(model, writable=True)
@@ -129,7 +129,7 @@ def test_buffers_and_optimizers_load_by_themselves_if_their_hooks_are_hidden():
     del model._load_state_dict_pre_hooks
     del optimizer._optimizer_load_state_dict_post_hooks
     with expect_off("buffers in place", restored_modules):
-        assert restored_modules._find_loaders(model).special == ("",)
+        assert restored_modules._find_loaders(model).custom == ("",)
     with expect_off("optimizers in place", optimizers):
         assert optimizers._has_custom_loading(optimizer)
 

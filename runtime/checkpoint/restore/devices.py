@@ -15,7 +15,7 @@ from typing import Any
 
 from runtime.base.tensors.local_shards import is_sharded, is_storage_freed, is_tensor
 from runtime.base.tensors.memory_layouts import MemoryLayout, group_overlapping
-from runtime.checkpoint.restore.parameters import HandedParameters
+from runtime.checkpoint.restore.parameters import RestoredParameters
 from runtime.checkpoint.snapshot import LARGE_BYTES
 from runtime.checkpoint.tensors import find_dim_order, is_lazy, shard_of
 
@@ -149,7 +149,7 @@ class ObjectLoadPlan:
     def __init__(self, memory: DeviceMemory) -> None:
         self._memory = memory
         self._staged_tensors: list[StagedTensor] = []
-        self.parameters = HandedParameters()
+        self.parameters = RestoredParameters()
 
     def stage(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
         """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
@@ -163,7 +163,7 @@ class ObjectLoadPlan:
         is_small = (
             sum(staged.host.nbytes for staged in self._staged_tensors) <= self._memory.spare_bytes
         )
-        load = partial(self.parameters.call_with_new, load)
+        load = partial(self.parameters.run_load, load)
         if is_small or not self._try_loading_in_place(load):
             load()
 

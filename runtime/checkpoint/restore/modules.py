@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from runtime.base import private_names
 from runtime.base.annotations import read_signature
 from runtime.base.tensors.local_shards import is_tensor, is_torch_instance, is_wrapper
-from runtime.base.tensors.tensor_names import strip_wrapper_names
+from runtime.base.tensors.tensor_names import get_dtype, strip_wrapper_names
 from runtime.checkpoint.format.index import Path, open_node
 from runtime.checkpoint.restore.objects import ObjectPlan, Template, is_defined_in_package
 from runtime.checkpoint.snapshot import find_stateful, make_empty_module_state, strip_compile_prefix
@@ -24,9 +26,9 @@ _BUFFERS_IN_PLACE = private_names.Feature(
 class _Loaders(NamedTuple):
     """The prefixes of the submodules that do more than copy tensors, without wrappers' names."""
 
-    special: tuple[str, ...]
+    custom: tuple[str, ...]
     """Those with any such code, which may resize buffers, as an observer of quantization does."""
-    own: tuple[str, ...]
+    third_party: tuple[str, ...]
     """Those with code from outside of torch, which may also resize parameters and add entries."""
 
 
@@ -45,53 +47,99 @@ def list_module_paths(state: Any) -> Iterator[Path]:
 
 def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> ObjectPlan:
     """Plan to restore a torch module. Raise `LookupError` if it has other entries than `saved`."""
+    loaders = _find_loaders(module)
+    if loaders.third_party:
+        _let_module_grow(module, saved, loaders.third_party)
+
     own_state = module.state_dict()
     # Either side may have been compiled, so entries are matched by their plain names.
     own_names = {strip_compile_prefix(name): name for name in own_state}
     saved_names = {strip_compile_prefix(name): name for name in saved}
-
     own_versions = getattr(own_state, "_metadata", {})
     saved_versions = _match_versions(own_versions, versions)
-    loaders = _find_loaders(module)
-    added = set()
     # If the versions differ, the module converts the state, and other entries are expected.
     if saved_versions == own_versions:
-        only_saved = saved_names.keys() - own_names.keys()
-        added = {name for name in only_saved if strip_wrapper_names(name).startswith(loaders.own)}
-        _refuse_different_entries(set(own_names), saved_names.keys() - added)
+        _refuse_different_entries(set(own_names), set(saved_names))
 
-    resizable_buffers = _list_buffers_below(module, loaders.special)
-    in_place = Template()
-    live = {}
-    resized = {}
-    for stripped_name, own_name in own_names.items():
-        if stripped_name not in saved_names:
-            continue
-        saved_name = saved_names[stripped_name]
-        value = own_state[own_name]
-        live[saved_name] = value
-        # Activation checkpointing shows in the names of submodules, but not in the state dict.
-        plain_name = strip_wrapper_names(own_name)
-        if is_wrapper(value):
-            in_place[saved_name] = value
-        elif is_lazy(value) or plain_name in resizable_buffers or own_name.endswith("_extra_state"):
-            continue
-        elif plain_name.startswith(loaders.own) and _has_other_shape(value, saved[saved_name]):
-            resized[own_name] = value
-        else:
-            in_place[saved_name] = value
+    resizable_buffers = _list_buffers_below(module, loaders.custom)
+
+    def is_fixed(name: str) -> bool:
+        value = own_state[name]
+        # Activation checkpointing shows in the names of buffers, but not in the state dict.
+        is_resizable = strip_wrapper_names(name) in resizable_buffers
+        varies = is_resizable or is_lazy(value) or name.endswith("_extra_state")
+        return is_wrapper(value) or not varies
+
+    renamed = _copy_without_entries(own_state)
+    renamed._metadata = saved_versions
 
     def load(state: Mapping[str, Any]) -> None:
-        renamed: Any = OrderedDict()
         for saved_name, value in state.items():
             renamed[own_names.get(strip_compile_prefix(saved_name), saved_name)] = value
-        renamed._metadata = saved_versions
-        if resized or added:
-            _load_and_check(module, renamed, [*resized, *sorted(added)])
-        else:
-            _load_module(module, renamed)
+        _load_module(module, renamed)
 
-    return ObjectPlan(in_place, live, load, list(resized.values()))
+    in_place = Template()
+    live = {}
+    for stripped_name, own_name in own_names.items():
+        if stripped_name in saved_names:
+            saved_name = saved_names[stripped_name]
+            live[saved_name] = own_state[own_name]
+            if is_fixed(own_name):
+                in_place[saved_name] = own_state[own_name]
+    return ObjectPlan(in_place, live, load)
+
+
+def _let_module_grow(module: Any, saved: Mapping[str, Any], prefixes: tuple[str, ...]) -> None:
+    """Let the module's own code resize or add the tensors that were saved in another shape.
+
+    For that it loads its present state, with zeros in those places. So a module that does not grow
+    stays as it is, and the step can still be refused before anything has changed.
+    """
+    import torch
+
+    state = module.state_dict()
+    own_names = {strip_compile_prefix(name): name for name in state}
+    parameters = module.named_parameters(remove_duplicate=False)
+    parameter_names = {strip_wrapper_names(name) for name, _ in parameters}
+    zeros = {}
+    for saved_name, node in saved.items():
+        kind, leaf = open_node(node)
+        plain_name = strip_wrapper_names(saved_name)
+        if kind != "tensor" or not plain_name.startswith(prefixes):
+            continue
+        name = own_names.get(strip_compile_prefix(saved_name), saved_name)
+        own = state.get(name)
+        # A buffer there is not filled in place anyway, and may take any shape later.
+        is_plain = type(own) in (torch.Tensor, torch.nn.Parameter)
+        is_parameter = is_plain and plain_name in parameter_names
+        if name not in state or (is_parameter and list(own.shape) != leaf["shape"]):
+            device = "cpu" if own is None else own.device
+            zeros[name] = torch.zeros(leaf["shape"], dtype=get_dtype(leaf["dtype"]), device=device)
+    if not zeros:
+        return
+
+    replaced_names = zeros.keys() & state.keys()
+    old_values = {name: state[name].detach().to("cpu", copy=True) for name in replaced_names}
+    probe = _copy_without_entries(state)
+    probe.update(state)
+    probe.update(zeros)
+    with suppress(Exception):  # What does not fit afterwards is refused with a better message.
+        module.load_state_dict(probe)
+
+    # The code may instead have fitted the zeros to the module, as by interpolation.
+    present = module.state_dict()
+    for name, old in old_values.items():
+        if name in present and present[name].shape == old.shape:
+            present[name].detach().copy_(old)
+
+
+def _copy_without_entries(state: Mapping[str, Any]) -> Any:
+    """Return an empty state dict that can carry `_metadata`, of the same class if possible."""
+    if type(state) is dict or not isinstance(state, dict):
+        return OrderedDict()
+    empty = copy.copy(state)
+    empty.clear()
+    return empty
 
 
 def _match_versions(own: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
@@ -115,26 +163,26 @@ def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> Non
 
 
 def _find_loaders(module: Any) -> _Loaders:
-    """Find the submodules that load with special code. The empty prefix stands for all."""
+    """Find the submodules that load with code of their own. The empty prefix stands for all."""
     if not is_defined_in_package(module.load_state_dict, "torch."):
-        return _Loaders(special=("",), own=("",))
+        return _Loaders(custom=("",), third_party=("",))
     if not is_defined_in_package(module.load_state_dict, "torch.nn."):
-        return _Loaders(special=("",), own=())
+        return _Loaders(custom=("",), third_party=())
     if not _BUFFERS_IN_PLACE.finds(module, "_load_from_state_dict", "_load_state_dict_pre_hooks"):
-        return _Loaders(special=("",), own=())
+        return _Loaders(custom=("",), third_party=())
 
-    special = []
-    own = []
+    custom = []
+    third_party = []
     for name, submodule in module.named_modules(remove_duplicate=False):
         loader = submodule._load_from_state_dict
         hooks = submodule._load_state_dict_pre_hooks.values()
         if not hooks and is_defined_in_package(loader, "torch.nn."):
             continue
         prefix = strip_wrapper_names(f"{name}.") if name else ""
-        special.append(prefix)
+        custom.append(prefix)
         if not all(is_defined_in_package(each, "torch.") for each in (loader, *hooks)):
-            own.append(prefix)
-    return _Loaders(tuple(special), tuple(own))
+            third_party.append(prefix)
+    return _Loaders(tuple(custom), tuple(third_party))
 
 
 def _list_buffers_below(module: Any, prefixes: tuple[str, ...]) -> set[str]:
@@ -144,40 +192,6 @@ def _list_buffers_below(module: Any, prefixes: tuple[str, ...]) -> set[str]:
     buffers = module.named_buffers(remove_duplicate=False)
     names = (strip_wrapper_names(name) for name, _ in buffers)
     return {name for name in names if name.startswith(prefixes)}
-
-
-def _has_other_shape(value: Any, node: Any) -> bool:
-    kind, leaf = open_node(node)
-    return kind == "tensor" and is_tensor(value) and list(value.shape) != leaf["shape"]
-
-
-def _load_and_check(module: Any, state: Mapping[str, Any], names: list[str]) -> None:
-    """Load a state whose entries `names` do not fit yet, and check that the module has taken them.
-
-    Its own code may skip them in silence, as with `strict=False`.
-    """
-    saved = {name: _describe_entry(state.get(name)) for name in names}
-    failure = None
-    try:
-        _load_module(module, state)
-    except RuntimeError as error:
-        failure = error
-
-    present = {strip_compile_prefix(name): value for name, value in module.state_dict().items()}
-    for name in names:
-        plain_name = strip_compile_prefix(name)
-        own = _describe_entry(present[plain_name]) if plain_name in present else "missing"
-        if own != saved[name]:
-            raise CheckpointError(
-                f"the step does not fit the module: {name} was saved as {saved[name]}, "
-                f"but is {own} here, also after the module's own loading"
-            ) from failure
-    if failure is not None:
-        raise failure
-
-
-def _describe_entry(value: Any) -> str:
-    return f"a tensor of shape {list(value.shape)}" if is_tensor(value) else "plain data"
 
 
 def _load_module(module: Any, state: Mapping[str, Any]) -> None:
@@ -193,7 +207,8 @@ def _load_module(module: Any, state: Mapping[str, Any]) -> None:
             raise
         missing, unexpected = module.load_state_dict(state, strict=False) or ((), ())
         present = module.state_dict()
-        are_left_out = present.keys().isdisjoint(missing)
+        plain_names = set(map(strip_wrapper_names, present))
+        are_left_out = plain_names.isdisjoint(map(strip_wrapper_names, missing))
         are_listed = all(is_tensor(present.get(key)) for key in unexpected)
         if not (missing or unexpected) or not are_left_out or not are_listed:
             raise

@@ -5,7 +5,7 @@ Each `plan_…` function returns an `ObjectPlan`, or raises `LookupError` for wh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from runtime.base.tensors.local_shards import is_tensor, is_wrapper
@@ -57,8 +57,6 @@ class ObjectPlan(NamedTuple):
     """The object's present state, by the saved keys. It says on which devices the rest belongs."""
     load: Callable[[Any], object]
     """The function that gives the object the state that was read."""
-    resized: Sequence[Any] = ()
-    """The object's tensors that have another shape than was saved, until it has loaded."""
 
 
 def needs_dict(owner: Any) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -63,12 +63,9 @@ class SavedOptimizer(NamedTuple):
 
 
 def plan_optimizer(
-    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]], resized: Set[Any]
+    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
 ) -> ObjectPlan:
-    """Plan to restore an optimizer. `names` maps each restored tensor's memory to its names.
-
-    `resized` has the memory of the parameters that get another shape while their module loads.
-    """
+    """Plan to restore an optimizer. `names` maps each restored tensor's memory to its names."""
     own_groups = optimizer.param_groups
     own_sizes = [len(group["params"]) for group in own_groups]
     saved_sizes = [len(group["params"]) for group in saved.groups]
@@ -110,8 +107,7 @@ def plan_optimizer(
         parameter = parameters.get(str(key))
         if parameter is None:
             continue
-        is_resized = bool(resized) and identify_memory(parameter) in resized
-        same_shape = () if is_resized or is_lazy(parameter) else moments
+        same_shape = () if is_lazy(parameter) else moments
         targets[key] = ParameterTarget(parameter, same_shape, is_cast, find_ranks)
     return ObjectPlan(Template(state=targets), _read_live_state(optimizer, flat_keys), load)
 

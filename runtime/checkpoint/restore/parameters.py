@@ -6,7 +6,6 @@ A point cloud that grows, for example, keeps the saved `Parameter` and makes a n
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -14,13 +13,14 @@ from runtime.base.imports import get_imported
 from runtime.checkpoint.format.index import IS_PARAMETER, REQUIRES_GRAD, Leaf
 
 
-class HandedParameters:
+class RestoredParameters:
     """The parameters, and other tensors that need gradients, in the state that one object loads."""
 
     def __init__(self) -> None:
-        self._has_trained_tensor = False
         self._made: dict[str, Any] = {}
-        """The tensors of the current call by their saved chunks, so that tied ones stay tied."""
+        """The tensors of the current load by their saved chunks, so that tied ones stay tied."""
+        self._has_trained_tensor = False
+        self._trained_ids: set[int] = set()
 
     def plan(self, read: Callable[[], Any], leaf: Leaf, live_value: Any) -> Callable[[], Any]:
         """Return a function that gives the tensor of `read` its saved class and `requires_grad`."""
@@ -41,15 +41,19 @@ class HandedParameters:
         self._has_trained_tensor |= requires_grad
         return partial(self._make, read, leaf, requires_grad, is_parameter)
 
-    def call_with_new(self, load: Callable[[], object]) -> None:
-        """Call `load`, in which the planned tensors are made anew."""
-        torch: Any = get_imported("torch")
+    def run_load(self, load: Callable[[], object]) -> None:
+        """Call `load`, which makes the planned tensors and gives them to the object."""
         try:
-            # An object that only copies such a tensor would otherwise give its copy a graph.
-            with torch.no_grad() if self._has_trained_tensor else nullcontext():
+            if self._has_trained_tensor:
+                from runtime.checkpoint.restore.no_grad import NoGradFor  # This imports torch.
+
+                with NoGradFor(self._trained_ids):
+                    load()
+            else:
                 load()
         finally:
             self._made.clear()
+            self._trained_ids.clear()
 
     def _make(
         self, read: Callable[[], Any], leaf: Leaf, requires_grad: bool, is_parameter: bool
@@ -57,9 +61,11 @@ class HandedParameters:
         import torch
 
         key = repr((leaf, requires_grad, is_parameter))
-        if key not in self._made or not leaf["chunks"]:
+        if key not in self._made:
             tensor = read().detach()
             if is_parameter:
                 tensor = torch.nn.Parameter(tensor, requires_grad=False)
             self._made[key] = tensor.requires_grad_(requires_grad)
+            if requires_grad:
+                self._trained_ids.add(id(tensor))
         return self._made[key]

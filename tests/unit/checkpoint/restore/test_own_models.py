@@ -206,6 +206,12 @@ class Lenient(nn.Linear):
         return super().load_state_dict(state, strict=False)
 
 
+class Interpolating(nn.Linear):
+    def load_state_dict(self, state):
+        weight = nn.functional.interpolate(state["weight"][None], self.in_features)[0]
+        return super().load_state_dict(state | {"weight": weight})
+
+
 def test_lazy_layers_resume_with_their_optimizer(tmp_path):
     def make():
         return nn.Sequential(nn.LazyLinear(4), nn.LazyBatchNorm1d(), nn.Linear(4, 4))
@@ -224,14 +230,26 @@ def test_a_module_that_grows_while_it_loads_resumes(tmp_path):
 @pytest.mark.parametrize(
     ("other", "message"),
     [
-        (Lenient(3, 5), r"weight was saved as a tensor of shape \[4, 3\], but is a tensor of"),
-        (Lenient(3, 4, bias=False), "bias was saved as a tensor .* but is missing here"),
+        (Lenient(5, 4), r"of shape \[4, 3\], but is a tensor of shape \[4, 5\]"),
+        (Lenient(3, 4, bias=False), "only saved: bias"),
+        (Interpolating(5, 4), r"of shape \[4, 3\], but is a tensor of shape \[4, 5\]"),
     ],
 )
-def test_what_a_modules_own_loading_does_not_take_is_refused(tmp_path, other, message):
-    assert not save(tmp_path, Lenient(3, 4))
+def test_a_module_that_does_not_grow_is_refused_and_stays_as_it_is(tmp_path, other, message):
+    assert not save(tmp_path, nn.Linear(3, 4))
+    before = copy.deepcopy(other.state_dict())
     with pytest.raises(CheckpointError, match=message):
         restore(tmp_path, other)
+    assert_equal(other.state_dict(), before)
+
+
+def test_a_weight_that_was_never_saved_is_missing_below_a_wrapper_too(tmp_path):
+    class NewerLinear(nn.Linear):
+        _version = 2
+
+    assert not save(tmp_path, checkpoint_wrapper(nn.Linear(3, 4, bias=False)))
+    with pytest.raises(RuntimeError, match="Missing key"):
+        restore(tmp_path, checkpoint_wrapper(NewerLinear(3, 4)))
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
@@ -316,6 +334,16 @@ def test_a_copy_of_a_trained_tensor_gets_no_graph(tmp_path):
     restored = restore(tmp_path, Holder(torch.zeros(2)))
     assert restored.values.requires_grad
     assert not restored.average.requires_grad
+
+
+def test_what_an_object_derives_from_its_own_parameter_has_a_graph(tmp_path):
+    class Deriving(Holder):
+        def load_state_dict(self, state):
+            self.values.data.copy_(state["values"])
+            self.scales = self.values.exp()
+
+    assert not save(tmp_path, Holder(nn.Parameter(torch.ones(2))))
+    assert restore(tmp_path, Deriving(nn.Parameter(torch.zeros(2)))).scales.requires_grad
 
 
 def test_a_tensor_that_was_frozen_stays_so(tmp_path):

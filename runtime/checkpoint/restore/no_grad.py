@@ -1,0 +1,36 @@
+"""Keep autograd from recording what an object's `load_state_dict` computes from saved tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+
+class NoGradFor(TorchFunctionMode):
+    """Runs those functions of torch without gradients that get one of some tensors, given by ids.
+
+    An object that copies a saved parameter into an average must not give that average a graph. But
+    `torch.no_grad()` would also cut the graph of what it derives from parameters of its own.
+    """
+
+    def __init__(self, tensor_ids: Container[int]) -> None:
+        super().__init__()
+        self._tensor_ids = tensor_ids
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        kwargs = kwargs or {}
+        for argument in (*args, *kwargs.values()):
+            values = argument if isinstance(argument, list | tuple) else [argument]
+            if any(id(value) in self._tensor_ids for value in values):
+                with torch.no_grad():
+                    return func(*args, **kwargs)
+        return func(*args, **kwargs)

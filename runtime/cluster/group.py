@@ -400,7 +400,7 @@ class WorkerGroup:
                 has_cleanup_failed = True
 
         time_left = 0.0 if force else max(0.0, deadline - time.monotonic())
-        problems = lifetimes.shut_down([self._supervisor], time_left)
+        problems = lifetimes.shut_down([self._supervisor], time_left, force=force)
         return not has_cleanup_failed and not problems
 
     # -- sending ------------------------------------------------------------------------------

@@ -77,12 +77,17 @@ def _unregister_group(supervisor: GroupSupervisor) -> None:
 
 
 def shut_down(
-    supervisors: Sequence[GroupSupervisor], timeout_s: float, *, at_exit: bool = False
+    supervisors: Sequence[GroupSupervisor],
+    timeout_s: float,
+    *,
+    at_exit: bool = False,
+    force: bool = False,
 ) -> list[str]:
     """Wait for the calls of these groups, end their workers, and give their bundles back.
 
     Return a sentence for each thing that was cut off or has failed. A timeout of 0 kills the
-    workers at once. With `at_exit`, a call that fails meanwhile fails the program.
+    workers at once. With `at_exit`, a call that fails meanwhile fails the program. With `force`,
+    a checkpoint that is not written does not.
     """
     # Another thread may have ended some, and their names may have been taken again.
     supervisors = [supervisor for supervisor in supervisors if is_registered(supervisor)]
@@ -95,7 +100,7 @@ def shut_down(
     problems = _wait_for_running_calls(still_in_job, timeout_s, at_exit)
     for supervisor in supervisors:
         grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_GRACE_S))
-        problems += supervisor.remove(grace_s)
+        problems += supervisor.remove(grace_s, force=force)
         _unregister_group(supervisor)
 
     if timeout_s:  # A user who kills workers knows that their work ends.
@@ -114,7 +119,7 @@ def shut_down_implicitly(
     # Ranks that wait for one that has raised never finish, and the program has had that error.
     expects_loss = force or any(supervisor.is_stranded for supervisor in supervisors)
     timeout_s = 0 if force else TIMEOUT_S
-    problems = shut_down(supervisors, timeout_s, at_exit=at_exit and not expects_loss)
+    problems = shut_down(supervisors, timeout_s, at_exit=at_exit and not expects_loss, force=force)
     if not expects_loss:
         for problem in problems:
             program.fail_at_exit(problem)

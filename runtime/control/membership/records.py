@@ -247,8 +247,8 @@ class Role(RoleDescription):
     """Whether the role is being removed. It is forgotten as soon as its processes have ended."""
     removal_cause: str = ""
     """Why the role is being removed."""
-    is_removed_by_force: bool = False
-    """Whether the program has asked for the removal, and has given the workers no time to stop."""
+    gives_up_saves: bool = False
+    """Whether the program has said, with the removal, that it needs no unwritten checkpoint."""
     temporary: TemporaryOptions | None = None
     """It is set for a temporary role (`temporary_roles.py`)."""
     owner: str = ""

@@ -181,14 +181,16 @@ def test_a_written_save_of_the_step_ends_first_and_is_repeated_if_it_fails(error
     assert not rig.must_restore_wait()
 
 
-def test_the_event_of_a_failure_says_whether_the_step_could_have_been_written():
+def test_the_event_of_a_failure_says_whether_a_rank_or_the_storage_is_the_cause():
     rig = HeldRig()
     rig.ask(ReportSaveFailed(rig.begin(0, 7), 0, "disk full"))
     rig.begin(1, 7)
     rig.begin(0, 8)
-    rig.ask(ReportSaveFailed(rig.begin(1, 8), 0, "disk full"))
-    assert [event.has_all_ranks for event in rig.events] == [False, True]
+    rig.begin(1, 9)
+    # A full disk counts even if a writer meets it before the other rank has begun.
+    assert [event.lacks_rank for event in rig.events] == [False, True]
 
+    rig = HeldRig()
     rig.offer(0, 9)
     rig.ask(ReportSaveFailed(rig.offer(1, 9), 0, "NaN", has_diverged=True))
     assert rig.events[-1] == HeldStepEnded("t", "p", 9, "NaN", has_diverged=True)

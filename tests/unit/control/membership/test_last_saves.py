@@ -51,7 +51,7 @@ def test_a_save_to_another_path_leaves_the_note():
 # -- removed roles --------------------------------------------------------------------------------
 
 FULL_DISK = SaveFailed("trial", "/first", 7, "disk full")
-MISSING_RANK = SaveFailed("trial", "/first", 7, "rank 0 has ended", has_all_ranks=False)
+MISSING_RANK = SaveFailed("trial", "/first", 7, "rank 0 has ended", lacks_rank=True)
 CHOSEN = HeldStepChosen("trial", "/first", 7)
 HELD_FULL_DISK = HeldStepEnded("trial", "/first", 7, "disk full")
 DIVERGED = HeldStepEnded("trial", "/first", 7, "NaN", has_diverged=True)
@@ -69,7 +69,9 @@ class Sweep:
         """Add the role and remove it. The events come `before` and `after` its removal."""
         self.rig.adds(role("trial", 1, driver=False))
         self.announce(*before)
-        self.rig.tell(op="remove", role="trial", grace_s=0.0 if force else 30.0)
+        self.rig.tell(
+            op="remove", role="trial", grace_s=0.0 if force else 30.0, gives_up_saves=force
+        )
         self.rig.exits("trial-0", unsaved_steps=list(unsaved_steps))
         self.announce(*after)
 
@@ -86,7 +88,7 @@ class Sweep:
 
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize(
-    ("before", "unsaved_steps", "after", "is_writable"),
+    ("before", "unsaved_steps", "after", "is_valid"),
     [
         ([MISSING_RANK], UNSAVED, [], False),
         ([], UNSAVED, [MISSING_RANK], False),
@@ -102,11 +104,11 @@ class Sweep:
     ],
 )
 def test_a_removed_role_loses_only_a_writable_step_at_an_orderly_shutdown(
-    before, unsaved_steps, after, is_writable, force
+    before, unsaved_steps, after, is_valid, force
 ):
     sweep = Sweep()
     sweep.run_trial(before, unsaved_steps, after, force=force)
-    assert sweep.finish() == int(is_writable and not force)
+    assert sweep.finish() == int(is_valid and not force)
 
 
 def test_the_save_of_a_killed_role_may_fail_during_the_next_trial_or_the_job_s_end():

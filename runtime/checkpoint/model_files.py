@@ -6,10 +6,7 @@ first on tensors without values, which gives the files' headers, and then piece 
 
 from __future__ import annotations
 
-import copy
 import os
-import pathlib
-import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
@@ -21,15 +18,14 @@ from torch.overrides import TorchFunctionMode
 from runtime.base.tensors import module_facts
 from runtime.base.tensors.file_names import FileNameConverter, build_meta_model, find_block
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS, name_dtype
-from runtime.checkpoint import safetensors_files
+from runtime.checkpoint import model_config, safetensors_files
 from runtime.checkpoint.safetensors_files import LazyTensor, ReadTensors
 from runtime.errors import MisuseError, join_names
 
-try:
-    import transformers
-except ModuleNotFoundError as error:
-    raise MisuseError("an export with a config needs transformers: install it") from error
-
+_OWN_CONFIG_ADVICE = (
+    "Pass the config of the model as it was trained: model.config, or a folder from "
+    "model.config.save_pretrained()"
+)
 _FACTORIES = frozenset(
     (torch.empty, torch.zeros, torch.ones, torch.full, torch.rand, torch.randn, torch.tensor)
 )
@@ -46,7 +42,9 @@ class ModelFiles:
 
     def __init__(self, config: Any, architecture: str | None, dtype: torch.dtype | None) -> None:
         self._dtype = dtype
-        self._config = _read_config(config)
+        self._config = model_config.read_config(config)
+        self._may_be_outdated = architecture is not None and isinstance(config, str | os.PathLike)
+        """True if a stored config stands for a saved module, whose own may have been changed."""
         if architecture is not None:
             self._config.architectures = [architecture]
         if not self._config.architectures:
@@ -54,8 +52,18 @@ class ModelFiles:
                 "neither the config nor the step names the class of the model: "
                 "set config.architectures, as in ['LlamaForCausalLM']"
             )
-        with _DefaultDtype(dtype or torch.float32):
-            self._model = _build_model(self._config)
+
+        self._model: Any = None
+        if model_config.find_model_class(self._config) is not None:
+            with _DefaultDtype(dtype or torch.float32):
+                self._model = _build_model(self._config)
+        elif architecture is None and not hasattr(self._config, "auto_map"):
+            raise MisuseError(
+                f"transformers has no class {self._config.architectures[0]}: correct "
+                "config.architectures, or export without a config"
+            )
+        self.can_convert = self._model is not None
+        """False for a class of the user's, whose weights keep the names of its `state_dict()`."""
         self.tied_names = set(getattr(self._model, "all_tied_weights_keys", ()))
         """The names of the weights that the model ties to others, and its files leave out."""
 
@@ -86,8 +94,11 @@ class ModelFiles:
             read = in_files.read
             self._drop_quantization(saved)
             in_files.refuse_other_model()
+            if self._may_be_outdated:
+                self._refuse_outdated_config(saved)
 
-        config_files = self._encode_config(self._dtype or _find_first_float_dtype(saved))
+        dtype = self._dtype or _find_first_float_dtype(saved)
+        config_files = model_config.encode_config(self._config, dtype)
         safetensors_files.write_folder(tensors, read, folder, max_shard_bytes, config_files)
 
     def _drop_quantization(self, saved: Mapping[str, LazyTensor]) -> None:
@@ -104,12 +115,23 @@ class ModelFiles:
                 )
         del self._config.quantization_config
 
-    def _encode_config(self, dtype: torch.dtype | None) -> dict[str, bytes]:
-        """Return the config's files by their names. Engines take their dtype from it."""
-        _set_dtype(self._config, dtype)
-        with tempfile.TemporaryDirectory() as folder:
-            self._config.save_pretrained(folder)
-            return {path.name: path.read_bytes() for path in pathlib.Path(folder).iterdir()}
+    def _refuse_outdated_config(self, saved: Mapping[str, LazyTensor]) -> None:
+        """Refuse a config with which engines would skip saved weights without a word."""
+        known_names = self._model.state_dict().keys()
+        layers = set(map(find_block, known_names))
+        layer_lists = set(map(_find_layer_list, known_names)) - {None}
+        for name in saved:
+            if name in self.tied_names:
+                raise MisuseError(
+                    f"the config ties {name} to another weight, but it was saved by itself. "
+                    f"{_OWN_CONFIG_ADVICE}"
+                )
+            # Any other unknown weight may be a subclass's, such as a value head.
+            if _find_layer_list(name) in layer_lists and find_block(name) not in layers:
+                raise MisuseError(
+                    f"the saved model has {name}, but the config has fewer layers. "
+                    f"{_OWN_CONFIG_ADVICE}"
+                )
 
 
 class _DefaultDtype(TorchFunctionMode):
@@ -187,12 +209,22 @@ class _FileTensors:
         }
         unsaved = {self._converter.find_file_name(name) for name in self._unsaved_names}
         missing = [name for name in self._converter.list_missing(fitting) if name not in unsaved]
-        if missing:
+        if not missing:
+            return
+        architecture = type(self._model).__name__
+        reshaped = [name for name in missing if name in self.tensors]
+        if reshaped:
+            name = reshaped[0]
             raise MisuseError(
-                f"the config describes a {type(self._model).__name__}, but the saved model lacks "
-                f"its {join_names(missing, 3)}, or has other shapes there. Pass the config of the "
-                "model as it was trained, with that model's class in config.architectures"
+                f"{name} was saved with the shape {list(self.tensors[name].shape)}, but the "
+                f"config's {architecture} has {list(self._converter.in_files[name].shape)}. "
+                f"{_OWN_CONFIG_ADVICE}"
             )
+        raise MisuseError(
+            f"the config's {architecture} has {join_names(missing, 3)}, but the export has only "
+            f"names such as {next(iter(self.tensors))}. Check that the key selects the model "
+            f"itself, and that config.architectures names its class. {_OWN_CONFIG_ADVICE}"
+        )
 
     def read(self, sources: list[Any]) -> Iterator[torch.Tensor]:
         """Yield the values of these sources of `tensors`."""
@@ -227,39 +259,20 @@ class _FileTensors:
         return dict(ready + self._converter.flush())
 
 
-def _read_config(config: Any) -> Any:
-    """Return a config of transformers that the export may change."""
-    if isinstance(config, transformers.PretrainedConfig):
-        return copy.deepcopy(config)
-    if not isinstance(config, str | os.PathLike):
-        raise MisuseError(
-            f"config is a {type(config).__name__}, but has to be a config of transformers or a "
-            "folder that has one. For diffusers, leave it out, and export to "
-            "FOLDER/diffusion_pytorch_model.safetensors"
-        )
-    try:
-        return transformers.AutoConfig.from_pretrained(config, trust_remote_code=False)
-    except (OSError, ValueError) as error:
-        raise MisuseError(
-            f"{config} is no folder with a config.json that transformers knows: {error}"
-        ) from error
-
-
 def _build_model(config: Any) -> Any:
-    """Build the model without values, or return None if it brings its own code.
-
-    The files of such a model have the names of its `state_dict()`.
-    """
-    architecture = config.architectures[0]
-    if not hasattr(transformers, architecture):
-        return None
     try:
         return build_meta_model(config)
     except Exception as error:
         raise MisuseError(
-            f"transformers cannot build a {architecture} from this {type(config).__name__} "
-            f"({error!r}): pass the config of the saved model"
+            f"transformers cannot build a {config.architectures[0]} from this "
+            f"{type(config).__name__} ({error!r}): pass the config of the saved model"
         ) from error
+
+
+def _find_layer_list(name: str) -> str | None:
+    """Return the prefix of the numbered layers that a tensor is in, such as "model.layers."."""
+    block = find_block(name)
+    return None if block == name else block.removesuffix(".").rstrip("0123456789")
 
 
 def _joins_tensors(model: Any) -> bool:
@@ -286,12 +299,3 @@ def _find_first_float_dtype(saved: Mapping[str, LazyTensor]) -> torch.dtype | No
     """Return what transformers calls the dtype of a model."""
     dtypes = (tensor.dtype for tensor in saved.values())
     return next((dtype for dtype in dtypes if dtype.is_floating_point), None)
-
-
-def _set_dtype(config: Any, dtype: torch.dtype | None) -> None:
-    """Set the dtype of a config, and of the configs in it that have one, as `text_config` may."""
-    config.dtype = dtype
-    for name in config.sub_configs:
-        inner = getattr(config, name, None)
-        if getattr(inner, "dtype", None) is not None:
-            _set_dtype(inner, dtype)

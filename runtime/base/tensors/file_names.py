@@ -170,16 +170,21 @@ def _list_usual_conversions(model: Any) -> list[Any]:
 
 
 def _adds_foreign_prefix(conversion: Any) -> bool:
-    """Return whether undoing a conversion would add a prefix that the model's own files lack."""
+    """Return whether undoing a conversion would add a prefix that the model's own files lack.
+
+    transformers removes most prefixes only to read a part of a larger model's files, such as the
+    "thinker." of Qwen-Omni.
+    """
     prefix = getattr(conversion, "prefix_to_remove", None)
     if prefix is None:
         return False
-    # Most prefixes let a model be read from the files of a larger one, such as a multimodal one.
+    # One in the middle of a name is the model's own, unless it marks a multimodal model's text.
     if conversion.model_prefix:
         return bool(prefix == "language_model")
-    # A tower keeps its prefix within another model. Within a whole CLIP, its names have it already.
-    scope = getattr(conversion, "scope_prefix", None)
-    return prefix not in _TOWER_PREFIXES or not scope or scope == prefix
+    # LLaVA's files have "vision_tower.vision_model.", but CLIP's do not have that word twice.
+    scope = getattr(conversion, "scope_prefix", None) or ""
+    _, _, submodule = scope.rpartition(".")
+    return prefix not in _TOWER_PREFIXES or submodule in ("", prefix)
 
 
 def _revert_conversion(model: Any, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -30,6 +30,14 @@ class OwnMixture(transformers.Qwen3MoeForCausalLM):
     """Stands for a user's subclass, whose name no engine knows."""
 
 
+class RewardModel(transformers.Qwen3MoePreTrainedModel):
+    def __init__(self, config):
+        super().__init__(config)
+        self.model = transformers.Qwen3MoeModel(config)
+        self.head = torch.nn.Linear(config.hidden_size, 1)
+        self.post_init()
+
+
 def read_weights(folder):
     files = Path(folder).glob("*.safetensors")
     return {name: tensor for file in files for name, tensor in load_file(file).items()}
@@ -63,6 +71,7 @@ def check_exports_with_a_config():
     check_a_dict_needs_the_class_in_its_config(checkpoints, config)
     check_other_configs_are_refused(checkpoints)
     check_one_warning_without_a_config(checkpoints)
+    check_a_class_of_the_users(checkpoints)
 
 
 def check_the_step_knows_the_class(checkpoints, config):
@@ -93,11 +102,15 @@ def check_a_dict_needs_the_class_in_its_config(checkpoints, config):
 
 
 def check_other_configs_are_refused(checkpoints):
+    shallow = transformers.Qwen3MoeConfig(**MIXTURE | {"num_hidden_layers": 1})
+    shallow.save_pretrained("fewer-layers")
     refusals = [
-        (transformers.Qwen3MoeConfig(**MIXTURE | {"vocab_size": 40}), "has other shapes there"),
+        (transformers.Qwen3MoeConfig(**MIXTURE | {"vocab_size": 40}), r"the shape \[32, 16\], but"),
         (transformers.Qwen3MoeConfig(**MIXTURE | {"num_hidden_layers": 3}), "model.layers.2"),
         (transformers.Qwen3MoeConfig(**MIXTURE | {"tie_word_embeddings": False}), "lm_head"),
-        ("mixture-steps", "no folder with a config.json"),
+        ("fewer-layers", "the config has fewer layers"),
+        ("mixture-steps", "has no config.json of a model"),
+        ("no/such/folder/", "there is no folder"),
         (MIXTURE, "has to be a config of transformers"),
     ]
     for config, message in refusals:
@@ -116,3 +129,17 @@ def check_one_warning_without_a_config(checkpoints):
     (warning,) = logs.output
     assert "experts.gate_up_proj" in warning
     assert "config=model.config" in warning
+
+
+def check_a_class_of_the_users(checkpoints):
+    base = MIXTURE | {"architectures": ["Qwen3MoeForCausalLM"]}
+    dense = RewardModel(transformers.Qwen3MoeConfig(**base, mlp_only_layers=[0, 1]))
+    mixture = RewardModel(transformers.Qwen3MoeConfig(**base))
+    checkpoints.save({"dense": dense, "mixture": mixture}, 2, alone=True)
+
+    checkpoints.export("reward", key="dense", config=dense.config)
+    dense.save_pretrained("published-reward")
+    assert_same_weights("reward", "published-reward")
+    assert read_config("reward") == read_config("published-reward")
+    with pytest.raises(runtime.MisuseError, match="only its own class can tell"):
+        checkpoints.export("refused", key="mixture", config=mixture.config)

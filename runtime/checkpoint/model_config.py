@@ -1,0 +1,95 @@
+"""Read the config of an exported model of transformers, and make its files."""
+
+from __future__ import annotations
+
+import copy
+import os
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from runtime.errors import MisuseError
+
+try:
+    import transformers
+except ModuleNotFoundError as error:
+    raise MisuseError("an export with a config needs transformers: install it") from error
+
+_DIFFUSERS_ADVICE = (
+    "For diffusers, leave the config out, and export to FOLDER/diffusion_pytorch_model.safetensors"
+)
+
+
+def read_config(config: Any) -> Any:
+    """Return a copy of a config, or read it from a folder, a file or the hub's name of a model."""
+    if isinstance(config, transformers.PretrainedConfig):
+        return copy.deepcopy(config)
+    if not isinstance(config, str | os.PathLike):
+        raise MisuseError(
+            f"config is a {type(config).__name__}, but has to be a config of transformers or a "
+            f"folder that has one. {_DIFFUSERS_ADVICE}"
+        )
+    try:
+        return transformers.AutoConfig.from_pretrained(config, trust_remote_code=False)
+    except (OSError, ValueError) as error:
+        if not os.path.exists(config):
+            raise MisuseError(
+                f"there is no folder {config}, and the hub has given no config of that name"
+            ) from error
+        raise MisuseError(
+            f"{config} has no config.json of a model that is built into transformers. If the model "
+            f"brings its own code, call export(config=model.config). {_DIFFUSERS_ADVICE}"
+        ) from error
+
+
+def find_model_class(config: Any) -> Any:
+    """Return the class of transformers that a config names, or None if the model has its own."""
+    if _has_remote_code(config):
+        return None  # Its name may well be that of a class of transformers.
+    return getattr(transformers, config.architectures[0], None)
+
+
+def encode_config(config: Any, dtype: torch.dtype | None) -> dict[str, bytes]:
+    """Give a config the export's dtype, which engines read, and return its files by their names."""
+    _set_dtype(config, dtype)
+    with tempfile.TemporaryDirectory() as folder:
+        config.save_pretrained(folder)
+        paths = [*Path(folder).iterdir(), *_list_remote_code(config)]
+        return {path.name: path.read_bytes() for path in paths}
+
+
+def _set_dtype(config: Any, dtype: torch.dtype | None) -> None:
+    """Set the dtype of a config, and of the configs in it that have one, as `text_config` may."""
+    config.dtype = dtype
+    for name in config.sub_configs:
+        inner = getattr(config, name, None)
+        if getattr(inner, "dtype", None) is not None:
+            _set_dtype(inner, dtype)
+
+
+def _has_remote_code(config: Any) -> bool:
+    """Return whether a config's class came with the model's files, by `trust_remote_code`."""
+    return getattr(config, "_auto_class", None) is not None
+
+
+def _list_remote_code(config: Any) -> list[Path]:
+    """Return the model's own modules, from the folder or the download that it was loaded from."""
+    if not _has_remote_code(config) or not config.name_or_path:
+        return []
+    from transformers.dynamic_module_utils import get_relative_import_files
+    from transformers.utils import cached_file
+
+    revision = getattr(config, "_commit_hash", None)
+    paths = []
+    for reference in getattr(config, "auto_map", {}).values():
+        module, _, _ = str(reference).partition(".")
+        # A module that the model has not used was not downloaded, and is not needed to load it.
+        with suppress(OSError):
+            file = f"{module}.py"
+            path = cached_file(config.name_or_path, file, revision=revision, local_files_only=True)
+            if path is not None:
+                paths += [path, *get_relative_import_files(path)]
+    return list(map(Path, paths))

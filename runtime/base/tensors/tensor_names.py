@@ -23,7 +23,6 @@ def name_dtype(dtype: Any) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-@functools.cache
 def get_dtype(name: str) -> Any:
     """Return the dtype of torch that `name_dtype` calls `name`. Only this imports torch."""
     return getattr(import_module("torch"), name)

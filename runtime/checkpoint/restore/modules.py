@@ -99,6 +99,8 @@ def _let_module_grow(module: Any, saved: Mapping[str, Any], prefixes: tuple[str,
 
     state = module.state_dict()
     own_names = {strip_compile_prefix(name): name for name in state}
+    if not own_names.keys() <= set(map(strip_compile_prefix, saved)):
+        return  # The code might take an old name for a new one, and load the zeros there.
     parameters = module.named_parameters(remove_duplicate=False)
     parameter_names = {strip_wrapper_names(name) for name, _ in parameters}
     zeros = {}

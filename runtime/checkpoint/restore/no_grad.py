@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
+
+_SET_REQUIRES_GRAD = torch.Tensor.requires_grad.__set__  # type: ignore[attr-defined]
 
 
 class NoGradFor(TorchFunctionMode):
@@ -16,7 +18,7 @@ class NoGradFor(TorchFunctionMode):
     `torch.no_grad()` would also cut the graph of what it derives from parameters of its own.
     """
 
-    def __init__(self, tensor_ids: Container[int]) -> None:
+    def __init__(self, tensor_ids: set[int]) -> None:
         super().__init__()
         self._tensor_ids = tensor_ids
 
@@ -28,6 +30,9 @@ class NoGradFor(TorchFunctionMode):
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         kwargs = kwargs or {}
+        if func in (torch.Tensor.requires_grad_, _SET_REQUIRES_GRAD):
+            # The object asks for gradients itself, so it has adopted this tensor.
+            self._tensor_ids.discard(id(args[0]))
         for argument in (*args, *kwargs.values()):
             values = argument if isinstance(argument, list | tuple) else [argument]
             if any(id(value) in self._tensor_ids for value in values):

@@ -212,6 +212,15 @@ class Interpolating(nn.Linear):
         return super().load_state_dict(state | {"weight": weight})
 
 
+class Renaming(nn.Linear):
+    def __init__(self):
+        super().__init__(3, 4, bias=False)
+        self.offset = nn.Parameter(torch.ones(4))
+
+    def load_state_dict(self, state):
+        return super().load_state_dict({"weight": state["weight"], "offset": state["bias"]})
+
+
 def test_lazy_layers_resume_with_their_optimizer(tmp_path):
     def make():
         return nn.Sequential(nn.LazyLinear(4), nn.LazyBatchNorm1d(), nn.Linear(4, 4))
@@ -232,6 +241,7 @@ def test_a_module_that_grows_while_it_loads_resumes(tmp_path):
     [
         (Lenient(5, 4), r"of shape \[4, 3\], but is a tensor of shape \[4, 5\]"),
         (Lenient(3, 4, bias=False), "only saved: bias"),
+        (Renaming(), "not saved: offset; only saved: bias"),
         (Interpolating(5, 4), r"of shape \[4, 3\], but is a tensor of shape \[4, 5\]"),
     ],
 )
@@ -344,6 +354,18 @@ def test_what_an_object_derives_from_its_own_parameter_has_a_graph(tmp_path):
 
     assert not save(tmp_path, Holder(nn.Parameter(torch.ones(2))))
     assert restore(tmp_path, Deriving(nn.Parameter(torch.zeros(2)))).scales.requires_grad
+
+
+def test_an_object_that_asks_for_gradients_gets_them_through_a_view(tmp_path):
+    class Viewing(Holder):
+        def load_state_dict(self, state):
+            self.values = state["values"].requires_grad_()
+            self.first = self.values[:1]
+
+    assert not save(tmp_path, Holder(torch.ones(2, requires_grad=True)))
+    restored = restore(tmp_path, Viewing(torch.zeros(2)))
+    restored.first.sum().backward()
+    assert restored.values.grad.tolist() == [1, 0]
 
 
 def test_a_tensor_that_was_frozen_stays_so(tmp_path):

@@ -82,6 +82,7 @@ def shut_down(
     *,
     at_exit: bool = False,
     force: bool = False,
+    lists_failed_saves: bool = True,
 ) -> list[str]:
     """Wait for the calls of these groups, end their workers, and give their bundles back.
 
@@ -100,7 +101,7 @@ def shut_down(
     problems = _wait_for_running_calls(still_in_job, timeout_s, at_exit)
     for supervisor in supervisors:
         grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_GRACE_S))
-        problems += supervisor.remove(grace_s, force=force)
+        problems += supervisor.remove(grace_s, force=force, lists_failed_saves=lists_failed_saves)
         _unregister_group(supervisor)
 
     if timeout_s:  # A user who kills workers knows that their work ends.
@@ -119,7 +120,14 @@ def shut_down_implicitly(
     # Ranks that wait for one that has raised never finish, and the program has had that error.
     expects_loss = force or any(supervisor.is_stranded for supervisor in supervisors)
     timeout_s = 0 if force else TIMEOUT_S
-    problems = shut_down(supervisors, timeout_s, at_exit=at_exit and not expects_loss, force=force)
+    problems = shut_down(
+        supervisors,
+        timeout_s,
+        at_exit=at_exit and not expects_loss,
+        force=force,
+        # A lost checkpoint fails the job anyway, and a failed trial's half of a save must not.
+        lists_failed_saves=False,
+    )
     if not expects_loss:
         for problem in problems:
             program.fail_at_exit(problem)

@@ -42,7 +42,7 @@ if __name__ == "__main__":
         sys.exit(0)
 """
 SWEEP = """
-import os, runtime
+import os, sys, runtime
 
 class Trial:
     def train(self):
@@ -59,8 +59,8 @@ if __name__ == "__main__":
     try:
         group.run_all_workers_single_data("train")
     except runtime.WorkerFailureError:
-        print("shutdown:", group.shutdown())
-    cluster.shutdown()
+        if sys.argv[1] == "shutdown":
+            print("shutdown:", group.shutdown())
 """
 
 
@@ -95,10 +95,11 @@ def test_a_program_does_not_exit_with_0_after_a_failed_last_save(write, shell, p
     assert "the program has failed" in output
 
 
-def test_a_failed_trial_does_not_fail_the_program_that_has_handled_it(write, shell):
+@pytest.mark.parametrize("ending", ["shutdown", "exit"])
+def test_a_failed_trial_does_not_fail_the_program_that_has_handled_it(write, shell, ending):
     write("t.py", SWEEP)
-    output = shell("python t.py 2>&1 || echo the program has failed")
-    assert "shutdown: False" in output
+    output = shell(f"python t.py {ending} 2>&1 || echo the program has failed")
+    assert ("shutdown: False" in output) == (ending == "shutdown")
     assert "has become NaN" in output
     assert "the program has failed" not in output
 

@@ -18,11 +18,12 @@ ActorState = Literal["expected", "starting", "running", "restarting", "exited", 
 Desired = Literal["run", "stop", "kill", ""]
 """The order for an actor's process, which its agent follows. It is empty without a process."""
 
-ExitKind = Literal["left", "succeeded", "terminated", "killed", "failed"]
+ExitKind = Literal["left", "succeeded", "terminated", "killed", "save failed", "failed"]
 """How a process has ended. Code reads this, and never the cause, which is for people.
 
 "left" means that it has left the job by itself, "terminated" stands for SIGTERM or its exit code
-143, and "killed" for SIGKILL.
+143, and "killed" for SIGKILL. With "save failed", a worker of a removed role has ended as asked,
+but with the error of a save in the background, which `last_saves.py` judges.
 """
 
 Amounts = dict[str, float]

@@ -13,11 +13,6 @@ import torch
 
 from runtime.errors import MisuseError
 
-try:
-    import transformers
-except ModuleNotFoundError as error:
-    raise MisuseError("an export with a config needs transformers: install it") from error
-
 _DIFFUSERS_ADVICE = (
     "For diffusers, leave the config out, and export to FOLDER/diffusion_pytorch_model.safetensors"
 )
@@ -25,6 +20,11 @@ _DIFFUSERS_ADVICE = (
 
 def read_config(config: Any) -> Any:
     """Return a copy of a config, or read it from a folder, a file or the hub's name of a model."""
+    try:
+        import transformers
+    except ModuleNotFoundError as error:
+        raise MisuseError("an export with a config needs transformers: install it") from error
+
     if isinstance(config, transformers.PretrainedConfig):
         return copy.deepcopy(config)
     if not isinstance(config, str | os.PathLike):
@@ -47,6 +47,8 @@ def read_config(config: Any) -> Any:
 
 def find_model_class(config: Any) -> Any:
     """Return the class of transformers that a config names, or None if the model has its own."""
+    import transformers
+
     if _has_remote_code(config):
         return None  # Its name may well be that of a class of transformers.
     return getattr(transformers, config.architectures[0], None)

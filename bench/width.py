@@ -22,7 +22,7 @@ _UNIT_BY_LOOP_ROW = {
     width_loop.TRAINER_HOST_BYTES: "MB",
     width_loop.TRAINER_CPU: "ms",
     width_loop.ENGINE_CPU: "ms",
-    width_loop.AGENTS_CPU: "ms",
+    width_loop.AGENTS_CPU: "% of a core",
 }
 _BASELINES = {
     "runtime, by default": width_fetch.PER_ENGINE,

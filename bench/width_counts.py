@@ -54,6 +54,7 @@ def write_counts(label: str) -> None:
         counts["connections"] = count_opened_connections()
         counts["received_bytes"] = count_received_bytes()
         counts["agent_cpu_s"] = read_agent_cpu_time()
+        counts["clock_s"] = time.monotonic()
     folder = Path(label)
     folder.mkdir(exist_ok=True)
     (folder / f"{info.name}.json").write_text(json.dumps(counts))

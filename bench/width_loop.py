@@ -27,7 +27,7 @@ ENGINE_HOST_MODELS = "bytes that an engine host receives in a step"
 TRAINER_HOST_BYTES = "bytes that a trainer host receives in a step"
 TRAINER_CPU = "a trainer's CPU time in a step"
 ENGINE_CPU = "an engine's CPU time in a step"
-AGENTS_CPU = "the CPU time of all agents in a step, with the master's"
+AGENTS_CPU = "the load of all hosts' agent processes together, with the master"
 
 _PROMPTS_PER_ENGINE = 8
 
@@ -101,6 +101,7 @@ def measure_loop(hosts: Hosts, shared_folder: Path, loop: Loop) -> dict[str, flo
 
     trainers = count_steady_step(folder, "trainer", loop)
     engines = count_steady_step(folder, "engine", loop)
+    step_s = trainers["clock_s"] / loop.hosts_per_role
     return {
         FIRST_GROUPS: sum_counts(folder / BEFORE, "trainer")["groups"] / loop.trainers,
         GROUPS: trainers["groups"] / loop.trainers,
@@ -112,7 +113,7 @@ def measure_loop(hosts: Hosts, shared_folder: Path, loop: Loop) -> dict[str, flo
         TRAINER_HOST_BYTES: trainers["received_bytes"] / loop.hosts_per_role / 1e6,
         TRAINER_CPU: 1000 * trainers["cpu_s"] / loop.trainers,
         ENGINE_CPU: 1000 * engines["cpu_s"] / loop.engines,
-        AGENTS_CPU: 1000 * (trainers["agent_cpu_s"] + engines["agent_cpu_s"]),
+        AGENTS_CPU: 100 * (trainers["agent_cpu_s"] + engines["agent_cpu_s"]) / step_s,
     }
 
 

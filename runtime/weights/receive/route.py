@@ -1,0 +1,181 @@
+"""Move the bytes of one attempt by the route that this rank has to its sources.
+
+Sources on this host are read from their mapped copies. The others send through a side group, unless
+this rank follows the writer of its host copy.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+import torch
+
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.weights.control.messages import SideGroupSpec, TransferOrder, UpdateOrder
+from runtime.weights.control.sender_lists import complete_group
+from runtime.weights.messages import PinReceipt, ResumeLane, SendLanes
+from runtime.weights.process_groups.side_group import SideGroup
+from runtime.weights.receive.destinations import TransferDestination
+from runtime.weights.receive.held_pins import HeldPins
+from runtime.weights.receive.host_copy.followed_lanes import FollowedLanes
+from runtime.weights.receive.host_copy.repeats import forget_repeated_fetches, note_repeated_fetch
+from runtime.weights.receive.host_copy.sharing import RemoteFetch
+from runtime.weights.receive.host_copy.writing import CopyFollower, CopyWriter
+from runtime.weights.receive.receiver_state import ReceiverState
+from runtime.weights.receive.receiving import GroupLanes, IncomingTransfer
+from runtime.weights.receive.update_waits import AttemptFailed, AttemptWaiter, UpdateWaiter
+
+
+class TransferRoute:
+    """The side group and the host copy of one attempt."""
+
+    def __init__(
+        self,
+        state: ReceiverState,
+        order: UpdateOrder,
+        update: UpdateWaiter,
+        waiter: AttemptWaiter,
+        pins: HeldPins,
+    ) -> None:
+        self.open_group_id = ""
+        """The side group that must be closed if the attempt fails, since it may be in mid-round."""
+        self.used_group: SideGroup | None = None
+        self._state = state
+        self._connections = state.connections
+        self._order = order
+        self._update = update
+        self._waiter = waiter
+        self._pins = pins
+        self._peers = [source.participant.peer for source in order.sources]
+        self._copy_access: CopyWriter | CopyFollower | None = None
+        """How this rank uses its host copy, or None if it fetches only for itself."""
+
+    @property
+    def is_writer(self) -> bool:
+        """Return whether this rank writes its host copy."""
+        return isinstance(self._copy_access, CopyWriter)
+
+    def join_host_copy(self, fetch: RemoteFetch) -> None:
+        """Become the writer or a follower of the host copy, if this rank can use one."""
+        if fetch.sources and self._state.uses_host_copy:
+            own_name = get_actor_name(self._state.identity.participant.peer)
+            worker = self._state.options.on_behalf_of or own_name
+            self._copy_access = self._state.host_sharing.write_or_follow(fetch, worker)
+        if self._copy_access is not None:
+            forget_repeated_fetches()
+
+    def pin_sources(self, fetch: RemoteFetch) -> dict[str, PinReceipt]:
+        """Pin all sources, tell those that are to send what to send, and return the receipts."""
+        lanes = fetch.plan.encoded_lanes
+        is_follower = isinstance(self._copy_access, CopyFollower)
+        lane_by_peer = {} if is_follower else {self._peers[i]: lanes[i] for i in fetch.sources}
+        return self._pins.take(lane_by_peer)
+
+    def list_group_peers(self, fetch: RemoteFetch) -> list[str]:
+        """Return the sources that send to this rank through a side group."""
+        if isinstance(self._copy_access, CopyFollower):
+            return []
+        return [self._peers[index] for index in fetch.sources]
+
+    def receive(
+        self,
+        fetch: RemoteFetch,
+        destination: TransferDestination,
+        order: TransferOrder,
+        note_progress: Callable[[], None],
+    ) -> Mapping[int, Sequence[int]]:
+        """Write all pieces. With `verify`, return the checksums of what each source has sent."""
+        plan = fetch.plan.transfer
+        mapped = {}
+        for index in plan.lanes.keys() - fetch.sources:
+            copy = self._connections.get_mapped_copy(self._peers[index])
+            assert copy is not None
+            mapped[index] = copy.tensors
+
+        group = self._join_group(complete_group(order, self._order))
+        buffers = self._connections.provide_buffers(group.device if group else torch.device("cpu"))
+        verify = self._state.options.verify
+        transfer = IncomingTransfer(
+            plan, destination, mapped, buffers, note_progress, verify=verify
+        )
+        try:
+            if group is not None:
+                self._run_with_group(transfer, fetch, group, order, note_progress)
+            elif isinstance(self._copy_access, CopyFollower):
+                self._run_as_follower(transfer, self._copy_access, note_progress)
+            else:
+                transfer.run()
+        finally:
+            destination.wait_for_gpus()
+        return transfer.checksums
+
+    def stop_writing_for_host(self) -> None:
+        """Let another receiver write the host copy. Any thread may call this."""
+        if isinstance(self._copy_access, CopyWriter):
+            self._copy_access.close()
+
+    def _join_group(self, spec: SideGroupSpec | None) -> SideGroup | None:
+        if spec is not None:
+            self.open_group_id = spec.id
+            device = self._state.identity.device
+            stall_timeout_s = self._update.stall_timeout_s
+            self.used_group = self._connections.join_group(spec, device, stall_timeout_s)
+        return self.used_group
+
+    def _run_with_group(
+        self,
+        transfer: IncomingTransfer,
+        fetch: RemoteFetch,
+        group: SideGroup,
+        order: TransferOrder,
+        note_progress: Callable[[], None],
+    ) -> None:
+        """Have the sources that are not mapped send their lanes, and run the transfer."""
+        peers = {index: self._peers[index] for index in fetch.sources}
+        resume_lanes = partial(self._resume_lanes, note_progress)
+        lanes = GroupLanes(peers, group, self._waiter, resume_lanes, self._write_for_host)
+        # If memory is short, this fails before any source waits in NCCL for its first message.
+        transfer.post_first_rounds(lanes)
+        for peer in peers.values():
+            sending = self._pins.ask(peer, SendLanes(self._order.attempt, group.spec))
+            self._waiter.fail_on_error(sending, peer)
+        transfer.run()
+        self.open_group_id = ""  # No round is open, so the group can serve the next update.
+
+        if order.is_repeated:
+            sharing = self._state.host_sharing if self._state.uses_host_copy else None
+            note_repeated_fetch(fetch, lanes.waited_s, sharing)
+
+    def _write_for_host(self, number: int, bucket_by_source: Mapping[int, torch.Tensor]) -> None:
+        if isinstance(self._copy_access, CopyWriter):
+            self._state.host_sharing.buckets.write_round(number, bucket_by_source)
+            self._copy_access.count_round()
+
+    def _run_as_follower(
+        self, transfer: IncomingTransfer, follower: CopyFollower, note_progress: Callable[[], None]
+    ) -> None:
+        buckets = self._state.host_sharing.buckets
+        device = self._state.identity.device
+        lanes = FollowedLanes(follower, buckets, device, self._waiter, note_progress)
+        transfer.post_first_rounds(lanes)
+        began_at = time.monotonic()
+        try:
+            transfer.run()
+        except AttemptFailed:
+            # Another receiver's failure must not use up the time for this one's next attempt.
+            self._update.extend_timeout(time.monotonic() - began_at)
+            raise
+
+    def _resume_lanes(
+        self, note_progress: Callable[[], None], peers: list[str], number: int
+    ) -> None:
+        """Wait until the sources `peers` send round `number`, which slower ranks may put off."""
+        request = ResumeLane(self._order.attempt, number)
+        while peers:
+            requests = {peer: self._pins.ask(peer, request) for peer in peers}
+            answers = self._waiter.wait_for_answers(requests)
+            peers = [peer for peer, has_resumed in answers.items() if not has_resumed]
+            # A source refuses if the rank that it waits for has stalled.
+            note_progress()

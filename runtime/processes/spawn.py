@@ -123,6 +123,11 @@ def die_with_parent(parent: int) -> bool:
     return os.getppid() == parent
 
 
+def outlive_parent() -> None:
+    """Undo `die_with_parent`."""
+    syscalls.call_libc("prctl", _PR_SET_PDEATHSIG, 0, 0, 0, 0)
+
+
 def raise_oom_score() -> None:
     """Raise this process's `oom_score_adj`, so that the kernel kills a worker before its agent."""
     try:
@@ -293,9 +298,20 @@ def kill_exact_process(process: proctable.ProcessInfo) -> bool:
     return True
 
 
+def is_shell(pid: int) -> bool:
+    try:
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELL_NAMES
+    except OSError:  # The process has exited, or does not let us inspect it.
+        return False
+
+
+def choose_stop_signal(pid: int, number: int) -> int:
+    """Return `number` if a process is known to have a handler for that signal, and else SIGTERM."""
+    return number if proctable.has_signal_handler(pid, number) else signal.SIGTERM
+
+
 def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.ProcessInfo]:
-    """Send a process the signal `number` if it is known to have a handler for that, and else
-    SIGTERM.
+    """Send a process the signal of `choose_stop_signal`.
 
     A shell forwards no signals, so its children are signalled as well. Return all processes that
     were signalled.
@@ -303,9 +319,9 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.Proces
     info = proctable.read_process(pid)
     shell_children = []
     with suppress(OSError):  # The process has exited, or does not let us inspect it.
-        if os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELL_NAMES:
+        if is_shell(pid):
             shell_children = proctable.list_children(pid)
-    send_signal(pid, number if proctable.has_signal_handler(pid, number) else signal.SIGTERM)
+    send_signal(pid, choose_stop_signal(pid, number))
     send_signal(pid, signal.SIGCONT)  # A suspended process could not act on the signal.
 
     signalled = [info] if info else []

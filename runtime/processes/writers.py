@@ -27,6 +27,8 @@ def start_writer(memory: int, path: str, trainer: int) -> tuple[int, socket.sock
     try:
         pid = spawn.start(
             [sys.executable, "-c", _WRITER_BOOTSTRAP_SCRIPT, str(memory), path, str(trainer)],
+            # A writer sends its log to the trainer, which shows every record as a warning.
+            env={name: value for name, value in os.environ.items() if name != "RUNTIME_LOG"},
             streams=spawn.StandardStreams(stdin=writer_end.fileno()),
             pass_fds=[memory],
         )

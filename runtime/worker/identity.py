@@ -200,6 +200,18 @@ class Worker:
             logger.warning("nobody else sees what this worker reports: %s", error)
             return None
 
+    # Type checkers would accept every misspelled attribute if they saw this method.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            """Say where a field of `actor_info` or `job_info` is, if it is asked for here."""
+            for holder, kind in (("actor_info", ActorInfo), ("job_info", JobInfo)):
+                if name in kind.__dataclass_fields__:
+                    raise AttributeError(
+                        f"'Worker' object has no attribute {name!r}: write .{holder}.{name}"
+                    )
+            return object.__getattribute__(self, name)
+
     def __str__(self) -> str:
         info = self._spec.info
         return (

@@ -85,3 +85,12 @@ def test_the_version_is_that_of_the_project() -> None:
     project = tomllib.loads((root / "pyproject.toml").read_text())
     source = root / project["tool"]["hatch"]["version"]["path"]
     assert f'VERSION = "{runtime.__version__}"' in source.read_text()
+
+
+def test_jedi_finds_the_lazy_exports() -> None:
+    jedi = pytest.importorskip("jedi")
+    project = jedi.Project(_SOURCE.parents[1])
+    code = "import runtime\nruntime.DataQueue"
+    script = jedi.Script(code, project=project, environment=jedi.InterpreterEnvironment())
+    (definition,) = script.goto(follow_imports=True)
+    assert definition.module_name == "runtime.queues.queue"

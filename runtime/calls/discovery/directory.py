@@ -14,6 +14,16 @@ CAUSE_UNKNOWN = "connection lost"
 """The `PeerLostError.cause` of a call whose link has ended while its callee may still live."""
 
 
+def advise_on_clean_exit(*causes: str | None) -> str:
+    """Return the end of a failed call's message if a callee has ended without an error, or ""."""
+    if CAUSE_LEFT not in causes and "exit 0" not in causes:
+        return ""
+    return (
+        ". A script answers calls only until it ends: to keep it for its callers, end all scripts "
+        "with runtime.barrier('done')"
+    )
+
+
 def get_actor_name(peer: str) -> str:
     """Return the name of the actor, such as "trainer-0", whose process is `peer`."""
     return peer.rpartition(".")[0] or peer

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
-from runtime.calls.discovery.directory import CAUSE_UNKNOWN
+from runtime.calls.discovery.directory import CAUSE_UNKNOWN, advise_on_clean_exit
 from runtime.calls.future import Future
 from runtime.calls.outgoing import AnswerCallback
 from runtime.errors import CallGroupError, Failure, PeerLostError, RemoteError
@@ -108,8 +108,9 @@ def build_group_error(
     shown = descriptions[:_MAX_DESCRIBED_FAILURES]
     if len(failures) > len(shown):
         shown.append(f"and {len(failures) - len(shown)} more")
+    reason = f"{method}() failed in {len(failures)} of {len(members)} members: {'; '.join(shown)}"
     return CallGroupError(
-        f"{method}() failed in {len(failures)} of {len(members)} members: {'; '.join(shown)}",
+        reason + advise_on_clean_exit(*(failure.cause for failure in failures)),
         [errors[index] for index in sorted(errors)],
         failures,
         partial_results,

@@ -37,6 +37,14 @@ def test_a_worker_shows_its_place_in_the_job(worker):
     assert repr(worker) == f"<Worker {place}>"
 
 
+def test_a_field_that_the_worker_lacks_leads_to_its_holder(worker):
+    with pytest.raises(AttributeError, match=r"write \.actor_info\.rank"):
+        _ = worker.rank
+    with pytest.raises(AttributeError, match=r"write \.job_info\.user_config"):
+        _ = worker.user_config
+    assert not hasattr(worker, "other")
+
+
 @pytest.mark.parametrize("has_process_group", [False, True])
 def test_one_rank_agrees_with_itself_to_stop(worker, has_process_group, request):
     if has_process_group:

@@ -6,7 +6,7 @@ from runtime.base.messages import decode
 from runtime.control.membership.messages import PackedUpdate
 from runtime.errors import MisuseError, PeerLostError
 from tests.unit.control.membership.test_temporary_roles import add, job_on
-from tests.unit.control.rig import KILLED, STOPPED, Rig, role
+from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, role
 
 
 def fetch_update(rig, since, **options):
@@ -69,3 +69,10 @@ def test_an_agent_gets_the_layout_only_while_it_has_workers_to_run():
 def test_a_command_takes_no_calls():
     with pytest.raises(MisuseError, match="w-0 runs a command"):
         Rig(role("w", 1, is_program=True)).ask("resolve", name="w")
+
+
+def test_a_call_to_a_script_that_has_ended_advises_a_barrier():
+    rig = Rig(role("w", 2), nodes=[{}])
+    rig.exits("w-1", **WELL)
+    with pytest.raises(PeerLostError, match=r"is gone: exit 0\. .* runtime\.barrier"):
+        rig.ask("resolve", name="w-1")

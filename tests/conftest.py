@@ -29,6 +29,7 @@ import pytest
 from blockbuster import BlockBuster
 from hypothesis import HealthCheck, settings
 
+from runtime.base.logs import warn_once
 from tests.support import shared_memory
 from tests.support.fixtures import launch, shell, write
 from tests.support.folders import TIMEOUTS, find_folder, is_in_long_file, starts_processes
@@ -171,6 +172,15 @@ def _logging_as_it_was() -> Iterator[None]:
     for name, logger in list(logging.Logger.manager.loggerDict.items()):
         if name.startswith("runtime.") and isinstance(logger, logging.Logger):
             logger.setLevel(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True)
+def _new_program() -> None:
+    """Forget what earlier tests have restored or warned of, since each stands for a new program."""
+    warn_once.cache_clear()
+    resuming = sys.modules.get("runtime.checkpoint.managing.resuming")
+    if resuming is not None:
+        resuming.resumed_steps.clear()
 
 
 @pytest.fixture(autouse=True)

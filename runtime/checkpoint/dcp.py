@@ -175,6 +175,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
             "blobs": {blob.id: blob.extents for blob in written.values()},
         }
         manifests.commit(self._open_store(), manifest, self._keep_last_n)
+        log.debug("saved step %d in %s", self._step, self._address.path)
 
     @contextmanager
     def _copy_to_host(self, snapshot: Snapshot) -> Iterator[memoryview]:
@@ -288,6 +289,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
                     shard = _locate_shard(item, into, live.value, path)
                     restorer.fill(shard, node["tensor"], path)
             restorer.fetch()
+        log.debug("restored step %d from %s", self._manifest["step"], self._catalog.path)
 
         for item, tensor in tensors:
             planner.commit_tensor(item, tensor)

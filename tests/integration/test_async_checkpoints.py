@@ -43,7 +43,7 @@ async def test_a_state_is_copied_at_the_call_while_earlier_saves_run(tmp_path, w
     await handle.committed
     await checkpoints.save_async(state, 3)
     await checkpoints.wait_async()
-    assert len(checkpoints._stager._memories) == 1
+    assert len(checkpoints._state_saver.stager._memories) == 1
     for step in range(4):
         await checkpoints.restore_async(state, step)
         assert (state["weights"] == step).all()

@@ -66,6 +66,18 @@ def test_no_step_is_redone_after_a_kill_a_stuck_rank_an_error_and_a_return(write
     assert manager.list_checkpoints_sync() == [7, 12]
 
 
+def test_a_step_that_one_rank_keeps_is_written_by_all_and_stays(write, launch, tmp_path):
+    program = """
+    for step, keeping_rank in enumerate([None, 0, None, 1, 1, None, None]):
+        manager.save({"rank": me.rank}, step, durable=step == 5, keep=me.rank == keeping_rank)
+    """
+    write("t.py", HEAD + dedent(program))
+    job = launch("-n", "2", "t.py")
+    assert job.wait(120) == 0, job.describe()
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 3, 4, 5, 6]
+    assert CheckpointManager(tmp_path / "c", rank=1).restore(step=1) == {"rank": 1}
+
+
 def test_disagreement_is_an_error_and_a_write_that_fails_fails_the_job(write, launch):
     program = """
     disputed = manager.save(state, 0, durable=me.rank == 0)

@@ -130,6 +130,14 @@ def test_only_a_server_that_is_known_to_exist_is_waited_for(s3, clock, monkeypat
     assert clock.now > 600
 
 
+def test_a_kept_step_stays_in_a_bucket(s3):
+    manager = CheckpointManager(f"s3://{s3.bucket}/run", keep_last_n=1)
+    for step in (1, 2, 3):
+        manager.save({"step": step}, step, keep=step == 1)
+    manager.wait_sync()
+    assert manager.list_checkpoints_sync() == [1, 3]
+
+
 def test_states_are_saved_and_expire_in_a_directory_bucket(s3):
     s3.fail("* * express")
     manager = CheckpointManager(f"{s3.url}/run", keep_last_n=1)

@@ -39,7 +39,7 @@ def test_each_step_has_the_values_of_the_moment_of_its_save(tmp_path):
     assert (statistics.saves, statistics.failed, statistics.in_flight) == (3, 0, 0)
     assert (statistics.loads, statistics.expired, statistics.last_step) == (2, 1, 2)
     assert statistics.stored_bytes > 1_600_000
-    assert len(checkpoints._stager._memories) == 1
+    assert len(checkpoints._state_saver.stager._memories) == 1
 
 
 def test_a_handle_reaches_its_stages_one_after_the_other(tmp_path, monkeypatch):

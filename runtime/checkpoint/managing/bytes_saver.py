@@ -1,0 +1,70 @@
+"""Save bytes for a `CheckpointManager`, on its background thread. `series.py` writes the files."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from runtime.base.checks import check_int
+from runtime.base.user_program import background_saves
+from runtime.checkpoint import agreement, claims
+from runtime.checkpoint.managing.folder import CheckpointFolder
+from runtime.checkpoint.save.failed_collectives import refuse_after_failed_collective
+from runtime.checkpoint.save.save_queue import WriteFunction
+from runtime.checkpoint.save.staging import SaveResult
+from runtime.errors import MisuseError
+
+Bytes = bytes | bytearray | memoryview
+
+
+async def save_in_background(folder: CheckpointFolder, data: Bytes | str, step: int) -> None:
+    """Queue the save of `data`, as soon as the queue has room."""
+    data = _check_bytes(data)
+    step = check_int("step", step, 0)
+    saves = folder.saves
+    while (blocking_save := saves.find_blocking_save()) is not None:
+        await saves.wait_until_done(blocking_save, None)
+    saves.raise_if_saves_keep_failing()
+    size, write = _prepare_write(folder, data, step)
+    saves.submit_and_log_failure(step, size, write)
+
+
+def save_and_wait(folder: CheckpointFolder, data: Bytes, step: int) -> None:
+    """Save `data`, and block until it is durable."""
+    _check_bytes(data)
+    step = check_int("step", step, 0)
+    saves = folder.saves
+    while (blocking_save := saves.find_blocking_save()) is not None:
+        saves.block_until_done(blocking_save)
+    # No name may hold the copy of the bytes, or the traceback of an error would keep it.
+    written = saves.submit(step, *_prepare_write(folder, data, step))
+    saves.block_until_done(written)
+    background_saves.forget(written)
+    try:
+        written.result()
+    finally:
+        del written  # It holds the error, which holds this frame and the data.
+
+
+def _check_bytes(data: object) -> Bytes:
+    if not isinstance(data, Bytes):
+        raise MisuseError(
+            f"a checkpoint is bytes, bytearray or memoryview, not {type(data).__name__}: "
+            "use save(state, step), or turn it into bytes first, "
+            "as with `torch.save(state, buffer)` and `buffer.getvalue()`"
+        )
+    return data
+
+
+def _prepare_write(folder: CheckpointFolder, data: Bytes, step: int) -> tuple[int, WriteFunction]:
+    """Copy `data` if it is mutable. Return its size, and the function that saves it."""
+    refuse_after_failed_collective()
+    frozen = data if isinstance(data, bytes) else bytes(data)
+    return len(frozen), partial(_write, folder, step, memoryview(frozen))
+
+
+def _write(folder: CheckpointFolder, step: int, data: memoryview) -> SaveResult:
+    claims.claim_folder(folder.store)
+    agreement.note_save(folder.path, step)
+    folder.warn_if_another_actor_saves_here()
+    result = folder.series.commit(step, data)
+    return SaveResult(result.stored_bytes, len(result.expired))

@@ -1,0 +1,184 @@
+"""Save states for a `CheckpointManager`: check each, and have it written or held in memory.
+
+`save/staging.py` makes the copy.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from runtime.base import waits
+from runtime.base.checks import check_int, encode_metadata
+from runtime.base.logs import warn_once
+from runtime.base.user_program.exit_delay import delay_exit
+from runtime.base.wait_records import OpenWait
+from runtime.checkpoint import agreement, claims
+from runtime.checkpoint.identity import SaverIdentity, identify_saver
+from runtime.checkpoint.managing.folder import CheckpointFolder
+from runtime.checkpoint.save import lone_shards, unsaved_weights
+from runtime.checkpoint.save.staging import (
+    SaveHandle,
+    SaveOptions,
+    ask_agent,
+    fetch_last_begun_step,
+    get_stager,
+    make_held_handle,
+)
+from runtime.control.commits.messages import AskIfStepIsKept, describe_save_wait
+from runtime.errors import WireError
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.snapshot import Snapshot
+
+log = logging.getLogger(__name__)
+
+_CANNOT_HOLD_WARNING = (
+    "in-memory checkpoints need peer-runtime launch or runtime.start, so saves with durable=False "
+    "are skipped, except for those that [checkpoint] interval_steps makes durable"
+)
+
+
+class SaveArguments(NamedTuple):
+    """The keyword arguments of `CheckpointManager.save`."""
+
+    metadata: Mapping[str, Any] | None
+    alone: bool
+    durable: bool
+    keep: bool | EllipsisType
+
+
+class StateSaver:
+    """Saves the states of one manager. Every `interval_steps`, a save is durable in any case."""
+
+    def __init__(self, folder: CheckpointFolder, interval_steps: int | None) -> None:
+        self._folder = folder
+        self._interval_steps = interval_steps
+        # The stager's shared memory lasts as long as somebody holds the stager.
+        self.stager = get_stager(folder.path)
+        self._has_checked_lone_shards = False
+        self._has_checked_weights = False
+        self._module_notes: dict[Any, bytes | None] = {}
+
+    @delay_exit()  # A stop in the middle would also lose the other ranks' parts of this step.
+    def save(
+        self, state: Any, step: int, arguments: SaveArguments, *, may_block: bool
+    ) -> SaveHandle:
+        """Save a state. `may_block` allows waiting for the save before, to use its memory again."""
+        from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
+
+        step = check_int("step", step, 0)
+        folder = self._folder
+        saver = identify_saver()
+        # After a fork, this is another stager than the one that `__init__` got.
+        self.stager = get_stager(folder.path)
+        is_alone = arguments.alone or saver.world == 1
+
+        has_keep_argument = arguments.keep is not ...
+        is_kept = has_keep_argument and bool(arguments.keep)
+        durable = arguments.durable or is_kept or self._is_step_due(step)
+        if not durable and has_keep_argument and not is_alone:
+            durable = self._ask_if_another_rank_keeps(step, saver)
+        can_hold = saver.can_hold and not self.stager.has_stopped_holding
+        if not durable and not can_hold:
+            return self._skip_step(state, step, saver)
+
+        snapshot = Snapshot(state, notes_cache=self._module_notes)
+        self._check_snapshot(snapshot, saver.rank, is_alone)
+        if is_alone or saver.rank == 0:
+            claims.claim_folder(folder.store)
+
+        metadata = encode_metadata(arguments.metadata)
+        roles = folder.find_roles()
+        options = SaveOptions(folder.address, roles, folder.keep_last_n, metadata, is_kept)
+        if durable:
+            return self._write_in_background(snapshot, step, options, arguments.alone, may_block)
+        return self._hold_in_memory(snapshot, step, options, arguments.alone)
+
+    def _is_step_due(self, step: int) -> bool:
+        """Return whether `step` reaches or passes a multiple of the setting `interval_steps`."""
+        interval = self._interval_steps
+        if interval is None:
+            return False
+        if step % interval == 0:
+            return True
+
+        last_step = self.stager.last_step
+        if last_step is None:
+            # This process is new, and has to decide as the ranks do that have gone on without it.
+            # They have passed no multiple since the last durable save.
+            last_step = fetch_last_begun_step(self._folder.path)
+            if last_step == step:
+                return True
+        if last_step is None:
+            self._folder.wait_for_state_saves()
+            last_step = max(self._folder.catalog.list_state_steps(), default=0)
+        return step // interval > last_step // interval
+
+    def _ask_if_another_rank_keeps(self, step: int, saver: SaverIdentity) -> bool:
+        """Wait until it is known whether any rank keeps the step, which then needs our part too."""
+        if not saver.agent_socket or saver.is_own_group:
+            return False  # These ranks cannot save together at all.
+        request = AskIfStepIsKept(self._folder.path, saver.role, step, saver.world, saver.rank)
+        # Without the agent or the master, the other ranks cannot save the step either.
+        with suppress(OSError, WireError), waits.Wait(lambda: [describe_save_wait(step)]):
+            return bool(ask_agent(saver, request, bool))
+        return False
+
+    def _skip_step(self, state: Any, step: int, saver: SaverIdentity) -> SaveHandle:
+        """Leave out an in-memory checkpoint that this rank cannot keep."""
+        from runtime.checkpoint.snapshot import Snapshot
+
+        if saver.can_hold:
+            # Other ranks may still keep theirs, and a `state_dict()` may be collective.
+            Snapshot(state)
+        elif saver.rank == 0:
+            warn_once(log, _CANNOT_HOLD_WARNING)
+        self.stager.note_step(step)
+        return make_held_handle(step)
+
+    def _check_snapshot(self, snapshot: Snapshot, rank: int, is_alone: bool) -> None:
+        """Raise or warn if a restore could not bring the state back. Each check runs once."""
+        if not self._has_checked_weights:
+            may_warn = is_alone or rank == 0  # Once is enough for a job.
+            unsaved_weights.refuse_placeholders(snapshot, may_warn=may_warn)
+            if may_warn:
+                unsaved_weights.warn_of_unsaved_weights(snapshot)
+            self._has_checked_weights = True
+
+        partial_tensor = snapshot.first_partial_tensor
+        if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:
+            self._folder.wait_for_state_saves()
+            lone_shards.refuse_or_warn(self._folder.catalog, partial_tensor)
+            self._has_checked_lone_shards = True
+
+    def _hold_in_memory(
+        self, snapshot: Snapshot, step: int, options: SaveOptions, alone: bool
+    ) -> SaveHandle:
+        """Copy the state into an in-memory checkpoint."""
+        with waits.Wait(_describe_copying):
+            self.stager.hold(snapshot, step, options, alone)
+        return make_held_handle(step)
+
+    def _write_in_background(
+        self, snapshot: Snapshot, step: int, options: SaveOptions, alone: bool, may_block: bool
+    ) -> SaveHandle:
+        """Copy the state, and have the copy written after the save before."""
+        saves = self._folder.saves
+        if may_block:
+            self.stager.wait()
+        saves.raise_if_saves_keep_failing()
+        self._folder.warn_if_another_actor_saves_here()
+        agreement.note_save(self._folder.path, step)
+        run_in_background = partial(saves.submit_and_log_failure, step, snapshot.size)
+        save = self.stager.save if may_block else self.stager.save_behind_last
+        with waits.Wait(_describe_copying):
+            return save(snapshot, step, options, alone, run_in_background)
+
+
+def _describe_copying() -> list[OpenWait]:
+    return [OpenWait("checkpoint", "the copy of its state")]

@@ -141,7 +141,10 @@ class S3Backend(StorageBackend):
     If you renew the keys in boto3's credentials file, even a running upload picks them up.
 
     Prefer an `https://` endpoint, since plain HTTP costs more CPU time. Uploads to Amazon use CRC32
-    checksums. Uploads to other servers use MD5, which is slower.
+    checksums. Uploads to other servers use MD5, which takes five times as long to compute. If your
+    server checks CRC32, as MinIO does, set `upload_args = "ChecksumAlgorithm=CRC32"`. A server that
+    ignores CRC32 then checks nothing. Other algorithms are sent in addition to MD5, and boto3
+    refuses some of them, such as CRC32C, unless `botocore[crt]` is installed.
 
     Google Cloud Storage does not honour S3's conditional writes. There `write_if_absent` may
     replace an object, and so may the delayed request of a lost host.

@@ -137,6 +137,17 @@ def test_minio_checks_the_checksums_of_uploads(minio, monkeypatch, is_amazon):
     assert store.list_files() == ["x"]
 
 
+def test_minio_gets_the_declared_checksum_at_any_size(minio):
+    data = os.urandom(17 << 20)
+    for algorithm in ("CRC32", "sha256"):
+        store = S3Store(StoreAddress("s3://bucket", upload_args=f"ChecksumAlgorithm={algorithm}"))
+        for size in (100, len(data)):
+            put(store, "x", [data[:7], data[7:size]])
+            assert store.read("x") == data[:size]
+            head = minio.head_object(Bucket="bucket", Key="x", ChecksumMode="ENABLED")
+            assert f"Checksum{algorithm.upper()}" in head
+
+
 def test_without_keys_only_a_public_bucket_is_read(minio, monkeypatch):
     CheckpointManager("s3://bucket/run").save_sync(b"weights", 1)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):

@@ -96,6 +96,16 @@ def test_a_body_has_one_checksum_and_is_signed_only_without_tls(
     assert ensure_bytes(headers["X-Amz-Content-SHA256"]) == signed.encode()
 
 
+@pytest.mark.parametrize("algorithm", ["CRC32", "SHA256"])
+def test_parts_carry_the_declared_checksum(s3, monkeypatch, algorithm):
+    sent = []
+    intercept(monkeypatch, "UploadPart", lambda request: sent.append(request.headers))
+    store = s3_store.S3Store(StoreAddress(s3.url, upload_args=f"ChecksumAlgorithm={algorithm}"))
+    put(store, "x", [DATA])
+    assert store.read("x") == DATA
+    assert [f"x-amz-checksum-{algorithm}" in headers for headers in sent] == [True] * 6
+
+
 @pytest.mark.parametrize("error", [NotImplementedError, FileNotFoundError])
 def test_an_error_of_the_client_is_not_taken_for_a_renewal_of_keys(s3, monkeypatch, error):
     attempts = []

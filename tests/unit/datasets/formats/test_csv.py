@@ -230,3 +230,38 @@ def test_empty_rows_can_be_kept(read, caplog, write, delimiter):
         expected = [dict(zip(names, row, strict=True)) for row in rows]
         assert read(data, "a.csv", keep_empty_rows=True) == expected, seed
     assert "empty cells" not in caplog.text
+
+
+@pytest.mark.parametrize("delimiter", [",", ";", "\t", "|"])
+@pytest.mark.parametrize("header", ["id, label", '"id", label', "id,  label,"])
+def test_spaces_after_delimiters_stay_in_the_values_and_are_told_once(
+    read, caplog, delimiter, header
+):
+    data = f"{header}\n1, yes\n2, no\n".replace(",", delimiter).encode()
+    assert read(data, "a.csv") == [{"id": "1", "label": " yes"}, {"id": "2", "label": " no"}]
+    (message,) = caplog.messages
+    assert "keep such spaces, as in ' yes'" in message
+    assert "value.strip()" in message
+
+
+def test_quotes_after_spaces_are_told_to_be_text(read, caplog):
+    assert read(b'"id", "label"\n"1", "yes"\n', "a.csv") == [{"id": "1", '"label"': ' "yes"'}]
+    (message,) = caplog.messages
+    assert "spaces, and the quotes after them" in message
+    with pytest.raises(DatasetError, match="A quote after a space is text"):
+        read(b'id, text\n1, plain\n2, plain\n3, "yes, it is"\n', "a.csv")
+
+
+@pytest.mark.parametrize(
+    ("data", "options"),
+    [
+        (b"id,label\n1, yes\n", {}),
+        (b'id," label"\n1, yes\n', {}),
+        (b"id, label,text\n1, yes, a\n", {}),
+        (b"id, label\n1,yes\n", {}),
+        (b"id, label\n1, yes\n", {"columns": ["id", "label"]}),
+    ],
+)
+def test_spaces_that_are_meant_or_confirmed_get_no_warning(read, caplog, data, options):
+    assert len(read(data, "a.csv", **options)) == 1
+    assert not caplog.text

@@ -17,11 +17,12 @@ from __future__ import annotations
 import json
 import os
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, islice, repeat
 from typing import IO, Any
 
+import numpy as np
 from xxhash import xxh3_64_intdigest
 
 VERSION = 1
@@ -34,7 +35,8 @@ ReadAt = Callable[[int, int], bytes]
 _SAMPLE_OFFSET_STRUCT = struct.Struct("<Q")
 _TABLE_ROW_STRUCT = struct.Struct("<QII")
 _TRAILER_STRUCT = struct.Struct("<QQ")
-_CHUNK_BYTES = 1 << 20
+_CHECKSUM_MASK = 0xFFFFFFFF
+_ROWS_PER_WRITE = 8192
 
 TABLE_ROW_BYTES = _TABLE_ROW_STRUCT.size
 
@@ -123,40 +125,25 @@ class EntryWriter:
         self.has_copy = True
         return self._file
 
-    def add_mark(self, mark: int) -> None:
-        """Record the next sample boundary: first where sample 0 begins, then where each sample
-        ends.
-        """
-        self._scratch.write(_SAMPLE_OFFSET_STRUCT.pack(mark))
+    def add_marks(self, marks: Iterable[int]) -> None:
+        """Record the next sample boundaries: where sample 0 begins, then where each sample ends."""
+        self._scratch.write(b"".join(map(_SAMPLE_OFFSET_STRUCT.pack, marks)))
 
     def add_samples(self, samples: Iterable[bytes]) -> None:
         """Copy these encoded samples into the entry, and record their offsets."""
         copy = self.create_copy()
-        end = 0
-        self.add_mark(end)
-        for sample in samples:
-            end += copy.write(sample)
-            self.add_mark(end)
+        marks = accumulate(map(copy.write, samples), initial=0)
+        while batch := list(islice(marks, _ROWS_PER_WRITE)):
+            self.add_marks(batch)
 
     def finish(self) -> None:
         """Append the table, the summary and the trailer."""
         count = self._scratch.tell() // _SAMPLE_OFFSET_STRUCT.size - 1
         table = self._file.seek(0, os.SEEK_END)
 
-        rows = bytearray()
-        for number, (start, end) in enumerate(pairwise(self._read_sample_offsets())):
-            size = end - start
-            data = b""
-            if self.has_copy:
-                self._file.seek(start)
-                data = self._file.read(size)
-            rows += _TABLE_ROW_STRUCT.pack(
-                start, size, _compute_checksum(number, start, size, data)
-            )
-            if len(rows) >= _CHUNK_BYTES:
-                self._append_to_file(rows)
-                rows.clear()
-        self._append_to_file(rows)
+        for first in range(0, count, _ROWS_PER_WRITE):
+            numbers = range(first, min(first + _ROWS_PER_WRITE, count))
+            self._append_to_file(self._pack_table_rows(numbers))
 
         summary = json.dumps(vars(CacheEntry(count, table, self.has_copy, self.notes))).encode()
         self._append_to_file(
@@ -164,18 +151,36 @@ class EntryWriter:
         )
         self._file.flush()
 
-    def _read_sample_offsets(self) -> Iterator[int]:
-        self._scratch.seek(0)
-        while chunk := self._scratch.read(_CHUNK_BYTES):
-            for (mark,) in _SAMPLE_OFFSET_STRUCT.iter_unpack(chunk):
-                yield mark
+    def _pack_table_rows(self, numbers: range) -> bytes:
+        """Return the rows of these samples. A loop in Python would take longer than their scan."""
+        self._scratch.seek(numbers.start * _SAMPLE_OFFSET_STRUCT.size)
+        packed_marks = self._scratch.read((len(numbers) + 1) * _SAMPLE_OFFSET_STRUCT.size)
+        marks = np.frombuffer(packed_marks, _SAMPLE_OFFSET_STRUCT.format)
+        starts = marks[:-1]
+        sizes = np.diff(marks)
+        seeds = _make_seed(np.arange(numbers.start, numbers.stop, dtype=np.uint64), starts, sizes)
 
-    def _append_to_file(self, data: bytes | bytearray) -> None:
+        samples: Iterable[bytes] = repeat(b"")
+        if self.has_copy:
+            self._file.seek(int(starts[0]))
+            samples = map(self._file.read, sizes.tolist())
+        digests = np.fromiter(map(xxh3_64_intdigest, samples, seeds.tolist()), np.uint64)
+        checksums = digests & _CHECKSUM_MASK
+        columns = starts.tolist(), sizes.tolist(), checksums.tolist()
+        return b"".join(map(_TABLE_ROW_STRUCT.pack, *columns))
+
+    def _append_to_file(self, data: bytes) -> None:
         self._file.seek(0, os.SEEK_END)
         self._file.write(data)
 
 
 def _compute_checksum(number: int, start: int, size: int, data: bytes) -> int:
-    # The seed makes the checksum cover the row itself, and its place in the table.
-    seed = start ^ (size << 32) ^ (number << 20)
-    return xxh3_64_intdigest(data, seed) & 0xFFFFFFFF
+    return xxh3_64_intdigest(data, _make_seed(number, start, size)) & _CHECKSUM_MASK
+
+
+def _make_seed(number: Any, start: Any, size: Any) -> Any:
+    """Return the seed that makes a checksum cover its row itself, and its place in the table.
+
+    The arguments are integers, or arrays of them for many rows.
+    """
+    return start ^ (size << 32) ^ (number << 20)

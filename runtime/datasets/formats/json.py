@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from runtime.datasets.formats.json_lines import scan_lines
 from runtime.datasets.formats.json_stream import JsonStream
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW
 from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
@@ -46,6 +47,10 @@ def scan(file_scan: FileScan) -> Iterator[int]:
 
 def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the end offset of each sample after byte `start`, in jsonl or within an array."""
+    return scan_lines(file_scan, start, _walk_remaining_values(file_scan, start))
+
+
+def _walk_remaining_values(file_scan: FileScan, start: int) -> Iterator[int]:
     stream = JsonStream(file_scan, start)
     for _ in stream.read_remaining_values():
         yield stream.tell()
@@ -83,8 +88,13 @@ def find_misjudged_arrays(decodings: Sequence[Decoding]) -> list[int]:
 
 def _scan_top_level_values(file_scan: FileScan) -> Iterator[int]:
     """Take each value at the top for a sample, as in jsonl. A value may have several lines."""
+    start = JsonStream(file_scan).tell()
+    yield start
+    yield from scan_lines(file_scan, start, _walk_top_level_values(file_scan))
+
+
+def _walk_top_level_values(file_scan: FileScan) -> Iterator[int]:
     stream = JsonStream(file_scan)
-    yield stream.tell()
     stream.has_passed_line_end = True
     while stream.peek():
         if not stream.has_passed_line_end:

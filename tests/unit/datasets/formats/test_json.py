@@ -8,7 +8,7 @@ import pytest
 
 from runtime import DatasetError, MisuseError
 from runtime.datasets import formats
-from runtime.datasets.formats import json_stream
+from runtime.datasets.formats import json_lines, json_stream
 
 ROWS = [{"a": 1, "b": "ü], {"}, {"a": 2.0, "b": "2024-01-01"}]
 UNEVEN = [*ROWS, {"a": [2**70, None]}, "text", 7]
@@ -98,6 +98,7 @@ def test_options_that_cannot_hold_are_refused():
 def test_an_array_longer_than_a_row_is_streamed(read, monkeypatch):
     monkeypatch.setattr(json_stream, "_CHUNK_CHARACTERS", 1000)
     monkeypatch.setattr(json_stream, "LONGEST_ROW", 10_000)
+    monkeypatch.setattr(json_lines, "LONGEST_ROW", 10_000)
     monkeypatch.setattr(formats.json, "LONGEST_ROW", 10_000)
     array = json.dumps(["x" * 2000] * 500).encode()
     wrapped = b'{"test": %s, "train": %s}' % (array, array)

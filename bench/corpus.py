@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import runtime.data
-from bench import common, data, timing
+from bench import common, corpus_scan, data, timing
 from bench.common import Metrics, Side
 from bench.results import Row
 
@@ -94,4 +94,4 @@ def measure_rows(turns: int = 3) -> list[Row]:
             ]
             figures = common.take_turns(name, sides, turns)
         rows += [Row(f"{name}, {launch}", figures, launch, "s", [PEER]) for launch in LAUNCHES]
-    return rows
+    return rows + corpus_scan.compare_scans(PEER, turns)

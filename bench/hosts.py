@@ -1,4 +1,4 @@
-"""Measure calls and a queue between two test hosts, beside Ray, torch's RPC and a raw socket.
+"""Measure calls and a queue between two test hosts, beside Ray, torch's RPC and sockets.
 
 `hosts_work.py` defines the work, and the other files `hosts_*.py` are the programs of the systems.
 All systems stay up and alternate, since starting them for each run would take most of the time.
@@ -27,6 +27,7 @@ from tests.support.hosts import Hosts, make_testbed
 
 OURS = "runtime"
 SOCKET = "raw socket"
+ENCRYPTING_SOCKET = "socket with AES-GCM"
 BUSIEST_THREAD = "CPU time of the busiest thread, for an argument of 128 MiB"
 PUT_TRAFFIC = "bytes on the network for each byte of that `put`"
 
@@ -137,7 +138,9 @@ class System:
 
 
 def has_row(system: str, row: str) -> bool:
-    return system != SOCKET or row not in _NOT_FOR_SOCKET
+    if system == ENCRYPTING_SOCKET and row in work.CASES and not work.CASES[row].size:
+        return False  # This baseline encrypts only arrays, and a small call has none.
+    return system not in (SOCKET, ENCRYPTING_SOCKET) or row not in _NOT_FOR_SOCKET
 
 
 def prepare_our_job(folder: Path) -> Commands:
@@ -154,9 +157,9 @@ def prepare_our_job(folder: Path) -> Commands:
     return {work.CALLER_HOST: [sys.executable, "-m", "runtime.launch", *options]}
 
 
-def make_commands(module: str, python: str = sys.executable) -> Commands:
+def make_commands(module: str, *arguments: str, python: str = sys.executable) -> Commands:
     """Return the commands of a baseline, whose program takes its part from the host's name."""
-    return dict.fromkeys(_HOSTS, (python, "-m", module))
+    return dict.fromkeys(_HOSTS, (python, "-m", module, *arguments))
 
 
 @contextmanager
@@ -192,9 +195,10 @@ def start_system(name: str, commands: Commands, hosts: Hosts, parent: Path) -> I
 
 def measure_rows(turns: int = 5) -> list[Row]:
     baselines = {
-        peers.RAY: make_commands("bench.hosts_ray", peers.prepare_python("ray")),
+        peers.RAY: make_commands("bench.hosts_ray", python=peers.prepare_python("ray")),
         TORCH: make_commands("bench.hosts_torch"),
         SOCKET: make_commands("bench.hosts_socket"),
+        ENCRYPTING_SOCKET: make_commands("bench.hosts_socket", "--encrypt"),
     }
     with ExitStack() as stack:
         folder = stack.enter_context(common.make_workdir())

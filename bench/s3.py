@@ -28,12 +28,12 @@ def install_connector() -> Path:
     return site_packages
 
 
-def compare_on(server: str, turns: int) -> Figures:
+def compare_on(server: str, turns: int, upload_args: str = "") -> Figures:
     """Run a job whose worker takes the turns of both sides, where there is only loopback."""
     megabytes = timing.scale_count(400)
     program = [sys.executable, "-m", "bench.s3_job", server, str(megabytes), str(turns)]
     import_path = os.pathsep.join(map(str, [common.ROOT, install_connector()]))
-    env = common.make_environment(PYTHONPATH=import_path)
+    env = common.make_environment(PYTHONPATH=import_path, RUNTIME_STORAGE_UPLOAD_ARGS=upload_args)
     with common.make_workdir() as cwd:
         with common.start_process_tree(offline.wrap(program), cwd=cwd, env=env) as job:
             common.wait_for_exit(job, cwd, _JOB_LIMIT_S)
@@ -44,13 +44,16 @@ def measure_rows(turns: int = 3) -> list[Row]:
     install_minio()  # The job has no network for that.
     stand_in = compare_on(STAND_IN, turns)
     minio = compare_on(MINIO, turns)
+    minio_with_crc32 = compare_on(MINIO, turns, upload_args="ChecksumAlgorithm=CRC32")
     rows = [
-        ("stand-in: save until it is committed", stand_in, "save"),
-        ("stand-in: restore", stand_in, "restore"),
-        ("stand-in: export of the model", stand_in, "export"),
-        ("MinIO: save until it is committed", minio, "save"),
-        ("MinIO: restore", minio, "restore"),
-        ("MinIO: CPU time of a save", minio, "save CPU"),
-        ("MinIO: CPU time of a restore", minio, "restore CPU"),
+        ("a save, on a simulated S3 with slow connections", stand_in, "save"),
+        ("a restore from that server", stand_in, "restore"),
+        ("an export of the model from that server", stand_in, "export"),
+        ("a save, on a local MinIO", minio, "save"),
+        ("the same with CRC32", minio_with_crc32, "save"),
+        ("a restore from MinIO", minio, "restore"),
+        ("CPU time of a save on MinIO", minio, "save CPU"),
+        ("the same with CRC32", minio_with_crc32, "save CPU"),
+        ("CPU time of a restore from MinIO", minio, "restore CPU"),
     ]
     return [Row(title, figures, metric, "s", [CONNECTOR]) for title, figures, metric in rows]

@@ -20,6 +20,7 @@ from typing import Any
 from urllib.request import urlopen
 
 import psutil
+from botocore.httpsession import get_cert_path
 
 from bench import offline, s3_stand_in, timing
 from bench.s3 import CONNECTOR, STAND_IN
@@ -187,6 +188,11 @@ def serve_minio() -> Iterator[dict[str, str]]:
     request += ["-addext", "subjectAltName=IP:127.0.0.1"]
     subprocess.run([*request, "-keyout", "certs/private.key", "-out", certificate], check=True)
 
+    # Users trust the usual bundle, which takes far longer to parse than one certificate.
+    usual_bundle = Path(get_cert_path(verify=True))
+    bundle = Path("bundle.pem").resolve()
+    bundle.write_bytes(usual_bundle.read_bytes() + certificate.read_bytes())
+
     address = "127.0.0.1:9000"
     command = [install_minio(), "server", "--quiet", "--certs-dir=certs", f"--address={address}"]
     settings = {
@@ -206,7 +212,7 @@ def serve_minio() -> Iterator[dict[str, str]]:
     with subprocess.Popen([*command, "data"], env=os.environ | settings) as server:
         try:
             wait_for(is_ready, "MinIO")
-            trust = dict.fromkeys(("AWS_CA_BUNDLE", "SSL_CERT_FILE"), str(certificate))
+            trust = dict.fromkeys(("AWS_CA_BUNDLE", "SSL_CERT_FILE"), str(bundle))
             yield {"AWS_ENDPOINT_URL": url, **trust}
         finally:
             server.kill()

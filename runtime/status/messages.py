@@ -22,6 +22,7 @@ from runtime.control.summaries import WeightsStatus
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
+from runtime.status.debug_protocol import DebugRequest
 from runtime.status.history.curves import Curve
 from runtime.status.history.time_records import HostTimes
 from runtime.status.logfiles import LogBatch, LogQuery
@@ -336,6 +337,7 @@ class AttachRequest(Request[AttachAnswer], tag="attach"):
 AgentRequest = (
     StatusRequest
     | LookRequest
+    | DebugRequest
     | VerdictRequest
     | NodesRequest
     | StopJobRequest

@@ -15,9 +15,13 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from runtime.processes.stdio.ptys import PROMPT_ANSWERED
+
+if TYPE_CHECKING:
+    from runtime.worker.identity import Worker
+    from runtime.worker.remote_pdb import DebuggerHooks
 
 _ERASE_AFTER_CURSOR = "\x1b[J"
 
@@ -31,12 +35,31 @@ class _DebuggerOutput(io.TextIOWrapper):
         return len(text)
 
 
+def install_breakpoint_hook(worker_name: str) -> None:
+    """Make `breakpoint()` use the launcher's terminal, unless the user has another debugger."""
+    # An editor's debugger, such as debugpy, has installed its own hook by now.
+    has_default_hook = sys.breakpointhook is sys.__breakpointhook__
+    if has_default_hook and not os.environ.get("PYTHONBREAKPOINT"):
+        sys.breakpointhook = partial(enter_debugger, worker_name)
+
+
+def install_remote_pdb(worker: Worker, *, has_own_main: bool = False) -> DebuggerHooks | None:
+    """Make the worker wait for `peer-runtime debug` when it stops, if RUNTIME_PDB says so."""
+    if os.environ.get("RUNTIME_PDB", "") in ("", "0"):
+        return None
+    from runtime.worker.remote_pdb import DebuggerHooks
+
+    hooks = DebuggerHooks(worker)
+    hooks.install(has_own_main=has_own_main)
+    return hooks
+
+
 def enter_debugger(worker_name: str, *args: Any, **kwargs: Any) -> None:
     """Start pdb in the caller's frame. A worker installs this as `sys.breakpointhook`."""
     # Without input pdb would end this worker, and so the job that another rank is debugging.
     if os.path.samestat(os.fstat(0), os.stat(os.devnull)):
         warnings.warn(
-            f"breakpoint() is skipped: no input; launch from a terminal with --stdin {worker_name}",
+            "breakpoint() is skipped, since this worker has no terminal: launch with RUNTIME_PDB=1",
             stacklevel=2,
         )
         return

@@ -42,7 +42,7 @@ def test_rank_0_stops_at_a_breakpoint_and_the_others_go_on(write, launch):
     job.type("x = x * 7\nc\n")
     assert job.wait() == 0
     assert "x is 42" in job.out
-    assert "--stdin default-1" in job.out
+    assert "launch with RUNTIME_PDB=1" in job.out
 
 
 def test_ctrl_c_at_a_breakpoint_ends_the_worker_in_order(write, launch):

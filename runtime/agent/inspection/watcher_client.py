@@ -33,14 +33,14 @@ async def _ask(
 ) -> T | None:
     try:
         async with asyncio.timeout(timeout_s):
-            answer = await _exchange(watcher_protocol.locate_watcher_socket(spec), question)
+            answer = await exchange(watcher_protocol.locate_watcher_socket(spec), question)
         return watcher_protocol.decode_answer(answer, answer_type)
     except (OSError, ValueError) as error:  # A `TimeoutError` is an `OSError`.
         logger.debug("the watcher of %s gives no answer: %r", spec.info.name, error)
         return None
 
 
-async def _exchange(path: str, question: bytes) -> bytes:
+async def exchange(path: str, question: bytes) -> bytes:
     """Send a question to the socket at `path`, and return all that comes back."""
     loop = asyncio.get_running_loop()
     answer = bytearray()
@@ -49,6 +49,7 @@ async def _exchange(path: str, question: bytes) -> bytes:
         # A unix socket connects at once. It fails if too many questions wait there already.
         connection.connect(path)
         await loop.sock_sendall(connection, question)
+        connection.shutdown(socket.SHUT_WR)
         while chunk := await loop.sock_recv(connection, _READ_CHUNK_BYTES):
             answer += chunk
     return bytes(answer)

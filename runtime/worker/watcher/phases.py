@@ -14,12 +14,10 @@ from typing import TYPE_CHECKING
 
 from runtime.base.checks import check_seconds
 from runtime.errors import MisuseError
-from runtime.status.pulse import MAX_PHASE_NAME_LENGTH
+from runtime.status.pulse import DEBUGGER_PHASE_NAME, MAX_PHASE_NAME_LENGTH
 
 if TYPE_CHECKING:
     from runtime.status.pulse import PhaseRecord, PulseFile
-
-DEBUGGER_PHASE_NAME = "breakpoint()"
 
 
 class OpenPhases:

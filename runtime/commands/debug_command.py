@@ -1,0 +1,217 @@
+"""Implement the command `debug`: one pdb prompt for all stopped workers of a job."""
+
+from __future__ import annotations
+
+import asyncio
+import codeop
+import re
+import sys
+import time
+import warnings
+from argparse import Namespace
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+
+from runtime.base.text.phrases import fold_names
+from runtime.commands import commands
+from runtime.commands.debug_session import DebugSession, print_folded
+from runtime.errors import Closed, RuntimeFault
+from runtime.launcher.admin import job_client
+from runtime.launcher.admin.admin_client import LoginPool
+from runtime.status.debug_protocol import DebugAnswer, DebugRequest
+from runtime.status.records import JobRecord
+
+_GATHER_INTERVAL_S = 0.5
+"""The prompt appears when no further worker has stopped for this long."""
+_RETRY_DELAYS_S = (0.0, 1.0, 2.0)
+_PDB_PROMPT = "(Pdb) "
+_INTERACT_PROMPT = ">>> "
+_SELECT_PATTERN = re.compile(r"select((?: +\w[^\s=()]*)*)")
+_RANKS_PATTERN = re.compile(r"\[?(?P<ranks>\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)\]?")
+_HELP = """\
+select             lists the stopped workers
+select WORKER ...  sends the next commands only to these workers, roles or ranks, such as 0-3
+select all         sends them to all again
+Ctrl-C interrupts a command. Ctrl-D leaves the workers where they are."""
+
+
+def debug_workers(arguments: Namespace) -> int:
+    """Prompt for the job's stopped workers, until the job or the input ends."""
+    if sys.stdin.isatty():
+        with suppress(ImportError):
+            import readline  # noqa: F401 - the import gives `input` a history and line editing
+
+    logins = LoginPool()
+    logins.use_in_this_task()
+    with asyncio.Runner() as runner:
+        try:
+            job = runner.run(commands.find_job(arguments, must_be_unique=True))
+            session = DebugSession(
+                ask=lambda request: runner.run(_ask_job(job, request)),
+                is_wanted=partial(is_selected, words=arguments.workers or ["all"]),
+            )
+            try:
+                _Prompt(session).run()
+            finally:
+                session.print_output()
+        except Closed as end:
+            commands.print_notice(str(end))
+        finally:
+            runner.run(logins.close())
+    return 0
+
+
+async def _ask_job(job: JobRecord, request: DebugRequest) -> DebugAnswer:
+    """Send a request, and repeat it if a login has broken or the job is just ending."""
+    for delay_s in _RETRY_DELAYS_S:
+        try:
+            return await job_client.ask_running_job(job, request)
+        except Closed:
+            raise
+        except RuntimeFault:
+            await asyncio.sleep(delay_s)
+    return await job_client.ask_running_job(job, request)
+
+
+def is_selected(name: str, words: Collection[str]) -> bool:
+    """Return whether a word is "all", or names this worker, its role or its rank.
+
+    Ranks can be written as the prompt folds them, with or without a role: "trainer-[0-3,6]".
+    """
+    role, _, rank = name.rpartition("-")
+    for word in words:
+        word = word.removesuffix(",")
+        if word in ("all", name, role):
+            return True
+        match = _RANKS_PATTERN.fullmatch(word.removeprefix(f"{role}-"))
+        if match and rank.isdecimal():
+            for span in match["ranks"].split(","):
+                first, _, last = span.partition("-")
+                if int(first) <= int(rank) <= int(last or first):
+                    return True
+    return False
+
+
+class _Prompt:
+    """Reads the user's lines, and sends each to the workers that its prompt has named."""
+
+    def __init__(self, session: DebugSession) -> None:
+        self._session = session
+        self._selection = ["all"]
+
+    def run(self) -> None:
+        """Prompt until the user leaves. Raise `Closed` when the job ends."""
+        self._wait_for_stop()
+        commands.print_notice("`select RANK` picks workers, and `help` lists the commands")
+        while True:
+            names = self._choose_workers()
+            prompt = self._session.views[names[0]].prompt
+            try:
+                line = _read_statement(f"{fold_names(names)} {prompt}")
+            except KeyboardInterrupt:
+                commands.print_line("")
+                continue
+            except EOFError:
+                commands.print_line("")
+                if prompt != _INTERACT_PROMPT:
+                    commands.print_notice("the workers stay where they are")
+                    return
+                line = ""
+
+            command = line.strip() if prompt == _PDB_PROMPT else ""
+            if selecting := _SELECT_PATTERN.fullmatch(command):
+                self._select(selecting[1].split())
+            else:
+                self._run_line(line, names)
+            if command in ("h", "help"):
+                commands.print_line(_HELP)
+            if command in ("q", "quit", "exit") and not self._session.list_waiting():
+                return
+            if not self._session.list_waiting():
+                self._wait_for_stop()
+
+    def _choose_workers(self) -> list[str]:
+        """Return the workers for the next line. They all show the same prompt."""
+        waiting = sorted(self._session.list_waiting())
+        if not any(is_selected(name, self._selection) for name in waiting):
+            self._selection = ["all"]
+        names = [name for name in waiting if is_selected(name, self._selection)]
+        # A worker that is inside `interact` or `input()` gets its lines before the others go on.
+        prompts = [self._session.views[name].prompt for name in names]
+        chosen = next((prompt for prompt in prompts if prompt != _PDB_PROMPT), _PDB_PROMPT)
+        return [name for name in names if self._session.views[name].prompt == chosen]
+
+    def _select(self, words: list[str]) -> None:
+        """Change the selection, or without `words` list the stopped workers."""
+        self._session.poll()
+        self._session.print_output()
+        waiting = self._session.list_waiting()
+        unknown = [word for word in words if not any(is_selected(each, [word]) for each in waiting)]
+        if unknown:
+            commands.print_notice(f"{unknown[0]!r} names none of {fold_names(waiting)}")
+        elif words:
+            self._selection = words
+        else:
+            places = {name: self._session.views[name].place for name in waiting}
+            unfinished = self._session.list_unfinished(self._session.views)
+            print_folded(places | dict.fromkeys(unfinished, "(its last command has not ended)"))
+
+    def _run_line(self, line: str, names: list[str]) -> None:
+        session = self._session
+        try:
+            session.run_line(line, names)
+            if any(name not in session.list_waiting() for name in names):
+                self._gather_workers()
+        except KeyboardInterrupt:
+            commands.print_line("")
+            session.poll(interrupted=names)
+            time.sleep(_GATHER_INTERVAL_S)
+            session.poll()
+        session.print_output()
+
+    def _wait_for_stop(self) -> None:
+        """Wait until a worker waits for a line. Ctrl-C ends the command here."""
+        session = self._session
+        session.poll()
+        if unfinished := session.list_unfinished(session.views):
+            commands.print_notice(f"the last command of {fold_names(unfinished)} has not ended")
+        elif not session.views:
+            commands.print_notice("waiting for a worker to stop, which needs RUNTIME_PDB=1")
+        while not session.list_waiting():
+            session.print_output()
+            time.sleep(_GATHER_INTERVAL_S)
+            session.poll()
+        self._gather_workers()
+        session.print_output()
+        if not session.list_waiting():
+            self._wait_for_stop()  # Another terminal has let the workers go on.
+
+    def _gather_workers(self) -> None:
+        """Wait while further workers stop, since ranks reach a breakpoint at different times."""
+        waiting = set(self._session.list_waiting())
+        while True:
+            time.sleep(_GATHER_INTERVAL_S)
+            self._session.poll()
+            if waiting.issuperset(self._session.list_waiting()):
+                return
+            waiting.update(self._session.list_waiting())
+
+
+def _read_statement(prompt: str) -> str:
+    """Read a line, and further ones while it is unfinished Python. Return them with a line feed.
+
+    A worker gets a statement in one piece, since pdb before Python 3.13 reads only one line.
+    """
+    statement = input(prompt)
+    while _is_unfinished(statement):
+        statement += "\n" + input("... ".rjust(len(prompt)))
+    return statement + "\n"
+
+
+def _is_unfinished(statement: str) -> bool:
+    with warnings.catch_warnings(action="ignore"):
+        try:
+            return codeop.compile_command(statement.lstrip("! ")) is None
+        except (SyntaxError, ValueError, OverflowError):
+            return False  # It is one of pdb's commands, or pdb will name the mistake.

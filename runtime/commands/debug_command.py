@@ -102,6 +102,9 @@ class _Prompt:
 
     def run(self) -> None:
         """Prompt until the user leaves. Raise `Closed` when the job ends."""
+        self._session.poll()
+        if not self._session.list_waiting():
+            commands.print_notice("waiting for a worker to stop in a job with RUNTIME_PDB set")
         self._wait_for_stop()
         commands.print_notice("`select RANK` picks workers, and `help` lists the commands")
         while True:
@@ -176,8 +179,6 @@ class _Prompt:
         session.poll()
         if unfinished := session.list_unfinished(session.views):
             commands.print_notice(f"the last command of {fold_names(unfinished)} has not ended")
-        elif not session.views:
-            commands.print_notice("waiting for a worker to stop, which needs RUNTIME_PDB=1")
         while not session.list_waiting():
             session.print_output()
             time.sleep(_GATHER_INTERVAL_S)

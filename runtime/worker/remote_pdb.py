@@ -110,6 +110,20 @@ def _has_program_frame(frames: Iterable[tuple[FrameType, int]]) -> bool:
     return False
 
 
+def _cut_after_program(traceback: TracebackType | None) -> TracebackType | None:
+    """Return a copy of `traceback` without the innermost frames that are not the program's."""
+    entries = []
+    while traceback is not None:
+        entries.append(traceback)
+        traceback = traceback.tb_next
+    copy = None
+    for entry in reversed(entries):
+        line = entry.tb_lineno or 0
+        if copy is not None or _has_program_frame([(entry.tb_frame, line)]):
+            copy = TracebackType(copy, entry.tb_frame, entry.tb_lasti, line)
+    return copy
+
+
 class _ConsolePdb(pdb.Pdb):
     """The pdb of one thread, which reads from the worker's console and prints to it."""
 
@@ -128,7 +142,7 @@ class _ConsolePdb(pdb.Pdb):
         self._early_output = "".join(format_exception_only(error))
         self.reset()
         sys.settrace(None)  # The error may have ended a step of this thread's other debugger.
-        self.interaction(None, error.__traceback__)
+        self.interaction(None, _cut_after_program(error.__traceback__))
 
     def setup(self, frame: FrameType | None, traceback: TracebackType | None) -> Any:
         """Load the stack, without the frames by which this package has called the program."""
@@ -177,15 +191,22 @@ class _ConsolePdb(pdb.Pdb):
             limited_calls.remove_note(address, call)
 
     def stop_here(self, frame: FrameType) -> bool:
-        """Return whether a step ends at `frame`. A step beyond a handler's end is a `continue`."""
-        if not super().stop_here(frame):
-            return False
+        """Return whether a step ends at `frame`."""
+        return super().stop_here(frame) and not self._end_step_outside_program(frame)
+
+    def user_exception(self, frame: FrameType, exc_info: Any) -> None:
+        """Stop at an exception during a step. The end of an async handler arrives here, too."""
+        if not self._end_step_outside_program(frame):
+            super().user_exception(frame, exc_info)
+
+    def _end_step_outside_program(self, frame: FrameType) -> bool:
+        """Turn a step that has left the program into a `continue`. Return whether it has."""
         if _has_program_frame(walk_stack(frame)):
-            return True
+            return False
         self.set_continue()
         self._is_stepping = False
         self._console.end_step()
-        return False
+        return True
 
     def message(self, msg: str, end: str = "\n") -> None:
         """Print a message of pdb's to the console."""

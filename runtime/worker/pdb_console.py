@@ -142,10 +142,14 @@ class Console:
                 connection.settimeout(_SOCKET_TIMEOUT_S)
                 with connection.makefile("rb") as reader:
                     query = msgpack.decode(reader.read(), type=ConsoleQuery)
-                self._apply(query)
-                connection.sendall(msgpack.encode(self._build_view(query)), socket.MSG_NOSIGNAL)
+                connection.sendall(msgpack.encode(self.answer(query)), socket.MSG_NOSIGNAL)
                 # Closing would not end the stream if a child has been forked meanwhile.
                 connection.shutdown(socket.SHUT_WR)
+
+    def answer(self, query: ConsoleQuery) -> ConsoleView:
+        """Carry out `query`, and return what the console then shows."""
+        self._apply(query)
+        return self._build_view(query)
 
     def _apply(self, query: ConsoleQuery) -> None:
         """Take the line or the interrupt of `query`, unless its turn is over."""

@@ -1,1 +1,1 @@
-"""Help the examples to start a job, choose devices, save checkpoints and report."""
+"""Help the examples to start a job, choose devices and report."""

@@ -8,6 +8,7 @@ The evaluator gets copies of the weights, and training waits for it only at the 
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
@@ -18,12 +19,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from examples.common.devices import choose_own_device, copy_weights, print_device
 from examples.common.report import Curve, Progress
-from examples.common.saving import Checkpoints
 from examples.sft.data import make_loader
 from examples.sft.evaluate import Evaluation
 from examples.sft.model import GPT, compute_loss, hash_weights
+from examples.sft.older_outputs import restore_older_output
 from examples.sft.settings import Settings
-from runtime import Future, PeerLostError, RoleGroup, current_worker
+from runtime import CheckpointManager, Future, RandomState, RoleGroup, current_worker
 
 
 def main(config: dict[str, Any]) -> None:
@@ -37,14 +38,29 @@ def main(config: dict[str, Any]) -> None:
     print_device(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=settings.learning_rate, betas=(0.9, 0.95))
     loader = make_loader(settings)
-    checkpoints = Checkpoints(settings.out, model, optimizer, settings.seed, data=loader)
 
-    first_step = 0
+    state: dict[str, Any] = {
+        "model": model,
+        "optimizer": optimizer,
+        "data": loader,
+        "random": RandomState(),
+        "seed": settings.seed,
+        "step": 0,
+    }
+    checkpoints = CheckpointManager(Path(settings.out, "checkpoints"), keep_last_n=3)
     resume = settings.resume or current_worker().actor_info.restart_count > 0
-    if resume:
-        first_step = checkpoints.restore(settings.steps) or 0
-    elif dist.get_rank() == 0:
-        checkpoints.start_anew()
+    if not resume:
+        delete_earlier_run(checkpoints)
+    elif not restore_older_output(checkpoints, state):
+        with suppress(FileNotFoundError):  # Nothing has been saved yet.
+            checkpoints.restore(state)
+
+    first_step = state["step"]
+    if state["seed"] != settings.seed or first_step > settings.steps:
+        raise ValueError(
+            f"the checkpoint has seed {state['seed']} and step {first_step}, so it cannot be "
+            f"resumed with seed {settings.seed} up to step {settings.steps}"
+        )
 
     epochs = chain.from_iterable(repeat(loader))
     ddp_model = DistributedDataParallel(model)
@@ -54,14 +70,23 @@ def main(config: dict[str, Any]) -> None:
 
     for step in range(first_step, settings.steps):
         loss = train_step(ddp_model, optimizer, next(epochs).to(device), settings, step)
-        current_worker().report(step=step + 1, loss=loss)
+        state["step"] = step + 1
+        current_worker().report(step=state["step"], loss=loss)
         if reporter:
-            reporter.after_step(step + 1, loss, model)
-        if (step + 1) % settings.checkpoint_every == 0 or step + 1 == settings.steps:
-            checkpoints.save(step + 1)
+            reporter.after_step(state["step"], loss, model)
+        if state["step"] % settings.checkpoint_every == 0 or state["step"] == settings.steps:
+            checkpoints.save(state, state["step"])
 
     if reporter:
         reporter.finish(model)
+    checkpoints.wait_sync()
+
+
+def delete_earlier_run(checkpoints: CheckpointManager) -> None:
+    """Delete the checkpoints of an earlier run, from which a restart would otherwise resume."""
+    if dist.get_rank() == 0:
+        for step in checkpoints.list_checkpoints_sync():
+            checkpoints.delete_sync(step)
 
 
 def train_step(
@@ -105,7 +130,8 @@ class Reporter:
         count = sum(parameter.numel() for parameter in model.parameters())
         print(f"{count:,} parameters, steps {first_step} to {settings.steps}", flush=True)
 
-        self.evaluator = RoleGroup("evaluator")[0]
+        # If the evaluator dies during a call, its replacement gets the call again.
+        self.evaluator = RoleGroup("evaluator")[0].options(retry=2, idempotent=True)
         self.pending: Future[Evaluation] | None = None
         self.sample = ""
         if first_step not in self.curve.values:
@@ -123,23 +149,13 @@ class Reporter:
 
     def request_evaluation(self, step: int, model: GPT) -> None:
         """Send the weights to the evaluator, without waiting for its answer."""
-        # A call captures its arguments at once. This copy is for a retry, if the evaluator dies.
-        self.arguments = (step, copy_weights(model))
-        self.lost_calls = 0
-        self.pending = self.evaluator.call("evaluate", *self.arguments)
+        self.pending = self.evaluator.call("evaluate", step, copy_weights(model))
 
     def collect_evaluation(self) -> None:
-        """Wait for the evaluation and record it. If the evaluator died, ask its replacement."""
-        assert self.pending is not None
-        try:
-            evaluation = self.pending.result()
-        except PeerLostError as error:
-            self.lost_calls += 1
-            if self.lost_calls == 3:
-                raise
-            print(f"the evaluator was lost ({error.cause}): asking again", flush=True)
-            self.pending = self.evaluator.call("evaluate", *self.arguments)
+        """Wait for the evaluation that is under way, if any, and record it."""
+        if self.pending is None:
             return
+        evaluation = self.pending.result()
         self.pending = None
         self.sample = evaluation.sample
         self.curve.add(evaluation.step, evaluation.loss)
@@ -149,11 +165,9 @@ class Reporter:
 
     def finish(self, model: GPT) -> None:
         """Evaluate the final weights, then save and print the results."""
-        while self.pending is not None:
-            self.collect_evaluation()
+        self.collect_evaluation()
         self.request_evaluation(self.settings.steps, model)
-        while self.pending is not None:
-            self.collect_evaluation()
+        self.collect_evaluation()
 
         self.curve.draw(self.out / "curve.png", "held-out loss, nats per byte")
         torch.save(copy_weights(model), self.out / "model.pt")

@@ -1,38 +1,13 @@
-"""What both examples use: the checkpoint, the progress line, the curve."""
+"""The examples' progress line and curve."""
 
 from __future__ import annotations
 
 import io
 from pathlib import Path
-from types import SimpleNamespace
 
-import pytest
-import torch
 from rich.console import Console
 
-from examples.common import report, saving
-
-
-@pytest.mark.parametrize("format", [1, 2])
-def test_a_checkpoint_holds_all_that_the_next_step_depends_on(tmp_path, monkeypatch, format):
-    monkeypatch.setattr(
-        saving, "dist", SimpleNamespace(get_rank=lambda: 0, broadcast_object_list=len)
-    )
-    models = [torch.nn.Linear(2, 2) for _ in range(2)]
-    old, new = (
-        saving.Checkpoints(tmp_path, m, torch.optim.AdamW(m.parameters()), 3) for m in models
-    )
-    if format == 1:
-        state = {name: thing.state_dict() for name, thing in old.objects.items()}
-        torch.save(state | {"seed": 3, "random": torch.get_rng_state()}, buffer := io.BytesIO())
-        old.manager.save_sync(buffer.getvalue(), 7)
-    else:
-        old.save(7)
-    old.manager.wait_sync()
-    drawn = torch.rand(1)
-    assert new.restore(10) == 7
-    assert models[0].weight.equal(models[1].weight)
-    assert torch.rand(1) == drawn
+from examples.common import report
 
 
 def _line(**console: bool) -> str:

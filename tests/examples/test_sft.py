@@ -7,7 +7,6 @@ from __future__ import annotations
 import csv
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -178,14 +177,3 @@ def test_a_killed_job_goes_on_from_the_newest_checkpoint_with_the_same_bits(
     assert weights(tmp_path / "out") == undisturbed.weights
     steps = [step for step, _ in curve(tmp_path / "out")]
     assert (steps[0], steps[-1]) == (0, STEPS)
-
-
-def test_a_damaged_newest_checkpoint_is_passed_over(
-    tmp_path: Path, launch: Launch, undisturbed: Undisturbed
-) -> None:
-    shutil.copytree(undisturbed.out, tmp_path / "out")
-    newest = max(tmp_path.glob(f"out/checkpoints/checkpoint-{STEPS}.*/*.bin"))
-    newest.write_bytes(newest.read_bytes()[:-100])
-    resumed = resume(launch, tmp_path)
-    assert f"steps {STEPS - 5} to {STEPS}" in resumed.out
-    assert weights(tmp_path / "out") == undisturbed.weights

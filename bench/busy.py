@@ -26,22 +26,22 @@ SPEEDUP = 40
 """The sleeps are so many times shorter. The runtime's own delays weigh as many times more."""
 
 CASES = {
-    "agents": Case("agent"),
-    "agents, 1 % of the prompts always raise": Case("agent", "raise"),
-    "agents, 1 % hang until their timeout": Case("agent", "hang"),
+    "LLM agents": Case("agent"),
+    "LLM agents, 1 % of the prompts always raise": Case("agent", "raise"),
+    "LLM agents, 1 % hang until their timeout": Case("agent", "hang"),
     "reasoning": Case("reasoning"),
     "reasoning, 1 % always raise": Case("reasoning", "raise"),
     "reasoning, 1 % hang": Case("reasoning", "hang"),
 }
 _UNTUNED_CASES = {
-    "agents, with `max_staleness=1` and no in-flight updates": Case(
+    "LLM agents, with `max_staleness=1` and no in-flight updates": Case(
         "agent", max_staleness=1, prefetch=1, pause_mode="wait", steps=14
     ),
 }
 _EVALUATION_CASES = {
-    "agents, with evaluations in the loop": Case("agent", evaluation="inside"),
-    "agents, with an evaluator on the same engines": Case("agent", evaluation="beside"),
-    "agents, with an evaluator and its own engine": Case("agent", evaluation="apart"),
+    "LLM agents, with evaluations in the loop": Case("agent", evaluation="inside"),
+    "LLM agents, with an evaluator on the same engines": Case("agent", evaluation="beside"),
+    "LLM agents, with an evaluator and its own engine": Case("agent", evaluation="apart"),
 }
 _MAX_AGE_BY_RULE = {"our model of AReaL's rule": math.inf, "our model of prime-rl's rule": 8}
 

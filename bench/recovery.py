@@ -216,7 +216,7 @@ def measure_power_loss(training: Training, side: str) -> dict[str, float]:
     return {POWER: power_loss.lost_s}
 
 
-def measure_rows(turns: int = 1) -> list[Row]:
+def measure_rows(turns: int = 3) -> list[Row]:
     training = Training(interval=timing.scale_count(STEPS_BETWEEN_CHECKPOINTS, least=4))
 
     def compare(title: str, measure: Callable[[Training, str], common.Metrics]) -> common.Figures:

@@ -56,7 +56,7 @@ def test_turns_give_the_same_weights_through_kills_in_both_phases(launch, write,
         yield
         (tmp_path / f"hold-{moment}").unlink()
 
-    assert not list(walk_page("rl.md", write))
+    assert not list(walk_page("taking-turns.md", write))
     run_program("make_model.py", tmp_path / "model")
     job = start()
     undisturbed = finish()

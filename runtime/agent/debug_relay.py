@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Any
 
 from msgspec import DecodeError, msgpack
@@ -13,6 +12,8 @@ from runtime.agent.inspection.watcher_client import exchange
 from runtime.base.messages import decode, encode
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
+from runtime.control.client import Ask
+from runtime.control.membership.messages import GetMembershipStatus
 from runtime.control.membership.records import JobNode
 from runtime.errors import RuntimeFault
 from runtime.plan.worker_spec import WorkerSpec
@@ -27,12 +28,13 @@ _HOST_TIMEOUT_S = 4.0
 class DebugRelay:
     """Asks the agent of each host, which asks its own workers through their unix sockets."""
 
-    def __init__(self, endpoint: Endpoint, supervisor: WorkerSupervisor) -> None:
+    def __init__(self, endpoint: Endpoint, supervisor: WorkerSupervisor, ask_master: Ask) -> None:
+        self._ask_master = ask_master
         self._endpoint = endpoint
         self._supervisor = supervisor
         endpoint.export(_METHOD, self._ask_own_workers)
 
-    async def ask(self, request: DebugRequest, nodes: Sequence[JobNode]) -> DebugAnswer:
+    async def ask(self, request: DebugRequest) -> DebugAnswer:
         """Return the views of the workers on all hosts that are up."""
         views: dict[str, ConsoleView | None] = {}
         silent_hosts = []
@@ -47,7 +49,8 @@ class DebugRelay:
             else:
                 views.update(decode(data, DebugAnswer).views)
 
-        await asyncio.gather(*(ask_host(node) for node in nodes if node.state == "up"))
+        status = await self._ask_master(GetMembershipStatus())
+        await asyncio.gather(*(ask_host(node) for node in status.nodes if node.state == "up"))
         return DebugAnswer(views, silent_hosts)
 
     async def _ask_own_workers(self, data: object) -> Any:

@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import codeop
+import os
 import re
+import socket
 import sys
 import time
 import warnings
 from argparse import Namespace
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 
 from runtime.base.text.phrases import fold_names
 from runtime.commands import commands
 from runtime.commands.debug_session import DebugSession, print_folded
-from runtime.errors import Closed, RuntimeFault
+from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.launcher.admin import job_client
-from runtime.launcher.admin.admin_client import LoginPool
+from runtime.launcher.admin.admin_client import LoginPool, connect_admin
+from runtime.processes.jobdir import locate_admin_socket
 from runtime.status.debug_protocol import DebugAnswer, DebugRequest
-from runtime.status.records import JobRecord
+from runtime.status.records import JobHost
+
+_Send = Callable[[DebugRequest], Awaitable[DebugAnswer]]
 
 _GATHER_INTERVAL_S = 0.5
 """The prompt appears when no further worker has stopped for this long."""
@@ -46,9 +51,9 @@ def debug_workers(arguments: Namespace) -> int:
     logins.use_in_this_task()
     with asyncio.Runner() as runner:
         try:
-            job = runner.run(commands.find_job(arguments, must_be_unique=True))
+            send = runner.run(_find_job(arguments))
             session = DebugSession(
-                ask=lambda request: runner.run(_ask_job(job, request)),
+                ask=lambda request: runner.run(_send_with_retries(send, request)),
                 is_wanted=partial(is_selected, words=arguments.workers or ["all"]),
             )
             try:
@@ -62,16 +67,41 @@ def debug_workers(arguments: Namespace) -> int:
     return 0
 
 
-async def _ask_job(job: JobRecord, request: DebugRequest) -> DebugAnswer:
+async def _find_job(arguments: Namespace) -> _Send:
+    """Return the function that sends a request to the job that the user means."""
+    folder = arguments.job or ""
+    if os.path.isabs(folder) and arguments.host is None:
+        if not os.path.exists(locate_admin_socket(folder)):  # noqa: ASYNC240 - it is a local disk
+            raise MisuseError(
+                f"no job runs in {folder} on this host: type the command that the worker has "
+                "printed, on the host that it names"
+            )
+        return partial(_ask_job_of_other_launcher, folder)
+    job = await commands.find_job(arguments, must_be_unique=True)
+    return partial(job_client.ask_running_job, job)
+
+
+async def _ask_job_of_other_launcher(job_dir: str, request: DebugRequest) -> DebugAnswer:
+    """Ask the agent on this host of a job whose ranks have called `runtime.init()`."""
+    machine = socket.gethostname()
+    host = JobHost(machine, log_dir="", machine=machine, job_dir=job_dir)
+    async with connect_admin(host) as admin:
+        answer = await admin.ask_agent(request)
+    if answer is None:
+        raise Closed(f"the ranks on {machine} have ended")
+    return answer
+
+
+async def _send_with_retries(send: _Send, request: DebugRequest) -> DebugAnswer:
     """Send a request, and repeat it if a login has broken or the job is just ending."""
     for delay_s in _RETRY_DELAYS_S:
         try:
-            return await job_client.ask_running_job(job, request)
+            return await send(request)
         except Closed:
             raise
         except RuntimeFault:
             await asyncio.sleep(delay_s)
-    return await job_client.ask_running_job(job, request)
+    return await send(request)
 
 
 def is_selected(name: str, words: Collection[str]) -> bool:

@@ -13,7 +13,7 @@ import sys
 import threading
 from bdb import BdbQuit
 from collections.abc import Iterable
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from traceback import format_exception_only, walk_stack, walk_tb
 from types import FrameType, TracebackType
 from typing import Any
@@ -22,7 +22,7 @@ from runtime.base.user_program import program
 from runtime.base.user_program.user_code import is_library_file, is_user_file
 from runtime.config import read_pdb_mode
 from runtime.processes import limited_calls
-from runtime.processes.jobdir import locate_debugger_socket
+from runtime.processes.jobdir import locate_debugger_socket, locate_job_dir
 from runtime.worker.identity import Worker
 from runtime.worker.pdb_console import Console, ConsoleStream, StopRequested
 
@@ -165,8 +165,7 @@ class _ConsolePdb(pdb.Pdb):
         try:
             self._remove_time_limits()
             if not was_stepping:
-                command = f"peer-runtime debug {self._worker._spec.job_id}"
-                os.write(2, f"runtime: waiting in pdb: run `{command}`\n".encode())
+                self._print_hint()
             self._console.write(self._early_output)
             self._early_output = ""
             stdout: Any = ConsoleStream(self._console, sys.stdout)
@@ -179,6 +178,15 @@ class _ConsolePdb(pdb.Pdb):
             self._run_to_end()
         finally:
             self._console.release(is_stepping=self._is_stepping)
+
+    def _print_hint(self) -> None:
+        """Tell the user which command reaches this worker."""
+        spec = self._worker._spec
+        advice = f"run `peer-runtime debug {spec.job_id}`"
+        if spec.is_adopted:  # The commands do not know the jobs of other launchers.
+            advice = f"run `peer-runtime debug {locate_job_dir(spec.address)}` on {spec.info.host}"
+        with suppress(OSError):  # The program may have closed its stderr.
+            os.write(2, f"runtime: waiting in pdb: {advice}\n".encode())
 
     def _run_to_end(self) -> None:
         self.clear_all_breaks()

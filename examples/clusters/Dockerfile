@@ -10,10 +10,12 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends g++ ibverbs-providers libibverbs1 \
     && rm -rf /var/lib/apt/lists/*
 
-# This also installs torch, whose wheels bring CUDA and NCCL.
+# This also installs torch, whose wheels bring CUDA and NCCL. A base image that has its own torch,
+# such as NVIDIA's, AMD's or vLLM's, keeps it and its libraries, which our pins would replace.
 COPY pyproject.toml constraints.txt README.md LICENSE peer_runtime.py /src/
 COPY runtime /src/runtime
-RUN pip install --no-cache-dir -c /src/constraints.txt /src
+RUN if pip show -qq torch; then pip install --no-cache-dir /src; \
+    else pip install --no-cache-dir -c /src/constraints.txt /src; fi
 
 # Put your own code here.
 WORKDIR /app

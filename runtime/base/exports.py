@@ -33,8 +33,8 @@ def export_lazily(owner_name: str) -> list[str]:
         if module is None:
             raise AttributeError(f"module {owner_name!r} has no attribute {name!r}")
         if module == owner_name:
-            return import_module(f"{owner_name}.{name}")
-        value = getattr(import_module(module), name)
+            return import_for_linux(f"{owner_name}.{name}")
+        value = getattr(import_for_linux(module), name)
         # From now on Python finds the name without asking here.
         setattr(owner, name, value)
         return value
@@ -42,6 +42,20 @@ def export_lazily(owner_name: str) -> list[str]:
     owner.__getattr__ = import_export
     owner.__dir__ = lambda: sorted({*vars(owner), *names})
     return names
+
+
+def import_for_linux(module: str) -> Any:
+    """Import a module, and say that it needs Linux if it fails for what another system lacks."""
+    try:
+        return import_module(module)
+    except AttributeError as error:
+        from runtime.base.systems import explain_other_system
+
+        # Python would take the error to mean that the exported name does not exist.
+        problem = explain_other_system()
+        if problem:
+            raise ImportError(problem) from error
+        raise
 
 
 def _parse_typed_imports(source: str) -> dict[str, str]:

@@ -35,7 +35,7 @@ from runtime.plan.planning import compute_host_mask
 from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
 from runtime.processes.stdio.records import OutputSettings
-from runtime.processes.tunables import make_tunables
+from runtime.processes.tunables import select_own_tunables
 from runtime.status.records import JobHost, JobRecord
 
 if TYPE_CHECKING:
@@ -70,7 +70,8 @@ def build_assignments(
     remote_default_env: dict[str, str] = {}
     if not all(link.local for link in links):
         common = replace(common, is_synced=options.sync is not None)
-        remote_env = select_variables(common.env, VariableKind.OVERRIDE) | make_tunables(common.env)
+        remote_env = select_variables(common.env, VariableKind.OVERRIDE)
+        remote_env |= select_own_tunables(common.env)
         remote_default_env = select_variables(common.env, VariableKind.DEFAULT)
     ports_by_host = _collect_master_ports(plan)
 

@@ -11,6 +11,8 @@ class MessageEvent(Event, tag="message"):
     """The master or an agent has a line for the user."""
 
     text: str
+    is_for_whole_job: bool = False
+    """Whether the text is shown only once, however many hosts send it."""
 
 
 class JobBegun(Event, tag="begun"):

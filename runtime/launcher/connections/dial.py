@@ -28,7 +28,11 @@ from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind
 from runtime.processes.spawn import StartAgent
-from runtime.processes.tunables import make_zygote_variables
+from runtime.processes.tunables import (
+    make_tunables_script,
+    make_zygote_variables,
+    select_own_tunables,
+)
 
 HOSTS_AT_ONCE = 32
 """The largest number of hosts that are dialled at the same time."""
@@ -192,8 +196,10 @@ class _DialAttempt:
         token = secrets.token_hex(8)
         agent_code = spawn.make_agent_code(agent_wait_s)
         code = ssh.prepend_package_version_marker(spawn.ROOT, token, agent_code)
-        env = [*self._settings.env, *make_zygote_variables(os.environ).items()]
-        command = ssh.build_remote_command(self._python, code, token, env)
+        zygote_variables = make_zygote_variables(os.environ) | select_own_tunables(os.environ)
+        env = [*self._settings.env, *zygote_variables.items()]
+        setup = make_tunables_script(os.environ)
+        command = ssh.build_remote_command(self._python, code, token, env, setup)
         connect_s = self._settings.timeout_s * _SSH_TIMEOUT_SHARE / _EXPECTED_ADDRESSES_PER_HOST
         argv = build_remote_argv(self._host, self._settings, command, connect_s)
 

@@ -1,0 +1,123 @@
+"""Warn if workers that ask for GPUs of their own would all compute on the same GPU of AMD's.
+
+That has two causes. Only NVIDIA's GPUs are counted, so a host without slots has none to assign.
+And HIP ignores the assigned `CUDA_VISIBLE_DEVICES` if `HIP_VISIBLE_DEVICES` is set. Unsetting that
+variable is no remedy, since it could move the job to somebody else's GPUs.
+
+Each agent checks its own workers, because only it knows its host's driver, torch and variables.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Collection, Container, Sequence
+from contextlib import suppress
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import NamedTuple
+
+from runtime.control.membership.events import MessageEvent
+from runtime.control.membership.messages import DesiredRole
+from runtime.plan.devices import MASK_VARIABLE, SHARE_TOLERANCE, get_device_request
+from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes.disks import run_on_disk
+
+_DRIVER_DEVICE = "/dev/kfd"
+_HIP_MASK_VARIABLE = "HIP_VISIBLE_DEVICES"
+
+
+class _IgnoredRequest(NamedTuple):
+    """A worker's request for GPUs that has no effect, so that it sees the same GPUs as others."""
+
+    user: tuple[str, str]
+    """Who computes on the first of those GPUs: a worker, or a role whose ranks choose by rank."""
+    share: float
+    """How much of that GPU was asked for."""
+    is_assigned: bool
+    is_overridden: bool
+    is_added: bool
+    """Whether the worker's role was added to the running job."""
+
+
+class SharedGpuCheck:
+    """Warns once if the workers of this host together ask for more than the GPU that they share."""
+
+    def __init__(self, send_event: Callable[[MessageEvent], None]) -> None:
+        self._send_event = send_event
+        self._is_needed = os.path.exists(_DRIVER_DEVICE)
+        self._request_by_worker: dict[str, _IgnoredRequest] = {}
+
+    async def check(
+        self, specs: Sequence[WorkerSpec], role: DesiredRole, running: Container[str]
+    ) -> None:
+        """Check workers of one role that have just started beside the `running` ones."""
+        if not self._is_needed:
+            return
+        # The roles of a launch are meant to run together, even if one of them ends quickly.
+        self._request_by_worker = {
+            name: request
+            for name, request in self._request_by_worker.items()
+            if name in running or not request.is_added
+        }
+        for spec in specs:
+            request = _find_ignored_request(spec, role)
+            if request is not None:
+                self._request_by_worker[spec.info.name] = request
+
+        warning = _describe_sharing(self._request_by_worker.values())
+        if not warning:
+            return
+        self._is_needed = False
+        # A laptop with AMD's graphics has the driver too, and usually a torch for the CPU.
+        with suppress(OSError):
+            if await run_on_disk(_has_torch_for_rocm, specs[0].env.get("PYTHONPATH", "")):
+                self._send_event(MessageEvent(warning, is_for_whole_job=True))
+
+
+def _find_ignored_request(spec: WorkerSpec, desired: DesiredRole) -> _IgnoredRequest | None:
+    role = spec.job.roles[spec.info.role]
+    has_own_mask = _HIP_MASK_VARIABLE in role.env or "ROCR_VISIBLE_DEVICES" in role.env
+    if has_own_mask or not role.auto_visible_device or spec.job.device_type == "CPU":
+        return None
+    is_assigned = any(desired.devices)
+    is_overridden = bool(spec.env.get(_HIP_MASK_VARIABLE))
+    amount = get_device_request(role)
+    is_ignored = is_overridden if is_assigned else amount > 0
+    if not is_ignored or role.resource.implied:
+        return None
+
+    # Workers with different masks are meant to use different GPUs, as with `--virtual-local-rank`.
+    mask = spec.env.get(MASK_VARIABLE, "")
+    if not amount:
+        user = ("", mask)  # Only the master knows what a Ray actor has asked for.
+    elif role.kind == "elastic" or role.rank_based_gpu_selection:
+        user = (role.name, mask)
+    else:
+        user = (spec.info.name, mask)
+    share = min(amount or 1.0, 1.0)
+    return _IgnoredRequest(user, share, is_assigned, is_overridden, bool(desired.added))
+
+
+def _describe_sharing(requests: Collection[_IgnoredRequest]) -> str:
+    """Return the warning with its remedies, or "" if the requests fit on one GPU."""
+    share_by_user = {request.user: request.share for request in requests}
+    if sum(share_by_user.values()) <= 1 + SHARE_TOLERANCE:
+        return ""
+    text = "workers that ask for GPUs of their own will compute on the same GPU"
+    if not all(request.is_assigned for request in requests):
+        text += (
+            ". AMD's GPUs are not counted, so say how many each host has, as in --hosts localhost:8"
+        )
+    if any(request.is_overridden for request in requests):
+        text += f". {_HIP_MASK_VARIABLE} overrides the assignment, so set {MASK_VARIABLE} instead"
+    return text
+
+
+def _has_torch_for_rocm(python_path: str) -> bool:
+    """Return whether the torch that workers will import is a build for ROCm."""
+    folders = [*filter(None, python_path.split(os.pathsep)), *sys.path]
+    spec = PathFinder.find_spec("torch", folders)
+    if spec is None or spec.origin is None:
+        return False
+    return (Path(spec.origin).parent / "lib" / "libtorch_hip.so").exists()

@@ -21,5 +21,6 @@ through a *side group*, which is a gloo or NCCL group beside the default process
 
 With `fetch = "host"`, a *host copy* keeps in shared memory the buckets that the receivers of one
 host have in common. Its *writer* is the receiver that gets them through a side group, and the
-*followers* are those that read them there.
+*followers* are those that read them there. With `fetch = "changes"`, the writer gets only how the
+buckets differ from those of the *base*, which is the version that hosts have fetched last.
 """

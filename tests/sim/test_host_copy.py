@@ -2,11 +2,15 @@
 
 A round is one number, which names what the senders held when it was sent. The locks and the header
 are the product's. A killed process closes its files, and a frozen one keeps them.
+
+With `fetch = "changes"`, senders keep a base. Changes give the right number only if the round holds
+that of the base, so a header that names a wrong base is found without the help of a checksum.
 """
 
 import os
 from collections import Counter
 from contextlib import suppress
+from typing import NamedTuple
 
 import pytest
 
@@ -35,12 +39,15 @@ def locate_round(number):
 class HostCopyWorld(World):
     may_follow = True
     host_count = 2
+    gets_changes = False
 
     def __init__(self, seed, job_dir):
         self.job_dir = job_dir
         self.copies = {}
         """For each worker, the key of its host copy and its opening of that."""
         self.writers = {}
+        self.torn_publications = set()
+        """Those for which a writer with a broken pin has written rounds of another publish."""
         super().__init__(seed)
 
     def kill(self, worker):
@@ -62,7 +69,11 @@ class HostCopyWorld(World):
         key = digest_texts([me.participant.host, *senders])
         if me.worker not in self.copies or self.copies[me.worker][0] != key:
             self.close_copy(me.worker)
-            self.copies[me.worker] = key, HostCopy(open_shared_file(self.job_dir, key), ROUND_COUNT)
+            file = open_shared_file(self.job_dir, key)
+            self.copies[me.worker] = (
+                key,
+                HostCopy(file, ROUND_COUNT, gets_changes=self.gets_changes),
+            )
         _, copy = self.copies[me.worker]
         has_room = not self.has_faults or self.random.random() < 0.95
         access = copy.write_or_follow(
@@ -87,19 +98,25 @@ class HostCopyWorld(World):
         is_follower = isinstance(access, CopyFollower)
         runs = shorten_names(get_actor_name(source.participant.peer) for source in order.sources)
         request = messages.ReportPinned(NAME, order.attempt, self.check_sources(order))
-        request.group_sources = () if is_follower else runs
+        base = self.find_base(order, access)
+        needs_group = not is_follower and base is None
+        request.group_sources = runs if needs_group else ()
         request.is_writer = is_writer
         transfer = yield request
         if transfer.report.outcome != "ok":
             return
         group = complete_group(transfer, order)
-        assert (group is None) == is_follower
-        assert not is_writer or len(group.members) == 1 + len(order.sources)
+        assert (group is not None) == needs_group
+        if is_writer:
+            assert not needs_group or len(group.members) == 1 + len(order.sources)
+            access.give_up_base()
 
         me.held = 0
         me.content = None
         if is_follower:
             rounds = yield from self.follow(access)
+        elif base is not None:
+            rounds = yield from self.apply_changes(order, copy, access, base)
         else:
             rounds = yield from self.receive_rounds(order, copy, access)
         report = self.check_sources(order) if rounds else AttemptReport("retry", "no writer")
@@ -109,9 +126,18 @@ class HostCopyWorld(World):
             me.content = self.publish_by_copy[expected]
             self.whole_ranks[order.attempt] += 1
             self.seen["followed to the end"] += is_follower
+        if rounds and access is not None:
+            self.note_fetch(order)
         answer = yield messages.ConfirmUpdate(NAME, order.attempt, report, 1)
         if answer.outcome == "ok":
             me.held = order.publication
+
+    def find_base(self, order, access):
+        """Return the base from which a writer fetches changes, or None."""
+        return None
+
+    def note_fetch(self, order):
+        """Tell the senders that a host copy has their version now."""
 
     def receive_rounds(self, order, copy, writer):
         """Receive what the first sender holds by then, which is wrong if its pin has broken."""
@@ -121,6 +147,8 @@ class HostCopyWorld(World):
             sender = self.processes.get(get_actor_name(order.sources[0].participant.peer))
             rounds.append(sender.copy if sender else 0)
             if writer is not None:
+                if rounds[-1] != order.sources[0].copy:
+                    self.torn_publications.add(order.publication)
                 os.pwrite(copy.file.descriptor, rounds[-1].to_bytes(8), locate_round(number))
                 yield None
                 writer.count_round()
@@ -147,8 +175,66 @@ class HostCopyWorld(World):
         return rounds
 
 
-def simulate_host_copies(seed, job_dir):
-    world = HostCopyWorld(seed, job_dir)
+class Base(NamedTuple):
+    publication: int
+    copy: int
+
+
+class ChangesWorld(HostCopyWorld):
+    gets_changes = True
+
+    def __init__(self, seed, job_dir):
+        self.fetched = {}
+        """For each sender's peer, the version in its copy, if a host has fetched that."""
+        self.bases = {}
+        super().__init__(seed, job_dir)
+
+    def hold(self, me, content):
+        peer = me.participant.peer
+        if peer in self.fetched:
+            self.bases[peer] = self.fetched.pop(peer)
+        # The version may be dense, or a checkpoint may need the memory.
+        if self.random.random() < 0.05:
+            self.bases.pop(peer, None)
+        return super().hold(me, content)
+
+    def list_pinned_sources(self, order):
+        copies = {process.copy for process in self.processes.values()}
+        return [source for source in order.sources if source.copy in copies]
+
+    def note_fetch(self, order):
+        for source in self.list_pinned_sources(order):
+            self.fetched[source.participant.peer] = Base(order.publication, source.copy)
+
+    def find_base(self, order, access):
+        if not isinstance(access, CopyWriter):
+            return None
+        bases = [self.bases.get(source.participant.peer) for source in order.sources]
+        if all(base is not None and base.publication == access.base for base in bases):
+            return bases[0]
+        self.seen["other base"] += bool(access.base)
+        return None
+
+    def apply_changes(self, order, copy, writer, base):
+        """Return the rounds after the changes, or None if a sender refuses since a pin broke."""
+        rounds = []
+        for number in range(ROUND_COUNT):
+            yield None
+            if len(self.list_pinned_sources(order)) < len(order.sources):
+                self.seen["changes broke off"] += 1
+                return None
+            old = int.from_bytes(os.pread(copy.file.descriptor, 8, locate_round(number)))
+            # For a torn base, the checksum is wrong, and the bucket is fetched whole.
+            assert old == base.copy or base.publication in self.torn_publications
+            rounds.append(order.sources[0].copy)
+            os.pwrite(copy.file.descriptor, rounds[-1].to_bytes(8), locate_round(number))
+            yield None
+            writer.count_round()
+        self.seen["changes applied"] += 1
+        return rounds
+
+
+def simulate_host_copies(world):
     try:
         return run_world(world)
     finally:
@@ -159,6 +245,15 @@ def simulate_host_copies(seed, job_dir):
 
 @pytest.mark.usefixtures("lower_limits")
 def test_followers_get_whole_publications_and_reach_the_newest_once_faults_stop(tmp_path):
-    seen = sum((simulate_host_copies(seed, str(tmp_path)) for seed in range(30)), Counter())
+    worlds = (HostCopyWorld(seed, str(tmp_path)) for seed in range(30))
+    seen = sum(map(simulate_host_copies, worlds), Counter())
     kinds = ["CopyWriter", "followed to the end", "writer stopped", "writer stalled"]
+    assert all(seen[kind] >= 3 for kind in kinds), seen
+
+
+@pytest.mark.usefixtures("lower_limits")
+def test_changes_are_applied_only_to_the_publication_that_they_start_from(tmp_path):
+    worlds = (ChangesWorld(seed, str(tmp_path)) for seed in range(30))
+    seen = sum(map(simulate_host_copies, worlds), Counter())
+    kinds = ["changes applied", "changes broke off", "other base", "followed to the end"]
     assert all(seen[kind] >= 3 for kind in kinds), seen

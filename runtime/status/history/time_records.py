@@ -60,6 +60,7 @@ class ProcessTime(Payload):
     runs_since: float = 0.0
     bottleneck: LoopBottleneck | None = None
     repeated_fetches: RepeatedFetches | None = None
+    fetch_counts: dict[str, int] = field(default_factory=dict)
 
 
 class RoleTime(Payload):

@@ -11,9 +11,10 @@ from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.messages import Request
 from runtime.errors import Closed
 from runtime.weights.control.messages import UpdateOrder
-from runtime.weights.messages import Pin, PinReceipt, RenewPin, Unpin
+from runtime.weights.messages import GetChanges, Pin, PinReceipt, RenewPin, Unpin
 from runtime.weights.receive.update_waits import AttemptFailed, AttemptWaiter, name_peers
-from runtime.weights.send.source import ask_source
+from runtime.weights.send.source import ask_for_changes, ask_source
+from runtime.wire.frames import Buffer
 
 T = TypeVar("T")
 
@@ -26,6 +27,7 @@ class HeldPins:
     ) -> None:
         self._name = name
         self._attempt = order.attempt
+        self._publication = order.publication
         self._is_from_peer_replica = order.is_from_peer_replica
         self._source_by_peer = {source.participant.peer: source for source in order.sources}
         self._waiter = waiter
@@ -38,6 +40,10 @@ class HeldPins:
         return ask_source(
             participant, self._name, request, None, is_peer_replica=self._is_from_peer_replica
         )
+
+    def ask_for_changes(self, peer: str, request: GetChanges) -> SafeFuture[list[Buffer]]:
+        """Send a request to one of the senders, and return the future of each bucket's changes."""
+        return ask_for_changes(self._source_by_peer[peer].participant, self._name, request)
 
     def take(self, encoded_lane_by_peer: Mapping[str, bytes]) -> dict[str, PinReceipt]:
         """Pin every source, and return the receipts. Raise `AttemptFailed` if one refuses."""
@@ -70,9 +76,15 @@ class HeldPins:
             renewal = self.ask(peer, RenewPin(self._attempt))
             renewal.add_done_callback(partial(self._fail_if_broken, peer))
 
-    def end(self) -> None:
-        """End the pins. Raise `AttemptFailed` unless each has held from beginning to end."""
-        requests = {peer: self.ask(peer, Unpin(self._attempt)) for peer in self._pinned_peers}
+    def end(self, base_peers: Collection[str] = ()) -> None:
+        """End the pins. Raise `AttemptFailed` unless each has held from beginning to end.
+
+        The sources `base_peers` are asked to keep this publication as the base of later ones.
+        """
+        requests = {}
+        for peer in self._pinned_peers:
+            next_base = self._publication if peer in base_peers else 0
+            requests[peer] = self.ask(peer, Unpin(self._attempt, next_base))
         answers = self._waiter.wait_for_answers(requests)
         self._pinned_peers.clear()
 

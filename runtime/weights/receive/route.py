@@ -1,7 +1,7 @@
 """Move the bytes of one attempt by the route that this rank has to its sources.
 
 Sources on this host are read from their mapped copies. The others send through a side group, unless
-this rank follows the writer of its host copy.
+this rank follows the writer of its host copy, or is that writer and fetches only the changes.
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ from functools import partial
 import torch
 
 from runtime.calls.discovery.directory import get_actor_name
+from runtime.diagnosis.worker_state import FetchKind
+from runtime.status import pulse
 from runtime.weights.control.messages import SideGroupSpec, TransferOrder, UpdateOrder
 from runtime.weights.control.sender_lists import complete_group
 from runtime.weights.messages import PinReceipt, ResumeLane, SendLanes
 from runtime.weights.process_groups.side_group import SideGroup
 from runtime.weights.receive.destinations import TransferDestination
 from runtime.weights.receive.held_pins import HeldPins
+from runtime.weights.receive.host_copy.changed_lanes import ChangedLanes
 from runtime.weights.receive.host_copy.followed_lanes import FollowedLanes
 from runtime.weights.receive.host_copy.repeats import forget_repeated_fetches, note_repeated_fetch
 from runtime.weights.receive.host_copy.sharing import RemoteFetch
@@ -42,6 +45,7 @@ class TransferRoute:
         self.open_group_id = ""
         """The side group that must be closed if the attempt fails, since it may be in mid-round."""
         self.used_group: SideGroup | None = None
+        self.received_bytes = 0
         self._state = state
         self._connections = state.connections
         self._order = order
@@ -51,6 +55,8 @@ class TransferRoute:
         self._peers = [source.participant.peer for source in order.sources]
         self._copy_access: CopyWriter | CopyFollower | None = None
         """How this rank uses its host copy, or None if it fetches only for itself."""
+        self._fetch_kind: FetchKind | None = None
+        """With `fetch = "changes"`, how this rank fetches from other hosts, if it does."""
 
     @property
     def is_writer(self) -> bool:
@@ -71,11 +77,31 @@ class TransferRoute:
         lanes = fetch.plan.encoded_lanes
         is_follower = isinstance(self._copy_access, CopyFollower)
         lane_by_peer = {} if is_follower else {self._peers[i]: lanes[i] for i in fetch.sources}
-        return self._pins.take(lane_by_peer)
+        receipts = self._pins.take(lane_by_peer)
+        if self._state.host_sharing.wants_changes and lane_by_peer:
+            self._fetch_kind = self._choose_fetch_kind([receipts[peer] for peer in lane_by_peer])
+        return receipts
+
+    def unpin_sources(self, fetch: RemoteFetch) -> None:
+        """End the pins when all pieces have arrived. Raise `AttemptFailed` unless all have held."""
+        has_base = self._state.host_sharing.wants_changes and self._copy_access is not None
+        self._pins.end({self._peers[index] for index in fetch.sources} if has_base else ())
+
+    def _choose_fetch_kind(self, receipts: list[PinReceipt]) -> FetchKind:
+        """Return "changes" if all senders have the base that the host copy has, or else why not."""
+        if not isinstance(self._copy_access, CopyWriter):
+            return "no_copy" if self._state.uses_host_copy else "unshared"
+        own_base = self._copy_access.base
+        if not own_base:
+            return "new_copy"
+        for receipt in receipts:
+            if not receipt.base:
+                return receipt.why_no_base
+        return "changes" if all(receipt.base == own_base for receipt in receipts) else "skipped"
 
     def list_group_peers(self, fetch: RemoteFetch) -> list[str]:
         """Return the sources that send to this rank through a side group."""
-        if isinstance(self._copy_access, CopyFollower):
+        if isinstance(self._copy_access, CopyFollower) or self._fetch_kind == "changes":
             return []
         return [self._peers[index] for index in fetch.sources]
 
@@ -100,8 +126,13 @@ class TransferRoute:
         transfer = IncomingTransfer(
             plan, destination, mapped, buffers, note_progress, verify=verify
         )
+        self.received_bytes = plan.size_bytes
+        if isinstance(self._copy_access, CopyWriter):
+            self._copy_access.give_up_base()
         try:
-            if group is not None:
+            if self._fetch_kind == "changes":
+                self._run_with_changes(transfer, fetch, note_progress)
+            elif group is not None:
                 self._run_with_group(transfer, fetch, group, order, note_progress)
             elif isinstance(self._copy_access, CopyFollower):
                 self._run_as_follower(transfer, self._copy_access, note_progress)
@@ -109,6 +140,12 @@ class TransferRoute:
                 transfer.run()
         finally:
             destination.wait_for_gpus()
+
+        if self._fetch_kind is not None:
+            pulse.fetch_counts[self._fetch_kind] = pulse.fetch_counts.get(self._fetch_kind, 0) + 1
+        elif self._state.host_sharing.wants_changes:
+            # Only the writer counts what comes from other hosts, so that the sum shows the saving.
+            self.received_bytes -= fetch.size_bytes
         return transfer.checksums
 
     def stop_writing_for_host(self) -> None:
@@ -152,6 +189,21 @@ class TransferRoute:
         if isinstance(self._copy_access, CopyWriter):
             self._state.host_sharing.buckets.write_round(number, bucket_by_source)
             self._copy_access.count_round()
+
+    def _run_with_changes(
+        self, transfer: IncomingTransfer, fetch: RemoteFetch, note_progress: Callable[[], None]
+    ) -> None:
+        writer = self._copy_access
+        assert isinstance(writer, CopyWriter)
+        sharing = self._state.host_sharing
+        lanes = ChangedLanes(fetch, writer, sharing, self._pins, self._waiter, note_progress)
+        try:
+            transfer.post_first_rounds(lanes)
+            transfer.run()
+        finally:
+            lanes.close()
+        self._fetch_kind = lanes.kind
+        self.received_bytes += lanes.received_bytes - fetch.size_bytes
 
     def _run_as_follower(
         self, transfer: IncomingTransfer, follower: CopyFollower, note_progress: Callable[[], None]

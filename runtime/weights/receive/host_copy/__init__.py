@@ -8,5 +8,8 @@ A follower pins the senders as if it received from them. If its pins have held, 
 have not changed since before the writing began. So each round that it has read is right, whatever
 became of the writer, and the master needs no record of who has written what.
 
+With `fetch = "changes"`, a writer whose copy wholly holds the senders' base fetches only what has
+changed since then (`changed_lanes.py`). Followers see no difference.
+
 Begin with `writing.py`, which says who writes. `sharing.py` is what a receiver uses.
 """

@@ -4,16 +4,17 @@ from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from typing import get_args
 
 import msgspec
 import pytest
 
 from runtime.base.wait_records import DRAINING
 from runtime.diagnosis.activity import Sample
-from runtime.diagnosis.worker_state import LoopBottleneck, Pulse, RepeatedFetches
+from runtime.diagnosis.worker_state import FetchKind, LoopBottleneck, Pulse, RepeatedFetches
 from runtime.errors import WireError
 from runtime.job import ActorInfo, Entry, JobSpec, Resource, Restart, RoleSpec
-from runtime.status.history import time_tracker
+from runtime.status.history import fetch_counts, time_tracker
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.time_records import JobTimes, read_times
 from runtime.status.history.time_shares import build_time_document, describe_times, sum_job
@@ -305,3 +306,21 @@ def test_fetching_once_for_each_host_is_advised_where_repeats_hold_the_job_up(
     advice = dict(describe_times(times, min_lost_share=0)).get("weights")
     assert words in advice if words else advice is None
     assert list(build_time_document(times)["repeated_fetches"]) == ["engine"] * bool(words)
+
+
+def test_why_counts_the_versions_that_came_whole_in_spite_of_fetching_changes():
+    tracker = TimeTracker()
+    all_counts = [{"changes": 50, "new_copy": 1}, {"changes": 47, "dense": 2}, {}]
+    for rank, counts in enumerate(all_counts):
+        engine = FakeProcess(tracker, make_spec("engine", rank))
+        engine.spend(WORK, 21, calls_served=1, fetch_counts=counts)
+    times = read(tracker)
+    assert dict(describe_times(times, min_lost_share=0))["weights"] == (
+        "the hosts of engine have fetched 97 versions as changes, and 3 whole: 2 because too many "
+        "weights had changed; 1 because the host had no earlier version"
+    )
+    assert build_time_document(times)["fetch_counts"] == {
+        "engine": {"changes": 97, "dense": 2, "new_copy": 1}
+    }
+    assert "weights" not in dict(describe_times(times))
+    assert {"changes", *fetch_counts._REASON_BY_KIND} == set(get_args(FetchKind))

@@ -212,6 +212,15 @@ def test_a_follower_needs_no_place_at_the_senders_once_its_host_has_a_writer(rig
     assert without_setting.answer == on_another_host.answer == WAITING
 
 
+def test_a_writer_that_fetches_changes_keeps_its_place_at_the_senders(rig: Rig) -> None:
+    rig.hosts = {"rollout-0": "second host"}
+    writer = rig.begin("rollout-0", may_follow=True)
+    occupy_senders(rig)
+    on_another_host = rig.begin("rollout-3", may_follow=True)
+    rig.pin("rollout-0", writer.answer.attempt, is_writer=True)
+    assert on_another_host.answer == WAITING
+
+
 def test_a_rank_learns_that_its_host_has_fetched_the_same_bytes(rig: Rig) -> None:
     rig.hosts = dict.fromkeys(["rollout-0", "rollout-1", "rollout-2"], "second host")
 

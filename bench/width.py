@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 
-from bench import common, timing, width_fetch, width_loop
-from bench.common import Side
+from bench import common, timing, width_changes, width_fetch, width_loop
+from bench.common import Figures, Side
 from bench.results import Row
 from bench.width_loop import Loop
 from tests.support.hosts import Hosts, make_testbed
@@ -29,6 +31,11 @@ _BASELINES = {
     "`dist.broadcast` to all ranks": width_fetch.TO_ALL_RANKS,
     "`dist.broadcast` through one rank": width_fetch.THROUGH_ONE_RANK,
 }
+_BASELINES_OF_CHANGES = {
+    'runtime, with `fetch = "host"`': width_fetch.PER_HOST,
+    "`dist.broadcast` through one rank": width_fetch.THROUGH_ONE_RANK,
+}
+_TRAINED_LAYER_SHAPE = (512, 1024)
 
 
 def limit_rate(hosts: Hosts, host: str) -> None:
@@ -37,7 +44,26 @@ def limit_rate(hosts: Hosts, host: str) -> None:
     hosts.exec(host, "tc", "qdisc", "add", "dev", "eth0", "root", *token_bucket)
 
 
-def measure_rows(turns: int = 2) -> list[Row]:
+def compare_ways(
+    title: str, measure: Callable[[str], dict[str, float]], ways: Mapping[str, str], turns: int
+) -> Figures:
+    sides = [Side(name, partial(measure, way)) for name, way in ways.items()]
+    return common.take_turns(title, sides, turns)
+
+
+def measure_cost_rows(trained_versions: Path, turns: int) -> list[Row]:
+    side = Side("runtime", partial(width_changes.measure_costs, trained_versions))
+    costs = common.take_turns("the CPU time of changes", [side], turns)
+    return [
+        Row("weights that an optimizer step changes", costs, width_changes.CHANGED, "%"),
+        Row("CPU time to encode those changes", costs, width_changes.ENCODING, "copies"),
+        Row("CPU time to apply and verify them", costs, width_changes.APPLYING, "copies"),
+        Row("speedup of encoding on two threads", costs, width_changes.ENCODING_SPEEDUP, ""),
+        Row("speedup of applying on two threads", costs, width_changes.APPLYING_SPEEDUP, ""),
+    ]
+
+
+def measure_rows(turns: int = 3) -> list[Row]:
     table_loop = Loop()
     loop = Loop(
         trainers_per_host=timing.scale_count(table_loop.trainers_per_host),
@@ -45,15 +71,23 @@ def measure_rows(turns: int = 2) -> list[Row]:
         steady_steps=timing.scale_count(table_loop.steady_steps),
     )
     ways = {"runtime": width_fetch.PER_HOST} | _BASELINES
+    ways_of_changes = {"runtime": width_fetch.CHANGES} | _BASELINES_OF_CHANGES
     with common.make_workdir() as folder, make_testbed(folder, 2 * loop.hosts_per_role) as hosts:
         loop_side = Side("runtime", partial(width_loop.measure_loop, hosts, folder, loop))
         steps = common.take_turns("a steady step", [loop_side], turns)
 
-        # The trainers of the remaining jobs are on the first host.
-        limit_rate(hosts, "host1")
+        trained = folder / "versions.pt"
+        model_shape = (width_fetch.count_layers(), *_TRAINED_LAYER_SHAPE)
+        width_changes.train_versions(trained, model_shape, width_fetch.count_versions())
+        cost_rows = measure_cost_rows(trained, turns)
+
         measure_fetch = partial(width_fetch.measure_fetch, hosts, folder)
-        sides = [Side(name, partial(measure_fetch, way)) for name, way in ways.items()]
-        fetches = common.take_turns("a slow link", sides, turns)
+        measure_changes = partial(measure_fetch, trained_versions=trained)
+        fast = compare_ways("changes on a fast link", measure_changes, ways_of_changes, turns)
+        # The trainers of these jobs are on the first host.
+        limit_rate(hosts, "host1")
+        fetches = compare_ways("a slow link", measure_fetch, ways, turns)
+        slow = compare_ways("changes on a slow link", measure_changes, ways_of_changes, turns)
 
     rows = [Row(name, steps, name, unit) for name, unit in _UNIT_BY_LOOP_ROW.items()]
     baselines = list(_BASELINES)
@@ -61,4 +95,11 @@ def measure_rows(turns: int = 2) -> list[Row]:
     received = "bytes that their host receives for a version"
     rows.append(Row(pause, fetches, width_fetch.PAUSE, "s", baselines))
     rows.append(Row(received, fetches, width_fetch.MODELS, "models", baselines))
-    return rows
+
+    baselines = list(_BASELINES_OF_CHANGES)
+    pause = 'their mean pause after an optimizer step, with `fetch = "changes"`'
+    rows.append(Row(pause, slow, width_fetch.PAUSE, "s", baselines))
+    rows.append(Row("the same on an unlimited link", fast, width_fetch.PAUSE, "s", baselines))
+    received = "bytes that their host receives for such a version"
+    rows.append(Row(received, slow, width_fetch.MODELS, "models", baselines))
+    return rows + cost_rows

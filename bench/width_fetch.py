@@ -11,8 +11,10 @@ from bench import timing, width_hosts
 from tests.support.hosts import Hosts
 
 ENGINES = 8
+WARM_UP_VERSIONS = 2
 
 # The ways in which the weights can reach the engines.
+CHANGES = "changes"
 PER_HOST = "host"
 PER_ENGINE = "default"
 TO_ALL_RANKS = "all ranks"
@@ -23,7 +25,11 @@ PAUSE = "pause_s"
 MODELS = "received_models"
 
 _JOB_FILE = """
-config = {{ way = "{way}", layer_count = {layer_count}, steady_versions = {steady_versions} }}
+[config]
+way = "{way}"
+layer_count = {layer_count}
+version_count = {version_count}
+trained_versions = {trained_versions}
 
 [roles.trainer]
 entry = "bench.width_fetch_job:run_trainer"
@@ -38,19 +44,33 @@ restart = {{ policy = "never", max = 0 }}
 """
 
 
-def measure_fetch(hosts: Hosts, shared_folder: Path, way: str) -> dict[str, float]:
-    """Run one job, and return the engines' mean pause and the models that their host receives."""
+def count_layers() -> int:
+    return timing.scale_count(30)
+
+
+def count_versions() -> int:
+    return WARM_UP_VERSIONS + timing.scale_count(2)
+
+
+def measure_fetch(
+    hosts: Hosts, shared_folder: Path, way: str, trained_versions: Path | None = None
+) -> dict[str, float]:
+    """Run one job, and return the engines' mean pause and the models that their host receives.
+
+    Without a file of `trained_versions`, each version changes all weights.
+    """
     # A broadcast has one source, so its trainer holds the whole model and need not gather it.
     trainers = 1 if way in BROADCASTS else 2
     job_file = _JOB_FILE.format(
         way=way,
-        layer_count=timing.scale_count(30),
-        steady_versions=timing.scale_count(2),
+        layer_count=count_layers(),
+        version_count=count_versions(),
+        trained_versions=json.dumps(str(trained_versions or "")),
         trainers=trainers,
         engines=ENGINES,
     )
     roles = [("trainer", trainers), ("engine", ENGINES)]
-    env = {"RUNTIME_WEIGHTS_FETCH": "host"} if way == PER_HOST else {}
+    env = {"RUNTIME_WEIGHTS_FETCH": way} if way in (PER_HOST, CHANGES) else {}
     folder = Path(tempfile.mkdtemp(dir=shared_folder))
     width_hosts.run_job(hosts, folder, job_file, roles, env)
 

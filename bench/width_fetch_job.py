@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import torch
@@ -16,18 +16,39 @@ import torch.distributed as dist
 
 import runtime
 from bench.width_counts import count_received_bytes
-from bench.width_fetch import BROADCASTS, ENGINES, MODELS, PAUSE, TO_ALL_RANKS
-from bench.width_model import EngineModel, make_weight
+from bench.width_fetch import BROADCASTS, ENGINES, MODELS, PAUSE, TO_ALL_RANKS, WARM_UP_VERSIONS
+from bench.width_model import make_weight
 from runtime.weights.planning import plan
 
 SIDE = 512
-"""The number of rows, and of columns, of each weight."""
+"""The number of rows, and of columns, of a weight in float32. A trained one has as many bytes."""
 LAYER_BYTES = SIDE * SIDE * torch.float32.itemsize
 LAYERS_PER_BATCH = 8
-WARM_UP_VERSIONS = 2
 
 # The model is small, and should still be loaded in several batches, as a real one is.
 plan.BATCH_BYTES = LAYERS_PER_BATCH * LAYER_BYTES
+
+
+def make_weights(version: int) -> torch.Tensor:
+    """Return the weights of all layers in a version."""
+    config = runtime.current_worker().job_info.user_config
+    if config["trained_versions"]:
+        return torch.load(config["trained_versions"], mmap=True)[version]
+    return torch.stack(
+        [make_weight(number, version, SIDE) for number in range(config["layer_count"])]
+    )
+
+
+class StackedModel:
+    """The weights of an engine, which loads them by name, as vLLM and SGLang do."""
+
+    def __init__(self) -> None:
+        self.stack = torch.full_like(make_weights(0), -1.0)
+        self.weights = {f"{number}.weight": weight for number, weight in enumerate(self.stack)}
+
+    def load(self, batch: Iterable[tuple[str, torch.Tensor]]) -> None:
+        for name, tensor in batch:
+            self.weights[name].copy_(tensor)
 
 
 class Broadcast:
@@ -52,9 +73,9 @@ class Broadcast:
         for source, group in self._hops:
             dist.broadcast(batch, source, group)
 
-    def receive(self, model: EngineModel) -> None:
+    def receive(self, model: StackedModel) -> None:
         names = list(model.weights)
-        buffer = torch.empty(LAYERS_PER_BATCH, SIDE, SIDE)
+        buffer = torch.empty_like(model.stack[:LAYERS_PER_BATCH])
         for first in range(0, len(names), LAYERS_PER_BATCH):
             batch_names = names[first : first + LAYERS_PER_BATCH]
             batch = buffer[: len(batch_names)]
@@ -64,7 +85,7 @@ class Broadcast:
 
 def list_versions() -> range:
     config = runtime.current_worker().job_info.user_config
-    return range(WARM_UP_VERSIONS + config["steady_versions"])
+    return range(config["version_count"])
 
 
 def wait_for_all(name: str) -> None:
@@ -91,8 +112,7 @@ def run_trainer() -> None:
         sender = runtime.WeightSender("policy", {})
 
     for version in list_versions():
-        layers = [make_weight(number, version, SIDE) for number in range(config["layer_count"])]
-        weights = torch.stack(layers)
+        weights = make_weights(version).clone()
         if not is_broadcast:
             sender.publish(version, tensors=cut_own_shards(weights))
         wait_for_all("ready")
@@ -103,7 +123,7 @@ def run_trainer() -> None:
         wait_for_all("updated")
 
 
-def make_updater(way: str, model: EngineModel) -> Callable[[int], object]:
+def make_updater(way: str, model: StackedModel) -> Callable[[int], object]:
     """Return the function with which this engine takes a version."""
     if way in BROADCASTS:
         broadcast = Broadcast(way, rank=1 + runtime.current_worker().actor_info.rank)
@@ -115,8 +135,8 @@ def make_updater(way: str, model: EngineModel) -> Callable[[int], object]:
 def run_engine() -> None:
     worker = runtime.current_worker()
     config = worker.job_info.user_config
-    model = EngineModel(config["layer_count"], SIDE)
-    model_bytes = config["layer_count"] * LAYER_BYTES
+    model = StackedModel()
+    model_bytes = model.stack.nbytes
     update = make_updater(config["way"], model)
 
     updates = []
@@ -130,7 +150,7 @@ def run_engine() -> None:
         pause_s = time.monotonic() - began
         wait_for_all("updated")
         received_bytes = count_received_bytes() - bytes_before
-        if not model.has_version(version):
+        if not model.stack.equal(make_weights(version)):
             raise RuntimeError(f"version {version} has arrived with wrong weights")
         updates.append({PAUSE: pause_s, MODELS: received_bytes / model_bytes})
 

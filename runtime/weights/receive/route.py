@@ -46,6 +46,7 @@ class TransferRoute:
         """The side group that must be closed if the attempt fails, since it may be in mid-round."""
         self.used_group: SideGroup | None = None
         self.received_bytes = 0
+        """What this rank reports to the master, once `receive` has returned."""
         self._state = state
         self._connections = state.connections
         self._order = order

@@ -6,6 +6,7 @@ import torch
 from runtime import RuntimeFault
 from runtime.integrations.vllm import slices
 from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
+from runtime.status import pulse
 from runtime.weights.receive.held_pins import HeldPins
 from runtime.weights.receive.update_waits import AttemptFailed
 from tests.support.planning_loader import SLICED_BYTES, WHOLE_BYTES, PlanningLoader, make_weights
@@ -63,6 +64,16 @@ def test_only_the_first_update_is_whole(engine, caplog):
     assert [engine.step(sharded=False), engine.step(sharded=False)] == [WHOLE, WHOLE]
     assert engine.loaders[0].plan_count == 1
     assert not caplog.messages
+
+
+def test_slices_from_another_host_can_come_as_changes(job, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("RUNTIME_WEIGHTS_FETCH", "changes")
+    monkeypatch.setattr(pulse, "fetch_counts", {})
+    engine = Engine(job, "far")
+    engine.step()
+    assert engine.step() == SLICED
+    engine.sender.publish(engine.version, tensors=make_weights(engine.version))
+    assert 0 < max(engine.update()) < SLICED_BYTES
 
 
 def test_other_published_tensors_get_a_new_plan(engine):

@@ -41,6 +41,10 @@ SERVICE = """
     import asyncio, runtime
 
     class Service:
+        @runtime.rpc
+        def ping(self):
+            pass
+
         @runtime.rpc(kill_after=1)
         def limited(self, value):
             breakpoint()
@@ -62,6 +66,7 @@ SERVICE = """
 
     def drive():
         service = runtime.RoleGroup("service")[0]
+        service.call("ping").result()  # A slow start must not count as a hang.
         runtime.current_worker().report(step=1)
         print("limited", service.call("limited", 1).result())
         calls = [service.call("concurrent", 1) for _ in range(2)]

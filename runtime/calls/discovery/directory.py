@@ -12,15 +12,16 @@ CAUSE_LEFT = "left"
 
 CAUSE_UNKNOWN = "connection lost"
 """The `PeerLostError.cause` of a call whose link has ended while its callee may still live."""
+CLEAN_EXIT_CAUSES = (CAUSE_LEFT, "exit 0")
 
 
 def advise_on_clean_exit(*causes: str | None) -> str:
     """Return the end of a failed call's message if a callee has ended without an error, or ""."""
-    if CAUSE_LEFT not in causes and "exit 0" not in causes:
+    if not any(cause in CLEAN_EXIT_CAUSES for cause in causes):
         return ""
     return (
-        ". A script answers calls only until it ends: to keep it for its callers, end all scripts "
-        "with runtime.barrier('done')"
+        ". A worker answers calls only until it ends. If it runs a script, keep it for its callers "
+        "by ending all scripts with runtime.barrier('done')"
     )
 
 

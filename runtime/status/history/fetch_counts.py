@@ -13,7 +13,7 @@ _REASON_BY_KIND = {
     "skipped": "the host had skipped a version that another had fetched",
     "dense": "too many weights had changed",
     "sender_memory": "a sender lacked the memory for the earlier version",
-    "no_base": "a sender had released the earlier version",
+    "no_base": "a sender no longer had the earlier version",
     "damaged": "the changes did not give the right checksum",
     "no_copy": "the host lacked the memory for a copy, or another receiver was writing it",
     "unshared": "the receiver has no load=, or has share=False",

@@ -57,7 +57,7 @@ def debug_workers(arguments: Namespace) -> int:
                 is_wanted=partial(is_selected, words=arguments.workers or ["all"]),
             )
             try:
-                _Prompt(session).run()
+                _DebugPrompt(session).run()
             finally:
                 session.print_output()
         except Closed as end:
@@ -123,7 +123,7 @@ def is_selected(name: str, words: Collection[str]) -> bool:
     return False
 
 
-class _Prompt:
+class _DebugPrompt:
     """Reads the user's lines, and sends each to the workers that its prompt has named."""
 
     def __init__(self, session: DebugSession) -> None:

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 from runtime.processes.stdio.ptys import PROMPT_ANSWERED
 
 if TYPE_CHECKING:
+    from runtime.worker.debugger.remote_pdb import DebuggerHooks
     from runtime.worker.identity import Worker
-    from runtime.worker.remote_pdb import DebuggerHooks
 
 _ERASE_AFTER_CURSOR = "\x1b[J"
 
@@ -47,7 +47,7 @@ def install_remote_pdb(worker: Worker, *, has_own_main: bool = False) -> Debugge
     """Make the worker wait for `peer-runtime debug` when it stops, if RUNTIME_PDB says so."""
     if os.environ.get("RUNTIME_PDB", "") in ("", "0"):
         return None
-    from runtime.worker.remote_pdb import DebuggerHooks
+    from runtime.worker.debugger.remote_pdb import DebuggerHooks
 
     hooks = DebuggerHooks(worker)
     hooks.install(has_own_main=has_own_main)

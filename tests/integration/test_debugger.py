@@ -117,6 +117,14 @@ def check_nobody_else_gets_in(job: Job) -> None:
         )
         assert b"Permission denied" in look.stderr
 
+        # The shell fails too if the other user cannot run our Python.
+        script = 'echo "p loss" | "$0" -m runtime debug "$1"'
+        argv = ["/bin/sh", "-c", script, sys.executable, socket_path.parent]
+        env = {"HOME": str(job.home), "PYTHONPATH": str(ROOT)}
+        refusal = subprocess.run(argv, cwd="/", env=env, capture_output=True, **identity)
+        assert refusal.returncode != 0
+        assert not refusal.stdout
+
 
 def test_one_prompt_serves_all_ranks_and_outlives_its_terminal(write, launch):
     job = launch("-n", "3", write("t.py", SCRIPT), env={"RUNTIME_PDB": "errors"})
@@ -142,8 +150,13 @@ def test_one_prompt_serves_all_ranks_and_outlives_its_terminal(write, launch):
         job.wait_for_files("waits-0", "waits-1", "waits-2")
         lost.kill()
     write("go", "")
-    shown = debug(job, "b 11", "c", "s", "r", "c", "p rank, 'failed'", "c")
+    while "default-[0-2] (Pdb) " not in (shown := debug(job)):
+        pass  # The ranks finish the command at different times.
     assert "\nlate\n" in shown
+
+    debug(job, "b 11", "c")
+    job.wait_for_text(HINT, count=6)
+    shown = debug(job, "s", "r", "c", "p rank, 'failed'", "c")
     assert "--Call--" in shown
     assert "double()->8.0" in shown
     assert "default-0:\nZeroDivisionError" in shown

@@ -9,12 +9,13 @@ from runtime.commands.debug_command import is_selected
 from runtime.config import load_config
 from runtime.errors import ConfigError
 from runtime.status.debug_protocol import ConsoleQuery
-from runtime.worker.pdb_console import Console, StopRequested
+from runtime.worker.debugger.pdb_console import PdbConsole, StopRequested
+from tests.support.job import ROOT
 
 
 def test_a_line_that_is_sent_again_is_taken_once():
     stops = []
-    console = Console("", lambda: bool(stops))
+    console = PdbConsole("", lambda: bool(stops))
 
     def wait_for_prompt():
         while (view := console.answer(ConsoleQuery())).state != "waiting":
@@ -38,7 +39,7 @@ def test_a_line_that_is_sent_again_is_taken_once():
 
 
 def test_output_comes_in_whole_lines_and_is_limited():
-    console = Console("", lambda: False)
+    console = PdbConsole("", lambda: False)
     console.write("one\ntw")
     view = console.answer(ConsoleQuery())
     console.write("o \ud800\n")
@@ -65,3 +66,16 @@ def test_words_that_do_not(word):
 def test_a_wrong_value_of_the_variable_is_refused():
     with pytest.raises(ConfigError, match="RUNTIME_PDB='error': write 1 "):
         load_config("", "", {"RUNTIME_PDB": "error"})
+
+
+def test_only_the_command_debug_sends_lines_to_workers():
+    """The dashboard, which anybody with its token can read, has no way to the debugger."""
+    senders = [
+        path.relative_to(ROOT).as_posix()
+        for path in ROOT.glob("runtime/**/*.py")
+        if "DebugRequest" in path.read_text() and path.parent.name not in ("agent", "status")
+    ]
+    assert sorted(senders) == [
+        "runtime/commands/debug_command.py",
+        "runtime/commands/debug_session.py",
+    ]

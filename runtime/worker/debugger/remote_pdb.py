@@ -1,7 +1,4 @@
-"""Stop a worker in the standard library's pdb, on a console that `peer-runtime debug` reaches.
-
-This module is imported only if RUNTIME_PDB is set.
-"""
+"""Stop a worker in the standard library's pdb, on a console for `peer-runtime debug`."""
 
 from __future__ import annotations
 
@@ -23,8 +20,8 @@ from runtime.base.user_program.user_code import is_library_file, is_user_file
 from runtime.config import read_pdb_mode
 from runtime.processes import limited_calls
 from runtime.processes.jobdir import locate_debugger_socket, locate_job_dir
+from runtime.worker.debugger.pdb_console import ConsoleStream, PdbConsole, StopRequested
 from runtime.worker.identity import Worker
-from runtime.worker.pdb_console import Console, ConsoleStream, StopRequested
 
 _NEEDS_LOCALS_WRITTEN_BACK = sys.version_info < (3, 13)
 """Before PEP 667, pdb assigns to a copy of a frame's variables, which `bt` or `up` resets."""
@@ -38,7 +35,7 @@ class DebuggerHooks:
         self._pid = os.getpid()
         self._is_installed = False
         path = locate_debugger_socket(worker._spec.address)
-        self._console = Console(path, lambda: worker._stop_request.is_requested)
+        self._console = PdbConsole(path, lambda: worker._stop_request.is_requested)
         self._thread_state = threading.local()
         self._earlier_breakpoint_hook = sys.breakpointhook
         self._earlier_thread_hook = threading.excepthook
@@ -127,7 +124,7 @@ def _cut_after_program(traceback: TracebackType | None) -> TracebackType | None:
 class _ConsolePdb(pdb.Pdb):
     """The pdb of one thread, which reads from the worker's console and prints to it."""
 
-    def __init__(self, worker: Worker, console: Console) -> None:
+    def __init__(self, worker: Worker, console: PdbConsole) -> None:
         streams: dict[str, Any] = {"stdin": console, "stdout": ConsoleStream(console, sys.stdout)}
         super().__init__(**streams, nosigint=True, readrc=False)
         self._worker = worker
@@ -277,7 +274,7 @@ class _ConsolePdb(pdb.Pdb):
 class _Interpreter(code.InteractiveConsole):
     """The interpreter of `interact`. That of pdb would read the worker's standard input."""
 
-    def __init__(self, console: Console, namespace: dict[str, Any]) -> None:
+    def __init__(self, console: PdbConsole, namespace: dict[str, Any]) -> None:
         super().__init__(namespace)
         self._console = console
 

@@ -38,7 +38,7 @@ class StopRequested(BaseException):
     """Raised in pdb when the worker is asked to stop, so that the program goes on to its end."""
 
 
-class Console:
+class PdbConsole:
     """The input and output of pdb. One thread at a time holds the console."""
 
     def __init__(self, path: str, is_stop_requested: Callable[[], bool]) -> None:
@@ -84,11 +84,17 @@ class Console:
             self.write("While that step goes on, another thread has stopped:\n")
         self._holder = thread
         self.state = "busy"
-        if self._server is None:
-            listener = socket.socket(socket.AF_UNIX)
-            listener.bind(self._path)
-            listener.listen()
-            self._server = HiddenThread(partial(self._serve, listener))
+        try:
+            self._server = self._server or self._start_server()
+        except BaseException:
+            self.release(is_stepping=False)
+            raise
+
+    def _start_server(self) -> HiddenThread:
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(self._path)
+        listener.listen()
+        return HiddenThread(partial(self._serve, listener))
 
     def release(self, *, is_stepping: bool) -> None:
         """Let go of the console, since the program goes on."""
@@ -201,7 +207,7 @@ class Console:
 class ConsoleStream:
     """Stands in for `stream`, and diverts to the console what the thread that holds it prints."""
 
-    def __init__(self, console: Console, stream: TextIO) -> None:
+    def __init__(self, console: PdbConsole, stream: TextIO) -> None:
         self._console = console
         self._stream = stream
 

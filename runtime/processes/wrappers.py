@@ -14,7 +14,9 @@ import fcntl
 import os
 import signal
 import struct
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 
 from runtime.processes import proctable, spawn
@@ -23,6 +25,11 @@ from runtime.processes.proctable import ProcessInfo
 
 _FLOCK_STRUCT = struct.Struct("hhqqi4x")
 """The `struct flock` of fcntl(2): type, whence, start, length and pid."""
+
+_SIDECAR_DELAY_S = 2.0
+"""How long a shell's other children get to end by themselves, as `tee` does, after the worker."""
+_EXIT_TRAP_S = 1.0
+"""How long before the kill a shell may run its trap on EXIT, although its worker has not ended."""
 
 
 def announce_worker(address: str) -> None:
@@ -57,28 +64,30 @@ def find_wrapped_worker(address: str) -> ProcessInfo | None:
     return proctable.read_process(pid)
 
 
-def ask_to_stop(root_pid: int, worker: ProcessInfo | None, number: int) -> list[ProcessInfo]:
-    """Signal a worker, and those shells above it that have a trap. Return the worker and its
-    wrappers.
+def ask_to_stop(worker: ProcessInfo, number: int, grace_s: float) -> list[ProcessInfo]:
+    """Signal a worker, and those shells above it that have a trap. All are killed in `grace_s`.
 
-    `root_pid` is the outermost wrapper. `worker` is None if the worker has ended, and its wrappers
-    are still writing their reports. A shell's other children get no signal, since the worker may
-    still print to one of them, such as `tee`.
+    Return the processes whose end the stop waits for: the worker, its wrappers, and the *sidecars*,
+    which are the shells' other children. The worker may still need a sidecar, or print to it, so
+    the sidecars get the signal only when the worker has ended.
     """
-    if worker is None:
-        _signal_trap(root_pid, number)
-        return []
+    chain = [worker, *_list_wrappers(worker)]
+    sidecars = []
+    for child, wrapper in pairwise(chain):
+        own_sidecars = _list_sidecars(wrapper, child)
+        if own_sidecars:
+            _call_after_exit(child, partial(_stop_sidecars_soon, own_sidecars, number))
+        sidecars += own_sidecars
 
-    processes = [worker, *_list_wrappers(worker)]
-    for child, wrapper in pairwise(processes):
         if _has_exit_trap(wrapper.pid):
-            _suspend_until_exit(wrapper, child)
+            _suspend_until_exit(wrapper, child, max(grace_s - _EXIT_TRAP_S, 0.0))
         else:
             _resume_if_suspended(wrapper)
         _signal_trap(wrapper.pid, number)
+
     spawn.send_signal(worker.pid, spawn.choose_stop_signal(worker.pid, number))
     _resume_if_suspended(worker)
-    return processes
+    return chain + sidecars
 
 
 def _list_wrappers(worker: ProcessInfo) -> list[ProcessInfo]:
@@ -117,15 +126,53 @@ def _has_exit_trap(pid: int) -> bool:
     return spawn.is_shell(pid) and bool(proctable.has_signal_handler(pid, signal.SIGSYS))
 
 
-def _suspend_until_exit(shell: ProcessInfo, child: ProcessInfo) -> None:
+def _suspend_until_exit(shell: ProcessInfo, child: ProcessInfo, limit_s: float) -> None:
     """Suspend a shell until its child has exited, so that it acts on its signals only then."""
-    from runtime.processes.watch import ExitWatcher  # A worker must not import asyncio for this.
 
     def resume() -> None:
-        watcher.close()
         if proctable.is_alive(shell):
             spawn.send_signal(shell.pid, signal.SIGCONT)
 
-    with suppress(OSError):  # The child has exited already.
-        watcher = ExitWatcher(child.pid, resume)
-        spawn.send_signal(shell.pid, signal.SIGSTOP)
+    spawn.send_signal(shell.pid, signal.SIGSTOP)
+    _call_after_exit(child, resume)
+    _call_later(limit_s, resume)
+
+
+def _list_sidecars(wrapper: ProcessInfo, child: ProcessInfo) -> list[ProcessInfo]:
+    """Return the children of a shell other than `child`. A tool looks after its own children."""
+    pids = []
+    with suppress(OSError):  # The wrapper has exited, or does not let us inspect it.
+        if spawn.is_shell(wrapper.pid):
+            pids = proctable.list_children(wrapper.pid)
+    others = [proctable.read_process(pid) for pid in pids if pid != child.pid]
+    return [other for other in others if other is not None]
+
+
+def _stop_sidecars_soon(sidecars: list[ProcessInfo], number: int) -> None:
+    def stop() -> None:
+        for sidecar in filter(proctable.is_alive, sidecars):
+            spawn.ask_to_stop(sidecar.pid, number)
+
+    _call_later(_SIDECAR_DELAY_S, stop)
+
+
+# Workers import this module too, and must not pay for asyncio. So these two import it themselves.
+
+
+def _call_after_exit(process: ProcessInfo, callback: Callable[[], None]) -> None:
+    from runtime.processes.watch import ExitWatcher
+
+    def on_exit() -> None:
+        watcher.close()
+        callback()
+
+    try:
+        watcher = ExitWatcher(process.pid, on_exit)
+    except OSError:  # The process has exited already.
+        callback()
+
+
+def _call_later(delay_s: float, callback: Callable[[], None]) -> None:
+    import asyncio
+
+    asyncio.get_running_loop().call_later(delay_s, callback)

@@ -30,6 +30,7 @@ SCRIPTS = {
     "pipe": f'"$@" | cat; {REPORT}',
     "trap": f"trap 'wait; {REPORT}' TERM; \"$@\" & wait $!",
     "exit_trap": f"trap '{REPORT}' EXIT; \"$@\"",
+    "sidecar": f"(trap '{REPORT}; exit' TERM; while :; do sleep 0.1; done) & \"$@\" & wait",
     "leaving": 'trap exit TERM; "$@" & wait',
 }
 
@@ -54,6 +55,17 @@ def test_workers_save_before_their_wrappers_end(write, launch) -> None:
         expected = ["save"] if role in ("leaving", "signalled") else ["save", "report"]
         assert (folder / f"{role}.order").read_text().split() == expected, role
     job.assert_nothing_left()
+
+
+def test_an_exit_trap_runs_although_the_worker_has_to_be_killed(write, launch) -> None:
+    script = write("clean.sh", SCRIPTS["exit_trap"])
+    program = write("stuck.py", WORKER.replace("time.sleep(0.3)", "time.sleep(600)"))
+    job = launch("--shutdown-timeout", "2", "--python", f"bash {script} {sys.executable}", program)
+    job.wait_for_files("default.ready")
+    job.signal(signal.SIGINT)
+    job.wait()
+    job.assert_nothing_left()
+    assert (script.parent / "default.order").read_text() == "report\n"
 
 
 def test_a_worker_does_not_outlive_a_wrapper_that_has_exited(write, launch) -> None:

@@ -65,7 +65,7 @@ def test_a_printed_signature_has_the_parameters_of_the_real_object(path):
 
 
 def test_the_manual_names_every_key_of_a_job_file():
-    manual = read_pages(DOCS)
+    manual = read_pages(DOCS) + (DOCS / "api/job-file.md").read_text()
     keys = (
         job_toml._JOB_KEYS | job_toml._ROLE_KEYS | job_toml._RESOURCE_KEYS | job_toml._RESTART_KEYS
     )

@@ -70,19 +70,29 @@ def _read_decompressed_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
         chunks = _read_concatenated_streams(scan.file, import_module("bz2").BZ2Decompressor)
         damage = OSError
 
-    row = 1
     try:
-        for chunk in chunks:
-            row += chunk.count(b"\n")
-            yield chunk
+        yield from chunks
     except EOFError:
-        raise scan.make_error(
-            f"the {codec} data is cut off here; copy the file again", row
-        ) from None
+        problem = f"the {codec} data is cut off here; copy the file again"
+        raise scan.make_error(problem, _find_last_unpacked_row(scan)) from None
     except (damage, gzip.BadGzipFile) as error:
         if is_system_error(error):
             raise
-        raise scan.make_error(f"the {codec} data is damaged about here: {error}", row) from None
+        problem = f"the {codec} data is damaged about here: {error}"
+        raise scan.make_error(problem, _find_last_unpacked_row(scan)) from None
+
+
+def _find_last_unpacked_row(scan: FileScan) -> int:
+    """Return the number of the row at which the copy ends.
+
+    Counting the rows while they are unpacked would add a tenth to every scan.
+    """
+    copy = scan.open_copy()
+    copy.seek(0)
+    row = 1
+    while chunk := copy.read(_CHUNK_BYTES):
+        row += chunk.count(b"\n")
+    return row
 
 
 def _read_gzip(file: IO[bytes]) -> Iterator[bytes]:

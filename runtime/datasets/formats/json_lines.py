@@ -7,7 +7,6 @@ times slower, but reads all layouts and words all errors.
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections.abc import Iterator
 from io import BytesIO
@@ -22,6 +21,7 @@ _CHUNK_BYTES = 256 << 10
 _JSON_WHITESPACE = b" \t\r\n"
 _DIGIT_SEARCH_STRIDE = 61
 """A prime stride does not keep hitting the digits in a list of equally wide numbers."""
+_DIGITS_TO_ZEROS = bytes.maketrans(b"123456789", b"000000000")
 
 _check_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -83,5 +83,5 @@ def _may_have_huge_integer(chunk: bytes) -> bool:
     max_digits = sys.get_int_max_str_digits()
     if not max_digits:
         return False
-    run_of_digits = rb"[0-9]{%d}" % (max_digits // _DIGIT_SEARCH_STRIDE)
-    return re.search(run_of_digits, chunk[::_DIGIT_SEARCH_STRIDE]) is not None
+    run_of_digits = b"0" * (max_digits // _DIGIT_SEARCH_STRIDE)
+    return run_of_digits in chunk[::_DIGIT_SEARCH_STRIDE].translate(_DIGITS_TO_ZEROS)

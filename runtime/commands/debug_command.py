@@ -134,7 +134,7 @@ class _DebugPrompt:
         """Prompt until the user leaves. Raise `Closed` when the job ends."""
         self._session.poll()
         if not self._session.list_waiting():
-            commands.print_notice("waiting for a worker to stop in a job with RUNTIME_PDB set")
+            commands.print_notice("waiting for a worker's prompt (the job needs RUNTIME_PDB)")
         self._wait_for_stop()
         commands.print_notice("`select RANK` picks workers, and `help` lists the commands")
         while True:

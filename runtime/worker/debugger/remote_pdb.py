@@ -8,6 +8,7 @@ import os
 import pdb
 import sys
 import threading
+import warnings
 from bdb import BdbQuit
 from collections.abc import Iterable
 from contextlib import redirect_stderr, redirect_stdout, suppress
@@ -65,7 +66,11 @@ class DebuggerHooks:
 
     def _stop_at_breakpoint(self, *_: Any, **__: Any) -> None:
         if os.getpid() != self._pid:
-            sys.stderr.write("runtime: breakpoint() is skipped in a child process of a worker\n")
+            warnings.warn(
+                "breakpoint() is skipped in a child process of a worker. To stop in a data "
+                "loader's code, set num_workers=0",
+                stacklevel=2,
+            )
         elif self._may_stop():
             sys.settrace(None)  # An unfinished step would stop inside the next lines.
             # A thread keeps its debugger, with the last command and the displayed expressions.

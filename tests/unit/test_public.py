@@ -8,6 +8,7 @@ import inspect
 import tomllib
 from pathlib import Path
 
+import jedi
 import pytest
 
 import runtime
@@ -88,7 +89,6 @@ def test_the_version_is_that_of_the_project() -> None:
 
 
 def test_jedi_finds_the_lazy_exports() -> None:
-    jedi = pytest.importorskip("jedi")
     project = jedi.Project(_SOURCE.parents[1])
     code = "import runtime\nruntime.DataQueue"
     script = jedi.Script(code, project=project, environment=jedi.InterpreterEnvironment())

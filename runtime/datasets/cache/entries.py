@@ -34,6 +34,8 @@ ReadAt = Callable[[int, int], bytes]
 
 _SAMPLE_OFFSET_STRUCT = struct.Struct("<Q")
 _TABLE_ROW_STRUCT = struct.Struct("<QII")
+_TABLE_ROW_DTYPE = np.dtype([("start", "<u8"), ("size", "<u4"), ("checksum", "<u4")])
+"""The same row, for writing many at once."""
 _TRAILER_STRUCT = struct.Struct("<QQ")
 _CHECKSUM_MASK = 0xFFFFFFFF
 _ROWS_PER_WRITE = 8192
@@ -165,9 +167,14 @@ class EntryWriter:
             self._file.seek(int(starts[0]))
             samples = map(self._file.read, sizes.tolist())
         digests = np.fromiter(map(xxh3_64_intdigest, samples, seeds.tolist()), np.uint64)
-        checksums = digests & _CHECKSUM_MASK
-        columns = starts.tolist(), sizes.tolist(), checksums.tolist()
-        return b"".join(map(_TABLE_ROW_STRUCT.pack, *columns))
+
+        rows = np.empty(len(numbers), _TABLE_ROW_DTYPE)
+        rows["start"] = starts
+        rows["size"] = sizes
+        rows["checksum"] = digests & _CHECKSUM_MASK
+        if (rows["size"] != sizes).any():
+            raise OverflowError("a sample has 4 GiB or more")
+        return rows.tobytes()
 
     def _append_to_file(self, data: bytes) -> None:
         self._file.seek(0, os.SEEK_END)

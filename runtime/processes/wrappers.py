@@ -65,7 +65,7 @@ def find_wrapped_worker(address: str) -> ProcessInfo | None:
 
 
 def ask_to_stop(worker: ProcessInfo, number: int, grace_s: float) -> list[ProcessInfo]:
-    """Signal a worker, and those shells above it that have a trap. All are killed in `grace_s`.
+    """Signal a worker, and the shells above it. All are killed in `grace_s`.
 
     Return the processes whose end the stop waits for: the worker, its wrappers, and the *sidecars*,
     which are the shells' other children. The worker may still need a sidecar, or print to it, so
@@ -79,11 +79,15 @@ def ask_to_stop(worker: ProcessInfo, number: int, grace_s: float) -> list[Proces
             _call_after_exit(child, partial(_stop_sidecars_soon, own_sidecars, number))
         sidecars += own_sidecars
 
-        if _has_exit_trap(wrapper.pid):
+        is_shell = spawn.is_shell(wrapper.pid)
+        shell_signal = spawn.choose_stop_signal(wrapper.pid, number)
+        if is_shell and _would_exit_at_once(wrapper.pid, shell_signal):
             _suspend_until_exit(wrapper, child, max(grace_s - _EXIT_TRAP_S, 0.0))
         else:
             _resume_if_suspended(wrapper)
-        _signal_trap(wrapper.pid, number)
+        if is_shell:
+            # A script must not go on to its next line as if the worker had finished its work.
+            spawn.send_signal(wrapper.pid, shell_signal)
 
     spawn.send_signal(worker.pid, spawn.choose_stop_signal(worker.pid, number))
     _resume_if_suspended(worker)
@@ -109,21 +113,15 @@ def _resume_if_suspended(process: ProcessInfo) -> None:
         spawn.send_signal(process.pid, signal.SIGCONT)
 
 
-def _signal_trap(pid: int, number: int) -> None:
-    """Signal a wrapper if it is a shell with a trap. Any other shell goes on with its script."""
-    number = spawn.choose_stop_signal(pid, number)
-    # Where /proc does not show the handlers, as in gVisor, the shell may have a trap.
-    if spawn.is_shell(pid) and proctable.has_signal_handler(pid, number) is not False:
-        spawn.send_signal(pid, number)
+def _would_exit_at_once(shell_pid: int, number: int) -> bool:
+    """Return whether a shell has no trap for the signal, or is a bash with a trap on EXIT.
 
-
-def _has_exit_trap(pid: int) -> bool:
-    """Return whether a wrapper is a bash with a trap on EXIT.
-
-    Such a shell catches every fatal signal, even SIGSYS. It then runs that trap at once, which
+    Such a bash catches every fatal signal, even SIGSYS. It then runs that trap at once, which
     might remove or copy files that the worker is still writing.
     """
-    return spawn.is_shell(pid) and bool(proctable.has_signal_handler(pid, signal.SIGSYS))
+    # Where /proc does not show the handlers, as in gVisor, the shell may have a trap.
+    lacks_trap = proctable.has_signal_handler(shell_pid, number) is False
+    return lacks_trap or bool(proctable.has_signal_handler(shell_pid, signal.SIGSYS))
 
 
 def _suspend_until_exit(shell: ProcessInfo, child: ProcessInfo, limit_s: float) -> None:

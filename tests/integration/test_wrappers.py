@@ -27,7 +27,8 @@ with open(os.environ["RUNTIME_ROLE"] + ".order", "a") as file:
 """
 REPORT = "echo report >> $RUNTIME_ROLE.order"
 SCRIPTS = {
-    "pipe": f'"$@" | cat; {REPORT}',
+    "pipe": f'trap : TERM; "$@" | cat; {REPORT}',
+    "no_trap": f'"$@" && {REPORT}',
     "trap": f"trap 'wait; {REPORT}' TERM; \"$@\" & wait $!",
     "exit_trap": f"trap '{REPORT}' EXIT; \"$@\"",
     "sidecar": f"(trap '{REPORT}; exit' TERM; while :; do sleep 0.1; done) & \"$@\" & wait",
@@ -52,7 +53,7 @@ def test_workers_save_before_their_wrappers_end(write, launch) -> None:
     job.signal(signal.SIGTERM)
     assert job.wait() == 143, job.describe()
     for role in wrappers:
-        expected = ["save"] if role in ("leaving", "signalled") else ["save", "report"]
+        expected = ["save"] if role in ("no_trap", "leaving", "signalled") else ["save", "report"]
         assert (folder / f"{role}.order").read_text().split() == expected, role
     job.assert_nothing_left()
 

@@ -1,4 +1,7 @@
-"""Train a linear model with a parameter server, in async code. Each worker serves and learns."""
+"""Train a linear model with a parameter server, in async code. Each worker serves and learns.
+
+Run it as `peer-runtime launch -n 2 examples/parameter_server/train.py`.
+"""
 
 import asyncio
 import contextlib

@@ -11,20 +11,18 @@ from typing import Any
 
 import torch
 
-from runtime import CheckpointError, CheckpointManager
+from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
 
 
 def restore_older_output(checkpoints: CheckpointManager, state: dict[str, Any]) -> bool:
     """Load the newest checkpoint into `state` if it has an older form. Return whether it has."""
     step = max(checkpoints.list_checkpoints_sync(), default=None)
-    if step is None:
+    if step is None or not has_older_form(checkpoints, step):
         return False
 
     try:
         saved = torch.load(io.BytesIO(checkpoints.load_sync(step)), weights_only=True)
     except CheckpointError:  # The step is a state, and not bytes.
-        if has_step_entry(checkpoints, step):
-            return False
         objects = {name: state[name] for name in ("model", "optimizer", "data")}
         saved = checkpoints.restore(objects | {"seed": None, "random": None}, step)
     else:
@@ -40,9 +38,12 @@ def restore_older_output(checkpoints: CheckpointManager, state: dict[str, Any]) 
     return True
 
 
-def has_step_entry(checkpoints: CheckpointManager, step: int) -> bool:
+def has_older_form(checkpoints: CheckpointManager, step: int) -> bool:
+    """Return whether a step was saved as bytes, or lacks the entry "step"."""
     try:
         checkpoints.restore({"step": None}, step)
+    except CheckpointCorrupt:
+        return False  # The usual restore deals with a damaged step.
     except CheckpointError:
-        return False
-    return True
+        return True
+    return False

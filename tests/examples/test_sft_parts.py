@@ -16,6 +16,7 @@ from examples.sft.model import GPT, compute_loss, generate, hash_weights
 from examples.sft.older_outputs import restore_older_output
 from examples.sft.settings import FAST, Settings
 from runtime import CheckpointManager, RandomState
+from runtime.checkpoint.format.layout import name_manifest
 
 TINY = Settings(**{**FAST, "steps": 10, "warmup": 2})  # type: ignore[arg-type]
 
@@ -136,6 +137,18 @@ def test_the_outputs_of_earlier_versions_resume(tmp_path, form):
 
     checkpoints.save(new, 8)
     assert not restore_older_output(checkpoints, new)
+
+
+def test_a_damaged_manifest_is_not_taken_for_an_earlier_version(tmp_path):
+    checkpoints = CheckpointManager(tmp_path)
+    state = make_state(seed=3)
+    for step in (7, 8):
+        checkpoints.save(state | {"step": step}, step)
+    checkpoints.wait_sync()
+    (tmp_path / name_manifest(8)).write_bytes(b"damaged")
+
+    assert not restore_older_output(checkpoints, state)
+    assert checkpoints.restore(state)["step"] == 7
 
 
 # What one sees

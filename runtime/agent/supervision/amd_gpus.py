@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -20,11 +20,17 @@ from typing import NamedTuple
 from runtime.control.membership.events import MessageEvent
 from runtime.control.membership.messages import DesiredRole
 from runtime.plan.devices import MASK_VARIABLE, SHARE_TOLERANCE, get_device_request
+from runtime.plan.worker_env import VIRTUAL_LOCAL_RANK_VARIABLE
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.disks import run_on_disk
 
 _DRIVER_DEVICE = "/dev/kfd"
 _HIP_MASK_VARIABLE = "HIP_VISIBLE_DEVICES"
+_WARNING = (
+    "workers that ask for GPUs of their own will compute on the same GPU. AMD's GPUs are not "
+    f"counted, so list each host's in {MASK_VARIABLE}, as in 0,1,2,3. Use that variable in place "
+    f"of {_HIP_MASK_VARIABLE}, which would override the assignment"
+)
 
 
 class _IgnoredRequest(NamedTuple):
@@ -34,8 +40,6 @@ class _IgnoredRequest(NamedTuple):
     """Who computes on the first of those GPUs: a worker, or a role whose ranks choose by rank."""
     share: float
     """How much of that GPU was asked for."""
-    is_assigned: bool
-    is_overridden: bool
     is_added: bool
     """Whether the worker's role was added to the running job."""
 
@@ -65,14 +69,14 @@ class SharedGpuCheck:
             if request is not None:
                 self._request_by_worker[spec.info.name] = request
 
-        warning = _describe_sharing(self._request_by_worker.values())
-        if not warning:
+        share_by_user = {one.user: one.share for one in self._request_by_worker.values()}
+        if sum(share_by_user.values()) <= 1 + SHARE_TOLERANCE:
             return
         self._is_needed = False
         # A laptop with AMD's graphics has the driver too, and usually a torch for the CPU.
         with suppress(OSError):
             if await run_on_disk(_has_torch_for_rocm, specs[0].env.get("PYTHONPATH", "")):
-                self._send_event(MessageEvent(warning, is_for_whole_job=True))
+                self._send_event(MessageEvent(_WARNING, is_for_whole_job=True))
 
 
 def _find_ignored_request(spec: WorkerSpec, desired: DesiredRole) -> _IgnoredRequest | None:
@@ -80,42 +84,27 @@ def _find_ignored_request(spec: WorkerSpec, desired: DesiredRole) -> _IgnoredReq
     has_own_mask = _HIP_MASK_VARIABLE in role.env or "ROCR_VISIBLE_DEVICES" in role.env
     if has_own_mask or not role.auto_visible_device or spec.job.device_type == "CPU":
         return None
-    is_assigned = any(desired.devices)
+    is_assigned = any(desired.devices) or VIRTUAL_LOCAL_RANK_VARIABLE in role.env
     is_overridden = bool(spec.env.get(_HIP_MASK_VARIABLE))
     amount = get_device_request(role)
     is_ignored = is_overridden if is_assigned else amount > 0
     if not is_ignored or role.resource.implied:
         return None
 
-    # Workers with different masks are meant to use different GPUs, as with `--virtual-local-rank`.
+    # Workers with different masks are meant to use different GPUs.
     mask = spec.env.get(MASK_VARIABLE, "")
     if not amount:
-        user = ("", mask)  # Only the master knows what a Ray actor has asked for.
+        user = ("", mask)  # Ray's actors and virtual local ranks have a mask, but no amount.
     elif role.kind == "elastic" or role.rank_based_gpu_selection:
         user = (role.name, mask)
     else:
         user = (spec.info.name, mask)
     share = min(amount or 1.0, 1.0)
-    return _IgnoredRequest(user, share, is_assigned, is_overridden, bool(desired.added))
-
-
-def _describe_sharing(requests: Collection[_IgnoredRequest]) -> str:
-    """Return the warning with its remedies, or "" if the requests fit on one GPU."""
-    share_by_user = {request.user: request.share for request in requests}
-    if sum(share_by_user.values()) <= 1 + SHARE_TOLERANCE:
-        return ""
-    text = "workers that ask for GPUs of their own will compute on the same GPU"
-    if not all(request.is_assigned for request in requests):
-        text += (
-            ". AMD's GPUs are not counted, so say how many each host has, as in --hosts localhost:8"
-        )
-    if any(request.is_overridden for request in requests):
-        text += f". {_HIP_MASK_VARIABLE} overrides the assignment, so set {MASK_VARIABLE} instead"
-    return text
+    return _IgnoredRequest(user, share, bool(desired.added))
 
 
 def _has_torch_for_rocm(python_path: str) -> bool:
-    """Return whether the torch that workers will import is a build for ROCm."""
+    """Return whether the workers' torch is a build for ROCm, assuming that they use this Python."""
     folders = [*filter(None, python_path.split(os.pathsep)), *sys.path]
     spec = PathFinder.find_spec("torch", folders)
     if spec is None or spec.origin is None:

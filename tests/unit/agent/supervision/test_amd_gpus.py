@@ -7,6 +7,7 @@ import pytest
 from runtime.agent.supervision import amd_gpus
 from runtime.control.membership.messages import DesiredRole
 from runtime.job import Entry, Resource
+from runtime.plan.worker_env import VIRTUAL_LOCAL_RANK_VARIABLE
 from tests.support.worker_process import worker_spec
 
 HIP = {"HIP_VISIBLE_DEVICES": "4,5"}
@@ -22,9 +23,15 @@ def start(tmp_path, monkeypatch):
     events = []
     check = amd_gpus.SharedGpuCheck(events.append)
 
-    async def start_role(name, kind="simple", gpus=1, masks=("", ""), env=None, added=0):
+    async def start_role(
+        name, kind="simple", gpus=1, masks=("", ""), *, env=None, added=0, is_virtual=False
+    ):
         base = worker_spec(tmp_path, Entry("script", "train.py"), kind=kind)
         role = replace(base.job.roles["trainer"], name=name, resource=Resource(accelerator=gpus))
+        devices = [mask.split(",") if mask else [] for mask in masks]
+        if is_virtual:
+            role = replace(role, env={VIRTUAL_LOCAL_RANK_VARIABLE: "1"})
+            devices = [[] for _ in masks]
         specs = [
             replace(
                 base,
@@ -34,7 +41,6 @@ def start(tmp_path, monkeypatch):
             )
             for rank, mask in enumerate(masks)
         ]
-        devices = [mask.split(",") if mask else [] for mask in masks]
         await check.check(specs, DesiredRole([], devices, added, True, None, "", 0, 0), running=())
         return [event.text for event in events]
 
@@ -44,16 +50,20 @@ def start(tmp_path, monkeypatch):
 async def test_uncounted_gpus_are_named_once(start):
     assert await start("trainer", "elastic") == []
     (warning,) = await start("engine")
-    assert "--hosts" in warning
-    assert "HIP_VISIBLE_DEVICES" not in warning
+    assert "list each host's in CUDA_VISIBLE_DEVICES" in warning
     assert await start("judge") == [warning]
 
 
 @pytest.mark.parametrize("gpus", [1, 0], ids=["role", "Ray actor"])
 async def test_an_overridden_assignment_is_named(start, gpus):
     (warning,) = await start("engine", gpus=gpus, masks=("0", "1"), env=HIP)
-    assert "HIP_VISIBLE_DEVICES" in warning
-    assert "--hosts" not in warning
+    assert "in place of HIP_VISIBLE_DEVICES" in warning
+
+
+async def test_virtual_local_ranks_share_a_gpu_only_under_the_mask_of_hip(start):
+    ranks = {"kind": "elastic", "gpus": 0, "masks": ("0", "1"), "is_virtual": True}
+    assert await start("first", **ranks) == []
+    assert len(await start("second", **ranks, env=HIP)) == 1
 
 
 @pytest.mark.parametrize(

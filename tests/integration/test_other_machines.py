@@ -8,14 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from runtime import CheckpointManager
 from runtime.processes import tunables
 
 ROOT = Path(__file__).parents[2]
 
 MACOS = """
-import os, socket, sys, sysconfig, types
+import os, signal, socket, sys, sysconfig, types
 sysconfig.get_config_vars()
 del os.sched_getaffinity, os.memfd_create, socket.SO_PEERCRED, socket.MSG_CMSG_CLOEXEC
+del signal.SIGRTMIN
 sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 sys.platform = "darwin"
 """
@@ -51,6 +53,12 @@ def test_on_macos_a_command_says_in_one_line_that_it_needs_linux(tmp_path, comma
     assert "needs Linux" in line
 
 
+def test_on_macos_checkpoints_can_be_listed(tmp_path) -> None:
+    CheckpointManager(tmp_path / "saved").save_sync(b"weights", 1234)
+    done = run_python(tmp_path, MACOS, "-m", "runtime", "ckpt", "ls", "saved")
+    assert "1234" in done.stdout, done.stderr
+
+
 def test_on_macos_a_job_can_be_built_but_not_run(tmp_path) -> None:
     done = run_python(tmp_path, MACOS, "-c", ON_A_MAC)
     assert done.stdout.count("needs Linux") == 2, done.stderr
@@ -70,18 +78,36 @@ def test_a_remote_shell_decides_on_huge_pages_as_its_agent_will(
     if size:
         (tmp_path / "size").write_text(f"{size}\n")
     monkeypatch.setattr(tunables, "_HUGE_PAGE_SIZE_FILE", str(tmp_path / "size"))
-    monkeypatch.setattr(tunables, "_read_huge_page_bytes", lambda: size or 0)
+    read_without_cache = tunables._read_huge_page_bytes.__wrapped__
+    monkeypatch.setattr(tunables, "_read_huge_page_bytes", read_without_cache)
     env = tunables.select_own_tunables({tunables.NAME: said})
     script = tunables.make_tunables_script(env) + f'printf %s "${tunables.NAME}"'
     value = subprocess.check_output(["sh", "-c", script], env=os.environ | env, text=True)
     assert {tunables.NAME: value} == tunables.make_tunables(env)
 
 
-@pytest.mark.parametrize("has_torch", [False, True])
-def test_the_dockerfile_pins_versions_only_in_an_image_without_torch(tmp_path, has_torch) -> None:
+PIP = """
+pip() {
+    case $1 in
+    show) grep -q '^torch==' installed ;;
+    list) cat installed ;;
+    install) cat "$4" ;;
+    esac
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("installed", "pinned"),
+    [
+        ("numpy==2.0\ntorchdata==0.11\n", "our pins\n"),
+        ("numpy==2.0\ntorch==2.9.0a0+nv25.10\ntorchdata==0.11\n", "torch==2.9.0a0+nv25.10\n"),
+    ],
+)
+def test_the_dockerfile_pins_the_torch_of_its_base_image(tmp_path, installed, pinned) -> None:
     recipe = (ROOT / "examples/clusters/Dockerfile").read_text().replace("\\\n", "")
     (step,) = re.findall(r"(?m)^RUN (.*pip .*)$", recipe)
-    pip = f'pip() {{ if [ "$1" = show ]; then return {int(not has_torch)}; fi; echo "$@"; }}'
-    installed = subprocess.check_output(["sh", "-c", f"{pip}; {step}"], text=True)
-    assert installed.startswith("install ")
-    assert ("constraints.txt" in installed) != has_torch
+    (tmp_path / "installed").write_text(installed)
+    (tmp_path / "constraints.txt").write_text("our pins\n")
+    script = PIP + step.replace("/src", ".")
+    assert subprocess.check_output(["sh", "-c", script], cwd=tmp_path, text=True) == pinned

@@ -21,6 +21,12 @@ def _no_child_process():
         pytest.fail("this test starts a process, so it belongs in tests/integration")
 
 
+@pytest.fixture
+def usual_huge_pages(monkeypatch):
+    """Give this host huge pages of 2 MiB, since their size decides a variable of the workers."""
+    monkeypatch.setattr("runtime.processes.tunables._read_huge_page_bytes", lambda: 2 << 20)
+
+
 def pytest_ignore_collect(collection_path):
     """Leave out a file such as `test_aliases_py312.py` on a Python that is older than it names."""
     match = re.fullmatch(r"test_.*_py3(\d+)\.py", collection_path.name)

@@ -243,6 +243,7 @@ def test_the_command_line_of_a_worker(entry: Entry, argv: tuple[str, ...]) -> No
     assert make_command_line(entry, "py") == argv
 
 
+@pytest.mark.usefixtures("usual_huge_pages")
 def test_a_worker_has_the_whole_environment_of_torchrun_and_ours() -> None:
     plan = planned("--dry-run --hosts h1:2,h2:1 --role train --max-restarts 3 --rdzv-id abc t.py")
     assert plan.launches[2].argv == ("/usr/bin/python3", "t.py")
@@ -284,6 +285,7 @@ def test_omp_num_threads_is_set_only_where_nobody_said_it() -> None:
     assert threads("--nproc-per-node 2 -x OMP_NUM_THREADS=5 t.py") == "5"
 
 
+@pytest.mark.usefixtures("usual_huge_pages")
 def test_large_pages_are_asked_for_beside_what_the_user_says_of_the_allocator() -> None:
     def said(line: str, **facts: Any) -> str:
         return planned(line, **facts).launches[0].env["GLIBC_TUNABLES"]
@@ -598,6 +600,7 @@ def test_the_json_form_survives_what_a_users_config_may_hold() -> None:
     assert document["job"]["collocations"] == [["a", "b"]]
 
 
+@pytest.mark.usefixtures("usual_huge_pages")
 def test_the_text_form_reads_well() -> None:
     text = """
     [global_env]

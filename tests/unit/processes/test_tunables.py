@@ -8,6 +8,7 @@ from runtime.processes import tunables
 from runtime.processes.tunables import make_tunables
 
 
+@pytest.mark.usefixtures("usual_huge_pages")
 @pytest.mark.parametrize(
     ("said", "then"),
     [

@@ -155,7 +155,7 @@ def _measure_next_seed(workload: str, seeds: Iterator[int]) -> common.Metrics:
 
 
 def measure_rows(turns: int = 5) -> list[Row]:
-    workloads = {"single episodes": "single", "groups of agents": "agent"}
+    workloads = {"single episodes": "single", "groups of LLM agents": "agent"}
     sides = [
         Side(name, partial(_measure_next_seed, workload, count()))
         for name, workload in workloads.items()

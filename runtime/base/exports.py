@@ -39,8 +39,19 @@ def export_lazily(owner_name: str) -> list[str]:
         setattr(owner, name, value)
         return value
 
+    def list_attributes() -> list[str]:
+        listed_names = {*vars(owner), *names}
+        if sys.platform != "linux":
+            # `help` and `inspect.getmembers` get every listed name, so leave out what needs Linux.
+            for name in names:
+                try:
+                    import_export(name)
+                except ImportError:
+                    listed_names.remove(name)
+        return sorted(listed_names)
+
     owner.__getattr__ = import_export
-    owner.__dir__ = lambda: sorted({*vars(owner), *names})
+    owner.__dir__ = list_attributes
     return names
 
 

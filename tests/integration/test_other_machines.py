@@ -22,7 +22,8 @@ sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_p
 sys.platform = "darwin"
 """
 ON_A_MAC = """
-import runtime
+import inspect, runtime
+assert "JobBuilder" in dict(inspect.getmembers(runtime))
 job = runtime.JobBuilder().role("a").run("sitecustomize.py").build()
 for needs_linux in (lambda: runtime.init, job.submit):
     try:

@@ -27,9 +27,9 @@ from runtime.processes.disks import run_on_disk
 _DRIVER_DEVICE = "/dev/kfd"
 _HIP_MASK_VARIABLE = "HIP_VISIBLE_DEVICES"
 _WARNING = (
-    "workers that ask for GPUs of their own will compute on the same GPU. AMD's GPUs are not "
-    f"counted, so list each host's in {MASK_VARIABLE}, as in 0,1,2,3. Use that variable in place "
-    f"of {_HIP_MASK_VARIABLE}, which would override the assignment"
+    "workers that ask for GPUs of their own will all see the same ones. AMD's GPUs are not "
+    f"counted, so list them in {MASK_VARIABLE}, on each host or with -x. If {_HIP_MASK_VARIABLE} "
+    "is set, move its value there and unset it, since it overrides the assignment"
 )
 
 

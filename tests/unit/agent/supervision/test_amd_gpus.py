@@ -50,14 +50,14 @@ def start(tmp_path, monkeypatch):
 async def test_uncounted_gpus_are_named_once(start):
     assert await start("trainer", "elastic") == []
     (warning,) = await start("engine")
-    assert "list each host's in CUDA_VISIBLE_DEVICES" in warning
+    assert "list them in CUDA_VISIBLE_DEVICES" in warning
     assert await start("judge") == [warning]
 
 
 @pytest.mark.parametrize("gpus", [1, 0], ids=["role", "Ray actor"])
 async def test_an_overridden_assignment_is_named(start, gpus):
     (warning,) = await start("engine", gpus=gpus, masks=("0", "1"), env=HIP)
-    assert "in place of HIP_VISIBLE_DEVICES" in warning
+    assert "If HIP_VISIBLE_DEVICES is set, move its value" in warning
 
 
 async def test_virtual_local_ranks_share_a_gpu_only_under_the_mask_of_hip(start):

@@ -51,7 +51,7 @@ def main(config: dict[str, Any]) -> None:
     resume = settings.resume or current_worker().actor_info.restart_count > 0
     if not resume:
         delete_earlier_run(checkpoints)
-    elif not restore_older_output(checkpoints, state):
+    elif not restore_older_output(checkpoints, state):  # In a copy of your own, write `else`.
         with suppress(FileNotFoundError):  # Nothing has been saved yet.
             checkpoints.restore(state)
 

@@ -31,6 +31,8 @@ def test_workers_share_memory_within_the_bound_and_get_large_pages(
         print("tunables", os.environ.get("GLIBC_TUNABLES"))
         """,
     )
+    # A host whose huge pages are too large gets no setting.
+    tunables = "glibc.malloc.hugetlb=1" if make_tunables({}) else None
     for options, expected in (
         (["--arena", "64MiB"], "shared [True, False]"),
         (["--arena", "0"], "shared None"),
@@ -41,7 +43,7 @@ def test_workers_share_memory_within_the_bound_and_get_large_pages(
         assert job.wait() == 0
         lines = job.out.splitlines()
         assert [line for line in lines if "shared" in line] == [expected] * 2
-        assert lines.count(f"tunables {make_tunables({}).get('GLIBC_TUNABLES')}") == 2
+        assert lines.count(f"tunables {tunables}") == 2
 
 
 _KILLED = """

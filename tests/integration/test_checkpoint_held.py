@@ -68,14 +68,23 @@ def test_no_step_is_redone_after_a_kill_a_stuck_rank_an_error_and_a_return(write
 
 def test_a_step_that_one_rank_keeps_is_written_by_all_and_stays(write, launch, tmp_path):
     program = """
+    class Collective:
+        def state_dict(self):
+            runtime.barrier("state_dict", timeout=60)
+            return {}
+
+        def load_state_dict(self, state):
+            pass
+
+    state = {"rank": me.rank, "collective": Collective()}
     for step, keeping_rank in enumerate([None, 0, None, 1, 1, None, None]):
-        manager.save({"rank": me.rank}, step, durable=step == 5, keep=me.rank == keeping_rank)
+        manager.save(state, step, durable=step == 5, keep=me.rank == keeping_rank)
     """
     write("t.py", HEAD + dedent(program))
     job = launch("-n", "2", "t.py")
     assert job.wait(120) == 0, job.describe()
     assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 3, 4, 5, 6]
-    assert CheckpointManager(tmp_path / "c", rank=1).restore(step=1) == {"rank": 1}
+    assert CheckpointManager(tmp_path / "c", rank=1).restore(step=1)["rank"] == 1
 
 
 def test_disagreement_is_an_error_and_a_write_that_fails_fails_the_job(write, launch):

@@ -86,10 +86,10 @@ def run_rank_0():
 
     handle = manager.save({"step": 1}, 1)
     assert waits.find_oldest_wait() is None
-    with expect("commit", "checkpoint: the checkpoint of step 1 on t-1"):
+    with expect("commit", "checkpoint: the checkpoint of step 1 in /* on t-1"):
         handle.committed.result()
     manager.save({"step": 2}, 2)
-    with expect("wait", "checkpoint: the checkpoint of step 2 on t-1"):
+    with expect("wait", "checkpoint: the checkpoint of step 2 in /* on t-1"):
         manager.wait_sync()
 
     runtime.barrier("a shard is leased")

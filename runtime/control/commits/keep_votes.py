@@ -78,7 +78,7 @@ class KeepVotes(Payload):
                     missing = _name_missing_ranks(vote.role, vote.world, frozenset(vote.asking))
                     return WaitReason(
                         f"waiting for the other ranks to say whether they keep step {asking.step}",
-                        awaited=replace(describe_save_wait(asking.step), on=missing),
+                        awaited=replace(describe_save_wait(asking.step, vote.path), on=missing),
                         waiter=format_actor_name(vote.role, rank),
                     )
         return None

@@ -8,7 +8,9 @@ import torch
 import runtime
 import runtime.weights.planning.plan
 import runtime.weights.receive.connections
+from tests.support.mock_cuda.own_host import adopt_host_of_nccl
 
+adopt_host_of_nccl()
 ME = runtime.current_worker().actor_info
 if torch.cuda.device_count() > 1:
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))

@@ -1,6 +1,7 @@
 // Which GPUs a process sees, and which one a thread uses.
 #pragma once
 
+#include <cuda.h>
 #include <cuda_runtime_api.h>
 
 #include <atomic>
@@ -9,10 +10,9 @@
 #include <string>
 #include <vector>
 
-namespace mock {
+#include "hardware.h"
 
-constexpr int MAX_DEVICES = 8;
-constexpr size_t DEVICE_BYTES = size_t(80) << 30;
+namespace mock {
 
 // Runtime API, `cudaSetDevice`: the current device belongs to the calling thread.
 inline thread_local int current_device = 0;
@@ -60,9 +60,10 @@ cudaError_t cudaSetDevice(int index) {
 // The figures are those of an H100. torch needs them only to size its kernels.
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
   *properties = {};
-  std::strcpy(properties->name, "Mock GPU");
-  properties->uuid.bytes[0] = 1 + mock::find_physical_device(index);
-  properties->major = 9;
+  std::strcpy(properties->name, mock::DEVICE_NAME);
+  auto uuid = mock::make_uuid(mock::find_physical_device(index));
+  std::memcpy(properties->uuid.bytes, uuid.data(), uuid.size());
+  properties->major = mock::COMPUTE_CAPABILITY_MAJOR;
   properties->totalGlobalMem = mock::DEVICE_BYTES;
   properties->multiProcessorCount = 132;
   properties->warpSize = 32;
@@ -88,14 +89,14 @@ cudaError_t cudaDriverGetVersion(int* version) {
 
 // torch asks the driver itself for these two.
 
-int cuDevicePrimaryCtxGetState(int index, unsigned*, int* is_active) {
+CUresult cuDevicePrimaryCtxGetState(CUdevice index, unsigned*, int* is_active) {
   *is_active = mock::has_context[index];
-  return cudaSuccess;
+  return CUDA_SUCCESS;
 }
 
-int cuCtxGetCurrent(void** context) {
-  *context = &mock::has_context[mock::current_device];
-  return cudaSuccess;
+CUresult cuCtxGetCurrent(CUcontext* context) {
+  *context = reinterpret_cast<CUcontext>(&mock::has_context[mock::current_device]);
+  return CUDA_SUCCESS;
 }
 
 }  // extern "C"

@@ -1,7 +1,7 @@
 // Find out which collective a batch of work is.
 //
-// A batch has only the id of a device function. NCCL's table `ncclDevFuncRowToId` has such an id for
-// each collective, operator, type, algorithm and protocol, in that order of nesting.
+// A batch has only the id of a device function. NCCL's table `ncclDevFuncRowToId` has such an id
+// for each collective, operator, type, algorithm and protocol, in that order of nesting.
 #pragma once
 
 #include <algorithm>

@@ -26,7 +26,7 @@ struct Field {
 // struct ncclConnFifo, by which the kernel and NCCL's proxy thread tell each other about a slot.
 struct FifoEntryLayout {
   size_t size;
-  Field<volatile int> slot_offset;        // offset
+  Field<volatile int> slot_offset;         // offset, or its lower half
   Field<std::atomic<int64_t>> sent_bytes;  // size
 };
 

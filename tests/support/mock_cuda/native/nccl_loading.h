@@ -65,7 +65,8 @@ inline const Symbol& find_symbol(const std::vector<Symbol>& symbols, const char*
 
 // An unknown release ends the process. With wrong layouts it would crash or hang much later.
 inline const Release* identify_release(const std::vector<Symbol>& symbols, const char* path) {
-  auto* get_version = reinterpret_cast<int (*)(int*)>(find_symbol(symbols, "ncclGetVersion").address);
+  const Symbol& function = find_symbol(symbols, "ncclGetVersion");
+  auto* get_version = reinterpret_cast<int (*)(int*)>(function.address);
   int version = 0;
   get_version(&version);
   const Release* known = std::ranges::find(RELEASES, version, &Release::version);

@@ -1,4 +1,4 @@
-// The memory that NCCL allocates, on a device or pinned. Unlike torch's, other processes can map it.
+// The memory that NCCL allocates, on a device or pinned. Other processes can map it.
 //
 // NCCL uses the driver's `cuMem` functions, or the runtime's if NCCL_CUMEM_ENABLE is 0.
 #pragma once

@@ -82,8 +82,9 @@ struct Reduction {
     return call_with_type(type, [](auto item) { return sizeof item; });
   }
 
-  // Reduce this rank's values with those that were received, which the first rank has none of.
-  void apply(const char* own, const char* received, char* result, size_t bytes, bool is_last) const {
+  // Reduce this rank's values with the received ones. `received` is null at the first rank.
+  void apply(
+      const char* own, const char* received, char* result, size_t bytes, bool is_last) const {
     call_with_type(type, [&]<typename Number>(Number) {
       auto* own_values = reinterpret_cast<const Number*>(own);
       auto* received_values = reinterpret_cast<const Number*>(received);

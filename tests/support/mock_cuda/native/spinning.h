@@ -1,7 +1,7 @@
 // Slow down the loops in which NCCL and torch wait, unless MOCK_CUDA_SPIN is set.
 //
-// They spin, and on a machine with two cores they would starve the threads that they wait for. These
-// functions take the place of the C library's.
+// They spin, and on a machine with two cores they would starve the threads that they wait for.
+// These functions take the place of the C library's.
 #pragma once
 
 #include <sys/socket.h>

@@ -17,7 +17,10 @@ KILLS = os.environ.get("RUNTIME_TEST_KILLS", "3")
 
 @pytest.fixture
 def env():
-    return mock_cuda_env(4) | {"MOCK_CUDA_LAG_S": "0.002"}
+    # No test here waits for a stall, so its time limit is long. A sender's helper imports torch
+    # while its first group connects, and on a busy machine that takes longer than the default.
+    settings = {"MOCK_CUDA_LAG_S": "0.002", "RUNTIME_WEIGHTS_STALL_TIMEOUT_S": "120"}
+    return mock_cuda_env(4) | settings
 
 
 def test_versions_arrive_while_trainers_empty_their_caches_and_engines_die(write, launch, env):

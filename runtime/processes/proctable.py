@@ -115,6 +115,14 @@ def iter_processes() -> Iterator[ProcessInfo]:
             yield info
 
 
+def iter_ancestors() -> Iterator[ProcessInfo]:
+    """Yield the parent of this process, then its parent, and so on as far as /proc shows them."""
+    ancestor = read_process(os.getppid())
+    while ancestor is not None:
+        yield ancestor
+        ancestor = read_process(ancestor.parent)
+
+
 def list_children(pid: int) -> list[int]:
     """Return the pids of the direct children of a process, including zombies."""
     children: list[int] = []

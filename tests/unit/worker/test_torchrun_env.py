@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
+from runtime.base import ranks
 from runtime.errors import ConfigError, MisuseError
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation, find_external_rank
 
@@ -36,6 +39,11 @@ MPIRUN = {
     "OMPI_COMM_WORLD_LOCAL_SIZE": "2",
     "PMIX_NAMESPACE": "223084545",
 }
+
+
+MPICH = {"PMI_RANK": "3", "PMI_SIZE": "4", "MPI_LOCALRANKID": "1", "MPI_LOCALNRANKS": "2"}
+CRAY = {"PALS_APID": "7c1", "PALS_RANKID": "3", "PALS_LOCAL_RANKID": "1", "PALS_LOCAL_SIZE": "2"}
+CRAY_PMI = {**CRAY, "PMI_RANK": "3", "PMI_SIZE": "4"}
 
 
 def found(env: dict[str, str]) -> ExternalRank:
@@ -121,6 +129,37 @@ def test_ranks_of_mpirun_meet_at_the_same_ports_whichever_they_are() -> None:
 def test_a_master_that_is_set_goes_before_what_can_be_derived() -> None:
     store = found({**SRUN, "MASTER_ADDR": "m", "MASTER_PORT": "1234"}).store
     assert store == StoreLocation(("m",), (1234,))
+
+
+@pytest.mark.parametrize(
+    ("env", "option"),
+    [
+        (MPICH, "-genv MASTER_ADDR <"),
+        ({**SRUN, **MPICH}, "-genv MASTER_ADDR <"),  # srun has started its proxies.
+        (CRAY_PMI, "--env MASTER_ADDR=<"),
+        ({**CRAY, "WORLD_SIZE": "4"}, "--env MASTER_ADDR=<"),
+    ],
+)
+def test_ranks_of_mpich_and_cray_are_known_to_init_and_to_loaders(
+    env: dict[str, str], option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(MisuseError, match=option):
+        find_external_rank(env)
+    rank = found({**env, "MASTER_ADDR": "m"})
+    assert (rank.launcher, rank.rank, rank.world_size, rank.local_rank) == ("mpirun", 3, 4, 1)
+    monkeypatch.setattr(os, "environ", env)
+    assert (ranks.get_rank(), ranks.get_world_size(), ranks.count_launched_ranks()) == (3, 4, 4)
+
+
+def test_the_pmi_variables_of_srun_or_of_an_outer_step_do_not_count() -> None:
+    rank = found({**SRUN, **CRAY_PMI, "PMI_SIZE": "16"})
+    assert (rank.launcher, rank.rank, rank.world_size) == ("srun", 2, 4)
+
+
+def test_ranks_of_cray_that_lack_a_world_size_are_refused_unless_there_is_only_one() -> None:
+    with pytest.raises(ConfigError, match="--env WORLD_SIZE=<number of ranks>"):
+        find_external_rank(CRAY)
+    assert find_external_rank({**CRAY, "PALS_RANKID": "0", "PALS_LOCAL_SIZE": "1"}) is None
 
 
 def test_mpirun_on_one_host_needs_no_master() -> None:

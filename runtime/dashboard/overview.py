@@ -18,7 +18,7 @@ from runtime.status.highlights import describe_call, describe_version, list_high
 from runtime.status.records import JobStatus, WorkerStatus
 from runtime.status.report import SIGNAL_EXIT_CODES
 
-_ENDED_STAGES = ("finished", "failed", "lost")
+_ENDED_STAGES = ("finished", "failed", "lost", "ended")
 _MAX_NAME_RANGES = 6
 _MAX_STANDING_NOTES = 3
 _MIN_SHOWN_WAIT_S = 5.0

@@ -173,10 +173,10 @@ def _answer_from_files(
     match request:
         case RecordRequest():
             try:
-                newest = jobs.find_matching(request.job)[0]
+                job = jobs.find_likeliest(request.job)
             except RuntimeFault as error:
                 return Problem(str(error))
-            return RecordAnswer(jobs.encode_record(newest), socket.gethostname())
+            return RecordAnswer(jobs.encode_record(job), socket.gethostname())
         case OutcomeRequest():
             folder = find_log_folder(envelope.log_dir)
             end = jobs.find_stored_outcome(folder, request.peer, os.path.basename(folder))

@@ -79,6 +79,11 @@ class StoreRendezvous:
 
     # -- the round ----------------------------------------------------------------------------
 
+    @property
+    def round_id(self) -> str:
+        """Return a short random text that all ranks of this round have, once they have gathered."""
+        return self._round_token[:8]
+
     def gather(self, own_record: dict[str, Any]) -> list[dict[str, Any]]:
         """Publish this rank's record, and return the records of all ranks, in their order."""
         token = secrets.token_hex(8)

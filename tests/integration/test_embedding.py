@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -10,15 +11,19 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from runtime.checkpoint.format import manifests
+from runtime.storage.folder import FolderStore
 from tests.support import processes
 from tests.support.job import MARKER, ROOT, Job
 from tests.support.needs import need
+from tests.support.testbed.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(180)  # torch is imported two to eight times in a test
 
@@ -135,7 +140,9 @@ class Outside:
         self._started.append(started)
         return started
 
-    def start_ranks(self, count: int, script: Path, of: int | None = None) -> None:
+    def start_ranks(
+        self, count: int, script: Path, of: int | None = None
+    ) -> list[subprocess.Popen[bytes]]:
         """As mpirun does, whose ranks know of each other by these variables alone."""
         job = str(uuid.uuid4().int % 10**9)
         for rank in range(count):
@@ -147,6 +154,12 @@ class Outside:
             }
             env = {f"OMPI_COMM_WORLD_{name}": str(value) for name, value in said.items()}
             self.start(sys.executable, script, PMIX_NAMESPACE=job, **env)
+        return self._started[-count:]
+
+    def run(self, *words: object) -> subprocess.CompletedProcess[str]:
+        """Run Python beside the job, as its user would."""
+        argv = [sys.executable, *map(str, words)]
+        return subprocess.run(argv, env=self.env, text=True, capture_output=True, timeout=120)
 
     def wait(self, timeout: float = 150.0) -> list[int]:
         """The exit codes."""
@@ -377,3 +390,113 @@ def test_a_rank_is_killed_for_a_handler_that_outlasts_its_kill_after(
     assert outside.wait() == [-signal.SIGKILL], outside.output()
     outside.assert_nothing_left()
     assert "step() ran longer than its kill_after of 0.5 s, at hangs.py:5" in outside.output()
+
+
+WATCHED = """
+    import os, time, runtime
+
+    @runtime.rpc
+    def get_rank():
+        return runtime.current_worker().actor_info.rank
+
+    def train_on():
+        while not os.path.exists("end"):
+            time.sleep(0.05)
+
+    runtime.init(timeout=60).report(step=7, loss=0.25)
+    runtime.barrier("up")
+    open("up", "w").close()
+    train_on()
+"""
+NOTEBOOK = """
+    import pytest, runtime
+
+    with runtime.attach() as run:
+        assert run.group("default").call("get_rank").result(60) == [0, 1]
+        assert list(run.status().roles) == ["default"]
+        for refused in (run.wait, run.restart, lambda: run.stop(force=True)):
+            with pytest.raises(runtime.RuntimeFault, match="another launcher"):
+                refused()
+"""
+
+
+def test_commands_find_the_job_and_leave_its_processes_and_its_outcome_to_its_launcher(
+    outside: Outside, write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    outside.env["HOME"] = str(tmp_path)
+    ranks = outside.start_ranks(2, write("train.py", WATCHED))
+    wait_for((tmp_path / "up").exists, "the ranks", 120)
+    for command, shown in [("status", "loss=0.25"), ("stack", "train_on"), ("why", "time went")]:
+        wait_for(lambda: shown in outside.run("-m", "runtime", command).stdout, command, 60)  # noqa: B023
+    for words in (["stop", "--force"], ["logs"]):
+        refusal = outside.run("-m", "runtime", *words)
+        assert refusal.returncode == 1
+        (line,) = refusal.stderr.splitlines()
+        assert "another launcher, such as torchrun, owns the processes" in line
+    notebook = outside.run(write("notebook.py", NOTEBOOK))
+    assert notebook.returncode == 0, notebook.stderr
+
+    dashboard = outside.start(sys.executable, "-m", "runtime", "dashboard")
+    wait_for(lambda: outside.lines("http"), "the dashboard", 60)
+    (url,) = outside.lines("http")
+
+    def read_headline() -> tuple[str, str]:
+        with urllib.request.urlopen(f"{url}overview.json") as answer:
+            headline = json.load(answer)["data"]["headline"]
+        return headline["title"], headline["tone"]
+
+    assert read_headline() == ("Running", "good")
+    (tmp_path / "end").touch()
+    assert [rank.wait(60) for rank in ranks] == [0, 0], outside.output()
+    wait_for(lambda: read_headline() == ("Ended", "plain"), "a neutral end", 60)
+    dashboard.terminate()
+    outside.wait()
+    outside.assert_nothing_left()
+    assert not (tmp_path / ".runtime").exists()
+
+
+HOLDING = """
+    import os, signal, sys, runtime
+
+    worker = runtime.init(timeout=60)
+    rank = worker.actor_info.rank
+    checkpoints = runtime.CheckpointManager("steps")
+    if os.path.exists("agent"):
+        open(f"restoring{rank}", "w").close()
+        assert checkpoints.restore({f"own{rank}": None}) == {f"own{rank}": 7 + rank}
+        checkpoints.save({f"own{rank}": 0}, 9, durable=False)
+        sys.exit(0)
+
+    checkpoints.save({f"own{rank}": 7 + rank}, 7, durable=False)
+    runtime.barrier("held")
+    if rank == 0:
+        signal.pause()
+    checkpoints.save({f"own{rank}": 0}, 8, durable=False)
+    with open("agent", "w") as file:
+        file.write(str(worker._spec.agent_pid))
+    sys.exit(3)
+"""
+
+
+def test_the_next_attempt_waits_for_a_late_agent_and_its_ranks_wait_for_their_own_last_write(
+    outside: Outside, write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    # With this limit, a failing rank that waited for the other would outlast the test.
+    outside.env |= {"RUNTIME_HOLD_STEPS": "1", "RUNTIME_DRAIN_TIMEOUT": "600"}
+    script = write("train.py", HOLDING)
+    survivor, failing = outside.start_ranks(2, script)
+    assert failing.wait(120) == 3, outside.output()
+    late_agent = int((tmp_path / "agent").read_text())
+    os.kill(late_agent, signal.SIGSTOP)
+    survivor.kill()
+    survivor.wait()
+
+    ranks = outside.start_ranks(2, script)
+    wait_for(lambda: len(list(tmp_path.glob("restoring?"))) == 2, "the next attempt", 120)
+    os.kill(late_agent, signal.SIGCONT)
+    assert [rank.wait(120) for rank in ranks] == [0, 0], outside.output()
+    assert 9 in manifests.list_steps(FolderStore(str(tmp_path / "steps")))
+    outside.assert_nothing_left(within=30)
+    assert "default wrote step 7 from memory" in outside.output()

@@ -59,6 +59,8 @@ async def fetch_events(job: JobRecord) -> list[JobEvent]:
     for host, problem in collector.list_problems():
         text = f"the events of {host.name} cannot be read: {problem}"
         logs.append([JobEvent(kind="gap", text=text, host=host.name)])
+    if len(job.embedded_hosts) > 1:
+        logs.append([JobEvent(kind="gap", text=_describe_only_host(job, "events and times"))])
 
     events = merge_events(logs)
     for event in events:
@@ -78,6 +80,8 @@ async def fetch_metrics(job: JobRecord) -> JobCurves:
         f"the curves of {host.name} cannot be read: {problem}"
         for host, problem in collector.list_problems()
     ]
+    if len(job.embedded_hosts) > 1:
+        problems.append(_describe_only_host(job, "curves"))
     return JobCurves(curves, omitted_count, problems)
 
 
@@ -95,6 +99,11 @@ async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
         if host.ranks and answer is not None and answer.times is None:
             problems.append(f"{host.name} has stored no times")
     return JobTimes(files, problems)
+
+
+def _describe_only_host(job: JobRecord, subject: str) -> str:
+    """Say that the history of an embedded job comes from the one host that its record leads to."""
+    return f"the {subject} are only those of {job.hosts[0].name}; --host shows another host's"
 
 
 class _FileCollector(Generic[T]):
@@ -142,6 +151,8 @@ class _FileCollector(Generic[T]):
 
     async def _ask_for_own_file(self, host: JobHost) -> None:
         problem = f"they are not in {host.log_dir}"
+        if self._job.is_embedded:
+            problem = "a job of another launcher keeps them only while it runs"
         try:
             await self._ask_host(host, [host])
         except RuntimeFault as error:

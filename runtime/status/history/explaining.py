@@ -28,6 +28,8 @@ _FRAME_PATTERN = r'File "(.+)", line (\d+),? in (.+)(?:\n    (.+))?'
 
 def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
     """Return the verdict on a job that has ended or is lost. `events` may be incomplete."""
+    if isinstance(end, MissingJob) and end.stage == "ended":
+        return Verdict("none", summary=end.reason)
     if isinstance(end, MissingJob):
         outcome = Outcome(HOST_LOST, "its outcome is not known", detail=end.reason)
     else:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from runtime.errors import ConfigError, MisuseError
+from runtime.processes import jobdir
 from runtime.processes.disks import run_in_home
 from runtime.status import jobs
 from runtime.status.outcome import store_outcome
@@ -44,6 +46,29 @@ async def test_a_home_that_ignores_modes_gives_way_to_the_temporary_folder(
     monkeypatch.setattr(os, "chmod", lambda path, mode: None)
     await run_in_home(partial(jobs.register, endpoint()))
     assert jobs.read("j1") == endpoint()
+
+
+def test_an_embedded_job_is_found_while_its_agent_lives_and_after_a_launched_one_that_runs(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parent = tmp_path_factory.mktemp("j")
+    parent.chmod(0o700)
+    monkeypatch.setattr(jobdir, "choose_job_dir", lambda token, env: f"{parent}/{token}")
+    host = JobHost("h1", "", machine=socket.gethostname(), job_dir=f"{parent}/1")
+    launched = endpoint("launched", hosts=(host,))
+    embedded = endpoint("embedded", started=200.0, embedded_hosts=("h1", "h2"))
+    jobs.register(launched)
+    jobs.register(embedded, home=f"{parent}/2")
+    os.mkdir(host.job_dir)
+
+    with socket.socket(socket.AF_UNIX) as agent, socket.socket(socket.AF_UNIX) as launched_agent:
+        agent.bind(jobdir.locate_admin_socket(f"{parent}/2"))
+        agent.listen()
+        assert jobs.find_likeliest(None) == embedded
+        launched_agent.bind(jobdir.locate_admin_socket(host.job_dir))
+        launched_agent.listen()
+        assert jobs.find_likeliest(None) == launched
+    assert jobs.list_known() == ([launched], [])
 
 
 def test_a_registered_job_is_read_back_as_it_was(home: Path) -> None:

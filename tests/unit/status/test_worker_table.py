@@ -123,7 +123,7 @@ def test_a_large_job_has_a_row_for_each_kind_of_host_and_of_worker(host_count):
     workers[20] = workers[20]._replace(metrics={"loss": float("nan")})
     lines = screens.format_status(status, 0.0, 300).splitlines()
 
-    _, _, _, _, master, hosts, _, _, healthy, failed, diverged = lines
+    _, _, _, master, hosts, _, _, healthy, failed, diverged = lines
     assert (master.split()[0], master.split()[-1]) == ("h0", "master")
     assert hosts.startswith(f"h1, h2 and {host_count - 3} more")
     assert healthy.startswith(f"trainer-[0-8,10-19] and {8 * host_count - 21} more")

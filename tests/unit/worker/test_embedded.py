@@ -30,7 +30,9 @@ def test_settings_that_mean_nothing_are_named() -> None:
 
 def test_a_child_of_a_worker_is_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNTIME_ACTOR", "trainer-1")
-    with pytest.raises(MisuseError, match=r"started by the worker trainer-1 .* `--python "):
+    with pytest.raises(
+        MisuseError, match=r"started by the worker trainer-1 .*__main__.* `--python "
+    ):
         runtime.init()
 
 

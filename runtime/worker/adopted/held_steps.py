@@ -1,0 +1,55 @@
+"""Keep a rank of torchrun, srun or mpirun alive until its in-memory checkpoint is written.
+
+The agent writes that step when all ranks have ended. But a container, or a step of Slurm, ends with
+the ranks' launcher, and its agents are then killed. So a rank that ends in order declares its
+steps final, and waits for the write as it would for a durable save.
+
+A rank that fails does not wait: its launcher ends the other ranks only after its exit.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from runtime.base.user_program import background_saves, program
+from runtime.worker.identity import Worker
+
+_STOP_SPREAD_S = 5.0
+"""How long a stopped rank waits for the others to end. The signal may have reached only this one,
+whose exit is then a failure that its launcher has to see.
+"""
+
+
+def release_held_steps() -> None:
+    """Declare this rank's steps final, without waiting for their write."""
+    if background_saves.write_held_steps is not None:
+        background_saves.write_held_steps(None)
+
+
+def wait_for_held_steps(worker: Worker, pid: int) -> None:
+    """Wait for the write at the exit of the rank `pid`. If the write fails, exit with 1."""
+    if background_saves.write_held_steps is None or pid != os.getpid():
+        return
+    wait_s = _choose_wait_for_other_ranks(worker)
+    if wait_s is None:
+        return
+    worker._stop_request.redirect_to(lambda: None)  # The rank is ending already.
+    loss = background_saves.write_held_steps(wait_s)
+    if loss:
+        program.fail_in_exit_handler(loss)
+
+
+def _choose_wait_for_other_ranks(worker: Worker) -> float | None:
+    """Return how many seconds this rank gives the others to end, or None if it has failed."""
+    exit_code = program.find_exit_code()
+    if exit_code == 0:
+        return worker._spec.options.drain_timeout
+    # Python sets `sys.last_value` when an exception has ended the program.
+    if worker._stop_request.is_requested and not hasattr(sys, "last_value"):
+        return _STOP_SPREAD_S
+    if exit_code is None:
+        # `raise SystemExit(code)` leaves no trace of its code. Such a rank waits for the write
+        # only if it is the last to end, since it then keeps no other rank running.
+        return 0.0
+    return None

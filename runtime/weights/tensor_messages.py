@@ -2,6 +2,10 @@
 
 A receiver sends `RequestTensor`, which is answered when the sender has come too. The tensor then
 moves through a side group of the two. At last the receiver sends `ConfirmTensor`.
+
+If a side group is new and uses NCCL, a *trial* comes before the tensor: the sender sends one round
+of zeros, and the receiver says with `ReportTrial` whether that has arrived. If it has not, gloo
+takes over.
 """
 
 from __future__ import annotations
@@ -36,6 +40,8 @@ class SenderAnswer(Payload):
 
     group: SideGroupSpec | None = None
     refusal: TransferVerdict | None = None
+    trial_timeout_s: float | None = None
+    """If this is given, the transfer begins with trials that may take so long."""
 
 
 class RequestTensor(Request[SenderAnswer], tag="request tensor"):
@@ -52,6 +58,17 @@ class RequestTensor(Request[SenderAnswer], tag="request tensor"):
     open_groups: tuple[str, ...] = ()
     """The ids of the receiver's open side groups."""
     timeout_s: float | None = None
+
+
+class ReportTrial(Request[SenderAnswer], tag="report trial"):
+    """Asks for the side group that will bring the tensor, once all receivers have reported.
+
+    The receivers of a broadcast that need no trial send this too. If they began to receive, they
+    would take the trials of the others for a stall.
+    """
+
+    token: str
+    failure: str = ""
 
 
 class ConfirmTensor(Request[TransferVerdict], tag="confirm tensor"):

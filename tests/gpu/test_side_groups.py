@@ -5,7 +5,8 @@ import os
 import pytest
 
 from tests.support import group_jobs
-from tests.support.gpus import ROOT, choose_gpu_count, standin_env
+from tests.support.gpus import ROOT, are_gpus_real, choose_gpu_count, standin_env
+from tests.support.mock_cuda.jobs import describe_role
 
 
 @pytest.fixture
@@ -27,3 +28,20 @@ def test_shared_gpus_queued_work_and_a_connect_that_hangs(write, launch, env):
     program = group_jobs.PROGRAMS / "nccl_limits.py"
     write("job.toml", f'[roles.t]\nentry = "{program}"\ntotal = 2\n')
     group_jobs.assert_checks_pass(launch("--job", "job.toml", env=env), program)
+
+
+def test_values_are_exact_although_the_chunk_sizes_of_nccl_differ(write, launch, env):
+    # With a host of its own for each role, NCCL uses its network. Only real GPUs then show whether
+    # its kernel treats chunks of different sizes as the emulated one does.
+    program = group_jobs.PROGRAMS / "unlike_members.py"
+    trainer = describe_role("trainer", program, host="first")
+    engine = describe_role(
+        "engine", program, host="second", env={"NCCL_P2P_NET_CHUNKSIZE": "524288"}
+    )
+    write("job.toml", trainer + engine)
+    env |= {"RECEIVERS": "engine", "RUNTIME_WEIGHTS_STALL_TIMEOUT_S": "120"}
+    job = launch("--job", "job.toml", env=env)
+
+    assert job.wait(300) == 0, job.describe()
+    backend = "gloo" if are_gpus_real() else "NCCL"  # The stand-in ignores NCCL's settings.
+    assert f"engine: weights by {backend}, tensors by {backend}" in job.out, job.describe()

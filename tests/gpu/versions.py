@@ -8,6 +8,7 @@ import subprocess
 
 import torch
 
+from runtime.base import torch_versions
 from runtime.base.version import VERSION
 
 LIBRARIES = ("transformers", "peft", "trl", "vllm")
@@ -26,7 +27,7 @@ def main():
         for installed in importlib.metadata.distributions(name=name):
             print(name, installed.version)
     print("CUDA", torch.version.cuda)
-    print("NCCL", ".".join(map(str, torch.cuda.nccl.version())))
+    print("NCCL", ".".join(map(str, torch_versions.get_loaded_nccl_version())))
     print("CUDA_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", "is not set"))
     for device in range(torch.cuda.device_count()):
         properties = torch.cuda.get_device_properties(device)

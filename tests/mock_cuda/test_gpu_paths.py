@@ -38,7 +38,6 @@ def test_versions_arrive_while_trainers_empty_their_caches_and_engines_die(write
     job.assert_nothing_left()
 
 
-@pytest.mark.xfail(reason="torch 2.16 aborts twice if an abort meets a wait", strict=False)
 def test_values_are_exact_in_calls_checkpoints_tensor_groups_and_peer_replicas(write, launch, env):
     write("job.toml", describe_role("worker", PROGRAMS / "values.py", total=3, kind="elastic"))
     job = launch("--job", "job.toml", env=env)

@@ -196,7 +196,7 @@ def check_only_a_first_message_is_posted_without_the_lock_of_all_groups():
     for _ in range(3):
         (posted,) = backend.post(to_itself, torch.cuda.current_stream().record_event())
         backend.wait(posted)
-    assert was_locked == [False, True, True]
+    assert was_locked == [False, True, True, True]  # The link's test message comes first.
 
 
 def check_a_tensor_group_waits_for_the_copy_into_a_strided_tensor():

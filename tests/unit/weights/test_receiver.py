@@ -393,7 +393,7 @@ def test_nccl_is_given_up_after_two_failed_connects_in_a_row(job, caplog):
     state.note_death("dead", "SIGKILL")
 
     def use_group(backend="NCCL", has_reached=False, peer="living"):
-        spec = SimpleNamespace(members=[SimpleNamespace(peer=peer)])
+        spec = SimpleNamespace(members=[SimpleNamespace(peer=peer, nccl_settings=())])
         group = SimpleNamespace(backend_name=backend, has_reached_members=has_reached, spec=spec)
         state.note_use_of_group(group, "no route.")
 
@@ -404,7 +404,9 @@ def test_nccl_is_given_up_after_two_failed_connects_in_a_row(job, caplog):
     use_group()
     assert not caplog.messages
     use_group()
-    assert "failed to connect 2 times: no route. Launch" in caplog.text
+    assert (
+        "failed 2 times: no route. If NCCL cannot connect, name the hosts' network" in caplog.text
+    )
 
 
 def test_no_sender_waits_for_a_program_that_has_returned(job, sender):

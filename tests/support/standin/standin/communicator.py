@@ -17,7 +17,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from standin import gpu_identity
+from standin import cuda, gpu_identity
 from standin.library import library
 
 POLL_INTERVAL_S = 0.001
@@ -38,6 +38,14 @@ class Batch:
         self.end = torch.cuda.Event()
         self.is_finished = False
 
+    @property
+    def has_ended(self):
+        return self.is_finished or self.communicator.is_aborted
+
+    def block_current_stream(self):
+        stream = torch.cuda.current_stream()
+        cuda.awaited_batches[stream.device_index, stream.stream_id] = self
+
     def wait(self, timeout=None):
         """Wait for the GPU, but as in torch only with a timeout or without a watchdog.
 
@@ -47,7 +55,7 @@ class Batch:
         if timeout is None and communicator.has_watchdog:
             return True
         limit_s = (timeout or communicator.timeout).total_seconds()
-        while not (self.is_finished or communicator.is_aborted):
+        while not self.has_ended:
             error = communicator.error
             if error is None and time.monotonic() - self.created_at > limit_s:
                 error = f"Work ran for {limit_s} seconds before timing out."
@@ -92,6 +100,10 @@ class NonblockingGroup:
         else:
             self._store.get("0")
         _thread.start_new_thread(self._run_gpu, ())
+
+    def _comm_ptr(self):
+        self._raise_if_broken()
+        return id(self)
 
     def _start_coalescing(self):
         self._open_batch = []

@@ -132,7 +132,7 @@ def test_a_backend_that_cannot_be_aborted_is_named_and_still_freed(open_group, c
     ("backend", "expected"), [("NcclBackend", "meta"), ("HelperBackend", "cpu")]
 )
 def test_only_nccl_in_this_process_takes_tensors_on_the_device(job, monkeypatch, backend, expected):
-    monkeypatch.setattr(side_group, "uses_nccl", lambda members: True)
+    monkeypatch.setattr(side_group, "uses_nccl", lambda spec: True)
     monkeypatch.setattr(side_group, backend, lambda *_: FaultyBackend(None))
     spec = SideGroupSpec("id", (side_group.describe_participant(CPU),))
     has_helper = backend == "HelperBackend"

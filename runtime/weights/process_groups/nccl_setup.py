@@ -1,0 +1,127 @@
+"""Describe this process's NCCL, and compare it with that of the other members of a side group.
+
+The ranks of a training job share their NCCL and its settings, and NCCL relies on that. The members
+of a side group belong to different roles, which may share neither.
+
+Only what is known to rule NCCL out is decided here, before the members connect. Whether any other
+difference does harm shows in the messages of `link_checks.py`, and the settings then only serve to
+name a likely cause.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import torch.distributed as dist
+
+from runtime.base import torch_versions
+from runtime.base.logs import warn_once
+from runtime.base.text.phrases import fold_names
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.weights.control.messages import Participant
+
+logger = logging.getLogger(__name__)
+
+_OLDEST_NCCL = (2, 27)
+"""Before 2.25 an abort may hang, and in 2.26 a non-blocking communicator (pytorch#153960)."""
+
+
+def is_nccl_usable() -> bool:
+    """Return whether torch has an NCCL whose operations can be aborted."""
+    if not dist.is_nccl_available():
+        return False
+    if torch_versions.get_loaded_nccl_version() < _OLDEST_NCCL:
+        warn_once(
+            logger,
+            "any weights that leave this host go by gloo, through host memory, since this torch "
+            f"has NCCL {get_nccl_release()}. Sending them by NCCL needs "
+            f"{'.'.join(map(str, _OLDEST_NCCL))} or newer, which torch has from 2.8 on",
+        )
+        return False
+    return True
+
+
+def get_nccl_release() -> str:
+    """Return the release of the NCCL that is loaded, such as "2.30.7"."""
+    return ".".join(map(str, torch_versions.get_loaded_nccl_version()))
+
+
+@functools.cache
+def read_nccl_settings() -> tuple[tuple[str, str], ...]:
+    """Return NCCL's variables with their values, apart from those for its log.
+
+    They are read once, as NCCL reads them once: from the environment, or else from the user's
+    configuration file, or else from the host's.
+    """
+    settings = dict(os.environ)
+    users_file = os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
+    for path in (users_file, "/etc/nccl.conf"):
+        with suppress(OSError):
+            for line in Path(path).read_text(errors="replace").splitlines():
+                name, equals_sign, value = line.partition("=")
+                if equals_sign:
+                    settings.setdefault(name, value)
+    return tuple(
+        (name, value)
+        for name, value in sorted(settings.items())
+        if name.startswith("NCCL_") and not name.startswith("NCCL_DEBUG")
+    )
+
+
+def find_nccl_conflict(members: Sequence[Participant]) -> str:
+    """Return why NCCL must not be tried between `members`, with the remedy, or else ""."""
+    first = members[0]
+    for member in members:
+        if member.nccl_release != first.nccl_release:
+            return (
+                f"{first.role} has NCCL {first.nccl_release} and {member.role} has NCCL "
+                f"{member.nccl_release}, and only equal releases can connect. Install the same "
+                "release for both"
+            )
+
+    # Members of one host must agree on the use of CUDA's cuMem functions, and this is not left to
+    # a test message. They share GPU memory through handles, whose kind depends on that setting. A
+    # member passes the other kind to the driver unchecked, which can crash its process.
+    uses_cumem_by_host: dict[tuple[str, str], tuple[Participant, bool]] = {}
+    for member in members:
+        settings = dict(member.nccl_settings)
+        host = (member.host, settings.get("NCCL_HOSTID", ""))
+        uses_cumem = settings.get("NCCL_CUMEM_ENABLE") != "0"
+        other, other_uses_cumem = uses_cumem_by_host.setdefault(host, (member, uses_cumem))
+        if uses_cumem != other_uses_cumem:
+            odd, usual = (other, member) if uses_cumem else (member, other)
+            return (
+                f"{odd.role} has NCCL_CUMEM_ENABLE=0 and {usual.role} on the same host does not, "
+                "so NCCL cannot connect them. Set that variable for both"
+            )
+    return ""
+
+
+def advise_on_nccl_failure(members: Sequence[Participant]) -> str:
+    """Return the sentences that tell a user what to do when NCCL has failed between `members`."""
+    advice = "If NCCL cannot connect, name the hosts' network with --iface. "
+    differences = _describe_differences(members)
+    if differences:
+        advice += f"Some of NCCL's settings must be equal, and these differ: {differences}. "
+    return advice + (
+        "Launch with -x NCCL_DEBUG=INFO to see more. Raise RUNTIME_WEIGHTS_STALL_TIMEOUT_S if NCCL "
+        "is only slow, or set RUNTIME_WEIGHTS_BACKEND=gloo to go without it"
+    )
+
+
+def _describe_differences(members: Sequence[Participant]) -> str:
+    """List each setting that not all `members` have, with the workers that have it."""
+    workers_by_setting: dict[tuple[str, str], list[str]] = {}
+    for member in members:
+        for setting in member.nccl_settings:
+            workers_by_setting.setdefault(setting, []).append(get_actor_name(member.peer))
+    return "; ".join(
+        f"{name}={value} only in {fold_names(workers)}"
+        for (name, value), workers in sorted(workers_by_setting.items())
+        if len(workers) < len(members) and name != "NCCL_HOSTID"
+    )

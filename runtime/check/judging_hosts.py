@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
-from runtime.base.text.phrases import GIB
+from runtime.base.text.phrases import GIB, format_count
 from runtime.check.records import Check, Finding, HostLimits, HostRecord, Software, Status
 from runtime.plan.devices import parse_mask
 
@@ -16,6 +17,8 @@ T = TypeVar("T")
 _MIN_FREE_SHM_BYTES = GIB // 2
 """The free /dev/shm below which the check warns: half of NVIDIA's `--shm-size=1g` for
 containers."""
+_MAX_ENGINES = 64
+"""The check advises room in /dev/shm for an engine on each GPU of other hosts, up to so many."""
 _MIN_FILE_DESCRIPTOR_LIMIT = 4096
 _DESCRIPTORS_PER_HOST = 16
 """The master, which may move to any host, needs about ten for each host of eight ranks."""
@@ -66,7 +69,7 @@ def judge_hosts(hosts: Sequence[HostRecord]) -> Iterator[Finding]:
             yield _judge_gpus(host, software, with_gpus)
         limits = host.limits
         if limits is not None:
-            yield _judge_shm(host.name, limits)
+            yield _judge_shm(host.name, limits, software, with_gpus)
             yield _judge_memory(host.name, limits, software.gpu_memory if software else 0)
             yield _judge_locked_memory(host.name, limits)
             yield _judge_file_descriptor_limit(host.name, limits, len(hosts))
@@ -185,15 +188,43 @@ def _find_most_common(values: Sequence[T]) -> T:
     return max(counts, key=lambda value: (counts[value], value))
 
 
-def _judge_shm(host: str, limits: HostLimits) -> Finding:
+def _judge_shm(
+    host: str, limits: HostLimits, software: Software | None, with_gpus: Sequence[Software]
+) -> Finding:
+    """Judge the room in /dev/shm, of which weight sync by NCCL needs the most."""
     finding = partial(Finding, Check.SHM, host, value=limits.shm_free / GIB, unit="GiB free")
-    if limits.shm_free >= _MIN_FREE_SHM_BYTES:
-        return finding(Status.OK, "")
+    text = ""
+    needed_bytes = _MIN_FREE_SHM_BYTES
+    need = "NCCL and the workers of a DataLoader need room there."
+    if software is not None and software.gpus and software.nccl:
+        # The trainer on each GPU keeps one communicator for each engine on another host.
+        bytes_per_engine = len(software.gpus) * _get_communicator_shm_bytes(software.nccl)
+        fitting_engines = format_count(limits.shm_free // bytes_per_engine, "engine")
+        text = f"room to send weights to {fitting_engines} on other hosts"
+        other_gpus = sum(len(other.gpus) for other in with_gpus) - len(software.gpus)
+        engines = min(other_gpus, _MAX_ENGINES)
+        if engines * bytes_per_engine > needed_bytes:
+            needed_bytes = engines * bytes_per_engine
+            need = (
+                f"If trainers on this host send weights, NCCL takes {bytes_per_engine >> 20} MiB "
+                f"there for each engine on another host, and there are GPUs for {engines}."
+            )
+
+    if limits.shm_free >= needed_bytes:
+        return finding(Status.OK, text)
+    advised_gib = math.ceil((needed_bytes + _MIN_FREE_SHM_BYTES) / GIB)
     advice = (
-        "NCCL and the workers of a DataLoader need room there. Give it 1 GiB or more: `docker run "
-        "--shm-size=16g`, or in Kubernetes an emptyDir with `medium: Memory` at /dev/shm."
+        f"{need} Give it {advised_gib} GiB or more: `docker run "
+        f"--shm-size={max(advised_gib, 16)}g`, or in Kubernetes an emptyDir with `medium: Memory` "
+        "at /dev/shm."
     )
-    return finding(Status.WARNING, "", advice)
+    return finding(Status.WARNING, text, advice)
+
+
+def _get_communicator_shm_bytes(nccl_release: str) -> int:
+    """Return what a communicator takes of /dev/shm, as measured with NCCL 2.30.7 and 2.32.3."""
+    version = tuple(map(int, nccl_release.split(".")[:2]))
+    return (33 if version <= (2, 30) else 66) << 20
 
 
 def _judge_memory(host: str, limits: HostLimits, gpu_memory: int) -> Finding:

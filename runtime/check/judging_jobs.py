@@ -85,7 +85,8 @@ _WEIGHTS_DURING_ALL_REDUCE_ADVICE = (
 )
 _GLOO_ON_GPUS_ADVICE = (
     "The weights went through host memory and TCP, which is slower than NCCL. That happens with "
-    "RUNTIME_WEIGHTS_BACKEND=gloo, with an NCCL before 2.27, and if NCCL cannot connect. "
+    "RUNTIME_WEIGHTS_BACKEND=gloo, with an NCCL before 2.27, if the hosts have different releases "
+    "or settings of NCCL, and if NCCL cannot connect. Name the network with --iface. "
     "-x NCCL_DEBUG=INFO --log-dir DIR keeps what the workers say."
 )
 _HANG_BY_STEP = {
@@ -318,7 +319,7 @@ def _judge_unfinished_step(
     if job.timed_out and CheckStep.GROUP in job.steps:
         text += f": {_describe_hang(job)}"
     if job.nccl_warning:
-        text += f" ({job.nccl_warning})"
+        text += f" (NCCL's last warning, which may be unrelated: {job.nccl_warning})"
     return Finding(check, host, Status.FAILED, text, advice)
 
 

@@ -112,7 +112,8 @@ class CheckJobRecord:
     refused: dict[str, str] = field(default_factory=dict)
     """The hosts that the launcher could not use for this job, with the reason."""
     nccl_warning: str = ""
-    """NCCL's first warning, which often names the cause where torch's error does not."""
+    """NCCL's last warning, unless a step has passed in spite of it. It often names the cause of a
+    failure where torch's error does not."""
     output: list[str] = field(default_factory=list)
     """The last lines of the workers and the launcher, other than results."""
 

@@ -52,6 +52,7 @@ class Surveyor:
             with_job, hosts, facts, read_config(options.config_file)
         )
         self._gpu_count_by_host: dict[str, int] = {}
+        self._harmless_warnings: set[str] = set()
 
         self.survey = Survey([])
         for host in hosts:
@@ -154,7 +155,9 @@ class Surveyor:
 
     def _make_job(self, task: jobs.CheckTask, ranks: dict[str, int]) -> jobs.CheckJob:
         hosts: list[Host] = [replace(self._hosts[name], slots=ranks[name]) for name in ranks]
-        return jobs.CheckJob(task, hosts, self._options, self._facts, self._step_timeout_s)
+        return jobs.CheckJob(
+            task, hosts, self._options, self._facts, self._step_timeout_s, self._harmless_warnings
+        )
 
 
 def _count_gpu_ranks(host: HostRecord) -> int:

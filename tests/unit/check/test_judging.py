@@ -7,6 +7,7 @@ import pytest
 from runtime.check import workers
 from runtime.check.host_facts import read_rdma_rate
 from runtime.check.judging import has_failed, judge
+from runtime.check.judging_hosts import judge_hosts
 from runtime.check.judging_jobs import compute_bus_bandwidth
 from runtime.check.records import (
     Check,
@@ -329,3 +330,21 @@ def test_a_result_is_found_behind_other_output():
 
     assert StepResult.from_line("[check 3] NCCL INFO unfinished" + result.to_line()) == result
     assert StepResult.from_line("[check 3] NCCL INFO {}") is None
+
+
+@pytest.mark.parametrize(
+    ("hosts", "nccl", "words"),
+    [
+        (1, "2.32.3", ["room to send weights to 1 engine "]),
+        (2, "2.30.7", ["to 3 engines", "264 MiB", "GPUs for 8", "Give it 3 GiB"]),
+        (20, "2.32.3", ["528 MiB", "GPUs for 64", "Give it 34 GiB", "--shm-size=34g"]),
+    ],
+)
+def test_the_advice_on_shm_grows_with_the_engines_of_other_hosts(hosts, nccl, words):
+    software = {"gpus": ["H100 (80 GiB)"] * 8, "nccl": nccl}
+    records = [host(str(number), {"shm_free": GIB}, **software) for number in range(hosts)]
+
+    finding = next(each for each in judge_hosts(records) if each.check is Check.SHM)
+    assert finding.status is (Status.OK if hosts == 1 else Status.WARNING)
+    for each in words:
+        assert each in f"{finding.text} {finding.advice}"

@@ -144,8 +144,13 @@ class LauncherConnection:
         """Add this host's environment variables to the assignment, since a launcher on another host
         cannot know them. Tell the launcher which of its values they override.
         """
+        from runtime.plan import hostinfo  # The local agent of a job with one host does without.
+
         own_env = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
-        env = {**assignment.default_env, **own_env, **assignment.env}
+        # Check this host's own variables too, since srun has copied them from the launcher.
+        env = {**assignment.default_env, **own_env}
+        env = hostinfo.drop_absent_interfaces(env, hostinfo.list_interfaces())
+        env.update(assignment.env)
         overridden_names = [
             name
             for name, value in assignment.default_env.items()

@@ -48,10 +48,10 @@ from runtime.launcher.exported import VariableKind, select_variables
 from runtime.launcher.host_selection import count_workers_on
 from runtime.launcher.prepare import build_node
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
-from runtime.plan.assignment import Assignment
+from runtime.plan.assignment import Assignment, needs_launch_folder
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
-from runtime.plan.hostinfo import find_source_address
+from runtime.plan.hostinfo import drop_absent_interfaces, find_source_address
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local, parse_hosts
 from runtime.plan.job_setup import HostDescription, JobSettings
 from runtime.plan.plan import Facts, Plan
@@ -466,13 +466,15 @@ def _adapt_first_host_assignment(
         name: role for name, role in common.job.roles.items() if role.entry.form == "script"
     }
     check_entries(replace(common.job, roles=script_roles), common.workdir)
-    problems = handshake.describe_host(GreetCommand(workdir=common.workdir)).problems
-    if problems:
-        raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
+    if needs_launch_folder([role.workdir for role in common.job.roles.values()]):
+        problems = handshake.describe_host(GreetCommand(workdir=common.workdir)).problems
+        if problems:
+            raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
 
     name = link.host.name
-    overriding_env = select_variables(common.env, VariableKind.OVERRIDE)
-    env = {**select_forwarded_env(common.env), **facts.env, **overriding_env}
+    first_hosts_env = drop_absent_interfaces(common.env, link.hello.addresses)
+    overriding_env = select_variables(first_hosts_env, VariableKind.OVERRIDE)
+    env = {**select_forwarded_env(first_hosts_env), **facts.env, **overriding_env}
     output = replace(
         common.output,
         console={},

@@ -24,7 +24,7 @@ from contextlib import suppress
 from runtime.base.user_program.user_code import is_user_file
 from runtime.errors import MisuseError
 from runtime.job import RoleSpec
-from runtime.plan.assignment import Assignment
+from runtime.plan.assignment import Assignment, locate_workdir
 from runtime.plan.preloads import is_preload_still_safe
 from runtime.plan.program_scan import EntrySources
 from runtime.plan.sources import find_module_files, find_relative_module_files
@@ -42,7 +42,7 @@ def prepare_own_files(
     run old code, or could not be loaded. `only_reads` leaves the bytecode and the preloads alone.
     """
     role = _get_role_that_loads_files(assignment, role_name)
-    workdir = os.path.join(assignment.workdir, role.workdir or "")
+    workdir = locate_workdir(assignment.workdir, role.workdir)
     folders = _list_project_folders(assignment, role, workdir)
     entry_files = _find_entry_files(role, workdir, folders)
 

@@ -33,6 +33,7 @@ print(
 def test_options_and_environment_reach_the_workers_of_other_hosts(
     hosts: Hosts, tmp_path: Path
 ) -> None:
+    (tmp_path / "beside").mkdir()
     (tmp_path / "src").mkdir()
     (tmp_path / "src" / "show.py").write_text(PROGRAM)
     (tmp_path / "env").write_text("FILE='from the file'\n")
@@ -43,10 +44,10 @@ def test_options_and_environment_reach_the_workers_of_other_hosts(
         f"host2 slots=2 python={python}\nroot@host3:1 # and one\nhost4\n"
     )
     done = hosts.python(
-        "host1", "-m", "runtime.launch", "-H", "hosts", "--exclude", "host4", "--no-tag-output",
-        "--log-dir", tmp_path / "logs", "--workdir", tmp_path / "src", "--env-file", "env",
-        "-x", "SAID=so", "show.py",
-        cwd=tmp_path, env={"HF_TOKEN": "t", "SECRET": "s", "SSH_CONNECTION": "1"},
+        "host1", "-m", "runtime.launch", "-H", "../hosts", "--exclude", "host4",
+        "--log-dir", tmp_path / "logs", "--workdir", "../src", "--env-file", "../env",
+        "--no-tag-output", "-x", "SAID=so", "show.py",
+        cwd=tmp_path / "beside", env={"HF_TOKEN": "t", "SECRET": "s", "SSH_CONNECTION": "1"},
     )  # fmt: skip
     told = f"{tmp_path / 'src'} {sys.executable} so from the file t None False"
     assert sorted(done.stdout.splitlines()) == sorted(

@@ -206,7 +206,27 @@ def test_what_the_job_needs_on_other_hosts_is_asked_for_there() -> None:
     assert (settings.python, settings.paths) == ("/py", ("/data",))
     job = '[roles.a]\nentry = "m:f"\ntotal = 1\npython = "/other"\nworkdir = "w"\n'
     settings = dialled("--hosts h1 --job job.toml", files={"job.toml": job})
-    assert (settings.pythons, settings.paths) == (("/other",), ("w",))
+    assert (settings.pythons, settings.paths) == (("/other",), ("/work/w",))
+
+
+@pytest.mark.parametrize(
+    ("workdirs", "paths", "needs_own_folder"),
+    [
+        (["."], ("/work",), True),
+        (["/data", "../beside"], ("/data", "/beside"), False),
+        (["link/../w"], ("/work/link/../w",), True),
+        (["/data", None], ("/data",), True),
+    ],
+)
+def test_other_hosts_need_the_launchers_folder_only_if_a_role_uses_it(
+    workdirs: list[str | None], paths: tuple[str, ...], needs_own_folder: bool
+) -> None:
+    job = ""
+    for number, workdir in enumerate(workdirs):
+        job += f'[roles.r{number}]\nentry = "m:f"\n'
+        job += f'workdir = "{workdir}"\n' if workdir else ""
+    settings = dialled("--hosts h1 --job job.toml", files={"job.toml": job})
+    assert (settings.paths, settings.needs_workdir) == (paths, needs_own_folder)
 
 
 def test_a_command_as_python_is_left_to_the_workers() -> None:

@@ -20,3 +20,4 @@ class RoleState(Payload):
     returned: frozenset[str] = frozenset()
     """The workers whose program has ended. Their process may stay to serve others, or to exit."""
     has_restarts_left: bool = False
+    is_elastic: bool = False

@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.support.job import Job
 
 Write = Callable[[str, str], Path]
@@ -317,3 +319,67 @@ if os.environ["RANK"] == "1":
     job = _finished(launch, write, _role("owner", "owner", total=2), owner=owner)
     assert _lines(job) == []
     assert re.findall(r"\d items of queue \S+", job.err) == ["3 items of queue 'q0'"]
+
+
+def test_services_that_meet_a_closed_queue_have_finished(launch: Launch, write: Write) -> None:
+    learner = """
+import runtime
+queue = DataQueue("q", is_master=True, size=4)
+runtime.barrier("begun", role="*")
+queue.get()
+"""
+    head = 'import asyncio, runtime\nruntime.barrier("begun", role="*")\nqueue = DataQueue("q")\n'
+    actor = "while True:\n    queue.put(1)"
+    tasks = """
+async def act():
+    while True:
+        await queue.put_async(1)
+
+async def main():
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(act())
+
+asyncio.run(main())
+"""
+    # Rank 1 stands for one that waits for rank 0 in a collective.
+    gang = """
+while os.environ["RANK"] == "0":
+    queue.put(1)
+time.sleep(600)
+"""
+    evaluator = """
+def list_states(*roles):
+    return {member.state for member in runtime.members() if member.role in roles}
+
+while list_states("actor", "tasks") != {"exited"}:
+    time.sleep(0.05)
+time.sleep(2.5)  # An early end would be announced after two seconds.
+print(*list_states("gang"))
+"""
+    roles = _role("learner", "learner") + _role("evaluator", "evaluator")
+    roles += _role("actor", "actor", driver=False) + _role("tasks", "tasks", driver=False)
+    roles += '[roles.gang]\nentry = "gang.py"\nkind = "elastic"\ntotal = 2\ndriver = false\n'
+    users = {"actor": actor, "tasks": tasks, "gang": gang, "evaluator": evaluator}
+    programs = {name: head + text for name, text in users.items()}
+    job = _finished(launch, write, roles, learner=learner, **programs)
+    assert _lines(job) == ["running"]
+    assert "before the drivers" not in job.err
+
+
+@pytest.mark.parametrize(
+    ("is_driver", "program", "message"),
+    [
+        (True, "queue.close()\nqueue.put(1)", "queue 'q' is closed: user-0 has called close()"),
+        (False, "raise Closed('its own stream')", "its own stream"),
+    ],
+)
+def test_a_driver_fails_of_a_closed_queue_and_a_service_of_its_own_mistake(
+    launch: Launch, write: Write, is_driver: bool, program: str, message: str
+) -> None:
+    head = "from runtime import Closed, DataQueue\nqueue = DataQueue('q', is_master=True)\n"
+    write("user.py", head + program)
+    write("waiter.py", "import time\ntime.sleep(600)")
+    user = _role("user", "user", driver=is_driver).replace("max = 1", "max = 0")
+    job = launch("--job", write("job.toml", user + _role("waiter", "waiter")))
+    assert job.wait(70) == 1, job.describe()
+    assert message in job.err

@@ -44,6 +44,9 @@ class FileDirectory:
             peer = f"{name}.{incarnation}"
             return PeerAddress(peer, f"ipc://{self.folder}/{peer}", "p", int(name[2:]))
 
+    async def is_elastic(self, role: str) -> bool:
+        return False
+
     async def fetch_exit_cause(self, peer: str) -> str | None:
         await asyncio.sleep(0.05)
         return "SIGKILL" if (self.folder / f"{peer}.dead").exists() else None

@@ -62,3 +62,7 @@ class Directory(Protocol):
         Return None if nobody has reported its death within about two seconds.
         """
         ...
+
+    async def is_elastic(self, role: str) -> bool:
+        """Return whether `role` is elastic, or False if that cannot be found out."""
+        ...

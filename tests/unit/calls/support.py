@@ -27,6 +27,7 @@ class Directory:
         self.running: dict[str, PeerAddress] = {}
         self.causes: dict[str, str] = {}
         self.gone: dict[str, str] = {}
+        self.elastic: set[str] = set()
         self.asked: list[str] = []
         self.exit_cause_delay_s = 0.0
         self._start_counts = Counter[str]()
@@ -70,6 +71,9 @@ class Directory:
     async def fetch_exit_cause(self, peer: str) -> str | None:
         await asyncio.sleep(self.exit_cause_delay_s)
         return self.causes.get(peer)
+
+    async def is_elastic(self, role: str) -> bool:
+        return role in self.elastic
 
     def _change(self) -> None:
         self._changed.set()

@@ -118,15 +118,18 @@ def test_a_cancelled_wait_leaves_the_version_published(sender, receiver):
     assert receiver.update() == 3
 
 
-def test_the_last_version_outlives_its_closed_sender(sender, receiver):
+def test_the_last_version_outlives_its_closed_sender(sender, receiver, monkeypatch):
+    monkeypatch.setattr(waits.progress, "has_met_closed", False)
     with sender:
         sender.publish(7)
     sender.close()
     with pytest.raises(Closed, match="is closed"):
         sender.publish(8)
     assert receiver.update() == 7
+    assert not waits.progress.has_met_closed
     with pytest.raises(Closed, match="trainer-0 stopped publishing"):
         receiver.update(min_version=8)
+    assert waits.progress.has_met_closed  # A service that ends of this error has finished.
 
 
 def test_a_closed_sender_cannot_free_the_copy_of_its_successor(job, sender, receiver):

@@ -36,6 +36,7 @@ def describe_roles(job: JobState) -> RoleStates:
             is_restarting=role.restarting or role.removing,
             returned=frozenset(actor.name for actor in finished),
             has_restarts_left=has_restarts_left and role.policy != "never",
+            is_elastic=role.kind == "elastic",
         )
 
     is_running = job.stage == "running"

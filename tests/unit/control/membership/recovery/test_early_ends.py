@@ -28,3 +28,11 @@ def test_they_are_named_at_once_if_the_job_fails(rig):
 def test_nothing_is_said_if_the_job_finishes_right_after(rig):
     rig.exits("trainer-0", **WELL)
     assert rig.said == []
+
+
+def test_one_that_has_met_a_closed_queue_is_not_named(rig):
+    rig.tell(rig.peers["helper-1"], op="leave", has_met_closed=True)
+    rig.exits("helper-1", **WELL)
+    rig.waits()
+    (notice,) = rig.said
+    assert notice.startswith("helper-0 ended")

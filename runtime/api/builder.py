@@ -89,7 +89,8 @@ class JobBuilder:
     def build(self) -> JobSpec:
         """Return the job, with its functions, classes and config as they are now.
 
-        Raise one `ConfigError` with a line for each mistake.
+        Raise one `ConfigError` with a line for each mistake. A job without roles is for
+        `runtime.start`, whose program then calls `add_roles`.
 
         An entry that the script defines also brings the script's settings of torch: the default
         dtype, the precision of matrix products, cuDNN's flags and deterministic algorithms.

@@ -26,7 +26,7 @@ from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
 from runtime.control.public import run_with_client, run_with_client_async
-from runtime.errors import MisuseError
+from runtime.errors import ConfigError, MisuseError
 from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.job.validation import validate
 from runtime.plan import shipping
@@ -138,7 +138,10 @@ def build_job(roles: JobBuilder | JobSpec) -> JobSpec:
             'add_roles takes a builder, as JobBuilder().role("judge").run(Judge), '
             f"not {roles!r:.60}"
         )
-    return roles.build() if isinstance(roles, JobBuilder) else validate(roles)
+    job = roles.build() if isinstance(roles, JobBuilder) else validate(roles)
+    if not job.roles:
+        raise ConfigError("roles: there is no role to add")
+    return job
 
 
 def build_hosting_role(

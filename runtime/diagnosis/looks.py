@@ -17,7 +17,8 @@ StackSource = Literal["watcher", "py-spy", "signal", "none"]
 class WorkerActivity(Payload):
     """What an agent knows about a worker without disturbing it.
 
-    *Progress* is a new step, a completed collective, a served call or a moved queue item.
+    *Progress* is a new step, a completed collective, a served call, a moved queue item or an
+    acknowledged shard.
     """
 
     name: str

@@ -52,3 +52,8 @@ def test_each_row_is_written_once_through_kills_and_a_second_launch(write, shell
     rows = [json.loads(line) for line in "".join(texts).splitlines()]
     assert rows == [{"n": n, "square": n * n} for n in range(500)]
     assert {path: path.stat().st_ino for path in early_files} == early_files
+    visible = [path for path in folder.glob("scores/*") if not path.name.startswith(".")]
+    assert len(visible) == 63
+
+    write("numbers-0.jsonl", '{"n": -1}\n')
+    assert "the input has changed" in shell("python infer.py", code=1)

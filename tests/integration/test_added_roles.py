@@ -2,6 +2,10 @@
 
 from textwrap import dedent
 
+import pytest
+
+import runtime
+
 HEAD = """
 import asyncio, os, threading, pytest, runtime
 from runtime import JobBuilder, RoleGroup, add_roles, remove_role, rpc
@@ -86,7 +90,6 @@ import asyncio, os, sys, pytest, runtime
 from runtime import JobBuilder, RoleGroup, remove_role, rpc
 from runtime.api.reservations import *
 from runtime.api.temporary_roles import *
-from runtime.job import OpenJob
 from runtime.processes.cgroups import count_cpus
 
 class Probe:
@@ -122,7 +125,7 @@ def test_temporary_roles_are_named_owned_killed_and_restarted(write, shell):
         "t.py",
         TEMPORARY_HEAD
         + dedent("""
-        with runtime.start(OpenJob("t", {})):
+        with runtime.start(JobBuilder().build()):
             plain = probe().no_rank_variables().env({"RANK": "5"})
             old = add_temporary_role(plain, alias="a: ü", note=b"methods")
             assert env(old, "RANK", "WORLD_SIZE", "RUNTIME_ROLE") == ["5", None, "probe.1"]
@@ -164,7 +167,7 @@ def test_roles_and_reservations_are_pending_until_there_is_room(write, shell):
         "t.py",
         TEMPORARY_HEAD
         + dedent("""
-        with runtime.start(OpenJob("t", {})):
+        with runtime.start(JobBuilder().build()):
             offer_amounts({"accelerator": 2, "licence": 1})
             pair = reserve([{"accelerator": 1}] * 2, strategy="strict_pack")
             assert (pair.state, pair.devices) == ("placed", [["0"], ["1"]])
@@ -197,3 +200,8 @@ def test_roles_and_reservations_are_pending_until_there_is_room(write, shell):
         """),
     )
     assert "all is well" in shell("python t.py")
+
+
+def test_a_job_without_roles_needs_a_program_that_adds_them():
+    with pytest.raises(runtime.ConfigError, match="drive it from a program"):
+        runtime.JobBuilder().build().submit()

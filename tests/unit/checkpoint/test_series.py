@@ -109,7 +109,7 @@ def test_the_second_role_of_a_job_that_saves_has_a_folder_of_its_own(
     _save(series("critic"), 1, b"critic")
     assert "role 'actor'" in caplog.text
     assert str(tmp_path / "role=critic") in caplog.text
-    assert "If role 'critic' has loaded a step from this path" in caplog.text
+    assert "no longer sees the steps of role 'actor'" in caplog.text
     _save(waits, 1, b"critic 1")
     assert waits.fetch(1) == b"critic 1"
     for role in ("critic", "actor"):  # restarted, or the next job, whoever comes first

@@ -6,6 +6,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from runtime import DatasetRegistry, ShardedDataset, ShardIterator
+from runtime.base import waits
 from runtime.base.logs import warn_once
 from runtime.coordinator import links
 from runtime.datasets.loading import loader
@@ -72,3 +73,13 @@ def test_a_shard_that_is_done_before_its_batch_is_told_once(make_loader, is_told
     assert [int(sample) for batch in batches for sample in batch] == SAMPLES
     assert len(caplog.messages) == is_told
     assert ("runtime.data.loader(" in caplog.text) == is_told
+
+
+def test_each_acknowledged_shard_counts_as_progress():
+    before = waits.progress.items_moved
+    shards = ShardIterator("rows", mode="dynamic")
+    counts = []
+    for _ in shards:
+        shards.ack()
+        counts.append(waits.progress.items_moved - before)
+    assert counts == [1, 2, 3]

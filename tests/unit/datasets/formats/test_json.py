@@ -115,3 +115,8 @@ def test_an_array_longer_than_a_row_is_streamed(read, monkeypatch):
         read(wrapped, "a.json")
     with pytest.raises(DatasetError, match="row 2: has a JSON value of more than"):
         read(b"{}\n" + array, "a.json")
+
+
+def test_jsonl_with_one_plain_row_is_silent(read, caplog):
+    assert read(b'{"id": 1, "text": "a"}\n', "a.jsonl") == [{"id": 1, "text": "a"}]
+    assert not caplog.text

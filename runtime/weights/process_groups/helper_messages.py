@@ -23,6 +23,7 @@ class Connect(Message, tag="connect"):
     timeout_s: float
     gpu: str
     """The UUID of the sender's GPU. Its number depends on a mask that the program may change."""
+    worker_address: str
 
 
 class UseMemory(Message, tag="memory"):

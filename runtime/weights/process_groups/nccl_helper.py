@@ -117,7 +117,12 @@ class _HelperGroup:
         self._device = _find_gpu(request.gpu)
         torch.cuda.set_device(self._device)
         self._backend = NcclBackend(
-            self._store, request.rank, request.size, request.timeout_s, self._device
+            self._store,
+            request.rank,
+            request.size,
+            request.timeout_s,
+            self._device,
+            request.worker_address,
         )
         self._backend.connect()
 

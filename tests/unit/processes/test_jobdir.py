@@ -11,7 +11,7 @@ import pytest
 
 from runtime.base.concurrency import aio
 from runtime.errors import ConfigError
-from runtime.processes import disks
+from runtime.processes import disks, jobdir
 from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_dir
 
 FALLBACK = f"/tmp/runtime-{os.getuid()}/abcd1234"
@@ -119,3 +119,18 @@ def test_a_job_starts_while_another_removes_their_parent(tmp_path, monkeypatch) 
     folder = tmp_path / f"runtime-{os.getuid()}" / "job"
     make_job_dir(str(folder))
     assert folder.is_dir()
+
+
+def test_outside_files_go_with_their_worker_or_else_with_the_job(tmp_path: Path) -> None:
+    job_dir = tmp_path / "job"
+    job_dir.mkdir()
+    first, second, gone = (tmp_path / name for name in ("first", "second", "gone"))
+    first.touch()
+    second.touch()
+    for worker, file in [("a", gone), ("a", first), ("a", first), ("b", second)]:
+        jobdir.remove_with_worker(f"ipc://{job_dir}/{worker}", str(file))
+
+    jobdir.remove_worker_files(f"ipc://{job_dir}/a")
+    assert sorted(tmp_path.iterdir()) == [job_dir, second]
+    remove_job_dir(str(job_dir))
+    assert not list(tmp_path.iterdir())

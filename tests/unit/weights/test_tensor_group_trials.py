@@ -19,7 +19,7 @@ def nccl(monkeypatch):
     faults = {}
 
     class PlayedNccl(GlooBackend):
-        def __init__(self, store, rank, size, timeout_s, device):
+        def __init__(self, store, rank, size, timeout_s, device, worker_address):
             super().__init__(store, rank, size, timeout_s)
             self._worker = side_group.get_actor_name(side_group.get_current().endpoint.peer)
 

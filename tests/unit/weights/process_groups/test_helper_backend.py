@@ -21,8 +21,8 @@ def backend(monkeypatch, events):
     """Provide a connected backend, and check afterwards that its helper has cleaned up."""
 
     class RecordingNccl:
-        def __init__(self, store, rank, size, timeout_s, device):
-            assert (rank, size, timeout_s) == (0, 3, 9.0)
+        def __init__(self, store, rank, size, timeout_s, device, worker_address):
+            assert (rank, size, timeout_s, worker_address) == (0, 3, 9.0, "ipc://worker")
             self._store = store
 
         def connect(self):
@@ -57,7 +57,7 @@ def backend(monkeypatch, events):
 
     values = {"id": b"group"}
     store = SimpleNamespace(get=values.get, set=values.__setitem__)
-    backend = helper_backend.HelperBackend(store, 0, 3, 9.0, "cpu")
+    backend = helper_backend.HelperBackend(store, 0, 3, 9.0, "cpu", "ipc://worker")
     backend.connect()
     yield backend
     backend.abort()

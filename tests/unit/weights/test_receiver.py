@@ -401,6 +401,8 @@ def test_nccl_is_given_up_after_two_failed_connects_in_a_row(job, caplog):
     use_group(has_reached=True)
     use_group(backend="gloo")
     use_group(peer="dead")
+    use_group(peer="exiting")
+    state.note_death("exiting", "exit 1")
     use_group()
     assert not caplog.messages
     use_group()

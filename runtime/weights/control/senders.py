@@ -61,9 +61,10 @@ def build_error_if_over(weights: Weights, roster: Roster) -> RuntimeFault | None
             last += ", which the senders no longer hold"
 
     if _have_senders_ended(weights, roster):
-        return Closed(
-            f"{subject}, since {fold_names(publications.ended)} stopped publishing; {last}"
-        )
+        senders = fold_names(publications.ended)
+        error = Closed(f"{subject}, since {senders} stopped publishing; {last}")
+        error.ends_service = True
+        return error
     gone = find_gone_sender(weights, roster)
     if gone is None:
         return None

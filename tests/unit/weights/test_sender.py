@@ -123,13 +123,15 @@ def test_the_last_version_outlives_its_closed_sender(sender, receiver, monkeypat
     with sender:
         sender.publish(7)
     sender.close()
-    with pytest.raises(Closed, match="is closed"):
+    with pytest.raises(Closed, match="is closed") as own_mistake:
         sender.publish(8)
+    assert not own_mistake.value.ends_service
     assert receiver.update() == 7
     assert not waits.progress.has_met_closed
-    with pytest.raises(Closed, match="trainer-0 stopped publishing"):
+    with pytest.raises(Closed, match="trainer-0 stopped publishing") as end:
         receiver.update(min_version=8)
-    assert waits.progress.has_met_closed  # A service that ends of this error has finished.
+    assert end.value.ends_service
+    assert waits.progress.has_met_closed
 
 
 def test_a_closed_sender_cannot_free_the_copy_of_its_successor(job, sender, receiver):

@@ -36,6 +36,7 @@ async def test_a_new_host_waits_until_the_late_agent_has_ended(tmp_path_factory,
         monkeypatch.setattr(proctable, "is_gone", lambda pid: True)
         assert writers.list_orphaned_paths() == {"/steps"}
         assert not writers.list_orphaned_paths("/other")
+        assert not writers.list_orphaned_paths("/steps", own_job_dir=old_job_dir)
 
         attempt = EarlierAttempt(ask, late_nodes={"/steps": 1})
         watching = asyncio.create_task(attempt.watch_late_agents(1))

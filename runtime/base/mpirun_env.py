@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -71,7 +72,10 @@ def _find_variables_of_pals_with_pmix(env: Mapping[str, str]) -> MpirunVariables
     if "WORLD_SIZE" in env:
         return _PALS._replace(rank="PALS_RANKID", size="WORLD_SIZE")
     may_be_alone = env["PALS_RANKID"] == "0" and env.get(_PALS.local_size, "1") == "1"
-    if may_be_alone:
+    # A program that has formed its process group needs no variables, since torch knows the ranks.
+    distributed = sys.modules.get("torch.distributed")
+    has_group = distributed and distributed.is_available() and distributed.is_initialized()
+    if may_be_alone or has_group:
         return None
     raise ConfigError(
         "Cray's mpiexec has started several ranks, but does not tell them how many: start them "

@@ -24,7 +24,10 @@ _POLL_INTERVAL_S = 0.1
 
 
 class EarlierAttempt:
-    """`late_nodes` has, by a checkpoint's path, the one host that watches the late agent."""
+    """Delays the waits for saves until the agents of the previous attempt have ended.
+
+    `late_nodes` maps a checkpoint's path to the one host that watches such a late agent.
+    """
 
     def __init__(self, ask: Ask, late_nodes: Mapping[str, int]) -> None:
         self._ask = ask

@@ -47,7 +47,7 @@ def check_for_parent_rank(me: ExternalRank) -> Iterator[None]:
         yield
         return
 
-    problem = f"this process was started by rank {me.rank} and is none itself. {ADVICE}"
+    problem = f"this process is a child of rank {me.rank}, and no rank itself. {ADVICE}"
     if not me.store.is_served:
         raise MisuseError(problem)  # The real rank 0 has the port at which the children would meet.
     with mark.open() as lock:

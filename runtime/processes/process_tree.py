@@ -22,12 +22,21 @@ _RLIMIT_LOCKS = 10  # Python's `resource` has no name for it.
 _PID_BITS = 22  # Linux has at most 2**22 pids.
 
 
-def mark_as_tree_root() -> None:
+def find_root(agent_pid: int) -> int:
+    """Return the pid that the agent has started: this process, or its outermost wrapper."""
+    root = os.getpid()
+    for ancestor in proctable.iter_ancestors():
+        if ancestor.pid == agent_pid:
+            return root
+        root = ancestor.pid
+    return os.getsid(0)  # This is the last resort, since a wrapper may begin another session.
+
+
+def mark_as_tree_root(agent_pid: int) -> None:
     """Give this process a mark that its descendants inherit, so that the agent can find them all.
     If the system refuses that, they are recognised by their session.
     """
-    # The agent has started the session's leader: this process, or a wrapper around it.
-    root = os.getsid(0)
+    root = find_root(agent_pid)
     with suppress(OSError, ValueError):
         _, hard = resource.getrlimit(_RLIMIT_LOCKS)
         resource.setrlimit(_RLIMIT_LOCKS, (_compute_tree_mark(root), hard))

@@ -25,13 +25,14 @@ import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from runtime.base import pythons
 from runtime.base.user_program.start_variables import apply_changes
 from runtime.errors import RuntimeFault
 from runtime.job.validation import IDENTITY_ENV
-from runtime.processes import child, spawn, zygote
+from runtime.processes import child, spawn, wrappers, zygote
 from runtime.processes.tunables import READ_AT_START
 from runtime.processes.watch import ChildWatcher
 
@@ -491,8 +492,13 @@ def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
                 pass_fds=[spec_fd],
                 cwd=workdir if starts_in_workdir else None,
             )
-        finally:
+        except BaseException:
             os.close(spec_fd)
+            raise
+        if python == sys.executable:
+            os.close(spec_fd)
+        else:  # Our copy stays open for a worker whose wrapper closes its own, as `conda run` does.
+            wrappers.call_after_exit(pid, partial(os.close, spec_fd))
         pids.append(pid)
     return pids
 

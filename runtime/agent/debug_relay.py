@@ -51,7 +51,7 @@ class DebugRelay:
 
         status = await self._ask_master(GetMembershipStatus())
         await asyncio.gather(*(ask_host(node) for node in status.nodes if node.state == "up"))
-        return DebugAnswer(views, silent_hosts)
+        return DebugAnswer(views, silent_hosts, status.aliases)
 
     async def _ask_own_workers(self, data: object) -> Any:
         """Return the encoded `DebugAnswer` of this host."""

@@ -53,6 +53,8 @@ class DebugAnswer(Payload):
 
     views: dict[str, ConsoleView | None]
     silent_hosts: list[str] = field(default_factory=list)
+    aliases: dict[str, str] = field(default_factory=dict)
+    """The alias of each role that has one."""
 
 
 class DebugRequest(Request[DebugAnswer], tag="debug"):

@@ -33,12 +33,19 @@ SCRIPT = """
         while not os.path.exists(name):
             time.sleep(0.05)
 
+    def in_child():
+        print("the child has run")
+
     train(float("nan") if rank == 2 else 1.0)
+    if os.fork() == 0:
+        in_child()
+        os._exit(0)
+    os.wait()
     1 / rank
 """
 
 SERVICE = """
-    import asyncio, runtime
+    import asyncio, pdb, runtime
 
     class Service:
         @runtime.rpc
@@ -52,7 +59,7 @@ SERVICE = """
 
         @runtime.rpc(concurrency=2)
         def concurrent(self, value):
-            breakpoint()
+            pdb.set_trace()
             return value
 
         @runtime.rpc
@@ -135,13 +142,13 @@ def test_one_prompt_serves_all_ranks_and_outlives_its_terminal(write, launch):
         job,
         *("p loss", "select 2", "loss = 4.0", "bt", "select all"),
         *("for word in 'ab':", "    print(word, file=sys.stderr)", ""),
-        *("interact", "loss + 10", "exit()", "p input('name? ')", "Ada"),
+        *("interact", "loss + 10", "exit()", r"p input('\aname? ')", "Ada"),
     )
     assert "default-[0-1]: 1.0\ndefault-2: nan\n" in shown
-    assert re.search(r"default-2:\n  \S+t.py\(19\)<module>", shown)
+    assert re.search(r"default-2:\n  \S+t.py\(22\)<module>", shown)
     assert "default-[0-2]:\na\nb\n" in shown
     assert "default-[0-1]: 11.0\ndefault-2: 14.0\n" in shown
-    assert "default-[0-2] name? default-[0-2]: 'Ada'\n" in shown
+    assert "default-[0-2] \\x07name? default-[0-2]: 'Ada'\n" in shown
 
     # A command runs once, and the next terminal gets its answer.
     with start_prompt(job) as lost:
@@ -154,7 +161,7 @@ def test_one_prompt_serves_all_ranks_and_outlives_its_terminal(write, launch):
         pass  # The ranks finish the command at different times.
     assert "\nlate\n" in shown
 
-    debug(job, "b 11", "c")
+    debug(job, "b 11", "b in_child", "c")
     job.wait_for_text(HINT, count=6)
     shown = debug(job, "s", "r", "c", "p rank, 'failed'", "c")
     assert "--Call--" in shown
@@ -163,6 +170,7 @@ def test_one_prompt_serves_all_ranks_and_outlives_its_terminal(write, launch):
     assert "default-0: (0, 'failed')" in shown
     assert job.wait() == 1
     assert "[default 0] result 2.0 1" in job.out
+    assert "[default 0] the child has run" in job.out
     assert "[default 2] result 8.0 1" in job.out
 
 

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from runtime.commands.debug_command import is_selected
+from runtime.commands.debug_session import is_selected, print_folded
 from runtime.config import load_config
 from runtime.errors import ConfigError
 from runtime.status.debug_protocol import ConsoleQuery
@@ -55,12 +55,24 @@ def test_output_comes_in_whole_lines_and_is_limited():
     "word", ["all", "ref-a", "ref-a-12", "12", "3-12", "1,12", "ref-a-[1,10-13]", "ref-a-12,"]
 )
 def test_words_that_select_a_worker(word):
-    assert is_selected("ref-a-12", [word])
+    assert is_selected("ref-a-12", [word], {})
 
 
 @pytest.mark.parametrize("word", ["ref", "ref-a-1", "1", "0-11", "other-12", "other-[0-20]", "[]"])
 def test_words_that_do_not(word):
-    assert not is_selected("ref-a-12", [word])
+    assert not is_selected("ref-a-12", [word], {})
+
+
+@pytest.mark.parametrize("word", ["Judge", "first", "Judge.first", "Judge.first.7", "any:text"])
+def test_an_actor_is_selected_by_the_names_that_stack_takes(word):
+    aliases = {"Judge.first.7": "any:text"}
+    assert is_selected("Judge.first.7-0", [word], aliases)
+    assert not is_selected("Actor.second.8-0", [word], aliases)
+
+
+def test_a_workers_text_does_not_drive_the_terminal(capsys):
+    print_folded({"a-0": "\x1b]2;title\x07\r\n\tnaïve\n"})
+    assert capsys.readouterr().out == "a-0:\n\\x1b]2;title\\x07\\r\n        naïve\n"
 
 
 def test_a_wrong_value_of_the_variable_is_refused():

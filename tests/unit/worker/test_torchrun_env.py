@@ -7,6 +7,7 @@ import os
 import pytest
 
 from runtime.base import ranks
+from runtime.base.mpirun_env import find_mpirun_variables
 from runtime.errors import ConfigError, MisuseError
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation, find_external_rank
 
@@ -160,6 +161,15 @@ def test_ranks_of_cray_that_lack_a_world_size_are_refused_unless_there_is_only_o
     with pytest.raises(ConfigError, match="--env WORLD_SIZE=<number of ranks>"):
         find_external_rank(CRAY)
     assert find_external_rank({**CRAY, "PALS_RANKID": "0", "PALS_LOCAL_SIZE": "1"}) is None
+
+
+def test_ranks_of_cray_need_no_world_size_once_torch_has_its_group() -> None:
+    dist = pytest.importorskip("torch.distributed")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert find_mpirun_variables(CRAY) is None
+    finally:
+        dist.destroy_process_group()
 
 
 def test_mpirun_on_one_host_needs_no_master() -> None:

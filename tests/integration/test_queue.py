@@ -332,8 +332,11 @@ queue.get()
     actor = "while True:\n    queue.put(1)"
     tasks = """
 async def act():
-    while True:
-        await queue.put_async(1)
+    try:
+        while True:
+            await queue.put_async(1)
+    except runtime.Closed:
+        raise runtime.Closed("the same in my own words") from None
 
 async def main():
     async with asyncio.TaskGroup() as tasks:

@@ -53,16 +53,17 @@ def find_mpirun_variables(env: Mapping[str, str]) -> MpirunVariables | None:
     """
     if OPEN_MPI.rank in env:
         return OPEN_MPI
-    if HYDRA.rank in env and HYDRA.local_rank in env:
+    has_pmi_rank = bool(env.get(_PMI.rank) and env.get(_PMI.size))
+    if has_pmi_rank and env.get(HYDRA.local_rank):
         return HYDRA
     # Slurm's own variables decide within a step. srun's plug-ins set those of PMI and PALS too,
     # also for the shell of `srun --pty`, in which a lone script is no rank.
     if "SLURM_STEP_NUM_TASKS" in env:
         return None
-    if _PMI.rank in env and _PMI.size in env:
+    if has_pmi_rank:
         return _PALS if _PALS.local_rank in env else _PMI
     # A worker of our launcher inherits PALS_RANKID if mpiexec has started that launcher.
-    if "PALS_RANKID" in env and "RUNTIME_ACTOR" not in env:
+    if env.get("PALS_RANKID") and "RUNTIME_ACTOR" not in env:
         return _find_variables_of_pals_with_pmix(env)
     return None
 

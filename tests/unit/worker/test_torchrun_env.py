@@ -57,6 +57,11 @@ def test_a_process_in_no_job_is_in_none() -> None:
     assert find_external_rank({"PATH": "/bin"}) is None
 
 
+def test_empty_or_partial_variables_of_mpirun_make_no_rank() -> None:
+    assert find_external_rank(dict.fromkeys({**MPICH, **CRAY}, "")) is None
+    assert find_external_rank({"PMI_RANK": "0", "MPI_LOCALRANKID": "0"}) is None
+
+
 def test_the_shell_of_a_slurm_allocation_is_no_rank() -> None:
     assert (
         find_external_rank({"SLURM_JOB_ID": "77", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}) is None

@@ -62,5 +62,7 @@ async def main(me, path):
 
 
 if __name__ == "__main__":
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
     worker = runtime.init()
     runtime.run(main(worker.actor_info, path=sys.argv[1]))

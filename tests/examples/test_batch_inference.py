@@ -32,7 +32,7 @@ life = len(Path(f"starts-{rank}").read_text())
 # By the twelfth line, the first shard is written.
 lines_left = random.Random(f"{rank} {life}").randint(12, 40) if life < 5 else -1
 sys.settrace(trace)
-runpy.run_path("infer.py")
+runpy.run_path("infer.py", run_name="__main__")
 """
 
 

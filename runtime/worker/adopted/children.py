@@ -55,7 +55,9 @@ def check_for_parent_rank(me: ExternalRank) -> Iterator[None]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise MisuseError(problem) from None  # Another child is joining as the same rank.
-        logger.warning("%s. It now waits for a child of each other rank", problem)
+        logger.warning(
+            "%s. This call succeeds only if each other rank has such a child too", problem
+        )
         try:
             yield
         except RendezvousError as error:

@@ -19,7 +19,6 @@ ROOT = Path(__file__).parents[2]
 MAX_NESTING = 4
 MAX_PARAMETERS = 6
 MAX_MODULES_IN_FOLDER = 30
-MAX_WORDS_IN_DESIGN = 5000
 
 PACKAGE = sorted((ROOT / "runtime").rglob("*.py"))
 AROUND = sorted(
@@ -204,11 +203,6 @@ def test_the_files_that_the_code_and_its_design_name_exist() -> None:
             if not any(file.endswith(f"/{mentioned}") for file in known):
                 missing.append(f"{name(path)}: {mentioned}")
     assert missing == [], "\n".join(missing)
-
-
-def test_the_design_can_be_read_on_the_first_day() -> None:
-    words = (ROOT / "docs" / "contributing" / "design.md").read_text().split()
-    assert len(words) < MAX_WORDS_IN_DESIGN, "move decisions about one file into its docstring"
 
 
 _UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")

@@ -1,4 +1,7 @@
-"""Declare a *look*: what the workers of a job are doing at one moment, as their agents see it."""
+"""Declare a *look*: what the workers of a job are doing at one moment, as their agents see it.
+
+The manual and the hang report call a look a sample.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Name the ranks that the others keep waiting for, from the steps that `rank_waits.py` measures.
 
+The manual calls such a *slow rank* a straggler.
+
 A *window* holds the steps that one reading of the flight recorders has added. A rank is slow if it
 is late in most steps of two windows in a row, and in more steps than chance can explain. That test
 keeps large jobs with uneven steps quiet. Three steps must fit into the recorder's 2,000

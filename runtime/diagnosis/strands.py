@@ -1,7 +1,8 @@
 """Choose the thread or task of a worker that matters, and the waits that hold it up.
 
 A worker can do several things at once. So waits are followed from strand to strand, not from worker
-to worker. A *strand* is either the handling of one call, or else the worker's main work.
+to worker. A *strand* is either the handling of one call, or else the worker's main work. The manual
+speaks of the thread or task that runs it.
 """
 
 from __future__ import annotations

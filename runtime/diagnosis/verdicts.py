@@ -1,6 +1,7 @@
 """Declare a *verdict*: whether a job stands still, who is waited for, and by whom.
 
-The fields are the keys of `peer-runtime why --json` and of the event log, so their names must stay.
+The manual calls a verdict a hang report. Its fields are the keys of `peer-runtime why --json` and
+of the event log, so their names must stay.
 """
 
 from __future__ import annotations

@@ -18,6 +18,8 @@ from bench.common import ROOT, Figures, format_number
 
 RESULTS = ROOT / "bench" / "RESULTS.md"
 LIBRARIES = ("torch", "transformers", "datasets", "torchdata")
+_PARTS_IN_README = ("cache",)
+"""The parts whose tables are too long for the results, and stand beside their methods."""
 _ORIGINS = "origins"
 _END = "<!-- end -->"
 
@@ -96,8 +98,11 @@ def list_problems(rows: Sequence[Row]) -> list[str]:
 
 
 def save_table(part: str, table: str, commit: str, path: Path = RESULTS) -> None:
-    """Put a part's table into the page, and list it at the end with its commit and machine."""
-    page = _replace_block(path.read_text(), part, table)
+    """Put a part's table into its page, and list it in the results with its commit and machine."""
+    table_path = path.with_name("README.md") if part in _PARTS_IN_README else path
+    table_path.write_text(_replace_block(table_path.read_text(), part, table))
+
+    page = path.read_text()
     _, origins_table, _ = _split_at_block(page, _ORIGINS)
     origins = _parse_origins(origins_table)
     origins[f"`{part}`"] = (commit, describe_machine())

@@ -27,15 +27,17 @@ def test_a_row_compares_medians_and_says_where_we_are_slower(unit, speed):
 def test_saving_a_table_replaces_only_that_of_its_part(tmp_path):
     page = tmp_path / "RESULTS.md"
     page.write_text(results.RESULTS.read_text())
+    methods = tmp_path / "README.md"
+    methods.write_text(results.RESULTS.with_name("README.md").read_text())
     for part in PARTS:
         results.save_table(part, "an old table", "`old`", page)
     for part in PARTS:
         results.save_table(part, f"the table of {part}", "`new`", page)
 
-    text = page.read_text()
+    text = page.read_text() + methods.read_text()
     assert "an old table" not in text
     assert all(text.count(f"the table of {part}") == 1 for part in PARTS)
-    assert text.count("\n## ") == results.RESULTS.read_text().count("\n## ")
+    assert page.read_text().count("\n## ") == results.RESULTS.read_text().count("\n## ")
 
 
 def test_the_page_names_each_commit_once_with_its_tables(tmp_path):

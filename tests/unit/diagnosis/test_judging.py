@@ -627,6 +627,30 @@ def test_polling_is_no_work_but_moving_on_is(insides: list[Any], summary: str) -
     assert judge(looks, ["trainer"]).summary == summary
 
 
+@pytest.mark.parametrize(
+    ("activity", "duration"),
+    [({"age_s": 20.0, "idle_s": None}, "20 s"), ({"idle_s": 30.0}, "30 s")],
+)
+def test_a_busy_worker_is_reported_with_its_own_time(activity: Any, duration: str) -> None:
+    (trainer,) = make_role("trainer", 1)
+    (engine,) = make_role("engine", 1)
+    trainer.wait("call", [engine.name])
+    engine.run("load", 7).activity = {"cpu_percent": 100.0, **activity}
+    summary = judge_trainers([trainer, engine]).summary
+    assert summary.startswith(f"engine-0 has been in load() for {duration}, ")
+
+
+def test_a_busy_handler_is_reported_with_the_time_of_its_call() -> None:
+    (trainer,) = make_role("trainer", 1)
+    (engine,) = make_role("engine", 1)
+    trainer.wait("call", [engine.name], seconds=10.0)
+    engine.serve("load", trainer.name, in_user_code("load", 7))
+    engine.served_calls = [replace(engine.served_calls[0], seconds=10.0)]
+    engine.activity = {"cpu_percent": 100.0}
+    summary = judge_trainers([trainer, engine]).summary
+    assert summary.startswith("engine-0 has been in load() for 10 s, ")
+
+
 # Without recorded waits
 
 

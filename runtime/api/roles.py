@@ -21,7 +21,7 @@ from typing import Any
 
 from runtime.api.builder import JobBuilder
 from runtime.base import waits
-from runtime.base.user_program.start_variables import VariableChanges
+from runtime.base.user_program.start_variables import PassedChanges
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
@@ -31,22 +31,22 @@ from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.job.validation import validate
 from runtime.plan import shipping
 from runtime.plan.assignment import AddedProgram
-from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 from runtime.plan.job_setup import make_role_descriptions
-from runtime.plan.worker_env import UNINHERITED_VARIABLES
 from runtime.worker.identity import find_changed_variables
 
 _REMOVALS_AT_ONCE = 100
-_VARIABLES_NOT_PASSED_ON = UNINHERITED_VARIABLES | {MASK_VARIABLE}
-"""These describe the process that adds a role, and would be wrong in the role's workers."""
 
 
 @dataclass(frozen=True)
-class JobWithEarlierVariables(JobSpec):
-    """Roles that get the changed variables of an earlier moment, and not the present ones."""
+class RayActorJob(JobSpec):
+    """The role of a Ray actor, which differs from other temporary roles as Ray's rules demand.
 
-    changed_variables: VariableChanges = field(default_factory=dict)
+    It gets the changed variables of an earlier moment, and not the present ones. It is killed when
+    its owner ends, even while the job stops.
+    """
+
+    changed_variables: PassedChanges = field(default_factory=dict)
 
 
 def add_roles(
@@ -186,11 +186,10 @@ def _pickle_program(job: JobSpec) -> bytes:
     }
     config = None if job.config == {} else shipping.pickle_for_workers(job.config)
 
-    changes: VariableChanges = find_changed_variables()
-    if isinstance(job, JobWithEarlierVariables):
+    changes = find_changed_variables()
+    if isinstance(job, RayActorJob):
         changes = job.changed_variables
-    passed_on = {name: changes[name] for name in changes if name not in _VARIABLES_NOT_PASSED_ON}
-    program = AddedProgram(roles, config, job.global_env, shipping.get_import_path(), passed_on)
+    program = AddedProgram(roles, config, job.global_env, shipping.get_import_path(), changes)
     return pickle.dumps(program)
 
 

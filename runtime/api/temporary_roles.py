@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 
 from runtime.api.builder import JobBuilder
 from runtime.api.reservations import check_alias, convert_amounts
-from runtime.api.roles import build_add_request, build_job
+from runtime.api.roles import RayActorJob, build_add_request, build_job
 from runtime.base.checks import check_int
 from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context
@@ -117,6 +117,7 @@ def add_temporary_role(
         host=host,
         soft_host=bool(soft_host),
         deferred=bool(deferred),
+        is_ray_actor=isinstance(role, RayActorJob),
     )
     request = AddTemporaryRole(description, addition.program, options, bool(owned), bool(exist_ok))
     return _add_workers(run_with_client(partial(_add_role, request), "asyncio.to_thread"))

@@ -1,6 +1,7 @@
 """`launch --as-ray` and `ray-path` give our `ray` to one job, and to nothing else."""
 
 import os
+import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -90,6 +91,102 @@ def test_a_shell_script_gets_our_ray_and_gives_its_variables_and_exit_code(
     job = launch("--as-ray", "--no-python", "bash", "run.sh", env=env)
     assert job.wait(120) == 3, job.describe()
     assert "CUDA_VISIBLE_DEVICES was set after the job had started" in job.err, job.describe()
+    job.assert_nothing_left()
+
+
+def test_the_actors_of_an_actors_child_get_the_scripts_variables_and_not_that_actors(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "core.py",
+        """
+        import os, ray
+
+        @ray.remote
+        class Rank:
+            def read(self):
+                return [os.environ.get(name) for name in ("LIBRARY", "MASTER_ADDR", "ENGINE")]
+
+        print("the rank has", ray.get(Rank.remote().read.remote()))
+        """,
+    )
+    write(
+        "program.py",
+        """
+        import subprocess, sys, ray
+
+        @ray.remote(runtime_env={"env_vars": {"LIBRARY": "engine", "ENGINE": "3"}})
+        class Engine:
+            def start(self):
+                subprocess.check_call([sys.executable, "core.py"])
+
+        ray.get(Engine.remote().start.remote())
+        """,
+    )
+    write("run.sh", f"export LIBRARY=script MASTER_ADDR=head; {sys.executable} program.py")
+    job = launch("--as-ray", "bash", "run.sh")
+    assert job.wait(120) == 0, job.describe()
+    assert "the rank has ['script', 'head', None]" in job.out, job.describe()
+
+
+def test_what_a_forked_child_has_reserved_is_free_after_its_end(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "program.py",
+        """
+        import multiprocessing, ray
+
+        def reserve():
+            ray.init(num_gpus=1)
+            group = ray.util.placement_group([{"GPU": 1}])
+            ray.get(group.ready())
+            print("reserved")
+
+        for _ in range(2):
+            core = multiprocessing.get_context("fork").Process(target=reserve)
+            core.start()
+            core.join()
+        reserve()
+        """,
+    )
+    job = launch("--as-ray", "program.py")
+    assert job.wait(120) == 0, job.describe()
+    assert job.out.count("reserved") == 3, job.describe()
+    job.assert_nothing_left()
+
+
+def test_a_stop_lets_the_program_save_and_then_does_not_wait_for_its_actors(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "program.py",
+        """
+        import os, signal, time, ray
+
+        @ray.remote(max_concurrency=2)
+        class Trainer:
+            def train(self):
+                print("training")
+                time.sleep(600)
+
+            def save(self):
+                return "saved"
+
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        trainer = Trainer.remote()
+        try:
+            ray.get(trainer.train.remote())
+        except KeyboardInterrupt:
+            print(ray.get(trainer.save.remote()))
+            os._exit(0)  # An exit handler would kill the actor.
+        """,
+    )
+    job = launch("--as-ray", "--drain-timeout", "600", "program.py")
+    job.wait_for_text("training", timeout=120)
+    job.signal(signal.SIGTERM)
+    job.wait(120)
+    assert "] saved" in job.out, job.describe()
     job.assert_nothing_left()
 
 

@@ -7,6 +7,7 @@ QUICK_HEARTBEATS = {
     "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "4000",
 }
 PROGRAM = """
+import os
 import socket
 import subprocess
 import sys
@@ -40,6 +41,16 @@ def stay_on_host3():
     return "repeated elsewhere"
 
 
+@ray.remote
+def read_addresses(*hops):
+    if hops:
+        return ray.get(read_addresses.options(scheduling_strategy=hops[0]).remote(*hops[1:]))
+    return [os.environ.get(name) for name in ("VLLM_HOST_IP", "JUDGE_HOST_IP", "MASTER_ADDR")]
+
+
+own = socket.gethostbyname("host1")
+judge = socket.gethostbyname("host2")
+os.environ.update(VLLM_HOST_IP=own, JUDGE_HOST_IP=judge, MASTER_ADDR=own)
 ray.init()
 places = {
     (node["NodeID"], node["NodeManagerAddress"], node["NodeManagerHostname"])
@@ -51,6 +62,11 @@ located = ray.get([locate.options(scheduling_strategy=each).remote() for each in
 assert set(located) == places, (located, places)
 bundle_nodes = ray.util.placement_group_table(group)["bundles_to_node_id"]
 assert list(bundle_nodes.values()) == [node_id for node_id, _, _ in located]
+
+by_host = {place[2]: strategy for place, strategy in zip(located, strategies)}
+on_host2 = read_addresses.options(scheduling_strategy=by_host["host2"])
+assert ray.get(on_host2.remote()) == [None, judge, own]
+assert ray.get(on_host2.remote(by_host["host1"])) == [own, judge, own]
 
 [(node_id, address, _)] = [place for place in places if place[2] == "host3"]
 assert ray.get(locate_child.options(resources={f"node:{address}": 0.1}).remote()) == address

@@ -11,14 +11,29 @@ import json
 import os
 import zlib
 from collections.abc import Mapping
+from typing import NamedTuple
 
 CHECKSUMS_VARIABLE = "RUNTIME_START_CHECKSUMS"
+
+ADDRESS_NAMES = "*HOST_IP *LOCAL_IP NODE_IP POD_IP"
+"""The shell patterns of the variables that tell a library the address of its own host."""
 
 VariableChanges = Mapping[str, str | None]
 """The new value of each variable that has changed, or None for one that was deleted."""
 
 _SHELL_VARIABLES = ("_", "OLDPWD", "PWD", "SHLVL")
 """A shell sets these by itself, and they are true only of its own children."""
+
+
+class HostAddress(NamedTuple):
+    """The value of a variable such as VLLM_HOST_IP, which only the workers on `host` get."""
+
+    value: str
+    host: str
+
+
+PassedChanges = Mapping[str, str | HostAddress | None]
+"""The `VariableChanges` that a program passes on to the roles that it adds."""
 
 
 def find_changes(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str | None]:

@@ -222,6 +222,8 @@ class TemporaryOptions(Payload):
     host: str | None = None
     soft_host: bool = False
     deferred: bool = False
+    is_ray_actor: bool = False
+    """Whether the `ray` shim has added the role. This is no option of the user's."""
 
 
 class Role(RoleDescription):

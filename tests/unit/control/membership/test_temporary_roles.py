@@ -178,6 +178,22 @@ def test_roles_and_reservations_end_with_their_owner_unless_they_have_none():
         rig.ask("placed", key="owned")
 
 
+def test_a_stop_kills_ray_actors_only_when_their_owner_or_group_has_ended():
+    rig = job_on(1)
+    reserve(rig, "owned", [GPU])
+    add(rig, is_ray_actor=True)
+    add(rig, is_ray_actor=True, owned=False, reservation="owned")
+    add(rig, is_ray_actor=True, owned=False)
+    add(rig)
+
+    def list_killed(changes):
+        return [change["role"] for change in changes if change["op"] == "kill"]
+
+    assert list_killed(rig.tell(op="stop", reason="Ctrl-C", code=130)) == []
+    assert list_killed(rig.exits("main-1", **STOPPED)) == []
+    assert list_killed(rig.exits("main-0", **STOPPED)) == ["a.1", "a.2"]
+
+
 def test_a_final_death_removes_the_role_and_keeps_the_cause():
     rig = job_on(1)
     add(rig, alias="x", needs=GPU)

@@ -1,7 +1,8 @@
-"""Test the emulation itself: whether it does the work of NCCL's kernel right."""
+"""Test the emulation itself: whether it does the work of NCCL's kernel and of CUDA IPC right."""
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,10 @@ def test_collectives_sends_and_receives_are_exact(launch, transport):
     assert job.out.count("] passed") == 3
     assert f"via {transport}" in job.out
     assert "via NET/Socket" in job.out
+
+
+def test_memory_is_shared_by_ipc_only_on_its_own_gpu():
+    subprocess.run([sys.executable, PROGRAM.with_name("ipc.py")], env=mock_cuda_env(2), check=True)
 
 
 def test_an_unknown_release_of_nccl_is_refused_with_one_message(write, tmp_path):

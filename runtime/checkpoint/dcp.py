@@ -118,7 +118,8 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
         """Choose the folder for the parts, on the coordinator, and put it into each rank's plan."""
         self._folder = name_parts_folder(self._step, secrets.token_hex(6))
         store = self._open_store()
-        # torch checks that the shards cover their tensors only if several ranks save.
+        # If a single rank saves, check here whether it has only a part of a tensor. torch checks
+        # that the shards cover their tensors only if several ranks save.
         if len(plans) == 1:
             partial_tensor = _find_partial_tensor(plans[0])
             if partial_tensor is not None:
@@ -272,8 +273,8 @@ class DcpReader(_NoCheckpointId, StorageReader):
         """Plan all items of this rank, read them together, and give them to the planner."""
         tensors = []
         values = []
-        # torch takes a tuple as one value, with all tensors in it. The planner's state shows on
-        # which devices these belong.
+        # Use the planner's state dict to find the device of each restored tensor. torch treats a
+        # tuple as one value, so it gives no target for the tensors inside a tuple.
         live_state = LiveValue(getattr(planner, "state_dict", None))
         self._refuse_unread_rows(plan, live_state)
         with self._catalog.use_store(f"read step {self._manifest['step']}") as store:
@@ -381,7 +382,8 @@ def _locate_shard(item: ReadItem, into: Any, target: Any, path: Path) -> LocalSh
     """Return the part of the saved tensor that belongs in `into`, which torch cut from `target`."""
     local = shard_of(into, path).local
     if is_sharded(target):
-        # torch takes an interleaved shard for one box, and says nothing about the mesh.
+        # Locate the shard from the sharded tensor itself, and not from torch's item. The item
+        # treats an interleaved shard as one contiguous block, and does not name the mesh.
         shard = shard_of(target, path)
         if shard.local.shape == local.shape:
             return shard._replace(local=local)

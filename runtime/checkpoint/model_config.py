@@ -50,7 +50,9 @@ def find_model_class(config: Any) -> Any:
     import transformers
 
     if _has_remote_code(config):
-        return None  # Its name may well be that of a class of transformers.
+        # Do not look the name up, since a model with code of its own may have the same name as a
+        # class of transformers.
+        return None
     return getattr(transformers, config.architectures[0], None)
 
 
@@ -88,7 +90,8 @@ def _list_remote_code(config: Any) -> list[Path]:
     paths = []
     for reference in getattr(config, "auto_map", {}).values():
         module, _, _ = str(reference).partition(".")
-        # A module that the model has not used was not downloaded, and is not needed to load it.
+        # Skip a module that is not in the cache. transformers has downloaded each module that the
+        # model has used, and the others are not needed to load it.
         with suppress(OSError):
             file = f"{module}.py"
             path = cached_file(config.name_or_path, file, revision=revision, local_files_only=True)

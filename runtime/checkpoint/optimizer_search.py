@@ -59,7 +59,8 @@ def _list_attributes(owner: Any) -> list[Any]:
     values = []
     for value in list(getattr(owner, "__dict__", {}).values()):
         kind: type = type(value)
-        # Any other mapping might compute its values, or read them from a disk.
+        # Do not search a mapping that is not a dict, since it might compute its values or read them
+        # from a disk.
         is_foreign_mapping = issubclass(kind, Mapping) and not issubclass(kind, dict)
         if _classify(kind) is not None and not is_foreign_mapping:
             values.append(value)

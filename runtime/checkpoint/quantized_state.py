@@ -56,7 +56,8 @@ def _quantizes_blocks(optimizer: Any) -> bool:
 
 def _take_tensor_apart(value: Any, parameter: Any) -> Any:
     """Return the dict that stands for one entry of a parameter's state, or else the entry."""
-    # Plain shards go the same way: of uneven shards, only some ranks' may be quantized.
+    # Take a sharded tensor apart even if it is not quantized. With uneven shards, only some ranks'
+    # shards may be quantized, and all ranks have to save the entry in the same form.
     if not (_is_quantized(value) or is_sharded(value)):
         return value
     place = _describe_place(parameter)

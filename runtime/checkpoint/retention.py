@@ -51,12 +51,12 @@ def choose_expired(
         return []
     older = newest_first[newest_first.index(counted[-1]) + 1 :]
 
-    # A restore takes the highest step, or else the highest that is good.
+    # Spare the highest step and the highest good step, since a restore takes one of these two.
     highest_first = sorted(generations, reverse=True)
     spared = {saved_step, highest_first[0], *take_good(highest_first, 1)}
 
-    # Steps without a generation may be those of a job that had gone back already. Then the last
-    # ones are those that lead up to this save, so they stay as well.
+    # Steps without a generation have no known order, and their job may already have gone back to an
+    # earlier step. Its latest saves are then the steps just below `saved_step`, so spare those too.
     if any(generations[step] is None for step in older):
         leading_up = take_good((step for step in highest_first if step <= saved_step), keep_last_n)
         spared.update(step for step in leading_up if generations[step] is None)

@@ -94,7 +94,8 @@ def find_flawed_copy(holdings: Iterable[Holding]) -> tuple[TensorCopy, Flaw] | N
     """Return a copy that cannot be assembled, with its flaw, or None if all can."""
     for copy in assemble(holdings):
         flaw = copy.find_flaw()
-        # Without a mesh, shards that overlap may be those of different stages.
+        # A gap (`times == 0`) is always a flaw, but an overlap only within a mesh. Without a mesh,
+        # overlapping shards may belong to different pipeline stages.
         if flaw is not None and (flaw.times == 0 or copy.mesh is not None):
             return copy, flaw
     return None
@@ -129,7 +130,8 @@ def _assemble_tensor_copies(sharding: Sharding, group: list[Holding]) -> list[Te
     # Each rank that holds the whole tensor has a copy of its own.
     copies = [make_copy([rank]) for rank in holders.pop((Box.whole(sharding.shape),), [])]
 
-    # In a mesh, the n-th holders of all shards differ only in the coordinates that shard.
+    # Build the n-th copy from the n-th holder of each shard. In a mesh, those ranks differ only in
+    # the coordinates along which the tensor is sharded, so they form one replica.
     copy_count = max(map(len, holders.values()), default=0)
     for number in range(copy_count):
         ranks = [replicas[number % len(replicas)] for replicas in holders.values()]

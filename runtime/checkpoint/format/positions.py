@@ -15,7 +15,7 @@ from runtime.checkpoint.format.index import Path, decode_inline_value, open_node
 
 def is_position(node: dict[str, Any]) -> bool:
     """Return whether a node of an index is the saved read position of an ordered dataset."""
-    # The length spares most dicts from being decoded.
+    # Check the number of entries first, so that most dicts need not be decoded.
     if "dict" not in node or not len(POSITION_KEYS) <= len(node["dict"]) <= 32:
         return False
     _, entries = open_node(node)

@@ -139,7 +139,7 @@ class Summary:
         by_sharding = defaultdict[Sharding, dict[int, list[Holding]]](dict)
         for number in range(len(self._groups)):
             for holding in self.list_holdings([number]):
-                # Replicas hold the same boxes, so one of them stands for all.
+                # Replicas hold the same boxes, so check only the first rank of each holding.
                 first_replica = holding._replace(ranks=holding.ranks[:1])
                 by_sharding[holding.sharding].setdefault(number, []).append(first_replica)
 
@@ -216,7 +216,8 @@ class Summary:
         if len(holdings_by_group) == 1 and coverage.find_flawed_copy(all_holdings) is None:
             return None
 
-        # The ranks have different names, so check one path of each combination of groups.
+        # The ranks may have saved different names, so a path can lie in several groups. Check one
+        # path for each combination of groups.
         first_paths: dict[Groups, Path] = {}
         for path, groups in self._map_paths(holdings_by_group).items():
             first_paths.setdefault(groups, path)

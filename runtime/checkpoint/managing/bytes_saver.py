@@ -35,14 +35,17 @@ def save_and_wait(folder: CheckpointFolder, data: Bytes, step: int) -> None:
     saves = folder.saves
     while (blocking_save := saves.find_blocking_save()) is not None:
         saves.block_until_done(blocking_save)
-    # No name may hold the copy of the bytes, or the traceback of an error would keep it.
+    # Pass the copy of the bytes on without binding it to a local variable. Otherwise the traceback
+    # of an error would keep the copy alive.
     written = saves.submit(step, *_prepare_write(folder, data, step))
     saves.block_until_done(written)
     background_saves.forget(written)
     try:
         written.result()
     finally:
-        del written  # It holds the error, which holds this frame and the data.
+        # Break a reference cycle: the future holds the error, whose traceback holds this frame and
+        # with it the data.
+        del written
 
 
 def _check_bytes(data: object) -> Bytes:

@@ -44,7 +44,8 @@ class CheckpointFolder:
         self.path = address.path
         self.rank = rank
         self.keep_last_n = keep_last_n
-        # A program that names the ranks keeps them apart by itself.
+        # A program that passes `rank` keeps its ranks' files apart by itself, so they need no
+        # separate folders.
         self.find_roles = find_folder_roles if rank is None else find_shared_folder_roles
         self.store = open_store(address, files)
         self.series = Series(

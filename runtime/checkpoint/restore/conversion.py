@@ -47,7 +47,8 @@ class Conversion:
         if saved.is_complex and not target.is_complex:
             return True
         if saved.step and target.step:
-            # bfloat16 ends a little before float32, which is a matter of rounding.
+            # Between floats, check only if the target's range is much smaller. The largest bfloat16
+            # is a little below the largest float32, but that is only a matter of rounding.
             return target.highest < saved.highest / 2
         if target.step:
             return saved.highest > 2 / target.step
@@ -79,7 +80,8 @@ class Conversion:
 
         if not target.step:
             return (numbers < target.lowest) | (numbers > target.highest)
-        # A count or a seed must stay exact: its odd part has to fit into the float's digits.
+        # An integer such as a count or a seed must stay exact in the float. It does if, without its
+        # trailing zero bits, it fits into the float's mantissa.
         magnitude = np.abs(numbers.astype(np.float64))
         lowest_bit = np.abs((numbers & (~numbers + 1)).astype(np.float64))
         return (magnitude > target.highest) | (magnitude > lowest_bit * (2 / target.step - 1))

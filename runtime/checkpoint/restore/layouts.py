@@ -23,7 +23,8 @@ def align_optimizer_states(owner: Any) -> None:
         optimizers.append(owner)
 
     for optimizer in optimizers:
-        # An optimizer that only wraps another one has no state of its own.
+        # Read `state` from the instance's own attributes, and skip an optimizer that has none. Such
+        # an optimizer only wraps another one.
         states = vars(optimizer).get("state")
         if not isinstance(states, Mapping):
             continue
@@ -44,8 +45,9 @@ def _align_state(state: dict[str, Any], parameter: Any, follows_parameter: bool)
             continue
         if not is_plain_tensor(value) or value.stride() == parameter.stride():
             continue
-        # Another optimizer may keep a row-major state, or a transposed matrix, whatever the layout
-        # of the parameter. But it gets channels_last only from that.
+        # An optimizer of another library may keep its state row-major or transposed, whatever the
+        # parameter's layout, so leave that state alone. A channels_last state is aligned anyway,
+        # since that layout can only have come from the parameter.
         if follows_parameter or _is_channels_last(value):
             aligned = torch.empty_like(parameter, dtype=value.dtype, device=value.device)
             state[key] = aligned.copy_(value)

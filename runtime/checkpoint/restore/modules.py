@@ -57,7 +57,8 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
     saved_names = {strip_compile_prefix(name): name for name in saved}
     own_versions = getattr(own_state, "_metadata", {})
     saved_versions = _match_versions(own_versions, versions)
-    # If the versions differ, the module converts the state, and other entries are expected.
+    # Require the same entries only if the saved versions equal the module's. Otherwise the module
+    # converts the older state while it loads, and the entries may differ.
     if saved_versions == own_versions:
         _refuse_different_entries(set(own_names), set(saved_names))
 
@@ -65,7 +66,8 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
 
     def is_fixed(name: str) -> bool:
         value = own_state[name]
-        # Activation checkpointing shows in the names of buffers, but not in the state dict.
+        # Compare without the names of wrappers. Activation checkpointing adds its name to the names
+        # of buffers, but not to the keys of the state dict.
         is_resizable = strip_wrapper_names(name) in resizable_buffers
         varies = is_resizable or is_lazy(value) or name.endswith("_extra_state")
         return is_wrapper(value) or not varies
@@ -100,7 +102,9 @@ def _let_module_grow(module: Any, saved: Mapping[str, Any], prefixes: tuple[str,
     state = module.state_dict()
     own_names = {strip_compile_prefix(name): name for name in state}
     if not own_names.keys() <= set(map(strip_compile_prefix, saved)):
-        return  # The code might take an old name for a new one, and load the zeros there.
+        # The module has entries that were not saved, so it may have renamed some. Give it no zeros,
+        # since its code might map an old name to a new one and load the zeros over real values.
+        return
     parameters = module.named_parameters(remove_duplicate=False)
     parameter_names = {strip_wrapper_names(name) for name, _ in parameters}
     zeros = {}
@@ -111,7 +115,8 @@ def _let_module_grow(module: Any, saved: Mapping[str, Any], prefixes: tuple[str,
             continue
         name = own_names.get(strip_compile_prefix(saved_name), saved_name)
         own = state.get(name)
-        # A buffer there is not filled in place anyway, and may take any shape later.
+        # Resize only parameters. A buffer of a module with its own loading code is not filled in
+        # place anyway, so it can take any shape in the real load.
         is_plain = type(own) in (torch.Tensor, torch.nn.Parameter)
         is_parameter = is_plain and plain_name in parameter_names
         if name not in state or (is_parameter and list(own.shape) != leaf["shape"]):
@@ -125,10 +130,12 @@ def _let_module_grow(module: Any, saved: Mapping[str, Any], prefixes: tuple[str,
     probe = _copy_without_entries(state)
     probe.update(state)
     probe.update(zeros)
-    with suppress(Exception):  # What does not fit afterwards is refused with a better message.
+    # Ignore a failure. Whatever still does not fit is refused later, with a better message.
+    with suppress(Exception):
         module.load_state_dict(probe)
 
-    # The code may instead have fitted the zeros to the module, as by interpolation.
+    # Put the old values back into each tensor that has kept its shape. Instead of growing, the
+    # module may have resized the zeros, as by interpolation, and loaded them.
     present = module.state_dict()
     for name, old in old_values.items():
         if name in present and present[name].shape == old.shape:

@@ -30,10 +30,11 @@ def find_namesake(
     if not paths_by_blob:
         return None
 
-    # Arrays are restored too, but only tensors are listed for other ranks.
+    # Leave out the restored numpy arrays, since only the tensors of other ranks are listed.
     tensor_paths = restored.keys() & step.list_paths(own)
     for blob, path in paths_by_blob.items():
-        # Replicas on other meshes have equal blobs, so the first rank with a blob stands for all.
+        # Read only the index of the first rank that has each blob. Replicas on other meshes have
+        # equal blobs, so that rank stands for all of them.
         first_holders: dict[str | None, int] = {}
         for rank, ids in enumerate(step.ranks):
             first_holders.setdefault(ids.get(blob), rank)

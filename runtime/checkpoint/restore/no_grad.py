@@ -31,7 +31,8 @@ class NoGradFor(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if func in (torch.Tensor.requires_grad_, _SET_REQUIRES_GRAD):
-            # The object asks for gradients itself, so it has adopted this tensor.
+            # The object sets `requires_grad` itself, so it has adopted this tensor. Let autograd
+            # record the tensor's operations from now on.
             self._tensor_ids.discard(id(args[0]))
         for argument in (*args, *kwargs.values()):
             values = argument if isinstance(argument, list | tuple) else [argument]

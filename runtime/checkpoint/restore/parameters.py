@@ -29,7 +29,8 @@ class RestoredParameters:
             requires_grad = leaf[REQUIRES_GRAD]
             is_parameter = leaf.get(IS_PARAMETER, False)
         elif type(live_value) in (torch.Tensor, torch.nn.Parameter):
-            # Steps up to 0.30.0 do not say, so the tensor that is replaced has to tell.
+            # Steps of versions up to 0.30.0 do not record `requires_grad` and the class, so take
+            # both from the tensor that is being replaced.
             is_float = "float" in leaf["dtype"] or "complex" in leaf["dtype"]
             requires_grad = is_float and live_value.requires_grad and live_value.is_leaf
             is_parameter = isinstance(live_value, torch.nn.Parameter)

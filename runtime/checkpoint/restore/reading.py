@@ -75,7 +75,8 @@ def list_row_ranges(
     row_shape = chunk.box.shape[1:]
     row_bytes = math.prod(row_shape) * dtype.itemsize
     if row_shape and row_bytes > blobs.SPAN_BYTES:
-        # Each thread has a buffer for the longest range, so long rows are cut too.
+        # Cut a long row into smaller ranges by treating it as a chunk of its own. Each reading
+        # thread allocates a buffer as large as the longest range.
         if isinstance(into, np.matrix):
             into = np.asarray(into)  # The row of a matrix would keep both dimensions.
         saved_row = Box(chunk.box.offset[1:], row_shape)

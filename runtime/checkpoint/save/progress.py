@@ -42,7 +42,8 @@ class WriteProgress:
         """
         has_ended = threading.Event()
         thread = None
-        with suppress(limits.ThreadLimitError):  # A save without reports is better than none.
+        # If no thread can be started, save without reports instead of failing.
+        with suppress(limits.ThreadLimitError):
             thread = start_daemon("runtime-progress", self._keep_reporting, report, has_ended)
         try:
             yield

@@ -36,7 +36,8 @@ def refuse_placeholders(snapshot: Snapshot, *, may_warn: bool = True) -> None:
         if hasattr(tensor, "ds_shape"):
             problem = f"{name} is only a placeholder, since ZeRO-3 has partitioned it: {advice}"
             if not tensor.requires_grad:
-                # The script may load it at each start, as it does the base model of an adapter.
+                # Only warn of a frozen parameter. The script may load it at each start, as it does
+                # the base model of an adapter.
                 problem += ", or leave out the frozen parameters"
             elif not _has_partition(snapshot, tensor):
                 raise MisuseError(problem)
@@ -64,7 +65,8 @@ def _has_partition(snapshot: Snapshot, parameter: Any) -> bool:
 def warn_of_unsaved_weights(snapshot: Snapshot) -> None:
     """Warn of the first optimizer that trains a tensor which a restore would not bring back."""
     for path, owner in snapshot.objects:
-        # An engine is a module whose `state_dict()` leaves out its optimizer.
+        # Also look in a module's attribute `optimizer`. A training engine such as DeepSpeed's is a
+        # module whose `state_dict()` leaves out its optimizer.
         optimizer = vars(owner).get("optimizer") if is_torch_instance(owner, "Module") else owner
         if hasattr(optimizer, "param_groups") and _trains_unsaved_tensor(optimizer, path, snapshot):
             warn_once(
@@ -81,7 +83,7 @@ def _trains_unsaved_tensor(optimizer: Any, own_path: Path, snapshot: Snapshot) -
     """Return whether the state has neither the memory of a trained tensor nor a likely copy."""
     parameters = _find_parameters(snapshot)
     saved = [*parameters.values(), *snapshot.list_source_tensors()]
-    # None stands for a tensor subclass whose memory cannot be told.
+    # Count None as saved. `find_storage` returns it for a tensor subclass whose storage is unknown.
     saved_storages = {None, *map(find_storage, saved)}
     possible_copies = {
         (tensor.shape, tensor.dtype)
@@ -90,9 +92,11 @@ def _trains_unsaved_tensor(optimizer: Any, own_path: Path, snapshot: Snapshot) -
     }
 
     trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
-    # Between steps, ZeRO-3 has its tensors only as the keys of the moments.
+    # If the groups are empty, use the keys of the optimizer's state. Between steps, ZeRO-3 keeps
+    # its trained tensors only there.
     for tensor in filter(is_tensor, trained or optimizer.state):
-        # Users leave out frozen parameters on purpose, and may save an optimizer without its model.
+        # Skip frozen parameters, which users leave out on purpose. Skip all parameters if the state
+        # has none, since users may save an optimizer without its model.
         if is_torch_instance(tensor, "Parameter") and not (tensor.requires_grad and parameters):
             continue
         is_saved = find_storage(tensor) in saved_storages or not tensor.numel()

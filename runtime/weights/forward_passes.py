@@ -29,7 +29,7 @@ class ModelModules:
             tensors = [value for value in weights.values() if isinstance(value, torch.Tensor)]
             for value in weights.values():
                 tensors += [shard.local for shard in list_tensor_shards(value)]
-            # Empty tensors and wrappers have the address 0.
+            # Leave out the address 0, which all empty tensors and wrapper subclasses have.
             self._addresses = set(map(_find_address, tensors)) - {0}
 
     def __contains__(self, module: torch.nn.Module) -> bool:
@@ -41,7 +41,8 @@ class ModelModules:
         """Return whether a pass is inside of the model."""
         running = [forward_pass.module, *forward_pass.callees]
         if not self._module_ids:
-            # A state dict shows only the modules with parameters, and not those that call them.
+            # The weights are a state dict, which identifies only the modules that own parameters.
+            # The running module may merely call those, so check its submodules too.
             running += forward_pass.module.modules()
         return any(module in self for module in running)
 
@@ -61,7 +62,8 @@ class ForwardPass(NamedTuple):
 
 def is_in_forward_pass(weights: Weights) -> bool:
     """Return whether a thread is inside the `forward` of the model. Compiled code is not seen."""
-    # A variable for the frames would close a cycle with this one, and keep the callers' tensors.
+    # Keep the frames out of local variables. They include this very frame, so a variable would form
+    # a reference cycle that keeps the callers' tensors alive.
     passes = list(filter(None, map(_find_forward_pass, get_current_frames().values())))
     return bool(passes) and any(map(ModelModules(weights).is_used_by, passes))
 
@@ -75,5 +77,7 @@ def _find_forward_pass(innermost: FrameType) -> ForwardPass | None:
     frame, module = calls.pop()
     has_lock = any(isinstance(value, _LOCK_TYPES) for value in list(vars(module).values()))
     if has_lock and frame is innermost:
-        return None  # It may not have begun, and wait at that lock for the update to end.
+        # The module has a lock, and its `forward` is the innermost frame. It may not have begun to
+        # compute, and be waiting at that lock for the update to end. So do not count it.
+        return None
     return ForwardPass(module, [callee for _, callee in calls])

@@ -73,6 +73,6 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
 
 
 def _reshard_group(group: Any) -> None:
-    # An all-gather that was started ahead of time has the old values, too. This ends it.
+    # First finish any prefetched all-gather, since its result has the old values too.
     group.wait_for_unshard()
     group.reshard()

@@ -71,7 +71,8 @@ def list_weights(weights: object, *, writable: bool) -> NamedWeights:
     if writable:
         if not listed.values:
             raise MisuseError("the receiver has no tensors: pass the model, or its state_dict()")
-        # Inside `torch.autocast` and `parametrize.cached`, a forward reuses what the last computed.
+        # Clear the caches of `torch.autocast` and `parametrize.cached`. Otherwise the next forward
+        # would reuse tensors that were computed from the old weights.
         torch.clear_autocast_cache()
         if _CACHE_CLEARING.finds(parametrize, "_cache"):
             parametrize._cache.clear()
@@ -113,7 +114,7 @@ def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
         _refuse_copies(values, [*parameters, *buffers])
     buffer_ids = set(map(id, buffers))
     buffer_names = {name for name, value in values.items() if id(value) in buffer_ids}
-    # Only senders cast.
+    # Only senders cast their weights, so a receiver need not know which must stay in float32.
     float32_names = {} if writable else module_facts.find_float32_names(submodules, values)
     return NamedWeights(values, buffer_names, float32_names)
 

@@ -27,7 +27,8 @@ def check_no_overlap(named_views: Sequence[tuple[str, torch.Tensor]]) -> None:
 
     # Views whose ranges of addresses overlap may still be disjoint, as the columns of a matrix are.
     for group in group_overlapping(layouts):
-        # With addresses that count from the group's start, all layers of a model are one case.
+        # Make the addresses relative to the group's start. All layers of a model then give the same
+        # arguments, and share one cached result.
         members = [layouts[position] for position in group]
         start = min(member.address for member in members)
         shifted = [member._replace(address=member.address - start) for member in members]
@@ -67,7 +68,7 @@ def _describe_as_array(layout: MemoryLayout) -> np.ndarray:
     """Make an array for NumPy to compute with its addresses. It has no memory: never read it."""
     interface = {
         "version": 3,
-        # NumPy takes the address 0 for "no data".
+        # Add 1 to each address, since NumPy takes the address 0 for "no data".
         "data": (layout.address + 1, True),
         "typestr": f"|V{layout.itemsize}",
         "shape": layout.shape,

@@ -56,7 +56,7 @@ class TensorStacks:
         if joint_view is not None:
             target.copy_(joint_view)
         elif isinstance(stack, torch.Tensor) and box.size * stack.itemsize <= SMALL_PIECE_BYTES:
-            # Kernels that index are missing for some dtypes, so select the bytes.
+            # Select from a view as bytes, since `index_select` has no kernel for some dtypes.
             as_bytes = stack.unsqueeze(-1).view(torch.uint8)
             selected = as_bytes.index_select(0, torch.tensor(rows, device="cpu"))
             target.copy_(selected.view(stack.dtype).squeeze(-1))

@@ -11,7 +11,8 @@ class WeakView:
     """Where the elements of one view lie in a storage, which others keep alive."""
 
     def __init__(self, view: torch.Tensor) -> None:
-        # torch keeps a storage's Python object for as long as any tensor uses the storage.
+        # A weak reference to the storage is enough, since torch keeps its Python object alive for
+        # as long as any tensor uses the storage.
         storage = view.untyped_storage()
         self._storage = weakref.ref(storage)
         self._storage_bytes = storage.nbytes()
@@ -26,7 +27,8 @@ class WeakView:
     def find_view(self) -> torch.Tensor | None:
         """Return the view anew, or None if its storage is gone or has been resized."""
         storage = self._storage()
-        # `set_` would allocate a storage again that its owner has resized to nothing.
+        # Do not view a storage that was resized. If its owner has shrunk it to nothing, `set_`
+        # would allocate the memory again.
         if storage is None or storage.nbytes() != self._storage_bytes:
             return None
         view = torch.empty(0, dtype=self._dtype, device=self._device)

@@ -61,7 +61,8 @@ def answer_finished(weights: Weights, roster: Roster) -> list[Effect]:
         while delivery.awaited and not progress.is_awaited(delivery.awaited[-1]):
             delivery.awaited.pop()
         if not delivery.awaited:
-            # Workers may have been added, or have come back, since the last look at all of them.
+            # Check all workers once more before answering. Some may have been added or have come
+            # back since the list was made.
             delivery.awaited = progress.list_awaited()
         if not delivery.awaited:
             weights.deliveries.remove(delivery)
@@ -110,7 +111,8 @@ class DeliveryProgress:
             self._outcome_by_replica[replica.name] = self._judge_replica(replica)
         outcome = self._outcome_by_replica[replica.name]
         if outcome is not None and worker in self._weights.delegates:
-            # The sender knows the worker that it waits for, and not the processes of its engine.
+            # This worker receives through the processes of its engine. Report the outcome under the
+            # worker's own name, since the sender does not know those processes.
             return ReplicaDelivery((worker,), outcome.received_bytes, outcome.failure)
         return outcome
 
@@ -136,7 +138,8 @@ class DeliveryProgress:
         if attempt is not None and attempt.publication >= self._delivery.set_number:
             return ""
         if replica.declined_publication == self._delivery.set_number:
-            # It will not fetch this version, and the senders that wait publish no other.
+            # The replica will not fetch this version, and the senders publish no newer one while
+            # they wait. So count it as failed.
             return f"version {self._delivery.version} is lower than its min_version"
         return self._senders_failure
 

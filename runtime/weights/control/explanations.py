@@ -80,7 +80,8 @@ class Explainer:
             f"all ranks of the replica {_fold(replica.workers)} must call update(); "
             f"waiting for {_describe_workers(self._roster, missing)}"
         )
-        # When all ranks time out on a missing version, the later ones find the first one gone.
+        # Also name a missing version. If all ranks time out waiting for one, the later ranks would
+        # otherwise blame only the rank that gave up first.
         missing_version = self._explain_missing_version(replica)
         if missing_version is not None:
             text += f". Besides, {missing_version.text}"
@@ -182,7 +183,8 @@ def _explain_open_set(weights: Weights, roster: Roster, number: int, version: in
         if sender is not None:
             workers_by_version.setdefault(sender.version, []).append(worker)
 
-    # If nobody is behind, some of those that are ahead have left the version out.
+    # If no sender is behind, name those that are ahead, since some of them have skipped this
+    # version.
     missing = behind or ahead
     text = f"waiting for {_describe_workers(roster, missing)} to publish version {version}"
     if len(workers_by_version) > 1:
@@ -212,7 +214,8 @@ def _explain_receivers(weights: Weights, roster: Roster, workers: list[str]) -> 
         elif worker not in replica.arrivals:
             idle.append(worker)
         else:
-            # The rank that this one waits for may belong to a role that the sender has not named.
+            # This rank has called `update()`, so name the ranks of its replica that have not. They
+            # may belong to a role that the sender has not named.
             idle += [fellow for fellow in replica.workers if fellow not in replica.arrivals]
     idle = list(dict.fromkeys(idle))
 
@@ -229,7 +232,8 @@ def _describe_workers(roster: Roster, workers: Iterable[str]) -> str:
     workers_by_note: dict[str, list[str]] = {}
     for worker in workers:
         state = roster.workers[worker].state if worker in roster.workers else "removed"
-        # A script counts as starting until it joins, though it may have run for long.
+        # Do not show the state "starting". A script has that state until it joins the job, even if
+        # it has been running for a long time.
         note = "" if state in ("starting", "running") else f" ({state})"
         workers_by_note.setdefault(note, []).append(worker)
     return ", ".join(_fold(names) + note for note, names in workers_by_note.items())

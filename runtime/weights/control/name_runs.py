@@ -24,7 +24,8 @@ def shorten_names(names: Iterable[str]) -> tuple[str, ...]:
         else:
             groups.append([name])
         role, rank = parse_actor_name(name)
-        # A run could not give back a name such as "trainer-01".
+        # Begin a run only at a name in the standard form. Expanding a run could not reproduce a
+        # name such as "trainer-01".
         can_begin_run = bool(role) and name == format_actor_name(role, rank)
         next_name = format_actor_name(role, rank + 1) if can_begin_run else ""
     return tuple(_format_run(group) for group in groups)

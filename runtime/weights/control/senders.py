@@ -83,7 +83,7 @@ def find_gone_sender(weights: Weights, roster: Roster) -> str | None:
     if not roster.gone:
         return None
     for worker in publications.workers:
-        # A rank that was removed from a role is no loss: the role goes on with another size.
+        # Ignore a rank that was removed from its role, since the role goes on with another size.
         if worker in roster.workers and roster.workers[worker].gone:
             return worker
     return None

@@ -65,7 +65,7 @@ class SourceSupply:
         if senders and all(host in need.hosts for host in self._newest.hosts):
             return self._choose_senders(need)
         if senders and need.may_follow and self._are_written_or_mapped(need.hosts):
-            # Followers only pin the senders.
+            # The ranks only read their hosts' copies. They pin the senders, but need no side group.
             return SourceChoice(senders, peer_replica="", group_count=0)
 
         peer_replicas = self._list_peer_replicas_with_room(replica)
@@ -97,7 +97,8 @@ class SourceSupply:
 
     def _list_peer_replicas_with_room(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
         peer_replicas = self._holders_by_layouts.get(replica.layouts, [])
-        # A peer replica gets no room during a pass, so the next replica can skip a full one.
+        # Remove the full peer replicas from the list itself, so that later replicas need not check
+        # them again. None gets free room during one round of choices.
         peer_replicas[:] = [
             holder
             for holder in peer_replicas

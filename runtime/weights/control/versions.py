@@ -15,7 +15,8 @@ def summarize_versions(weights: Weights) -> WeightsStatus:
     for replica in weights.replicas.values():
         if not replica.receivers:
             continue
-        # Users know the worker that has started an engine, and not the engine's own processes.
+        # Show the worker that has started an engine, since users do not know the engine's own
+        # processes.
         owners = [owner_by_delegate[name] for name in replica.workers if name in owner_by_delegate]
         version, lag = _find_version_and_lag(replica, newest)
         replicas.append(ReplicaStatus(tuple(owners) or replica.workers, version, lag))

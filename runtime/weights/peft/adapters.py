@@ -50,8 +50,8 @@ def locate_adapter(model: torch.nn.Module) -> LocalTensors:
     if not layers:
         raise MisuseError("adapter_only=True, but the model has no active LoRA adapter")
 
-    # A merged adapter, or PiSSA, changes only some kinds of weights. So one of each is sampled, and
-    # no more, since each sample waits for the GPU.
+    # Sample one base weight of each kind, since merging an adapter, or PiSSA, changes only some
+    # kinds. Take no more than that, since each sample waits for the GPU.
     name_by_kind = {}
     for name, weight in base_weights.items():
         if weight.requires_grad:
@@ -71,7 +71,7 @@ def locate_receiving_adapter(model: torch.nn.Module, offered: AdapterDescription
     An empty description, which a receiver has before its first update, fits any adapter.
     """
     tensors, layers, base_weights, module_names = _split_model(model)
-    # The receiver may lack whole modules, as a stage of a pipeline does.
+    # Compare only the modules that the receiver has. A pipeline stage lacks the others.
     for name in module_names:
         own = layers.get(name)
         if offered.layers and own != offered.layers.get(name):
@@ -84,7 +84,8 @@ def locate_receiving_adapter(model: torch.nn.Module, offered: AdapterDescription
     check_same_base(own_samples, offered.base_samples)
 
     located = locate_listed_tensors(list_weights(tensors, writable=True), writable=True)
-    # Peer replicas get the senders' samples, which a quantized model lacks.
+    # Keep the senders' description, so that a peer replica that fetches from this receiver gets the
+    # senders' samples. A quantized model could not supply them itself.
     located.adapter = offered
     return located
 
@@ -95,7 +96,8 @@ def _sample_base(model: Any, weights: dict[str, torch.Tensor]) -> dict[str, Weig
     unwrapped = getattr(model, "module", model)
     if not getattr(unwrapped, "is_quantized", False):
         return samples
-    # Only these show a merged adapter. Experts are left out, since files hold them in other shapes.
+    # Also sample the quantized weights, from the model's files, since only they show whether an
+    # adapter was merged. Leave out the experts, which have other shapes in the files.
     names = frozenset(name for name in weights if name.endswith(".weight"))
     commit = getattr(unwrapped.config, "_commit_hash", None)
     return _sample_loaded_files(unwrapped.name_or_path, names, commit) | samples
@@ -141,7 +143,9 @@ def _split_model(model: torch.nn.Module) -> _AdaptedModel:
         if adapter is not None:
             lora_a = module.lora_A[adapter]
             lora_b = module.lora_B[adapter]
-            fsdp.reshard_modules([lora_a, lora_b])  # peft's wrap policy shards each by itself.
+            # Reshard the two matrices too, since peft's wrap policy makes each an FSDP unit of its
+            # own.
+            fsdp.reshard_modules([lora_a, lora_b])
             found.tensors[f"{PEFT_PREFIX}{name}.lora_A.weight"] = lora_a.weight
             found.tensors[f"{PEFT_PREFIX}{name}.lora_B.weight"] = lora_b.weight
             found.layers[name] = LoraSettings(module.r[adapter], float(module.scaling[adapter]))

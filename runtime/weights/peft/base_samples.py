@@ -29,7 +29,8 @@ def sample_weights(weights: Mapping[str, torch.Tensor]) -> dict[str, WeightSampl
     samples = {}
     for name, weight in weights.items():
         local = getattr(weight, "_local_tensor", weight)
-        # bitsandbytes packs a weight into one column, which under FSDP has a dtype of floats.
+        # Skip weights with a single column. bitsandbytes packs a quantized weight that way, and
+        # under FSDP gives it a float dtype, so the dtype does not reveal it.
         has_rows = weight.ndim > 0 and weight.shape[-1] > 1
         is_plain = name_dtype(weight.dtype) in PLAIN_FLOATS and not is_wrapper(local)
         if not has_rows or not is_plain or local.is_meta:
@@ -68,7 +69,8 @@ def check_same_base(own: Mapping[str, WeightSample], offered: Mapping[str, Weigh
     """Raise `MisuseError` if one of the samples `own` is not the senders' of that name."""
     for name, sample in sorted(own.items()):
         other = offered[name]
-        count = min(len(sample.values), len(other.values))  # A shard may have fewer.
+        # A shard's sample may have fewer values.
+        count = min(len(sample.values), len(other.values))
         are_close = np.allclose(
             sample.values[:count], other.values[:count], _RELATIVE_TOLERANCE, _ABSOLUTE_TOLERANCE
         )

@@ -96,7 +96,8 @@ class TensorFamily:
             _HeldBox(box, self._select_holders(sources, is_buffer, turn))
             for box, sources in sources_by_box.items()
         ]
-        # Where unequal boxes overlap, the earlier one delivers.
+        # Where different boxes overlap, the earlier one in `held` delivers the elements. So put the
+        # boxes of mapped sources first.
         if not is_buffer:
             held.sort(key=lambda candidate: candidate.holders[0] not in mapped)
         self._parts_by_box = [_cover_box(index, wanted.name, box, held) for box in wanted.boxes]
@@ -127,7 +128,8 @@ class TensorFamily:
             for box, holders in parts:
                 source = holders[way % len(holders)]
                 boxes_by_source[source] += [box] if source in self._mapped else box.cut(max_size)
-            # The first cut has the first box of each source, and so on.
+            # Put the first box of each source into the first cut, the second into the second, and
+            # so on.
             for boxes in zip_longest(*boxes_by_source.values()):
                 pairs = zip(boxes_by_source, boxes, strict=True)
                 box_by_source = {source: box for source, box in pairs if box is not None}

@@ -61,7 +61,7 @@ def encode_lane(lane: Lane) -> bytes:
 
 def encode_pieces(rounds: Sequence[int], rows: Sequence[int]) -> bytes:
     """Convert the round and the row of each piece to bytes. The rounds must be sorted."""
-    # The differences repeat with the model's layers, so little is left of them.
+    # Store the differences, which repeat with the model's layers and so compress well.
     differences = np.diff([rounds, rows], prepend=0)
     return zlib.compress(differences.astype("<i4").tobytes())
 

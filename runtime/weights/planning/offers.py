@@ -114,7 +114,8 @@ class OfferIndex:
         """
         groups = defaultdict[str, RankLayout](list)
         for tensor in wanted:
-            # An empty shard needs no offer. The ranks that hold its elements ask for one.
+            # Skip a tensor that is not offered if this rank's shard of it is empty. The ranks that
+            # do hold its elements report it as missing.
             if tensor.boxes or tensor.name in self._by_name:
                 groups[tensor.tied_to or tensor.name].append(tensor)
 

@@ -66,8 +66,8 @@ class GlooBackend:
         """Close all connections."""
         if self._group is None:
             return
-        # gloo's own `abort` does nothing, but a wait that times out closes all connections. It
-        # needs one that is still open, so each is tried.
+        # gloo's own `abort` does nothing, but a wait that times out closes all connections. So let
+        # a receive time out. That needs a connection which is still open, so try each rank.
         unused = torch.empty(1, device="cpu")
         for rank in range(self._size):
             if rank != self._rank:
@@ -87,5 +87,5 @@ def _choose_network() -> dict[str, str]:
     interfaces = os.environ.get("GLOO_SOCKET_IFNAME")
     if interfaces:
         return {"interface": interfaces.split(",")[0]}
-    # The processes of a job of one host have no address.
+    # Fall back to loopback, since the processes of a single-host job have no host address.
     return {"hostname": get_identity().host_address or "127.0.0.1"}

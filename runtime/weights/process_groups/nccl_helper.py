@@ -34,10 +34,12 @@ from runtime.weights.process_groups.nccl_backend import NcclBackend
 
 def main(lifeline_descriptor: int) -> None:
     """Serve the connections that the sender hands over, until the sender has ended."""
-    # A sender that is asked to stop may still serve its last version.
+    # Ignore the stop signals, since a sender that is asked to stop may still serve its last version
+    # through this process.
     for number in (signal.SIGINT, signal.SIGTERM, *WARNING_SIGNALS):
         signal.signal(number, signal.SIG_IGN)
-    # The thread that has started this process blocks all signals, and that is inherited.
+    # Unblock all signals. This process has inherited the mask of the thread that started it, which
+    # blocks them all.
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
     lifeline = socket.socket(fileno=lifeline_descriptor)
@@ -45,7 +47,7 @@ def main(lifeline_descriptor: int) -> None:
         while True:
             end = socket.socket(fileno=receive_descriptor(lifeline))
             start_daemon("runtime-nccl-helper-group", _HelperGroup(HelperConnection(end)).run)
-    # The other threads may be inside NCCL, where Python's own exit would crash or hang.
+    # Skip Python's normal exit, which would crash or hang while other threads are inside NCCL.
     os._exit(0)
 
 
@@ -95,7 +97,8 @@ class _HelperGroup:
             with suppress(OSError):
                 self._connection.send(HelperAnswer(failure=str(error) or repr(error)))
 
-        # The sender shuts the connection when it learns of a failure.
+        # Wait for the aborting thread. It ends when the sender, having learnt of the failure, shuts
+        # the connection.
         aborter.join()
         if self._backend is not None:
             self._backend.destroy()

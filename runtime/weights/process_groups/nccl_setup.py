@@ -84,9 +84,10 @@ def find_nccl_conflict(members: Sequence[Participant]) -> str:
                 "release for both"
             )
 
-    # Members of one host must agree on the use of CUDA's cuMem functions, and this is not left to
-    # a test message. They share GPU memory through handles, whose kind depends on that setting. A
-    # member passes the other kind to the driver unchecked, which can crash its process.
+    # Check here that the members of one host agree on the use of CUDA's cuMem functions, instead of
+    # leaving that to a test message. They share GPU memory through handles whose kind depends on
+    # this setting. A member passes a handle of the wrong kind to the driver unchecked, which can
+    # crash its process.
     uses_cumem_by_host: dict[tuple[str, str], tuple[Participant, bool]] = {}
     for member in members:
         settings = dict(member.nccl_settings)

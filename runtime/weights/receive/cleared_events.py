@@ -34,7 +34,8 @@ def _patch_clear() -> None:
     @functools.wraps(original)
     def clear(self: asyncio.Event) -> None:
         handler = waits.current_handler.get()
-        # A subclass is never watched, and may have no hash.
+        # Check the exact type before the lookup. Subclasses of `Event` are never watched, and may
+        # be unhashable.
         if handler is not None and type(self) is asyncio.Event and self in _clearing_methods:
             _clearing_methods[self].add(handler.method.name)
         original(self)

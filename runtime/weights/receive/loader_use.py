@@ -14,7 +14,7 @@ NamedTensors = list[tuple[str, torch.Tensor]]
 def find_ignored_tensors(batch: NamedTensors, load: Callable[[NamedTensors], None]) -> list[str]:
     """Call `load`, and return the names of the tensors that it has not touched on this thread."""
     with _ArgumentRecorder({id(tensor) for _, tensor in batch}) as recorder:
-        load(list(batch))  # A loader may empty its list.
+        load(list(batch))  # Pass a copy, since a loader may empty its list.
     # Tied tensors share their memory, and it is enough that one of them is read.
     read_addresses = {tensor.data_ptr() for _, tensor in batch if id(tensor) in recorder.seen_ids}
     return [name for name, tensor in batch if tensor.data_ptr() not in read_addresses]

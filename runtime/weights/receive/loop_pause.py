@@ -58,7 +58,8 @@ class RequestPause:
                 if loop is not None and loop.is_running() and loop is not find_running_loop():
                     self._paused_by_loop[loop] = SafeFuture()
                     loop.call_soon_threadsafe(self._block_loop, loop)
-            # A loop that never calls `update` may be blocked by a lock that the caller holds.
+            # Wait only for the loop that calls `update` to pause. Any other loop may be blocked on
+            # a lock that the caller holds.
             if updating_loop in self._paused_by_loop:
                 paused = self._paused_by_loop[updating_loop]
                 self._waiter.wait([paused], self._waiter.stall_timeout_s, self._waiter.check)
@@ -79,7 +80,8 @@ class RequestPause:
             if time.monotonic() - started_at >= patience_s:
                 return False
             sleep_between_looks(self._waiter, started_at)
-        # A Python that cannot read the stacks gives an empty set.
+        # Compare with {True} instead of using `all`. If this Python cannot read the stacks, the set
+        # is empty, which must not count as idle.
         is_still = set(map(_is_idle, get_current_frames().values())) == {True}
         if is_still:
             wait_for_gpu()
@@ -104,7 +106,7 @@ class RequestPause:
         handler_threads = {call.thread for call in self._gate.list_running()} - {0}
         if handler_threads - updating_threads:
             return True
-        # The stacks do not show work that no thread has taken up yet.
+        # Also count work that is queued for a thread, which no stack shows yet.
         return handler_loop is not None and handler_loop.has_thread_work(updating_threads)
 
 
@@ -126,7 +128,9 @@ def _find_pool_frame(innermost: FrameType) -> FrameType | None:
     for frame, _ in walk_stack(innermost):
         module = frame.f_globals.get("__name__")
         if (module, frame.f_code.co_name) in _POOL_FUNCTIONS:
-            # The runtime has pools of its own, but only the program uses the user loop's.
+            # Always count a thread of the user loop's pool, which only the program uses. Any other
+            # pool may be the runtime's own, so skip its thread if `_is_idle` shows that it cannot
+            # be in a forward pass.
             return frame if module == user_loop.__name__ or not _is_idle(innermost) else None
     return None
 
@@ -151,7 +155,7 @@ def wait_for_gpu() -> None:
 def _list_modules(innermost: FrameType) -> set[str]:
     frames = [frame for frame, _ in walk_stack(innermost)]
     if frames[-1].f_code.co_filename == "<string>":
-        frames.pop()  # Workers are started with `python -c`.
+        frames.pop()  # Ignore the frame of `python -c`, with which workers are started.
     specs = [frame.f_globals.get("__spec__") for frame in frames]
     return {"__main__" if spec is None else spec.name for spec in specs}
 

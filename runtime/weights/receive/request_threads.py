@@ -56,7 +56,8 @@ class RequestThreads:
 
     def wait_before_pause(self) -> None:
         """Wait for the work that runs now, so that a slow tool does not hold up async requests."""
-        # Those requests keep the process busy, which says nothing about the awaited threads.
+        # Watch only the awaited threads' clocks, and not the whole process. The async requests keep
+        # the process busy, which says nothing about those threads.
         self._clocks = ThreadClocks()
         started_at = time.monotonic()
         awaited = set(self._work.find().items())
@@ -67,14 +68,15 @@ class RequestThreads:
                 break
             loop_pause.sleep_between_looks(self._waiter, started_at)
             awaited &= set(self._work.find().items())
-        # Work that has begun meanwhile is awaited in the pause, which is too costly for polling.
+        # Work that has begun meanwhile is awaited during the pause, which holds up all requests. So
+        # from now on, wait no longer for a polling thread than for a blocked one.
         self._patience = self._patience.limit_polling(0)
 
     def wait_in_pause(self, pause: RequestPause, weights: Weights) -> None:
         """Wait until all work has ended, or only waits. The pause lets no further work begin."""
         started_at = time.monotonic()
         while True:
-            # This comes first, so that a pool takes up what it was just given.
+            # Sleep first, so that a pool has time to start work that it was just given.
             loop_pause.sleep_between_looks(self._waiter, started_at)
             threads = loop_pause.find_loop_threads(pause.list_running_loops())
             threads.update(self._work.find())
@@ -82,7 +84,8 @@ class RequestThreads:
             if not has_ended and not self._clocks.is_sample_due:
                 continue
             is_quiet = has_ended or self._clocks.are_idle(threads, self._patience)
-            # A forward pass may also sleep, as when it waits for another process.
+            # Check the stacks too. A thread may be idle inside a forward pass, as when it waits for
+            # another process.
             if is_quiet and not is_in_forward_pass(weights):
                 break
             self._check_timeout(started_at)
@@ -91,7 +94,7 @@ class RequestThreads:
         loop_pause.wait_for_gpu()
 
     def _check_timeout(self, started_at: float) -> None:
-        # Even `timeout=0` leaves enough time to find out that a thread only waits.
+        # Even with `timeout=0`, allow enough time to find out that a thread is only waiting.
         has_had_time = time.monotonic() - started_at > 2 * self._patience.blocked_s
         if has_had_time and self._waiter.seconds_left == 0:
             waited_s = self._waiter.waited_s

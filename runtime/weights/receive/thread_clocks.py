@@ -90,7 +90,9 @@ class ClockHistory:
         for earlier in earlier_samples:
             used_s = latest.cpu_s - earlier.cpu_s
             if not used_s and not earlier.is_asleep and not latest.is_asleep:
-                return 1.0  # The kernel counts a wait for a core only when it is over.
+                # The thread was runnable at both samples, but got no CPU time. Count it as busy,
+                # since the kernel records a wait for a core only when that wait is over.
+                return 1.0
             available_s = (latest.at - earlier.at) - (latest.queued_s - earlier.queued_s)
             if used_s > 0:
                 shares.append(used_s / max(available_s, used_s))
@@ -117,7 +119,7 @@ class ThreadClocks:
 
         Each is given by its `threading.get_ident()`. Ask regularly, since this takes the samples.
         """
-        # A share of CPU time means nothing over a shorter time.
+        # Let a whole sampling interval pass, since a share of CPU time means nothing over less.
         time.sleep(max(self._sampled_at + _SAMPLE_INTERVAL_S - time.monotonic(), 0))
         self._take_samples(threads, patience.blocked_s)
         needed_s = patience.polling_s if self._is_process_busy() else patience.blocked_s
@@ -140,7 +142,8 @@ class ThreadClocks:
         is_gpu_busy = not torch.cuda.default_stream().query()
         pollers = [] if is_gpu_busy else self._list_moving(patience)
         torch.cuda.synchronize()
-        time.sleep(_SAMPLE_INTERVAL_S)  # A thread that has waited for the GPU wakes up now.
+        # Give a thread that was waiting for the GPU time to wake up.
+        time.sleep(_SAMPLE_INTERVAL_S)
         self._take_samples(threads, patience.blocked_s)
         if all(history in pollers for history in self._list_moving(patience)):
             return True
@@ -189,7 +192,8 @@ class ThreadClocks:
 
 def _list_native_ids(threads: Collection[int]) -> list[int]:
     native_ids = {each.ident: each.native_id for each in threading.enumerate()}
-    # After a fork, Python may still give the main thread the id that it had in the parent.
+    # Use the pid as the main thread's id. After a fork, Python may still report the id that the
+    # thread had in the parent.
     native_ids[threading.main_thread().ident] = os.getpid()
     return list(filter(None, map(native_ids.get, threads)))
 
@@ -201,7 +205,8 @@ def _read_process_clock() -> ClockSample:
 
 def _read_thread_clock(native_id: int) -> ClockSample | None:
     """Return a sample of a thread of this process, or None if it has ended."""
-    # `pthread_getcpuclockid` makes the same id, but can crash for a thread that has ended.
+    # Compute the id of the thread's CPU clock as Linux defines it. `pthread_getcpuclockid` gives
+    # the same id, but can crash for a thread that has ended.
     clock_id = (~native_id << 3) | 6
     try:
         cpu_s = time.clock_gettime(clock_id)

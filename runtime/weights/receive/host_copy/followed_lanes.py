@@ -50,7 +50,8 @@ class FollowedLanes:
         header = copy.read_header()
 
         def has_advanced() -> bool:
-            # This rank is not the one that stalls, so its sources must keep their pins.
+            # Report progress while waiting, so that the sources keep this rank's pins. If anybody
+            # is stalling, it is the writer.
             self._note_progress()
             return self._follower.has_round(number) or copy.read_header() != header
 

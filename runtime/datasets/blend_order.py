@@ -114,7 +114,7 @@ class BlendOrder:
         high = 1
         while not is_enough(self.count(high)):
             high *= 2
-        # A length may be too great for `bisect`, which needs a machine's integers.
+        # Search by hand, since a length may exceed the machine integers that `bisect` needs.
         while low < high:
             middle = (low + high) // 2
             if is_enough(self.count(middle)):

@@ -31,7 +31,8 @@ def refuse_second_sharding(cursor: Cursor) -> None:
         return
     classes = _list_calling_classes()
     if cursor.mode == "dynamic":
-        # If rank 0 reads for all, it leases all shards, and none is lost.
+        # In dynamic mode, only accelerate's sharding loses samples. If it dispatches instead, rank
+        # 0 reads for all ranks and leases all shards.
         loses_samples = _SHARDING_CLASS_NAME in classes
     else:
         loses_samples = cursor.world > 1 and bool(
@@ -65,7 +66,8 @@ def is_loader_holding_samples() -> bool:
 def is_lightning_holding_batch() -> bool:
     """Return whether the caller runs for Lightning, which has a batch that no step has got yet."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        # For a loader without a length, it fetches the next batch before it returns `batch`.
+        # If a loader has no length, Lightning's fetcher fetches the next batch before it returns
+        # the one in its local variable `batch`.
         if frame.f_code.co_qualname == _LIGHTNING_FETCH_NAME and "batch" in frame.f_locals:
             return True
     return False
@@ -84,7 +86,8 @@ def _list_calling_modules() -> list[str | None]:
 
 def _list_calling_classes() -> set[str]:
     if LOADER_MODULE in _list_calling_modules():
-        # Under other names, a second sharding would go unnoticed.
+        # Make sure that accelerate still has these names. If it had renamed them, a second sharding
+        # would go unnoticed.
         private_names.require(
             "reading a ShardedDataset through a loader of accelerate",
             "accelerate",

@@ -90,7 +90,8 @@ def _prefetch(items: Iterator[Any], count: int) -> MarkedItems:
         stopped.set()
         free_slots.release()
         if thread is not threading.current_thread() and threading.main_thread().is_alive():
-            thread.join()  # it must take no lease from now on
+            # Wait for the thread, so that it leases no further shard after the loop has ended.
+            thread.join()
 
 
 def _list_awaited_by_prefetch(thread: threading.Thread) -> list[OpenWait]:

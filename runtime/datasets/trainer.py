@@ -45,8 +45,9 @@ def warn_if_epochs_differ(
     """Warn if a Trainer goes on after `resumed_at` epochs, but had trained for more or fewer."""
     if not trainer.state.epoch or trainer.args.ignore_data_skip:
         return
-    # Trainer counts batches, and the last may be short. So the fraction moves by up to an optimizer
-    # step if the same samples of such a step are divided into other batches.
+    # Allow a difference of up to one optimizer step. Trainer counts batches, of which the last may
+    # be short. So its fraction of an epoch shifts that much if the same samples are divided into
+    # other batches.
     optimizer_step = trainer.args.gradient_accumulation_steps / batches_per_epoch
     if abs(resumed_at - trainer.state.epoch) >= optimizer_step:
         log.warning(

@@ -19,7 +19,8 @@ class _Reservations:
     def __init__(self) -> None:
         self.bytes_by_files: dict[frozenset[str], int] = {}
         """The size of each dataset's copies. Files that are registered again count once."""
-        # The memory is shared, since the reader may be a forked worker of a `DataLoader`.
+        # Keep the flag in shared memory, since a forked worker of a `DataLoader` may be the reader
+        # that sets it.
         self._read_flag = mmap.mmap(-1, 1)
 
     @property
@@ -44,7 +45,8 @@ class CopyBudget:
             reservations = _reservations_by_folder[self._cache.path] = _Reservations()
         self._reservations = reservations
 
-        # The first step needs a dataset's only file in any case, so no other dataset keeps it out.
+        # Subtract the room that other datasets have reserved only if this one has several files. A
+        # single file is needed by the first step in any case.
         self._reserved_bytes = 0
         if len(paths) > 1:
             sizes = reservations.bytes_by_files

@@ -19,7 +19,8 @@ def expand_braces(pattern: str) -> list[str]:
     if len(members) > _MAX_EXPANDED_PATHS:
         raise DatasetError(f"{pattern} names more than {_MAX_EXPANDED_PATHS:,} files", pattern)
     if re.search(r"\{[^}]*\{", pattern):
-        # Nested groups are expanded from within, which gives the outer one's members repeatedly.
+        # Remove duplicates. Nested groups are expanded from the inside out, which repeats the
+        # members of the outer group.
         return list(dict.fromkeys(members))
     return members
 

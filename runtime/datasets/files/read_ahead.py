@@ -45,7 +45,8 @@ class ReadAhead:
         if self._fetched_blocks == fetched_before:
             return []
 
-        # A rank, or its loader worker, reads ranges at even distances. A blend does not.
+        # Predict the next reads only for a regular pattern. A rank or its loader worker reads
+        # ranges at equal distances, but a source in a blend is not read that way.
         is_regular = isinstance(positions, range) and stride >= len(positions)
         is_due = positions[0] >= self._predicted_until
         if is_regular and is_due and self._read_samples > _SAMPLES_BEFORE_PREDICTING:

@@ -58,7 +58,8 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
         _parse_split_from_folder,
         _parse_split_from_file_name,
     ]
-    # A word that all files have in common, as that of `training_data/`, tells least.
+    # Prefer the layouts that find at least two splits. A word that all files share, as in
+    # `training_data/`, says little about their splits.
     layouts.sort(key=lambda layout: count_splits(layout) < 2)
     layouts.insert(0, read_dataset_dict)
     if count_splits(_parse_split_from_any_shard_name) > 1:

@@ -92,7 +92,8 @@ def _prefer_single_column(
         return None
 
     def rate(reading: _Reading) -> tuple[bool, bool]:
-        # A delimiter within a cell stands in quotes, so it has probably caused them.
+        # After the comma, prefer a delimiter that occurs inside a cell. That cell must be quoted,
+        # and the writer has probably quoted it because of this delimiter.
         is_quoted = any(reading.delimiter in cell for (cell,) in reading.rows)
         return reading.delimiter == ",", is_quoted
 
@@ -113,7 +114,8 @@ def _are_words(names: list[str]) -> bool:
 
 
 def _read_head(head: list[str], delimiter: str, quoting: bool) -> _Reading:
-    # The reader gets to the added line unless a wrong quote stops it.
+    # Append an empty line as a sentinel. The csv reader consumes it unless an invalid quote stops
+    # it earlier.
     lines = iter([*head, ""])
     rows = split_first_lines(lines, delimiter, quoting)
     has_valid_quotes = next(lines, None) is None
@@ -146,12 +148,16 @@ def _is_single_column(reading: _Reading, width: int, columns: list[str]) -> bool
     if not columns and len(rows[0]) > 1:
         return False  # The header has this delimiter.
     if all(map(_has_one_value, rows)):
-        # Spreadsheets pad every row alike, and people type commas at the ends of lines.
+        # Each row has only one value, and otherwise empty cells. That is still a table if all rows
+        # have the same width, as a spreadsheet pads them, or if the delimiter is a comma, which
+        # people type at the ends of lines.
         return not reading.is_exact and reading.delimiter != ","
     if width == 1:
         return True
     if columns:
-        # One name for a table is a mistake, since `columns=` does not choose among columns here.
+        # `columns` has one name. Do not take a regular table, or one with commas, for a single
+        # column because of that. The name is then a mistake, since for csv `columns=` does not
+        # select columns.
         return not reading.is_exact and reading.delimiter != ","
     return not _is_table_below_titles(rows)
 

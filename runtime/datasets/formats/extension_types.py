@@ -32,7 +32,8 @@ def _plan_field(field: Any) -> Plan | None:
     types = import_package("pyarrow").types
     kind = field.type
     extension_name = getattr(kind, "extension_name", None)
-    # pyarrow leaves the name of a type that it does not know in the metadata, as of JSON before 19.
+    # Also look in the metadata, where pyarrow leaves the name of an extension type that it does not
+    # know. Before version 19, JSON is such a type.
     unknown_name = (field.metadata or {}).get(b"ARROW:extension:name")
     if extension_name == "arrow.json" or unknown_name == b"arrow.json":
         return ["json"]
@@ -66,7 +67,8 @@ def _decode_value(value: Any, plan: Plan) -> Any:
         case ["json"]:
             return json.loads(value)
         case ["tensor", shape, permutation]:
-            # As objects, the numbers keep their types, also beside a null.
+            # Use `dtype=object`, so that the numbers keep their types even if there is a null among
+            # them.
             tensor = np.array(value, dtype=object).reshape(shape)
             return tensor.transpose(permutation or range(len(shape))).tolist()
         case ["list", inner]:

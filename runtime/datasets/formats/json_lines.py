@@ -44,7 +44,8 @@ def scan_lines(file_scan: FileScan, start: int, slow_scan: Iterator[int]) -> Ite
             start += len(chunk)
         else:
             return
-    # The slow scan begins at `start` too, since it counts the rows for its messages.
+    # Run the slow scan from the beginning, and skip the offsets that were yielded already. It has
+    # to see all rows to get the row numbers in its messages right.
     yield from islice(slow_scan, count, None)
 
 

@@ -34,13 +34,13 @@ class JsonStream:
         self._is_at_end_of_file = False
 
         self._buffer = ""
-        self._dropped_character_count = 0  # So many characters came before the buffer.
+        self._dropped_character_count = 0  # How many characters came before the buffer.
         self._position = 0
         self._position_of_byte_offset = (
-            0  # `_byte_offset` is the byte offset of this place in the buffer.
+            0  # The position in the buffer to which `_byte_offset` refers.
         )
-        self._first_row = 1  # The buffer begins in this row,
-        self._first_column = 1  # and in this column.
+        self._first_row = 1  # The row in which the buffer begins.
+        self._first_column = 1  # The column in which the buffer begins.
 
         self.has_passed_line_end = False
         """Set when a line ends between two values or signs. The caller may reset it."""

@@ -32,7 +32,8 @@ def unpack(record: bytes) -> Any:
 
 
 def _pack_extension(value: Any) -> Any:
-    if isinstance(value, np.generic):  # Older versions of pyarrow give float16 so.
+    # Older versions of pyarrow return float16 values as numpy scalars.
+    if isinstance(value, np.generic):
         return value.item()
     fields = msgpack.packb(_decompose_value(value), default=_pack_extension, strict_types=True)
     return msgpack.ExtType(_MSGPACK_EXTENSION_TYPE, fields)

@@ -48,7 +48,7 @@ class DataLoaderIter(Generic[T]):
         loader.prefetch_factor = prefetch
         has_known_iterator = _HELPERS.finds(loader, "_iterator")
         if has_known_iterator:
-            loader._iterator = None  # persistent workers stay with the original
+            loader._iterator = None  # Leave any persistent workers to the original loader.
         if has_known_iterator and _can_use_helpers() and not _makes_own_iterator(loader):
             start = partial(_start_helpers, weakref.proxy(loader), processes, prefetch)
             vars(loader)["_get_iterator"] = start
@@ -77,7 +77,8 @@ def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], Non
     before = DataLoader._get_iterator
 
     def make_iterator(loader: Any) -> Any:
-        if current_process().daemon:  # a helper can have none
+        # A daemon process, such as a helper, cannot start child processes.
+        if current_process().daemon:
             return before(loader)
         count = loader.num_workers or processes
         return _start_helpers(loader, count, loader.prefetch_factor or prefetch)

@@ -40,11 +40,13 @@ def is_unreachable(error: BaseException) -> bool:
     if isinstance(error, RemoteError) and error.type_name in _CONNECT_ERROR_CLASSES:
         return True
     if isinstance(error, RemoteError) and isinstance(error, PeerLostError):
-        # Calls wait for a restart. So if the worker has died and is restarted, it had got the call.
+        # A call waits for a worker that is restarting. So if the lost worker lives again, it had
+        # received the call before it died, and does not count as unreachable.
         living = {(each.role, each.rank) for each in members() if each.state not in _ENDED_STATES}
         return error.cause == CAUSE_UNKNOWN or (error.role, error.rank) not in living
     if isinstance(error, TimeoutError):
-        # The call may have waited all its time for a role of which no worker runs.
+        # A timeout counts as unreachable if some role has no running worker, since the call may
+        # have waited for that role all the time.
         awaited = {each.role for each in members() if each.state not in _ENDED_STATES}
         running = {each.role for each in members() if each.state == "running"}
         return bool(awaited - running)

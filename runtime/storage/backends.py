@@ -38,7 +38,8 @@ class StorageBackend:
         return {name: value for name, value in vars(self).items() if name != "_store"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # A store that an earlier version has pickled is replaced, since it has another job's lease.
+        # Open the store anew with this job's lease. A store in the pickle of an earlier version has
+        # another job's lease.
         vars(self).update(state)
         self._store = open_store(attach_own_lease(self.address))
 
@@ -167,7 +168,8 @@ class S3Backend(StorageBackend):
 def attach_own_lease(address: StoreAddress) -> StoreAddress:
     """Return the address with this host's lease, so that writes wait until the lease is held."""
     spec = context.get_identity()
-    # A program that drives a job may outlive it, and has no successor.
+    # Only a job's workers need the lease. A driver program may outlive its job, and is never
+    # replaced by a successor whose files it could overwrite.
     if spec is None or spec.info.role not in spec.job.roles:
         return address._replace(lease_path="")
     return address._replace(lease_path=lease.locate(locate_job_dir(spec.address)))

@@ -38,7 +38,8 @@ def refresh(path: str) -> str:
     """Make this host forget that it has found `path` missing. Return the path."""
     parent = os.path.dirname(path)
     if parent != path and not os.path.lexists(path):
-        # NFS asks its server when a folder is opened, and some FUSE mounts when it is read.
+        # Open and read the parent folder, to refresh its cache. NFS asks its server when a folder
+        # is opened, and some FUSE mounts only when it is read.
         with suppress(OSError), os.scandir(refresh(parent)) as entries:
             next(entries, None)
     return path

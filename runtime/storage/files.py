@@ -40,7 +40,8 @@ class FileSystem:
 
     def start_writeback(self, fd: int, offset: int, size: int) -> None:
         """Ask the kernel to begin writing a range to the disk. Only `fsync` makes it durable."""
-        # A file system may refuse the advice. An error of the disk stays for fsync to report.
+        # Ignore errors: a file system may not support this call, and fsync will still report an
+        # error of the disk.
         with suppress(OSError):
             syscalls.call_libc(
                 "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WRITE
@@ -53,7 +54,8 @@ class FileSystem:
                 "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WAIT_BEFORE
             )
         except OSError as error:
-            # The kernel reports an error of the disk only once, so fsync would succeed after it.
+            # Raise any real error now. The kernel reports an error of the disk only once, so the
+            # later fsync would succeed.
             if error.errno not in _WRITEBACK_UNSUPPORTED_ERRNOS:
                 raise
 

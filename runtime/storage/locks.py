@@ -37,7 +37,8 @@ def lock_folder(path: str, timeout_s: float | None = None) -> Iterator[None]:
         _wait_for_lock(fd, path, LOCK_TIMEOUT_S if timeout_s is None else timeout_s)
         yield
     finally:
-        # Closing is not enough: a child that was forked meanwhile shares the descriptor's lock.
+        # Unlock explicitly. Closing is not enough if a child that was forked meanwhile shares the
+        # lock.
         with suppress(OSError):
             fcntl.flock(fd, fcntl.LOCK_UN)
         os.close(fd)
@@ -56,7 +57,8 @@ def _wait_for_lock(fd: int, path: str, timeout_s: float) -> None:
     """Take the lock of a folder, or give up after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while try_lock(fd) is False:
-        # A holder that hangs is to delay one save, not every save.
+        # Do not wait again after a timeout on this folder, so that a holder that hangs delays only
+        # one save.
         if path in _folders_with_lock_timeout:
             return
         if time.monotonic() >= deadline:

@@ -19,7 +19,7 @@ OTHER_ADDRESS_ADVICE = (
     "the Hugging Face hub with `hf download`"
 )
 
-# One slash is enough, since `Path("s3://bucket")` has lost the other.
+# Accept a single slash too, since `Path("s3://bucket")` collapses the two.
 _S3_URL_PATTERN = re.compile(r"s3a?:/+(.*)", re.IGNORECASE | re.DOTALL)
 
 _BUCKET_NAME_PATTERN = re.compile(r"[\w.-]+", re.ASCII)
@@ -116,7 +116,8 @@ def resolve_folder(path: str | os.PathLike[str], below: str = "") -> str:
         existing_parent = os.path.dirname(existing_parent)
     if not os.path.isdir(existing_parent):
         raise MisuseError(f"storage_path: {existing_parent} is not a directory")
-    # A folder that exists may well have a dollar sign in its name.
+    # Look for an unset variable only in the part of the path that does not exist yet. An existing
+    # folder may have a dollar sign in its name.
     if "$" in folder[len(existing_parent) :]:
         raise MisuseError(
             f"storage_path={text!r}: this variable is not set here; set it, or write the whole path"

@@ -48,7 +48,7 @@ def _skip_repeated_loads(context: Any) -> Any:
             load(cafile, capath, cadata)
             return
         with lock:
-            # A cluster may renew the file while a job runs, so each connection looks at it.
+            # Read the file for each connection, since a cluster may renew it while a job runs.
             bundle = Path(cafile).read_bytes()
             if bundle != loaded_bundle:
                 load(cafile)

@@ -46,7 +46,8 @@ class ConnectionLimit:
         if thread not in self._limited_threads or thread in self._connected_threads:
             return
         with self._changed:
-            # If the server falls silent, the threads must not time out one after the other.
+            # Limit the wait, and then send anyway. Otherwise, if the server fell silent, the queued
+            # threads would run into their timeouts one after the other.
             self._changed.wait_for(self._count_free_connections, self._longest_wait_s)
             self._connected_threads.add(thread)
 

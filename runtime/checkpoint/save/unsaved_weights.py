@@ -36,8 +36,8 @@ def refuse_placeholders(snapshot: Snapshot, *, may_warn: bool = True) -> None:
         if hasattr(tensor, "ds_shape"):
             problem = f"{name} is only a placeholder, since ZeRO-3 has partitioned it: {advice}"
             if not tensor.requires_grad:
-                # Only warn of a frozen parameter. The script may load it at each start, as it does
-                # the base model of an adapter.
+                # For a frozen parameter, warn instead of raising. The script may load it at each
+                # start, as it does the base model of an adapter.
                 problem += ", or leave out the frozen parameters"
             elif not _has_partition(snapshot, tensor):
                 raise MisuseError(problem)

@@ -39,8 +39,8 @@ def _read_stream(file_scan: FileScan, reader: Any, size: int) -> Iterator[Any]:
         yield batch
 
     if end_of_batches == size:
-        # Only warn of a missing end mark. The format allows that, but a writer that was killed
-        # leaves the same.
+        # Accept a stream without an end mark, since the format allows that. But warn, since a
+        # writer that was killed also leaves such a stream.
         file_scan.warn("end", "has no end mark, so rows may be missing; was it written to the end?")
     elif file_scan.file.tell() < size:
         raise ValueError("there is more after the end of the stream; keep one stream in each file")

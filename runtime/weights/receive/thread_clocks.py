@@ -90,7 +90,7 @@ class ClockHistory:
         for earlier in earlier_samples:
             used_s = latest.cpu_s - earlier.cpu_s
             if not used_s and not earlier.is_asleep and not latest.is_asleep:
-                # The thread was runnable at both samples, but got no CPU time. Count it as busy,
+                # The thread was not asleep at either sample, but got no CPU time. Count it as busy,
                 # since the kernel records a wait for a core only when that wait is over.
                 return 1.0
             available_s = (latest.at - earlier.at) - (latest.queued_s - earlier.queued_s)

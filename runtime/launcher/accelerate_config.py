@@ -53,7 +53,8 @@ def add_accelerate_settings(options: LaunchOptions) -> LaunchOptions:
 
     Raise `ConfigError` for what accelerate refuses.
     """
-    # accelerate would say so only after it has imported torch, and advise its default config.
+    # Check the file here. accelerate would report that it is missing only after importing torch,
+    # and would then advise using its default config.
     if options.accelerate_config and not os.path.exists(options.accelerate_config):
         raise ConfigError(f"--config_file: no such file: {options.accelerate_config}")
     return apply_accelerate_launch(options, _ask_accelerate(options))
@@ -65,7 +66,8 @@ def list_accelerate_arguments(options: LaunchOptions) -> list[str]:
     if options.accelerate_config:
         arguments.append(f"--config_file={options.accelerate_config}")
     if _has_own_count(options):
-        # accelerate insists on a number if the config has none, and refuses 1 with --multi_gpu.
+        # Pass a count of at least 2, although our own flags decide the real one. accelerate
+        # requires --num_processes if the config has none, and refuses 1 with --multi_gpu.
         count = options.total or options.nproc_per_node
         arguments.append(f"--num_processes={max(count, 2) if isinstance(count, int) else 2}")
     return arguments
@@ -74,7 +76,8 @@ def list_accelerate_arguments(options: LaunchOptions) -> list[str]:
 def _ask_accelerate(options: LaunchOptions) -> AccelerateLaunch:
     python = options.python or sys.executable
     try:
-        # Without -P, the modules beside the script would hide those of the same names.
+        # -P keeps the probe's own folder out of `sys.path`. Otherwise the launcher's modules in
+        # that folder would shadow other modules of the same names.
         probe = subprocess.run(
             [*pythons.split_command(python), "-P", _PROBE, *list_accelerate_arguments(options)],
             env={**os.environ, **options.env},
@@ -106,11 +109,13 @@ def apply_accelerate_launch(options: LaunchOptions, launch: AccelerateLaunch) ->
             f"({launch.num_machines})"
         )
 
-    # Where the ranks meet is decided by the options below, and not by a default of accelerate.
+    # Drop accelerate's master address and port, which may be mere defaults. The options that are
+    # filled in below decide where the ranks meet.
     env = {name: value for name, value in launch.env.items() if name not in _MASTER_VARIABLES}
     options = replace(options, accelerate_env=env)
     if launch.gpu_ids:
-        # accelerate goes by this host's kind of device, and a login node has none.
+        # Set CUDA_VISIBLE_DEVICES ourselves. accelerate chooses the variable by the kind of device
+        # on this host, and a login node has no device.
         options = replace(options, env={MASK_VARIABLE: launch.gpu_ids, **options.env})
     if not launch.is_distributed and not _has_own_count(options):
         return _add_plain_process(options, launch)
@@ -125,7 +130,9 @@ def apply_accelerate_launch(options: LaunchOptions, launch: AccelerateLaunch) ->
     if launch.num_machines > 1:
         options = _add_machines(options, launch)
     if _has_own_count(options) or launch.include or launch.exclude:
-        return options  # With a filter, DeepSpeed uses all slots that pass it.
+        # Ignore accelerate's `num_processes` if our own flags give a count. Ignore it with
+        # --include or --exclude too, since DeepSpeed then uses every slot that they select.
+        return options
     if options.nnodes is None and has_named_hosts(options):
         return replace(options, total=launch.num_processes)
 
@@ -156,7 +163,8 @@ def _add_machines(options: LaunchOptions, launch: AccelerateLaunch) -> LaunchOpt
 
     master_addr = options.master_addr or launch.main_process_ip
     node_rank = options.node_rank
-    # Every config has a rank of 0, also one for a single command that starts all hosts.
+    # Take `machine_rank` as the node rank only if it is above 0, or if there is a master address.
+    # Every config has a `machine_rank`, 0 by default, even if a single command starts all hosts.
     if node_rank is None and (master_addr or launch.machine_rank):
         node_rank = launch.machine_rank
     return replace(options, nnodes=nnodes, master_addr=master_addr, node_rank=node_rank)

@@ -35,7 +35,8 @@ def describe_launch(arguments: list[str]) -> dict[str, Any]:
             raise ValueError("remove mpirun_config, and give --hostfile and -n in its place")
         env = _collect_variables(lambda: launch.prepare_simple_launcher_cmd_env(args)[1])
     elif args.use_deepspeed:
-        # accelerate's plugin refuses a setting that both the config and DeepSpeed's file have.
+        # List the settings that come from accelerate's config, as `accelerate launch` does. Its
+        # DeepSpeed plugin uses the list to refuse a setting that DeepSpeed's own file has too.
         fields = list(config.deepspeed_config) if config else []
         if is_precision_from_config:
             fields.append("mixed_precision")
@@ -47,7 +48,8 @@ def describe_launch(arguments: list[str]) -> dict[str, Any]:
     if is_distributed and not launch.check_cuda_p2p_ib_support():
         for name in ("NCCL_P2P_DISABLE", "NCCL_IB_DISABLE"):
             env[name] = os.environ.get(name, "1")
-    # On one machine, accelerate turns to a free port if the chosen one is taken.
+    # If the chosen port is taken and the job has one machine, accelerate sets `standalone` and uses
+    # any free port. Do the same.
     if getattr(args, "standalone", False):
         chosen_port = None
     return {
@@ -73,7 +75,8 @@ def _collect_variables(prepare_env: Callable[[], dict[str, str]]) -> dict[str, s
     python_path = inherited.get("PYTHONPATH")
     os.environ.clear()
     if python_path is not None:
-        os.environ["PYTHONPATH"] = python_path  # For DeepSpeed, accelerate adds a folder to it.
+        # Keep PYTHONPATH, since accelerate adds a folder to its value for DeepSpeed.
+        os.environ["PYTHONPATH"] = python_path
     try:
         env = prepare_env()
     finally:
@@ -102,4 +105,6 @@ if __name__ == "__main__":
         sys.exit(" ".join(f"{type(error).__name__}: {error}".split()))
     sys.stdout.write(f"\n{json.dumps(description)}\n")
     sys.stdout.flush()
-    os._exit(0)  # A library could print at the exit, and only the last line counts.
+    # Skip the exit handlers. The launcher reads the answer from our last line of output, and a
+    # library might print another line at exit.
+    os._exit(0)

@@ -76,7 +76,8 @@ class MasterLoss(NamedTuple):
 
 def describe_link_exit(link: AgentLink, status: spawn.ExitStatus) -> str:
     """Explain why a link has ended without a final report, from the exit of its local process."""
-    # The agent's reaper exits with 128 + n when signal n has killed the agent.
+    # The process that we have started is the agent's parent, its reaper. The reaper exits with 128
+    # + n when signal n has killed the agent.
     is_from_reaper = 128 < status.code < 128 + signal.NSIG
     if is_from_reaper:
         status = spawn.ExitStatus(signal=status.code - 128)
@@ -94,7 +95,8 @@ def explain_master_loss(agents: Sequence[AgentState], voters: Collection[int]) -
     lost = [agent for agent in agents if agent.loss_cause]
     lost_voters = [agent for agent in lost if agent.node in voters]
     culprits = lost_voters or lost[:_MAX_HOSTS_IN_MESSAGE] or [agents[0]]
-    # A host that could still send its final report has usually given up because of the others.
+    # List first the hosts that vanished without a final report. A host that could still send one
+    # has usually given up only because the others were lost.
     culprits.sort(key=lambda agent: agent.final_report is not None)
 
     if len(culprits) > 1:

@@ -34,7 +34,8 @@ _OVERRIDING_NAMES = (
     "PATH LD_LIBRARY_PATH LIBRARY_PATH VIRTUAL_ENV CONDA_PREFIX SLURM_CPUS_PER_TASK",
     "TERM COLORTERM NO_COLOR",
     "PYTHON* CUDA* TORCH* PYTORCH* NCCL* UCX* GLOO* OMP_* MKL_* RUNTIME_*",
-    # These include the tokens with which every rank downloads models and reports metrics.
+    # These include secrets on purpose: every rank needs the tokens to download models and to report
+    # metrics.
     "HF_* HUGGINGFACE* TOKENIZERS_* WANDB* MLFLOW*",
 )
 _LOCAL_NAMES = (
@@ -44,7 +45,8 @@ _LOCAL_NAMES = (
     # The shell and its terminal.
     "SHELL SHLVL PWD OLDPWD ENV BASH_* PS[1-4] _* LS_COLORS LINES COLUMNS",
     "TERM_* TERMINFO* TERMCAP TMUX* STY",
-    # What conda and `module` have activated in this shell. The paths that they have set do travel.
+    # The state of conda and `module` in this shell. The search paths that they have set are still
+    # passed on.
     "CONDA_* LMOD_* MODULEPATH* MODULESHOME MODULES_* LOADEDMODULES",
     # The machine, its scratch folder and its devices.
     ADDRESS_NAMES,
@@ -52,9 +54,9 @@ _LOCAL_NAMES = (
     "NVIDIA_VISIBLE_DEVICES HIP_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ASCEND*_VISIBLE_DEVICES",
     "HABANA_VISIBLE_* GPU_DEVICE_ORDINAL ZE_AFFINITY_MASK ONEAPI_DEVICE_SELECTOR",
     "MLU_VISIBLE_DEVICES MUSA_VISIBLE_DEVICES TPU_VISIBLE_* NEURON_RT_VISIBLE_CORES",
-    # The machine's way to the internet.
+    # The machine's proxies and certificates.
     "HTTP_PROXY HTTPS_PROXY FTP_PROXY ALL_PROXY NO_PROXY *_proxy SSL_CERT_* *_CA_BUNDLE",
-    # The place that a scheduler has given to this process.
+    # The scheduler's description of this process, such as its rank and its node.
     "SLURM* SRUN_* PBS_* LSB_* PMI_* PMIX_* OMPI_COMM_* KUBERNETES_*",
     "MV2_COMM_* MPI_LOCAL* JOB_COMPLETION_INDEX PET_NODE_RANK SM_CURRENT_HOST TPU_WORKER_ID",
 )

@@ -72,19 +72,23 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
         hosts = (Host("localhost"),)
     first_host = hosts[0]
     hosts = select_hosts(hosts, options.include, options.exclude)
-    # Under IBM's CSM, LSF's file begins with one slot of a launch node, which is not for workers.
+    # Drop the first host of LSF's host file under IBM's CSM, if it has one slot. That is the launch
+    # node, which must not run workers.
     is_from_lsf = options.hostfile == facts.env.get("LSB_DJOB_HOSTFILE", "")
     if is_from_lsf and "CSM_ALLOCATION_ID" in facts.env and first_host.slots == 1:
         hosts = tuple(host for host in hosts if host.name != first_host.name) or hosts
     hosts = mark_local(hosts, facts.own_names)
 
-    # The other nodes of a per-node launch need a better name for this one than "localhost".
+    # In a per-node launch, use this machine's real name. "localhost" would mean nothing to the
+    # other nodes.
     if per_node.is_selected(options, facts.env) and facts.own_names:
         hosts = (replace(hosts[0], name=facts.own_names[0]),)
-    # The roles of a job file spread over the nodes only if these have slots.
+    # Turn --nproc-per-node into this node's slots. The roles of a job file are spread over the
+    # nodes only if the nodes have slots.
     if options.slurm_step and options.has_job and isinstance(options.nproc_per_node, int):
         hosts = (replace(hosts[0], slots=options.nproc_per_node),)
-    # Even on this node srun starts the agent, if the launcher itself has only a part of the node.
+    # Treat even this node as remote, so that srun starts its agent, if the launcher's own task has
+    # only a share of the node or cannot reach its GPUs.
     owns_only_a_share = uses_allocation and slurm.is_one_of_several_tasks(facts.env)
     lacks_gpus = uses_allocation and slurm_gpus.are_out_of_reach(facts)
     if options.launcher == "ssh" or owns_only_a_share or lacks_gpus:
@@ -144,7 +148,9 @@ def _select_hosts_with_workers(
     if options.standalone and len(hosts) > 1:
         raise ConfigError(f"--standalone: is one host, but {len(hosts)} are named")
     if any(count_workers_on(options, host, facts) is None for host in hosts):
-        return hosts  # Some hosts must be asked first.
+        # Keep all hosts for now. The worker counts of some are known only after they have been
+        # dialled.
+        return hosts
     return keep_hosts_with_workers(options, hosts, distribute_workers(options, hosts, facts))
 
 
@@ -223,7 +229,8 @@ def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | 
     if MASK_VARIABLE in options.env and gpu_count:
         gpu_count = len(parse_mask(options.env[MASK_VARIABLE]))
     if host.slots is not None:
-        # A scheduler's node file may have a slot for each core.
+        # Start at most one worker per GPU, since a scheduler's node file may list a slot for each
+        # CPU core.
         return min(host.slots, gpu_count or host.slots)
     if nproc is None:
         # As in DeepSpeed, named hosts use all their GPUs. As in torchrun, the default is 1.
@@ -246,7 +253,7 @@ def _require_worker_count(options: LaunchOptions, host: Host, facts: Facts) -> i
     if count is not None:
         return count
     if options.nproc_per_node is None:
-        return 1  # A dry run asks no host.
+        return 1  # Assume one worker, since a dry run does not ask the hosts what they have.
     raise ConfigError(
         f"--nproc-per-node {options.nproc_per_node}: what host {host.name} has is not known; "
         "say its slots"

@@ -88,7 +88,7 @@ class _RendezvousTimeout(RendezvousError):
     code = HOST_LOST
 
 
-# Getting the welcome
+# Getting the welcome, which has the settings for joining a job
 
 
 async def request_welcome(
@@ -122,7 +122,8 @@ async def follow_invitation(
     key = facts.env.get(JOB_KEY_VARIABLE, "")
     answer = await rendezvous.request_welcome(endpoint, applicant, key, options.port_range)
     welcome = _open_welcome(decode(answer, WelcomeAnswer))
-    # The other nodes look for the job here, so this node serves the rendezvous again.
+    # Serve the rendezvous on this node again, since the other nodes still look for the job at its
+    # endpoint.
     return welcome._replace(common=replace(welcome.common, endpoint=per_node.get_endpoint(options)))
 
 
@@ -138,7 +139,8 @@ async def ask_to_return(options: LaunchOptions, facts: Facts, plan: Plan) -> Wel
 
 
 def _describe_node(options: LaunchOptions, facts: Facts, plan: Plan | None) -> Applicant:
-    # Under Slurm the key tells jobs apart, and the first node may have changed a taken id.
+    # Under `srun`, do not ask for the job by its id. The first node may have changed the id because
+    # it was taken, and the key tells jobs apart anyway.
     job_id = None if options.slurm_step else options.join or options.job_id
     return describe_applicant(facts.own_names[0], plan.job if plan else None, job_id)
 
@@ -151,7 +153,8 @@ def _open_welcome(answer: WelcomeAnswer) -> Welcome:
             "start it with --join-timeout SECONDS to let hosts join"
         )
 
-    # Check the versions before unpickling. The first host's addresses play no part in that.
+    # Compare the versions before unpickling the assignment. Leave out the first host's addresses,
+    # which play no part in that comparison.
     first = msgspec.structs.replace(decode(answer.hello, Hello), addresses=())
     failures = handshake.find_mismatches({first.hostname: first}, handshake.describe_host())
     if failures:
@@ -233,7 +236,8 @@ async def _ask_rendezvous(
     timeout_s = per_node.get_timeout(options, "join_timeout")
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
-    # Under `srun` all nodes write to one place, and the first node is sure to come.
+    # Under `srun`, print the first notice later. The output of all nodes is merged there, and the
+    # first node is sure to start.
     first_notice_s = _WAITING_NOTICE_INTERVAL_S if options.slurm_step else _FIRST_WAITING_NOTICE_S
     next_notice_at = clock() + first_notice_s
     while True:
@@ -316,8 +320,9 @@ async def choose_first_address(
         return ChosenAddresses({link.host.name: "127.0.0.1"}, {link.host.name: "lo"})
     link.host = replace(link.host, addr=endpoint_host)
 
-    # The endpoint's name may not tell: Ubuntu resolves a host's own name to 127.0.1.1, and systemd
-    # to the addresses of all its interfaces.
+    # If the endpoint's name does not single out an interface, wait and see at which address another
+    # node reaches us. The name is often no help: Ubuntu resolves a host's own name to 127.0.1.1,
+    # and systemd to the addresses of all its interfaces.
     candidates = await find_candidates(link, options.iface)
     named_interfaces = {candidate.interface for candidate in candidates if candidate.preferred}
     routable = [each for each in candidates if not ip_address(each.address).is_link_local]
@@ -415,7 +420,9 @@ async def build_session(
         f"of {common.first_host}; "
         f"logs in {job.log_dir}"
     )
-    if not options.slurm_step:  # `srun` merges the output of all nodes, and the first says it too.
+    # Skip the notice under `srun`. That merges the output of all nodes, and the first node reports
+    # the join too.
+    if not options.slurm_step:
         await listener(LaunchEvent("message", notice))
     return LaunchSession([link], [assignment], job, listener)
 
@@ -502,7 +509,7 @@ def _describe_own_host(
         worker_count = count_workers_on(options, link.host, facts) or 0
     host = replace(link.host, slots=worker_count or welcome.slots)
     (capacity,) = compute_capacities(welcome.common.job, [host], facts)
-    # In a job that runs on real GPUs, a host without any must not offer devices.
+    # If the first host has real GPUs and this host has none, offer no devices.
     if decode(welcome.common.hello, Hello).gpu_count and not facts.gpu_count:
         capacity = capacity._replace(devices=())
     return build_node(capacity, worker_count)
@@ -555,14 +562,17 @@ def wait_for_first_node(options: LaunchOptions, welcome: Welcome, code: int) -> 
     job may go on without this node, or may still be committing a checkpoint.
     """
     for number in (signal.SIGTERM, *spawn.WARNING_SIGNALS):
-        signal.signal(number, signal.SIG_IGN)  # The first node gets them too, and ends the job.
+        # Ignore the scheduler's signals. The first node gets them too, and ends the job.
+        signal.signal(number, signal.SIG_IGN)
     has_waited = False
     with suppress(OSError):
         while not _serves_other_job(per_node.get_endpoint(options), welcome.common):
             has_waited = True
             time.sleep(_RETRY_INTERVAL_S)
     if code == HOST_LOST and has_waited:
-        return 0  # `srun` exits with the highest code, and only the first node knows the job's.
+        # Exit with 0, so that the first node's exit code counts. `srun` exits with the highest code
+        # of its tasks, and only the first node knows how the job has ended.
+        return 0
     if code:
         time.sleep(_FIRST_LAUNCHER_EXIT_S)
     return code
@@ -581,6 +591,7 @@ def _serves_other_job(endpoint: tuple[str, int], common: Assignment) -> bool:
         except OSError:
             return False  # The first node is too busy to answer.
         except ConfigError:
-            return True  # It has drawn another key.
-    # A first node that waits to get back into the job offers no public key.
+            return True  # The answer was made with another key, so it comes from a later launch.
+    # A different public key means a later launch. An empty one does not: it comes from a first node
+    # that is waiting to rejoin the job.
     return decode(message, rendezvous.JobOffer).key not in ("", common.security[0].hex())

@@ -25,7 +25,8 @@ class RestartLines:
         if not restart.is_routine:
             return text, False
 
-        # Numbers and the messages of errors vary without end, so they do not tell causes apart.
+        # Compare causes without their numbers and without the error's message. Both vary endlessly,
+        # and would make every restart look new.
         cause = ""
         if restart.failure is not None:
             cause = restart.failure.category + re.sub(r"\d+", "", restart.failure.cause)

@@ -56,7 +56,8 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
     gains_workers = options.driven or options.as_ray
-    # Actors and worker groups come later, with restarts of their own.
+    # Skip this warning if the job adds actors or worker groups later. They have their own restart
+    # settings, which the plan does not show.
     if not gains_workers:
         unused.warn_of_hang_action(plan.job, options.on_hang)
     resource_warnings.warn_of_allocation(options, plan, facts)
@@ -136,8 +137,8 @@ class Launcher:
         try:
             outcome = await self._run_session(listener)
             session = self._session
-            # A job that has begun to stop since its welcome leaves the rendezvous to the next one.
-            # Under `srun`, no next job is going to come.
+            # Try once more if the job began to stop after it had accepted this host. That job frees
+            # the rendezvous, and the next job can use it. Under `srun` there is no next job.
             if session and session.was_turned_away and not self.options.slurm_step:
                 self._session = None
                 outcome = await self._run_session(listener)
@@ -252,7 +253,8 @@ class Launcher:
             options = await joining.adopt_role(options, welcome, listener)
         if options.role != self.options.role:
             plan = plan_launch(options, facts)
-        await asyncio.gather(*(link.close() for link in self._links))  # Those of a job given up.
+        # Close the links of an earlier session, if this launcher has had one.
+        await asyncio.gather(*(link.close() for link in self._links))
         settings = joining.build_ssh_settings(options, facts)
         self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)
         return await joining.build_session(options, facts, welcome, plan, self._links[0], listener)
@@ -265,7 +267,8 @@ class Launcher:
         expects_others = is_per_node or options.join_timeout is not None
         is_alone = len(hosts) == 1 and hosts[0].local and not expects_others
         if is_alone:
-            # There is nothing to learn in a handshake, so do not wait for the agent's interpreter.
+            # Skip the handshake. It tells nothing new about this machine, and would make us wait
+            # for the agent's interpreter to start.
             plan = plan_launch(options, self._facts)
             self._links = [await AgentLink.from_local_agent(hosts[0], self._start_local_agent())]
         else:
@@ -313,7 +316,8 @@ class Launcher:
 
         addresses = await choose_addresses(links, options.iface, options.port_range)
         if options.driven and settings.carrier == "srun":
-            # This program will call the workers, and no ssh server has told the hosts its address.
+            # Let the hosts accept connections from this machine, since this program will call the
+            # workers. With ssh, the hosts learn our address from sshd, but with srun they do not.
             own_addresses = tuple(address for _, address in list_interfaces())
             return replace(addresses, accept_from=addresses.accept_from + own_addresses)
         return addresses
@@ -322,7 +326,8 @@ class Launcher:
         self, hosts: Sequence[Host], settings: DialSettings, listener: EventListener
     ) -> Plan:
         """Dial the hosts, plan with what they have, and keep only the links that the plan uses."""
-        from runtime.launcher.connections.dial import dial_all  # A job on one host does without.
+        # Import this late, since a job on one host does not need it.
+        from runtime.launcher.connections.dial import dial_all
 
         unreachable: list[HostFailure] = []
         if self.options.sync is not None:
@@ -333,7 +338,8 @@ class Launcher:
         try:
             plan = plan_launch(self.options, self._facts)
         except ConfigError as error:
-            # If hosts are missing, that is the likely cause, and the better thing to report.
+            # If some hosts are unreachable, report them instead. They are the likely reason why
+            # planning has failed.
             if unreachable:
                 raise HostsFailed.from_failures(unreachable) from None
             raise error from None
@@ -347,7 +353,8 @@ class Launcher:
         await asyncio.gather(*(link.close() for link in unused_links.values()))
         self._links = used_links
 
-        # srun passes on the whole environment by itself.
+        # Only ssh needs the notice about withheld secrets, since srun passes on the whole
+        # environment.
         if settings.carrier == "ssh" and not all(link.local for link in used_links):
             withheld_secrets = describe_withheld_secrets(plan.job, self._facts.env)
             if withheld_secrets:
@@ -362,7 +369,8 @@ class Launcher:
         if not await self._is_job_id_taken(is_id_shared):
             return
         taken_id = self._job_id
-        if is_id_shared:  # The other nodes would go on asking for the id that they were given.
+        # We cannot change the id, since the other nodes would go on asking for the old one.
+        if is_id_shared:
             raise ConfigError(
                 f"--rdzv-id {taken_id}: a job of this id runs already; give all nodes another one"
             )
@@ -373,7 +381,8 @@ class Launcher:
 
     async def _is_job_id_taken(self, is_id_shared: bool) -> bool:
         """Try to lock the id. Return whether another launcher or a detached job has it."""
-        from runtime.launcher.admin import job_client  # Few launches choose their id.
+        # Import this late, since few launches choose their id.
+        from runtime.launcher.admin import job_client
 
         with suppress(OSError, RuntimeFault):
             lock = await run_in_home(partial(jobs.claim_id, self._job_id))
@@ -382,7 +391,8 @@ class Launcher:
             self._open_files.enter_context(lock)
             earlier_job = await run_on_disk(jobs.read, self._job_id)
             if is_id_shared and not earlier_job.detached:
-                # That job has lost its first launcher. If it still runs, it invites this node.
+                # We got the lock, so the earlier job's first launcher is gone, and the id counts as
+                # free. If that job still runs on other nodes, it will invite this node to rejoin.
                 return False
             state = await job_client.query_state(earlier_job)
             if state.stage == "unknown":

@@ -110,7 +110,8 @@ def _locate_local_file(options: LaunchOptions, facts: Facts) -> str:
 
 
 def _name_file(options: LaunchOptions, facts: Facts) -> str:
-    # A requeued job keeps its id, and a node may still have the file of an earlier run.
+    # Put the restart count into the name. A requeued job keeps its id, and a node may still have
+    # the file of an earlier run.
     run_number = facts.env.get("SLURM_RESTART_COUNT", "0")
     return f".runtime-key-{os.getuid()}-{options.slurm_step}-{run_number}"
 
@@ -139,13 +140,15 @@ def _read_file(path: str) -> str:
 
 def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:
     """Read the key on the first node. Slurm runs the command only for the allocation's user."""
-    # An endpoint may be an address or a full name, but srun knows only Slurm's own names.
+    # Translate the endpoint into Slurm's name for the first node. The endpoint may be an address or
+    # a fully qualified name, which srun does not know.
     endpoint_host, _ = per_node.get_endpoint(options)
     names = [node.name for node in slurm.list_allocation_nodes(facts.env)]
     short_name = endpoint_host.partition(".")[0]
     first_node = next((name for name in names if name in (endpoint_host, short_name)), names[0])
 
-    # Another user could have made the file in /tmp, so its owner and mode are checked there.
+    # Read the file only if it is ours and private, since another user could have created it in
+    # /tmp.
     path = shlex.quote(_locate_local_file(options, facts))
     command = f"find {path} -type f -user {os.getuid()} -perm 600 -exec cat {{}} +"
     srun = subprocess.run(

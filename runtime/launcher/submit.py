@@ -26,7 +26,8 @@ def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
     """
     sbatch_argv = _build_sbatch_argv(options, facts)
     if options.slurm_args:
-        # They have had their effect by then, so the batch job must not warn that they have none.
+        # Clear --slurm-args in the batch job's command. sbatch has applied them by then, and the
+        # launcher in the batch job would warn that they have no effect.
         argv = append_flag(argv, "--slurm-args=")
     launch_argv = [sys.executable, *_get_launch_command(), *argv]
     if options.dry_run and "--dry-run" in launch_argv:

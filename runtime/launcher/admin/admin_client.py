@@ -171,7 +171,8 @@ async def _start_remote_endpoint(
     link = await AgentLink.start_through(Host(name, local=False), [*shell.words, command])
     stack.push_async_callback(link.close)
     stack.callback(link.kill)
-    await link.read_marker(token)  # The first marker has Python's version, which may be any.
+    # Skip the first marker line, which has Python's version. Any version will do here.
+    await link.read_marker(token)
     startup_output = link.startup_output
     package_version = await link.read_marker(token)
 

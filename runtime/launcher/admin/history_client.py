@@ -64,7 +64,8 @@ async def fetch_events(job: JobRecord) -> list[JobEvent]:
 
     events = merge_events(logs)
     for event in events:
-        event.at = event.at or job.started  # It is not known when a gap began.
+        # A "gap" event has no time of its own, so give it the time of the job's start.
+        event.at = event.at or job.started
     return events
 
 

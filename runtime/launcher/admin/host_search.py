@@ -83,8 +83,8 @@ async def run_on_admin_host(
         if not search.is_exhausted:
             search = await _search_for_admin_host(job, login_limit)
             is_new_host = (search.host.name, search.host.process) not in tried_agents
-            # An exhausted search gives a host that is reachable, but does not know the job. Try it
-            # only if the last host could not be reached at all.
+            # A search that found no host which knows the job (`is_exhausted`) still returns a
+            # reachable host. Try that host only if the previous one could not be reached at all.
             is_promising = not search.is_exhausted or isinstance(result, RuntimeFault)
             if is_new_host and is_promising:
                 continue
@@ -98,7 +98,9 @@ async def load_learned_hosts(job: JobRecord) -> JobRecord:
     discovered and stored.
     """
     if job.is_from_log_folder:
-        return job  # The record in the home has ways to the hosts, and a folder must lead nowhere.
+        # Do not merge in the record from the home folder, which has the commands for logging in to
+        # the hosts. A log folder is only data, and reading it must cause no login.
+        return job
     with suppress(OSError, ConfigError):
         stored = await run_on_disk(jobs.read, job.job_id, timeout_s=_DISK_TIMEOUT_S)
         return jobs.merge(job, stored)
@@ -110,7 +112,8 @@ async def store_learned_hosts(job: JobRecord, remote_record: JobRecord) -> JobRe
 
     Store and return the result.
     """
-    # We run the commands that lead to a host, so we take none from another machine.
+    # Never take the login commands (`way`) from another machine's record, since this machine would
+    # execute them. Keep our own, and derive those of new hosts from the first host's.
     shells = [host.way for host in job.hosts]
     for new_host in remote_record.hosts[len(job.hosts) :]:
         shells.append(derive_remote_shell(job.hosts[0], new_host.machine))
@@ -132,7 +135,8 @@ async def fetch_record(job: JobRecord, admin: AdminConnection) -> JobRecord | No
     with suppress(RuntimeFault):
         answer = await admin.ask(RecordRequest(job.job_id))
         record = jobs.decode_record(answer.record)
-        if record.peer == job.peer:  # Otherwise it belongs to another job that had the same id.
+        # A record with a different `peer` belongs to another job that had the same id.
+        if record.peer == job.peer:
             return record
     return None
 
@@ -206,7 +210,8 @@ class _HostSearch:
             return None
         untried = [index for index in range(len(hosts)) if index not in self._tried_hosts]
         if len(self._tried_hosts) >= _ANSWERS_TO_END_SEARCH:
-            # A lost host is worth a login only because it may have joined again.
+            # Skip the lost hosts once several hosts have been tried. A lost host can know the job
+            # only if it has joined again.
             untried = self._exclude_lost_hosts(untried)
         # Lost hosts come last. Among the others, this machine comes first.
         return min(
@@ -224,8 +229,9 @@ class _HostSearch:
                     self._hosts_knowing_job.append(index)
                     return
                 record = await fetch_record(self._job, admin)
-                # The first host and those that joined must have a record. Another host has none if
-                # its agent has never registered, so there the logs tell whether files are gone.
+                # Note whether the job's files have been deleted on this host. The first host and
+                # hosts that joined always write a record. Any other host has none if its agent
+                # never registered, so there we also look for logs.
                 should_have_record = index == 0 or host.joined
                 if record is not None:
                     updated = await store_learned_hosts(self._job, record)
@@ -248,13 +254,15 @@ class _HostSearch:
             and 0 in self._hosts_not_knowing_job
             and 0 not in self._hosts_without_job_files
         ):
-            # The first host's own record shows that it has been the only master.
+            # A job with so few hosts has only ever had the first host as its master, and that host
+            # still has its record. So its answer is final.
             return _SearchResult(hosts[0])
 
         silent = self._exclude_lost_hosts(sorted(self._errors_by_host))
         only_we_answered = all(jobs.is_here(hosts[index]) for index in self._hosts_not_knowing_job)
         if not self._hosts_not_knowing_job or (silent and only_we_answered):
-            # This machine may be the one that is cut off.
+            # No other machine has answered. This machine may be cut off from the network, so we
+            # cannot conclude that the job is gone.
             reasons = [
                 f"{hosts[index].name}: {error}" for index, error in self._errors_by_host.items()
             ]

@@ -26,7 +26,7 @@ _OPENING_QUOTES = tuple("\"'“„‘")
 _MAX_VALUE_LENGTH = 128 * 1024
 """The longest value of a variable. Linux refuses to start a program with a longer one."""
 
-# What a shell would do with the matches of each pattern, and what to write for that.
+# For each regular expression: what a shell would do with a match, and what to write instead.
 _SHELL_SYNTAX_IN_QUOTES = {
     "`": "run the command in backticks. Write its result instead",
     r"\$[\d$?!#@*\[-]": "replace a parameter such as $1 or $$. Write its value instead",
@@ -119,7 +119,8 @@ def _find_shell_syntax(text: str, *, is_exported: bool) -> str | None:
     if quoted and quoted["quote"] == "'":
         return _SHELL_SYNTAX["'"] if "'" in quoted["text"] else None
 
-    # These two escapes are understood, unless their backslash is itself escaped.
+    # Mask the escapes that `_parse_value` handles as a shell does, so that they cause no warning:
+    # \$, and within quotes also \". They do not count if their backslash is itself escaped.
     if quoted:
         value = re.sub(r'(?<!\\)\\["$]', "_", quoted["text"])
         syntax = _SHELL_SYNTAX_IN_QUOTES
@@ -157,7 +158,8 @@ def _expand_dollar_expression(
     name = match["bare"] or match["name"]
     if match["default"] is not None:
         return env.get(name) or match["default"]
-    # A line such as PYTHONPATH=$PYTHONPATH:/x may extend a list that does not exist yet.
+    # Let an unset variable refer to itself, as in PYTHONPATH=$PYTHONPATH:/x. Such a line extends a
+    # list that may not exist yet.
     if name in env or name == assigned_name:
         return env.get(name, "")
     reason = "needs a shell"

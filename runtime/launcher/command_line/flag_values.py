@@ -60,7 +60,8 @@ def parse_job_id(text: str) -> str:
     job_id = re.sub(r"^\.|[^A-Za-z0-9._-]", "_", parse_text(text))
     if job_id == text and len(text) <= _MAX_JOB_ID_LENGTH:
         return text
-    # Each node must come to the same id, and different texts to different ids.
+    # Append a checksum of the original text. Unlike a random suffix, it is the same on each node,
+    # and it keeps apart texts that differ only in the replaced or cut characters.
     suffix = f"-{zlib.crc32(text.encode(errors='replace')):08x}"
     return job_id[: _MAX_JOB_ID_LENGTH - len(suffix)] + suffix
 
@@ -145,7 +146,8 @@ def parse_interfaces(text: str) -> tuple[str, ...]:
         if "/" in interface:
             from ipaddress import ip_network
 
-            ip_network(interface, strict=False)  # Its ValueError says what is wrong.
+            # This call only validates. Its ValueError says what is wrong with the network.
+            ip_network(interface, strict=False)
     return interfaces
 
 
@@ -207,7 +209,8 @@ def parse_torchrun_log_prefix(text: str) -> str:
     """Translate torchrun's template into ours. As there, unknown placeholders stay as they are."""
     from string import Template
 
-    # No argument can hold a NUL, so that marks the dollar signs that are to stay placeholders.
+    # Write the "$" of our own placeholders as NUL, which no argument can contain. All other dollar
+    # signs can then be escaped, before NUL is turned back into "$".
     marked = Template(parse_text(text)).safe_substitute(
         role_name="\0{role}", hostname="\0{host}", rank="\0{rank}", local_rank="\0{local_rank}"
     )

@@ -70,12 +70,14 @@ def apply_rules_of_torchrun(
 ) -> None:
     """Give a line torchrun's meaning, and settle the combinations that our checks would refuse."""
     has_own_program = values.keys() & {"job_file", "as_ray", "as_deepspeed", "no_python"}
-    # Options such as --log-dir are torchrun's too, but do not show that a line was written for it.
+    # Take a command line as written for torchrun only if it gives the job's size in torchrun's way.
+    # An option such as --log-dir is torchrun's too, but proves nothing by itself.
     has_torchrun_layout = values.keys() & {"nproc_per_node", "nnodes", "standalone"}
     is_for_torchrun = any(map(is_torchrun_option, spellings)) and has_torchrun_layout
     if values.get("as_torchrun") or (is_for_torchrun and not has_own_program):
-        # A line has this `--` to hide the script's options from torchrun's parser. Before any other
-        # word it is meant for the program, as in `wrapper.py -- COMMAND`.
+        # Drop a `--` that follows the script and precedes an option. In a torchrun command it only
+        # hides the script's options from torchrun's parser. Before any other word it is meant for
+        # the program, as in `wrapper.py -- COMMAND`, so only --as-torchrun drops it there.
         next_word = program[2] if len(program) > 2 else "--"
         hides_options = next_word.startswith("--") or re.fullmatch("-[A-Za-z]+", next_word)
         if program[1:2] == ["--"] and (hides_options or values.get("as_torchrun")):
@@ -94,13 +96,15 @@ def apply_rules_of_torchrun(
 
     fewest_nodes, most_nodes = values.get("nnodes", (1, 1))
     if values.get("standalone") and fewest_nodes == 1 and most_nodes > 1:
-        most_nodes = 1  # No other node could find this one.
+        # With --standalone no other node can find this one, so the job has exactly one node.
+        most_nodes = 1
         values["nnodes"] = (1, 1)
     is_static = values.get("rdzv_backend", "static") == "static" and not values.get("standalone")
     if not is_static and values.get("node_rank", 0) >= most_nodes:
         del values["node_rank"]
 
-    # Scripts label each node's output by `--role $(hostname -s):`. The nodes still share one role.
+    # Use a --role that is no valid role name only as a label. torchrun scripts label each node's
+    # output with `--role $(hostname -s):`, but the nodes must still share one role.
     if "role" in values and not is_role_name(values["role"]) and "job_file" not in values:
         values["role_label"] = values.pop("role")
 
@@ -208,7 +212,8 @@ def find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
         problems.append("--as-deepspeed: leave it out of a line for accelerate")
     if names_num_processes(values) and ("total" in values or "nproc_per_node" in values):
         problems.append("--num_processes, and -n or --nproc-per-node: one of them, not both")
-    # accelerate takes --config as short for --config_file.
+    # accelerate takes --config as short for --config_file, so a YAML file here was probably meant
+    # for accelerate.
     if values.get("config_file", "").endswith((".yaml", ".yml")):
         problems.append("--config: takes a runtime.toml; give accelerate's config as --config_file")
     return problems

@@ -72,8 +72,8 @@ def read_job_with_overrides(text: str, source: str, overrides: Sequence[Override
     except ConfigError:
         if not overrides:
             raise
-    # Fail once more, with a message that mentions `--set`. The first call could not have this
-    # label, since `source` also gives the job its default name.
+    # Parse again, only to raise the same error with `--set` in its message. The first call could
+    # not use this label, since `source` also gives the job its default name.
     return parse_job_table(document, [], f"{source} with --set")
 
 
@@ -131,7 +131,8 @@ def _parse_value(override: Override, old_value: object) -> object:
         return _parse_with_type_of(text, old_value)
     except ValueError as error:
         if path[0] != "config":
-            # Some keys of a job take several types, and `job_toml.py` knows which.
+            # Some keys of a job accept several types. So guess the type, and leave the check to
+            # `job_toml.py`.
             return _guess_value(text)
         raise ValueError(
             f"{error}, as the file's {format_value(old_value)} is; "
@@ -153,8 +154,8 @@ def _parse_with_type_of(text: str, example: object) -> object:
 
     value = _guess_value(text)
     if isinstance(example, int):
-        if isinstance(value, float) and value.is_integer():  # People write 1e4 steps.
-            # `int(1e23)` would give the nearest float's digits, and not those that were written.
+        if isinstance(value, float) and value.is_integer():  # Accept a count such as 1e4.
+            # Convert through `Decimal`, since `int(1e23)` gives 99999999999999991611392.
             return int(Decimal(repr(value)))
         if type(value) is not int:
             raise ValueError("must be a whole number")
@@ -173,7 +174,8 @@ def _parse_list(text: str, example: list[object]) -> list[object]:
     if inner.startswith("[") and inner.endswith("]"):
         inner = inner[1:-1]
     if re.search(r"""[][{}"']""", inner):
-        # A comma may be inside an item here, so only TOML's own rules will do.
+        # With quotes or nested brackets, an item may contain a comma. So let the TOML parser split
+        # the list.
         items = _parse_toml_value(f"[{inner}]")
         if not isinstance(items, list):
             raise ValueError("must be a list")
@@ -194,7 +196,7 @@ def _guess_value(text: str) -> object:
     word = text.strip()
     if word.lower() in ("true", "false"):
         return word.lower() == "true"
-    # Python knows spellings that TOML refuses, such as ".5" and "007".
+    # Try Python's number parsers first. They accept ".5" and "007", which TOML refuses.
     for number_type in (int, float):
         with suppress(ValueError):
             return number_type(word)
@@ -215,7 +217,8 @@ def _remove_quotes(text: str) -> str:
 def _parse_toml_value(text: str) -> object:
     """Return the value that `text` is in TOML, or None if it is none."""
     try:
-        # In brackets, a "#" in the text cannot pass as the beginning of a comment.
+        # Parse the text inside a list. A "#" then comments out the closing bracket and causes an
+        # error, instead of silently cutting off the rest of the value.
         values = parse_toml(f"values = [{text}]", "")["values"]
     except ConfigError:
         return None

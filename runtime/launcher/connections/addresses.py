@@ -66,11 +66,14 @@ class ChosenAddresses:
     def build_env(self, host: str) -> dict[str, str]:
         """Return the variables that tell torch's backends which interface to use on `host`."""
         interface = self.interface[host]
-        # Gloo would otherwise go by the host's name.
+        # Always name the interface for Gloo, which would otherwise choose it by resolving the
+        # host's name.
         env = {"GLOO_SOCKET_IFNAME": interface}
-        # NCCL searches for itself and may use several interfaces, so only the user overrides it.
+        # Name it for NCCL only if the user has chosen it. NCCL finds interfaces by itself, and may
+        # use several.
         if self.is_explicit:
-            env["NCCL_SOCKET_IFNAME"] = f"={interface}"  # Without "=", it would be a prefix.
+            # The "=" asks for an exact match. Without it, NCCL takes the name as a prefix.
+            env["NCCL_SOCKET_IFNAME"] = f"={interface}"
         return env
 
 
@@ -178,7 +181,8 @@ async def resolve_own_names(iface: Sequence[str]) -> tuple[str, ...]:
         elif own_addresses.intersection(addresses):
             choices += sorted(own_addresses.intersection(addresses))
         elif not all(ip_address(address).is_loopback for address in addresses):
-            choices.append(choice)  # This is another host's name, which is refused later.
+            # This name belongs to another host. Keep it, so that a later check refuses it.
+            choices.append(choice)
     return tuple(choices)
 
 
@@ -207,7 +211,8 @@ def _list_source_addresses(links: Iterable[AgentLink]) -> tuple[str, ...]:
     for link in links:
         assert link.hello is not None
         addresses += [address for _, address in link.hello.addresses]
-        # The launcher's address is "" without ssh, and "UNKNOWN" if sshd was reached by a pipe.
+        # Add the launcher's address as sshd has seen it, if that is an IP address. It is "" without
+        # ssh, and "UNKNOWN" if sshd was reached through a pipe.
         with suppress(ValueError):
             ip_address(link.hello.ssh_client)
             addresses.append(link.hello.ssh_client)
@@ -234,7 +239,8 @@ async def _probe_addresses(
         results = await _run_in_turns(connecting)
         attempts = {link.host.name: result for link, result in zip(others, results, strict=True)}
 
-        # Among the targets that most hosts have reached, `max` returns the first and best one.
+        # Choose the address that most hosts have reached. `targets` has the best address first, and
+        # on a tie `max` returns the first.
         best = max(targets, key=lambda target: len(_find_hosts_that_reached(attempts, target)))
         source_by_host = _find_hosts_that_reached(attempts, best)
         if (
@@ -287,7 +293,8 @@ async def _try_connecting(
     """
     assert link.hello is not None
     answer = await _ask_agent(link, command, command.timeout_s)
-    # The agent reports its source address without the scope.
+    # Key the addresses without their IPv6 scope, such as "%eth0", since the agent reports its
+    # source address without it.
     own_addresses = {
         address.partition("%")[0]: Candidate(address, interface)
         for interface, address in link.hello.addresses

@@ -70,7 +70,8 @@ def describe_host_failures(failures: Sequence[HostFailure], consequence: str = "
     lines = []
     hosts_by_kind = defaultdict(list)
     for failure in failures:
-        # A reason may have the host's name, and its address.
+        # Group the reasons without the host's name and without digits, so that reasons which differ
+        # only in the name or the address count as alike.
         kind = re.sub(r"\d+", "", failure.reason.replace(failure.host, ""))
         hosts_by_kind[kind].append(failure.host)
         if len(hosts_by_kind[kind]) <= _MAX_SIMILAR_FAILURES:
@@ -139,7 +140,8 @@ class AgentLink:
 
         If it is `tied`, it is killed when this process dies.
         """
-        limits.raise_open_file_limit()  # A process may have a link to each host.
+        # Each link takes several descriptors, and this process may have a link to every host.
+        limits.raise_open_file_limit()
         child_stdin, our_stdin = os.pipe()
         our_stdout, child_stdout = os.pipe()
         our_stderr, child_stderr = os.pipe()
@@ -206,7 +208,9 @@ class AgentLink:
             self._exit_watcher.kill()
             return
         self._exit_watcher.send_signal(spawn.KILL_AGENT_SIGNAL)
-        self._exit_watcher.send_signal(signal.SIGCONT)  # The reaper may have been stopped.
+        # Our child is the agent's reaper. If it is stopped, it handles no signal until it is
+        # continued.
+        self._exit_watcher.send_signal(signal.SIGCONT)
 
     def disown(self) -> None:
         """Let a detached agent go on without us. Kill its ssh client, if it has one."""
@@ -226,7 +230,8 @@ class AgentLink:
             self.kill()
             status = await asyncio.shield(self._exit)
         if self._stderr_reader is not None:
-            # The process's last output may arrive after the news of its exit.
+            # Wait briefly for the rest of its standard error, which may arrive after the process
+            # has exited.
             await asyncio.wait({self._stderr_reader.closed}, timeout=_STDERR_TIMEOUT_S)
         return status
 

@@ -33,7 +33,8 @@ def build_remote_shell(host: Host, settings: DialSettings) -> RemoteShell:
         # Later commands may run outside the allocation, so they must name it.
         slurm_id = os.environ.get("SLURM_JOB_ID", "")
         argv.insert(argv.index("srun") + 1, f"--jobid={slurm_id}")
-    # ssh's options may contain paths that are relative to the launch's working directory.
+    # Run the command in the launch's working directory, since ssh's options may contain paths that
+    # are relative to it.
     in_workdir = ("sh", "-c", 'cd "$0"; exec "$@"', settings.workdir)
     return RemoteShell(host.python or settings.python, (*in_workdir, *argv))
 
@@ -44,7 +45,8 @@ def derive_remote_shell(known_host: JobHost, machine: str) -> RemoteShell | None
     Return None if `known_host` is not reached through ssh.
     """
     shell = known_host.way
-    # An ssh command ends with "--" and the host's name. An srun command does not.
+    # Recognize an ssh command by its end, which is "--" and the host's name. An srun command ends
+    # differently.
     if shell is None or shell.words[-2] != "--":
         return None
     return shell._replace(words=(*shell.words[:-1], machine))

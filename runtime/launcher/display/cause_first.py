@@ -40,7 +40,7 @@ class CauseFirstQueue:
             text = f"{event.name} was killed ({event.text})"
             self._unreported_kill = LaunchEvent("message", text)
             self._killed_at = loop.time()
-        elif event.kind == "restarting":  # Its text names the cause.
+        elif event.kind == "restarting":  # The line about the restart names the kill already.
             self._unreported_kill = None
 
         is_traceback = event.kind == "stderr" and _TRACEBACK_HEADING in event.data

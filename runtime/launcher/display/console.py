@@ -124,7 +124,9 @@ class Console:
                 if self._bars.is_drawn and are_bars_in_the_way:
                     return self._count_as_backlog(self._bars.erase())
                 if self._backlog:
-                    self._next_redraw_at = 0.0  # Displaced bars would flicker if they waited.
+                    # Redraw the bars right after this output has erased them. Waiting for the next
+                    # regular redraw would make them flicker.
+                    self._next_redraw_at = 0.0
                     return self._backlog.popleft()
                 if self._closed:
                     return None
@@ -150,7 +152,8 @@ class Console:
         while start < len(data) and fd not in self._broken_fds:
             end = start + _MAX_WRITE_BYTES
             if end < len(data):
-                # Others may write to the same place, so a write ends with a line if it can.
+                # End each write at a line break if possible. Other processes may write to the same
+                # file or pipe, and their output should not land in the middle of our line.
                 end = data.rfind(b"\n", start, end) + 1 or end
             try:
                 start += os.write(fd, data[start:end])

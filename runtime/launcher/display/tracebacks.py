@@ -48,7 +48,7 @@ _MAX_NAME_RANGES = 8
 
 _HEADING = re.compile(
     rb"(  \+ Exception Group )?Traceback \(most recent call last\):"
-    rb'|  File ".*", line \d+'  # This begins a SyntaxError in the script itself.
+    rb'|  File ".*", line \d+'  # A SyntaxError in the script itself begins with this line.
 )
 _HEADING_WORDS = (b"Traceback (most", b'  File "')
 """Every heading contains one of these, which are much faster to look for."""
@@ -171,9 +171,11 @@ class TracebackFolder:
                 self._roles_that_keep_crashing.add(event.name)
             else:
                 self._roles_that_keep_crashing.discard(event.name)
-                self._shown_by_signature.clear()  # Each attempt shows its own errors.
+                # Forget the shown tracebacks, so that each attempt's errors are shown in full.
+                self._shown_by_signature.clear()
         elif held is not None and not held.is_in_frames:
-            self._release(event.name)  # What the worker does next must not overtake it.
+            # Show the worker's held traceback first, so that its later events do not overtake it.
+            self._release(event.name)
         self._show(event)
 
     def flush(self) -> None:
@@ -231,7 +233,8 @@ class TracebackFolder:
         signature = b"\n".join(held.signature)
         earlier = self._shown_by_signature.pop(signature, None)
 
-        # A worker that repeats its own traceback has failed again, which is usually news.
+        # If a worker repeats its own traceback, it has failed again, so show the traceback again.
+        # The exception is a role that keeps crashing.
         keeps_crashing = self._keeps_crashing(worker)
         is_news = earlier is not None and worker in earlier.workers and not keeps_crashing
         if earlier is None or is_news or _is_old(earlier, loop.time()):
@@ -258,7 +261,8 @@ class TracebackFolder:
         for line in lines:
             # The indented lines below a warning belong to it.
             if not line.text.startswith(b" "):
-                # A worker that was shown may repeat itself, so a small job loses no line.
+                # With `copy=worker`, the limit counts workers and not lines. A worker whose warning
+                # was shown may repeat it, so a job with few workers loses no line.
                 is_warning = _WARNING.search(line.text)
                 is_shown = not is_warning or self._admit(worker, line.text, copy=worker)
             if is_shown:
@@ -274,7 +278,7 @@ class TracebackFolder:
     def _admit(self, sender: str, text: bytes, copy: str) -> bool:
         """Return whether to show a warning or message. If not, have its sender named.
 
-        Those with the same `copy` take only one of the places on the screen.
+        Only `_MAX_SIMILAR_LINES` similar ones are shown. Those with the same `copy` count as one.
         """
         now = asyncio.get_running_loop().time()
         without_numbers = _NUMBER.sub(b"0", text)
@@ -315,7 +319,8 @@ class TracebackFolder:
 
 
 def _is_old(traceback: _ShownTraceback, now: float) -> bool:
-    # Short-lived actors may repeat one traceback for weeks, each under a new name.
+    # Limit the number of senders too. Short-lived actors may repeat one traceback for weeks, each
+    # under a new name, and `workers` would grow without end.
     return now - traceback.last_seen_at > _MAX_AGE_S or len(traceback.workers) > _MAX_SENDERS
 
 

@@ -17,7 +17,8 @@ IPC_PATH_BYTES = 107
 """The longest path of a unix socket. The kernel has 108 bytes, and one ends the path."""
 
 _KEY_PARAMETER_PATTERN = re.compile("key=[0-9a-f]{64}")
-_ADDRESS_SEPARATOR = re.compile(r" +(?=[a-z]+://)")  # A path may contain spaces, too.
+# Split only at a space that precedes a scheme, since a path may contain spaces too.
+_ADDRESS_SEPARATOR = re.compile(r" +(?=[a-z]+://)")
 
 
 class Address(NamedTuple):
@@ -72,7 +73,8 @@ def choose_nearest(addresses: Iterable[Address], folder: str | None) -> Address:
     `folder` is the directory of this process's own ipc socket.
     """
     candidates = list(addresses)
-    # Job folders have random names, so a peer with the same folder is on this host.
+    # Prefer an ipc address in our own folder. Job folders have random names, so a peer that has the
+    # same folder is on this host.
     for address in candidates:
         if address.scheme == "ipc" and os.path.dirname(address.target) == folder:
             return address

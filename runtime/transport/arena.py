@@ -82,7 +82,7 @@ class ArenaTable:
         return listener
 
     def _send_table_descriptor(self, connection: socket.socket) -> None:
-        # A worker that gets no table does without shared memory.
+        # Ignore a failure. A worker that does not get the table simply uses no shared memory.
         with connection, suppress(OSError):
             descriptors.send(connection, self._fd)
 
@@ -97,7 +97,8 @@ class ArenaTable:
         """
         if not self._free_slots:
             return None
-        # A pickled `ArenaSpec` would make every worker import this module, and so asyncio.
+        # Return a plain tuple. To unpickle an `ArenaSpec`, every worker would have to import this
+        # module, and with it asyncio.
         return self._path, self._free_slots.pop(), self._size
 
     def release_slot(self, slot: int) -> None:
@@ -139,7 +140,7 @@ class ArenaAccount:
 
     def refund(self, size: int) -> None:
         """Subtract `size` bytes from this worker's usage."""
-        # The agent may have cleared the slot meanwhile.
+        # Do not go below zero, since the agent may have cleared the slot after the charge.
         self._usage_by_slot[self._slot] = max(0, self._usage_by_slot[self._slot] - size)
 
 

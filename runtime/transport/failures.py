@@ -50,7 +50,7 @@ def describe_bye(batch: frames.RecordBatch) -> str:
 class FailedLink:
     """An outbound link that could not be made. It is lost in the next pass of the loop."""
 
-    delivers_after_death = True  # No record ever leaves.
+    delivers_after_death = True  # This holds trivially, since the link never sends a record.
     outbound = True
 
     def __init__(

@@ -46,7 +46,7 @@ class HostTransport:
             self._zmq = ZmqTransport(peer, address, settings, pool)
             self._unix = UnixTransport(peer, unix_addresses[0], pool, settings)
         else:
-            # Only a unix socket can pass shared memory on, so the pool is of no use here.
+            # Leave out the pool, since only a unix socket can pass shared memory to a peer.
             self._zmq = ZmqTransport(peer, address, settings)
 
     @property

@@ -41,7 +41,7 @@ class Outbox:
         limits = self._limits
         records = self._records
 
-        # Usually all that is queued makes one batch.
+        # Fast path: usually all queued records fit into one batch.
         all_fit = self.queued_bytes <= self._batch_bytes and self._buffer_count <= limits.buffers
         if all_fit and len(records) <= limits.records:
             batch = list(records)

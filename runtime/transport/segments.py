@@ -33,22 +33,23 @@ from runtime.wire.gpu_copies import GpuBytes
 _BUFFER_ALIGNMENT = 64
 _PROT_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 
-# Python's `mmap` has no names for these.
+# Python's `mmap` module does not define these constants.
 _MAP_NORESERVE = 0x4000
 _MAP_FIXED = 0x10
 _MADV_COLLAPSE = 25
 _MAP_FAILED = ctypes.c_size_t(-1).value
 
-# Python's own `mmap` would keep one more descriptor for each mapping. These two calls keep the
-# interpreter lock, so they are only for work that is short.
+# Call libc's `mmap` directly, since Python's would keep one more descriptor open for each mapping.
+# Functions of a `PyDLL` hold the GIL, so use these two only for short work.
 _libc = ctypes.PyDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_size_t
 _libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
 _libc.munmap.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
-# This call gives the lock up, since the kernel may have to compact memory.
+# This call releases the GIL, since the kernel may take long to compact memory.
 _madvise = ctypes.CDLL(None, use_errno=True).madvise
 _madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
-# This call gives the lock up too, since the last mapping of a segment frees all its pages.
+# This call releases the GIL too. Removing the last mapping of a segment frees all its pages, which
+# takes long.
 _munmap_without_gil = ctypes.CDLL(None).munmap
 _munmap_without_gil.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
 
@@ -103,7 +104,8 @@ class SharedSegment:
         Each receiver then maps and unmaps the page in a ninth of the time.
         """
         failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, _MADV_COLLAPSE)
-        return not failed or ctypes.get_errno() == errno.EAGAIN  # EAGAIN is about this page alone.
+        # EAGAIN means that only this page has failed, so further pages are still worth trying.
+        return not failed or ctypes.get_errno() == errno.EAGAIN
 
     def protect(self, access: int) -> None:
         """Allow only `access`, such as `mmap.PROT_READ`. Any other ends the process by SIGSEGV."""
@@ -134,7 +136,8 @@ class SharedSegment:
         if self.size < SLOW_FREE_BYTES:
             _libc.munmap(self.address, self.size)
         else:
-            # No thread of a process can map memory during a `munmap`, so each call is kept short.
+            # Unmap a large segment in steps. While a `munmap` runs, no other thread of the process
+            # can map memory.
             for offset in range(0, self.size, SLOW_FREE_BYTES):
                 step_bytes = min(SLOW_FREE_BYTES, self.size - offset)
                 _munmap_without_gil(self.address + offset, step_bytes)
@@ -149,7 +152,9 @@ class SegmentUse(ctypes.Array[ctypes.c_char]):
     """
 
     _type_ = ctypes.c_char
-    _length_ = 1 << 46  # One type fits all segments. No view reaches beyond its segment's end.
+    # Declare a huge length, so that one ctypes type fits segments of every size. That is safe,
+    # since each view is cut to the size of its segment.
+    _length_ = 1 << 46
     segment: SharedSegment
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -189,7 +194,8 @@ class SegmentWriter:
         self._is_new = segment.use_count == 1
         self._makes_huge_pages = False
         self._huge_pages_end = 0
-        # Huge pages are not worth their cost for a segment that is used only once.
+        # Ask for huge pages only if a receiver has mapped this segment before. They are not worth
+        # their cost for a segment that is used only once.
         if segment.was_mapped:
             self._want_huge_pages()
 
@@ -231,7 +237,8 @@ class SegmentWriter:
     def _make_huge_pages(self, start: int, end: int) -> None:
         """Ask for huge pages for the bytes from `start` to `end`. Raises `OSError`."""
         for offset in range(start - start % HUGE_PAGE_BYTES, end, HUGE_PAGE_BYTES):
-            # The kernel needs a small page to begin with.
+            # Allocate one small page first, since the kernel cannot make a huge page from an empty
+            # range.
             allocate_pages(self._segment.fd, offset, 1)
             self._segment.make_huge_page(offset)
 

@@ -72,7 +72,8 @@ class SocketSettings:
     @property
     def keepalive_probes(self) -> int:
         """Return how many unanswered probes end a TCP connection."""
-        # One more probe lets the master declare the host lost first. Linux allows 127.
+        # Add one probe, so that the master declares a silent host lost before its connections end.
+        # Linux allows at most 127 probes.
         return min(int(self.outage_s / KEEPALIVE_S) + 1, 127)
 
 

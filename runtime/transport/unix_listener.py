@@ -64,7 +64,8 @@ class Acceptor:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
-                # Linux looks for a free descriptor first, and only then for a connection.
+                # Pause only if a connection is really waiting. Linux looks for a free descriptor
+                # first, so `accept` fails for lack of one even if nobody has connected.
                 if _is_readable(self._socket):
                     self._pause_accepting(error)
                 return
@@ -74,7 +75,8 @@ class Acceptor:
 
     def _pause_accepting(self, error: OSError) -> None:
         """Stop accepting for a moment. After too many failures in a row, replace the socket."""
-        self._loop.remove_reader(self._socket)  # Otherwise the loop would spin.
+        # The socket stays readable, so the loop would spin if it kept watching it.
+        self._loop.remove_reader(self._socket)
         self._failure_count += 1
         if self._failure_count <= _MAX_ACCEPT_RETRIES:
             self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._watch_for_connections)
@@ -87,7 +89,7 @@ class Acceptor:
     def _listen_again(self) -> None:
         try:
             self._socket = self._listen()
-        except (OSError, ConfigError):  # Connections are refused meanwhile.
+        except (OSError, ConfigError):  # Try again later. Until then, connections are refused.
             self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._listen_again)
         else:
             self._watch_for_connections()

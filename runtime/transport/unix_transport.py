@@ -103,7 +103,8 @@ class UnixTransport:
         except OSError as error:
             if not limits.is_reached(error):
                 return None
-            # ZeroMQ would meet the same limit, and could not name it.
+            # Fail the link instead of falling back to ZeroMQ, which would hit the same limit
+            # without being able to say so.
             return FailedLink(self.peer, peer, traffic_class, error, self._hub.on_link_lost)
         self._outbound_links[peer, traffic_class] = link
         self._send_hello(link, connection)
@@ -184,7 +185,8 @@ class UnixTransport:
             return
         timeout_s = self._settings.connect_s
         no_hello = WireError("no hello", f"within {timeout_s:g} s")
-        # On a busy host the job's own processes are that late, so this is worth no warning.
+        # Log the timeout only at INFO level. On a busy host, even the job's own processes can be
+        # that late with their HELLO.
         link.start_timeout(timeout_s, functools.partial(hub.reject, link, no_hello, logging.INFO))
 
     def _on_link_message(self, link: UnixLink, batch: frames.RecordBatch) -> None:

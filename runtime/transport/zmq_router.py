@@ -81,7 +81,8 @@ class LinkRouter(SocketEngine):
             link.unread_bye = batch
             return
         if not link.outbound:
-            # This tells a closing dialler that all was read, so that it may disconnect.
+            # Answer with a BYE. It tells the dialler that we have read everything, so that it may
+            # disconnect.
             self.send_link_message(link.route, frames.BYE, "")
         self.end(link, reason)
 
@@ -95,7 +96,8 @@ class LinkRouter(SocketEngine):
             self.drop(link)
 
     def _drop_stalled_link(self, link: ZmqLink) -> None:
-        link.flushed = False  # ZeroMQ is not to wait for this peer once more.
+        # Clear `flushed`, so that ZeroMQ does not linger for this stalled peer a second time.
+        link.flushed = False
         self.drop(link)
 
     def on_flushed(self, link: ZmqLink) -> None:
@@ -196,9 +198,9 @@ class BoundRouter(LinkRouter):
         if link is not None:
             self._handle_bye(link, batch)
         elif batch.kind == frames.BYE:
-            self._refuse_connection(
-                route, ""
-            )  # Its HELLO was lost with the connection before this one.
+            # A BYE can be the first message if the dialler's HELLO was lost with an earlier
+            # connection. That is no violation of the protocol, so refuse without an error.
+            self._refuse_connection(route, "")
         elif batch.kind == frames.HELLO:
             self._handle_hello(route, batch)
         else:
@@ -223,12 +225,16 @@ class BoundRouter(LinkRouter):
         link.encrypted = is_tcp and self.settings.security is not None
         self.links[route] = link
         if not self._answer_new_connection(route, frames.WELCOME, self.hub.peer):
-            link.closing = True  # The peer is gone again, and the receiver need not hear of it.
+            # The peer has gone already. Mark the link as closing, so that its loss is not reported
+            # to the receiver, which has never seen it.
+            link.closing = True
             self.on_connection_lost(link, CONNECTION_LOST)
             return
         self._links_by_peer[peer, traffic_class] = link
         link.fd = self.socket.get_sender_fd()
-        if self.hub.is_closing:  # Nobody else would close this link, and the transport waits.
+        # Close the new link at once if the transport is closing. The transport waits for all links
+        # to end, but has closed only those that existed when it began.
+        if self.hub.is_closing:
             link.close()
 
     def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
@@ -262,7 +268,9 @@ class BoundRouter(LinkRouter):
         if self._links_by_peer.get((link.peer, link.traffic_class)) is link:
             del self._links_by_peer[link.peer, link.traffic_class]
         if self.routes_by_fd.get(link.fd) == link.route:
-            self.links[link.route] = None  # The connection is ignored until it ends.
+            # The connection is still open. Mark its route with None, so that further messages on it
+            # are ignored.
+            self.links[link.route] = None
         else:
             self.links.pop(link.route, None)
 
@@ -297,8 +305,9 @@ class DiallingRouter(LinkRouter):
         endpoint = address.endpoint
         for link in self.list_links():
             if link.endpoint == endpoint:
-                # This link is closing, or leads to a process that had the address before. It must
-                # go first, because libzmq ends connections by their address.
+                # End the old link to this address first. It is closing, or leads to a process that
+                # had the address before. libzmq disconnects by address, so ending it later would
+                # also end the new connection.
                 self.end(link, f"replaced: {endpoint} is {peer} now")
 
         self._dial_count += 1
@@ -369,7 +378,9 @@ class DiallingRouter(LinkRouter):
         link.up = True
         link.fd = self.socket.get_sender_fd()
         self.watch_connection(link.route, link.fd)
-        if not link.closing:  # The timer of a closing link limits its linger time.
+        # Stop the handshake's timeout. If the link is closing, its timer limits the linger time
+        # instead, and must keep running.
+        if not link.closing:
             link.stop_timer()
         self.flush(link)
 

@@ -77,7 +77,8 @@ class Stripe:
         """Keeps the loop from using a descriptor that the thread closes, and another reuses."""
         self._is_broken = False
         try:
-            # Stripes only save time, so they leave the descriptors to what the job needs.
+            # Give up the stripe if descriptors are scarce. Stripes only add speed, and must not
+            # take descriptors that the job needs.
             if connection.fileno() >= limits.read_descriptor_budget():
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             start_daemon("runtime-stripe", self._run)
@@ -130,11 +131,14 @@ class Stripe:
 
     def _run(self) -> None:
         self._attempt(self._prepare)
-        # Even a broken stripe empties its queue, whose work holds transfers and refers back here.
+        # Keep emptying the queue even if the stripe is broken. The queued work refers to transfers
+        # and back to this stripe, so it would keep their memory allocated.
         while (work := self._work.get()) is not None:
             self._attempt(work)
-            del work  # It may hold gigabytes, and the next work may be long in coming.
-        self._shut_down(socket.SHUT_RDWR)  # A forked child may have the socket too.
+            # Drop the reference before waiting for more work, since it may hold gigabytes.
+            del work
+        # Shut the socket down, since closing it is not enough if a forked child has it too.
+        self._shut_down(socket.SHUT_RDWR)
         with self._closing_lock:
             self._connection.close()
 
@@ -146,14 +150,15 @@ class Stripe:
             work()
         except Exception as error:  # noqa: BLE001 - it ends this link at most
             self._is_broken = True
-            # The traceback would hold the transfer.
+            # Drop the traceback, whose frames would keep the transfer's memory allocated.
             self._report(partial(self._on_error, error.with_traceback(None)))
 
     def _prepare(self) -> None:
         """Set up the cipher and the socket, while a failure costs the link only its speed."""
         self._make_cipher = import_cipher()
 
-        with suppress(OSError):  # A sandbox may forbid it. On Linux it concerns only this thread.
+        # Lower the priority, which on Linux affects only this thread. A sandbox may forbid that.
+        with suppress(OSError):
             os.nice(_NICENESS)
 
         set_option = self._connection.setsockopt
@@ -165,7 +170,8 @@ class Stripe:
 
     def _dial(self, host: str, port: int, secret: bytes, on_up: Callable[[], None]) -> None:
         connection = self._connection
-        # Only this form of an address has the zone of a link-local host.
+        # Go through `getaddrinfo`. A link-local IPv6 address needs its scope id, which a plain
+        # (host, port) pair lacks.
         *_, address = socket.getaddrinfo(host, port, connection.family, socket.SOCK_STREAM)[0]
         connection.settimeout(self._settings.connect_s)
         connection.connect(address)
@@ -187,7 +193,8 @@ class Stripe:
                 plaintext = _join(share.transfer.get_views(piece), scratch.plaintext)
                 ciphertext = scratch.ciphertext[: len(plaintext) + TAG_BYTES]
                 cipher.encrypt_into(_make_nonce(number), plaintext, None, ciphertext)
-                # A program may have restored the default action of SIGPIPE, which would kill it.
+                # MSG_NOSIGNAL prevents a SIGPIPE. That signal would kill a program that has
+                # restored its default action.
                 self._connection.sendall(ciphertext, socket.MSG_NOSIGNAL)
                 self.sent_bytes += len(plaintext)
 

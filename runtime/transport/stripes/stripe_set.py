@@ -140,7 +140,8 @@ class StripeSet:
         """Count the bytes that were given to `send`, and have not reached the other host."""
         count = self.given_bytes
         for stripe in list(self._stripes.values()):
-            # In this order, a piece that is sent meanwhile counts twice, and not never.
+            # Read `sent_bytes` first. A piece that the stripe sends between these two lines is then
+            # counted twice. In the other order it would not be counted at all.
             count -= stripe.sent_bytes
             count += stripe.count_unconfirmed_bytes()
         return count
@@ -160,6 +161,6 @@ class StripeSet:
                 stripe.finish()
             else:
                 stripe.abort()
-        # Each stripe refers to this set, which leads to the link's incomplete records. A cycle
-        # would keep their memory until the next garbage collection.
+        # Break the reference cycle between this set and its stripes. The set leads to the link's
+        # incomplete records, whose memory would otherwise stay until the next garbage collection.
         self._stripes.clear()

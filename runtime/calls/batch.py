@@ -97,7 +97,8 @@ def split_batch(
         raise MisuseError(f"size={size!r}: must be an integer of at least 0")
     for label, value in _label_arguments(args, kwargs):
         if isinstance(value, Future):
-            # Sent whole, its items would be paired with the wrong ones of the other arguments.
+            # Refuse a future instead of sending it whole. Each member would pair all of its items
+            # with only a slice of the other arguments, so the wrong items would be matched.
             raise MisuseError(
                 f"{label} is a future, which cannot be split: give its result(), or Whole(future) "
                 "if every member is to get all of its value"

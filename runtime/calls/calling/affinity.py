@@ -29,8 +29,9 @@ class AffinityTable:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # A key may be a whole prompt, so only its hash is kept. Two keys with one hash merely
-        # share a member. Two generations cost a new key less than an exact order would.
+        # Keep only the hash of a key, since a key may be a whole prompt. Two keys with the same
+        # hash merely share a member. Old keys are dropped a whole generation at a time, which is
+        # cheaper for each new key than an exact LRU order.
         self._recent: dict[int, Affinity] = {}
         self._older: dict[int, Affinity] = {}
 

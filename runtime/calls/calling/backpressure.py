@@ -39,7 +39,8 @@ def wait_for_window(
     started_at = time.monotonic()
     is_mailbox_full = mailbox.count_pending() * size * len(names) > MAX_MAILBOX_BYTES
     while is_mailbox_full or routes.list_full(names):
-        # The request queues behind all that is in the mailbox, so one round trip empties that.
+        # Wait for the mailbox only once. Our request below queues behind everything that is in the
+        # mailbox, so all of that has been delivered when the answer comes.
         is_mailbox_full = False
         window_opened = Future[None](mailbox, (), describe, lambda _: None, list_awaited)
         mailbox.post(routes.add_window_callback, names, window_opened.settle)

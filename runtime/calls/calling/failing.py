@@ -65,7 +65,8 @@ class FailingMembers:
             return
         streak = self._streaks.setdefault((call.target, call.method), _FailureStreak())
         streak.count += 1
-        # Calls that were under way when a pause began do not lengthen it.
+        # Begin a pause only when the count reaches the limit, or when the trial call fails.
+        # Failures of calls that were already under way must not lengthen the pause.
         if call is streak.trial or streak.count == _FAILURES_BEFORE_PAUSE:
             streak.pause_s = min(2 * streak.pause_s or _FIRST_PAUSE_S, _MAX_PAUSE_S)
             streak.paused_until = now + streak.pause_s

@@ -115,7 +115,8 @@ class Locator:
             if await ping():
                 return None
             if await self.fetch_exit_cause(peer) is None:
-                await asyncio.sleep(_POLL_INTERVAL_S)  # Both may have failed without any wait.
+                # Sleep, or this loop would spin if both the ping and the lookup fail at once.
+                await asyncio.sleep(_POLL_INTERVAL_S)
         return self._exit_causes.get(peer)
 
     async def _query_exit_cause(self, peer: str) -> None:

@@ -99,7 +99,8 @@ def build_group_error(
         description = cause
         if isinstance(error, PeerLostError):
             cause = error.cause
-            # Without an exit cause, only the message says why the link has ended: a limit, perhaps.
+            # Show the exit cause if it is known. Otherwise keep the error's message, which alone
+            # says why the link has ended, for example at a resource limit.
             if cause != CAUSE_UNKNOWN:
                 description = cause
         failures.append(Failure(info.role, info.rank, info.host, cause, (), error))

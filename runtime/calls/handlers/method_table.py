@@ -146,7 +146,8 @@ def find_argument_error(
     try:
         signature = read_signature(method.function)
     except (TypeError, ValueError):
-        return None  # This is a builtin without a signature, so whatever it raised was its own.
+        # A builtin may have no signature to check. Its TypeError then counts as the handler's own.
+        return None
     try:
         signature.bind(*args, **kwargs)
     except TypeError as error:

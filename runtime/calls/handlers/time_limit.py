@@ -29,12 +29,14 @@ def set_worker_address(address: str | None) -> None:
 
 def limit_time(name: str, handler: Callable[..., Any], limit_s: float) -> Callable[..., Any]:
     """Return `handler`, exported as `name`, with a limit of `limit_s` seconds on each call."""
-    # `@rpc` has not seen a method that inherits its options from the one that it overrides.
+    # Check again here. `@rpc` never sees a method that inherits `kill_after` from the method that
+    # it overrides.
     check_can_be_limited(name, handler)
 
     @functools.wraps(handler)
     def run_limited(*args: Any, **kwargs: Any) -> Any:
-        # This is not refused earlier, since a driver exports the functions of its script unasked.
+        # Refuse only when the handler is called, and not when it is exported. A driver exports all
+        # `@rpc` functions of its script automatically, even if it never serves them.
         address = _worker_address
         if address is None:
             raise MisuseError(
@@ -47,11 +49,13 @@ def limit_time(name: str, handler: Callable[..., Any], limit_s: float) -> Callab
         try:
             return handler(*args, **kwargs)
         except TypeError as error:
-            # `execution` knows arguments that do not fit by a traceback without further frames.
+            # Remove this wrapper's frame from the traceback. `execution.py` recognizes arguments
+            # that do not fit the signature by a traceback that has no frame below its own.
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise
         finally:
-            # A child that the handler has forked may leave through this frame, too.
+            # Remove the note only on the thread that wrote it. A child that the handler has forked
+            # may return through this frame too.
             if threading.get_native_id() == call.thread_id:
                 limited_calls.remove_note(address, call)
 

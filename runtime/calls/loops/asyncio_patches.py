@@ -63,8 +63,9 @@ def install() -> None:
         _replace_with_wrapper(asyncio.Queue, "put_nowait", _wrap_queue_method)
         _replace_with_wrapper(asyncio.Queue, "get_nowait", _wrap_queue_method)
     _replace_with_wrapper(asyncio, "gather", _wrap_gather)
-    # `asyncio.create_task` looks this name up at each call. `asyncio.get_running_loop` is left as
-    # it is: libraries ask it whether they may block, and `asyncio.run` has to keep working.
+    # Patch the name in `asyncio.events`, which `asyncio.create_task` looks up at each call. Leave
+    # the name `asyncio.get_running_loop` alone: libraries call it to learn whether they may block,
+    # and `asyncio.run` has to keep working.
     _replace_with_wrapper(asyncio.events, "get_running_loop", _wrap_get_running_loop)
     if hasattr(asyncio.events, "get_child_watcher"):  # Python 3.14 has removed it.
         _replace_with_wrapper(asyncio.events, "get_child_watcher", _wrap_get_child_watcher)
@@ -98,8 +99,8 @@ def _wrap_get_child_watcher(original: Callable[[], Any]) -> Callable[[], Any]:
         try:
             return original()
         except NotImplementedError:
-            # The user has installed uvloop's policy, which has none. A user loop needs one to
-            # start subprocesses, since it is a standard loop whatever the policy is.
+            # The user has installed uvloop's policy, which has no child watcher. The user loop is a
+            # standard asyncio loop under any policy, and needs a watcher to start subprocesses.
             return vars(asyncio)["ThreadedChildWatcher"]()
 
     return get_child_watcher
@@ -112,7 +113,8 @@ def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:
         loop = this_thread.loop
         if loop is None or not loop.is_shared() or find_running_loop() is not None:
             return original(*awaitables, **options)
-        # Its future is never resolved if the children finish before `gather` has returned.
+        # Pause the loop during the call. If the loop's thread finished the awaitables before
+        # `gather` has returned, the future of `gather` would never be resolved.
         with loop.borrow():
             return original(*awaitables, **options)
 
@@ -125,7 +127,8 @@ def _find_loops_on_other_threads(primitive: Any) -> Sequence[SharedLoop]:
     running = find_running_loop()
     if running is not None and (owner is None or owner is running):
         return ()
-    # Without an owner, nobody has waited for it yet, but a task of any loop may be about to.
+    # If `owner` is None, no task has waited for the event or queue yet. A task of any loop may be
+    # about to, so return all of them.
     return [loop for loop in shared_loops.copy() if owner in (None, loop) and loop.is_shared()]
 
 
@@ -148,7 +151,7 @@ def _wake_event_waiters(event: Any, earlier_waiters: Sequence[asyncio.Future[boo
     """Wake the waiters of an event that another thread has set, if it belongs to this loop."""
     if event._loop is not asyncio.get_running_loop():
         return
-    # Those that waited at the time of `set` are woken even if `clear` has followed.
+    # Wake the tasks that were waiting when `set` was called, even if `clear` has been called since.
     waiters = list(earlier_waiters)
     if event.is_set():
         waiters += event._waiters
@@ -173,7 +176,7 @@ def _wake_queue_waiters(queue: Any) -> None:
     """Wake the waiters of a queue that another thread has changed, if it belongs to this loop."""
     if queue._loop is not asyncio.get_running_loop():
         return
-    # A task that is woken in vain looks at the queue and waits again.
+    # A needless wake-up is harmless, since the task checks the queue and waits again.
     if not queue.empty():
         queue._wakeup_next(queue._getters)
     if not queue.full():

@@ -93,7 +93,8 @@ def wait_or_cancel(future: concurrent.futures.Future[T], timeout: float | None =
         future.cancel()
         raise
     finally:
-        # The traceback of the future's error holds this frame, so the name would close a cycle.
+        # Delete `future` to avoid a reference cycle. The future holds its error, whose traceback
+        # holds this frame.
         del future
 
 

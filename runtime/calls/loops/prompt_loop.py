@@ -43,7 +43,8 @@ class PromptLoop(asyncio.SelectorEventLoop):
     _stopping: bool
     _debug: bool
 
-    time = staticmethod(time.monotonic)  # This spares a frame: asyncio's method only calls it.
+    # Save a function call, since asyncio's method only forwards to `time.monotonic`.
+    time = staticmethod(time.monotonic)
 
     def __init__(self) -> None:
         self._epoll_selector: Any = selectors.EpollSelector()
@@ -62,7 +63,8 @@ class PromptLoop(asyncio.SelectorEventLoop):
         if next(self._may_be_prompt) and not (self._ready or self._stopping or self._debug):
             reader = self._sleep_until_event()
         if reader is None or reader.cancelled():
-            # epoll reports each event again, until it has been handled.
+            # Fall back to asyncio's own turn. No event is lost by our poll, since epoll keeps
+            # reporting an event until it has been handled.
             super()._run_once()  # type: ignore[misc]
             return
 
@@ -77,7 +79,8 @@ class PromptLoop(asyncio.SelectorEventLoop):
     def _sleep_until_event(self) -> asyncio.Handle | None:
         """Return the reader whose descriptor alone has ended the sleep, or else None."""
         if _BASE_LOOP._run_once is not _ASYNCIO_TURN:
-            return None  # nest_asyncio has replaced it, and relies on its own turns.
+            # nest_asyncio has patched `_run_once`, and needs every turn to go through its version.
+            return None
         timers = self._scheduled
         sleep_s = _MAX_SLEEP_S
         if timers:
@@ -86,7 +89,8 @@ class PromptLoop(asyncio.SelectorEventLoop):
                 return None
 
         selector = self._epoll_selector
-        events = selector._selector.poll(sleep_s, 2)  # Two are enough to tell one from several.
+        # Ask for at most two events, which is enough to tell a single event from several.
+        events = selector._selector.poll(sleep_s, 2)
         if len(events) != 1:
             return None
         descriptor, mask = events[0]

@@ -49,7 +49,8 @@ class Timers(Generic[T]):
         """Stop watching the deadline of `item`, if it is watched."""
         if item.deadline is None:
             return
-        # The timer is left as it is, since firing early costs less than setting it anew.
+        # Only mark the item's heap entry as stale, and leave the loop's timer alone. A timer that
+        # fires needlessly costs less than rescheduling it each time.
         item.deadline = None
         self._stale_entry_count += 1
         # Rebuild the heap when half of it is stale, or quick calls with long limits would fill it.
@@ -135,7 +136,9 @@ class OverdueWatch(Generic[ItemT]):
         self._is_watching = False
         self._timer = None
         reported_until = self._reported_until
-        self._reported_until = max(timer_due_time, self._loop.time())  # A timer may be early.
+        # Count at least the timer's due time as reached, since asyncio may fire a timer slightly
+        # early.
+        self._reported_until = max(timer_due_time, self._loop.time())
         for item, due_time in self.due_times.copy().items():
             if due_time > self._reported_until:
                 self._is_watching = True

@@ -146,13 +146,15 @@ class HostCopies:
         self.end_arrival(key)
         if copy is None:
             return
-        await asyncio.sleep(0)  # This lets the requests that have waited be answered.
+        # Yield to the loop, so that the requests that were waiting for the value are answered.
+        await asyncio.sleep(0)
         if copy.readers_left:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LATE_READER_S):
                     await copy.dropped.wait()
 
-        # An answer with many small buffers does not fit into a socket at once.
+        # Wait until the answers have been written. An answer with many small buffers does not fit
+        # into the socket at once.
         give_up_at = self._loop.time() + _compute_silence_limit(len(copy.payload.buffers))
         while self._loop.time() < give_up_at:
             if not any(link.count_queued_bytes() for link in copy.reader_links):
@@ -242,7 +244,8 @@ class HostCopies:
         answer = self._call(keeper, KEEPER_METHOD, codec.join_payloads(encode(request)), options)
         link = answer.call.link
         if link is None or not link.delivers_after_death:
-            # Its unix socket takes no connection, and any other dial would wait for it to listen.
+            # The call has not gone over a unix socket, so the keeper's socket refuses connections.
+            # Treat the keeper as gone, since another transport would keep waiting for it to listen.
             answer.cancel()
             return "gone", []
         head, payloads = codec.split_payloads(await answer)
@@ -260,7 +263,7 @@ class HostCopies:
     def _on_ping_ended(self, peer: str, ping: asyncio.Future[Any]) -> None:
         self._silent_peers.discard(peer)
         if not ping.cancelled():
-            ping.exception()  # This tells asyncio that an error is of no interest.
+            ping.exception()  # Retrieve the error, or asyncio would log it as never retrieved.
 
 
 def _compute_silence_limit(buffer_count: int) -> float:

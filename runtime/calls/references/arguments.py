@@ -35,7 +35,8 @@ ON_ARGUMENT_FAILURE = "__on_argument_failure__"
 That function gets the keyword arguments of each call that ends while its futures are fetched.
 """
 
-# A future may belong to a call that waits for futures itself, in a chain of any length.
+# Limit the description of awaited futures. A future may belong to a call that waits for futures
+# itself, in a chain of any length.
 _MAX_DESCRIPTION_DEPTH = 4
 _MAX_DESCRIBED_FUTURES = 4
 _UNNAMED_FUTURE = "the result of another call"

@@ -68,7 +68,8 @@ def carry(payload: Encoded, futures: dict[str, Any]) -> None:
     if carried is None:
         carried = CarriedFutures({})
         payload.buffers.append(carried)
-    # The handler can keep a future that also lies within another argument, so that is borrowed.
+    # Only futures that appear solely as direct arguments may be replaced by their values. One that
+    # also lies inside another argument reaches the handler as a future, so it must be borrowed.
     carried.only_direct = [future_id for future_id in futures if future_id not in carried.futures]
     carried.futures.update(futures)
 

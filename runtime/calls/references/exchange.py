@@ -111,7 +111,9 @@ class FutureExchange:
         self.table.add(future)
         if not isinstance(future, EncodedFuture) and future._encoded_copy is None:
             copy = EncodedCopy(self._endpoint, future)
-            if vars(future).setdefault("_encoded_copy", copy) is copy:  # Two threads may be here.
+            # Two threads may share the future at once. Only the one whose copy is stored adds the
+            # callback.
+            if vars(future).setdefault("_encoded_copy", copy) is copy:
                 future.add_done_callback(partial(copy.follow, threads=self._encoding_threads))
         return self._make_reference(future)
 
@@ -174,7 +176,8 @@ class FutureExchange:
         except msgspec.DecodeError as error:
             raise WireError("malformed message", str(error)[:200]) from None
 
-        # The table need not know a future whose value has come, since no program ever gets it.
+        # Do not add futures whose values are enclosed to the table. The handler gets only their
+        # values, so no program ever holds these futures.
         buffers = list(record.buffers)
         futures_by_place: defaultdict[int, dict[str, Future[Any]]] = defaultdict(dict)
         for value in hand_over.values:
@@ -209,7 +212,8 @@ class FutureExchange:
         """Return this process's one object for the future that `reference` names."""
         future = self.table.find(reference.id)
         if future is None:
-            # If it is our own and has been freed, reading it asks this process, and so fails.
+            # This may be one of our own futures that has been freed already. Reading the new object
+            # then asks this very process for it, and fails.
             future = BorrowedFuture(self._endpoint, reference, self._client)
             self.table.add(future)
         return future
@@ -238,7 +242,9 @@ class FutureExchange:
         futures = [future for future in found if future is not None]
         for future in futures:
             self._apply(self._counter.add_holder(future.id, holder))
-        if self._endpoint.caller.is_dead(holder.peer):  # The news of its death has come first.
+        # The holder's death may have been reported before this request arrived. Release its futures
+        # then.
+        if self._endpoint.caller.is_dead(holder.peer):
             self.on_death(holder.peer)
         return futures
 
@@ -254,8 +260,8 @@ class FutureExchange:
 
     async def wait_until_not_needed(self) -> None:
         """Wait until no other process would lose a future if this one ended."""
-        # This polls, because no event tells when a call leaves. The first pause also lets the
-        # calls begin that still lie in the mailbox.
+        # Poll, because no event tells when a call has been sent. The first sleep also lets the
+        # calls start that are still in the mailbox.
         await asyncio.sleep(_POLL_INTERVAL_S)
         while self.is_needed:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -295,7 +301,8 @@ class FutureExchange:
             match effect:
                 case counting.Keep(future_id):
                     future = self.table.find(future_id)
-                    assert future is not None  # Whoever has told the counter still refers to it.
+                    # The code that has called the counter still holds a reference to the future.
+                    assert future is not None
                     self._kept[future_id] = future
                 case counting.LetGo(future_id):
                     del self._kept[future_id]

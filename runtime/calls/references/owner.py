@@ -81,7 +81,8 @@ class FutureOwner:
         """Return the encoded form of a future, once that is done."""
         future = get_encoded(self._exchange.find_own(future_id))
         if not future.done():
-            # This is the borrower's wait, so it is not registered as one of this process.
+            # Wait through `wrap_future`, which does not register the wait for hang reports. It is
+            # the borrower that waits, and not this process.
             await asyncio.wrap_future(shield(future))
         return future
 

@@ -50,8 +50,9 @@ class FutureTable:
 
     def watch(self, future: Future[Any], callback: Callable[[], object]) -> None:
         """Call `callback` on the peer loop when `future` has been collected."""
-        # The `put` of this queue runs no Python code and takes no lock. So the collector may call
-        # it anywhere, and the error of a signal handler, such as Ctrl-C, is not lost in it.
+        # Use the queue's `put` as the callback, since it runs no Python code and takes no lock. The
+        # garbage collector can therefore call it anywhere, and it cannot swallow an exception from
+        # a signal handler, such as KeyboardInterrupt.
         weak_ref = weakref.ref(future, self._collected.put)
         self._callbacks[id(weak_ref)] = (weak_ref, callback)
         if not self._has_thread:
@@ -87,7 +88,8 @@ class FutureTable:
         self._on_collected(future_ids)
 
     def _remove(self, future_id: str) -> None:
-        # A borrowed future may have arrived again since it was collected.
+        # Keep the entry if it is alive again. A borrowed future with the same id may have arrived
+        # since the old object was collected.
         if future_id in self._futures and self.find(future_id) is None:
             del self._futures[future_id]
             self._collected_ids.append(future_id)

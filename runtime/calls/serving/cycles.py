@@ -75,8 +75,9 @@ class CycleDetector:
         The call is deadlocked if it queues behind `initiator`, the handler that first sent the
         probe. `path` names the handlers that the probe has passed.
         """
-        # A running call depends on its own handler, and a queued one on the handler ahead of it.
-        # If several run ahead of it, any of them may make room.
+        # Find the handler that this call waits for: its own if it runs, or else the one ahead of it
+        # in the queue. If several handlers run at once, there is no single blocker, since any of
+        # them may free a slot.
         blocker = None
         if call.state == RUNNING:
             blocker = call
@@ -119,7 +120,8 @@ class CycleDetector:
         if holder is None or not holder.list_waits():
             return
         if holder is not call:
-            # Another handler runs by now, and it has not waited for long.
+            # Another handler is running by now. It has not waited for long, so start over with the
+            # first delay.
             self._schedule_probe(holder, FIRST_PROBE_DELAY_S)
             return
         if len(self._sync_limit):

@@ -197,12 +197,13 @@ class Leader:
             self._round if voter == self._own_peer else self._backups[voter].confirmed_round
             for voter in self.voters
         )
-        # A majority has confirmed at least the lower median.
+        # The lower median is the newest round that a majority of the voters has confirmed.
         self._confirmed_round = max(self._confirmed_round, rounds[(len(rounds) - 1) // 2])
 
         effects: list[Effect] = []
         while self._held_effects:
-            # Once the job's end is confirmed the voters exit, and nothing is left to disagree on.
+            # Hold back the effects of unconfirmed rounds, except after the job's end has been
+            # confirmed. The voters exit then, and nothing is left to disagree on.
             if (
                 self._held_effects[0].round > self._confirmed_round
                 and not self._is_job_end_confirmed
@@ -244,7 +245,8 @@ class Leader:
         del self._log[: new_start - self._log_start]
         self._log_start = new_start
         if not self._backups:
-            # No entries are recorded now. The length still grows, so no older copy looks complete.
+            # Without backups, entries are not recorded. Advance the log's position anyway, or an
+            # old copy on another host could later be taken for up to date.
             self._log_start += 1
 
     def _build_append_message(self, now: float) -> Append:
@@ -264,8 +266,8 @@ class Leader:
 
     def _change_voters(self, voters: list[str]) -> None:
         """Switch to a new list of voters, whose majority counts from now on."""
-        # A removed voter gets no more entries. With the newest copy it would refuse its vote to
-        # every candidate, and could not be one itself.
+        # Stop sending entries to a removed voter before logging the change. If it had the newest
+        # log, it would refuse its vote to every candidate, and could not be a candidate itself.
         for voter in set(self.voters) - set(voters):
             del self._backups[voter]
         self.voters = voters
@@ -286,7 +288,8 @@ class Leader:
         if self._election_timeout_s is None or self._own_peer not in agents or self._plane.is_over:
             return self.voters
 
-        # An anchor that does not vote stays a learner even while it is silent, so it can return.
+        # Keep each anchor that is not a voter as a learner, even while it is silent, so that it can
+        # become a voter again when it answers.
         anchors = self._plane.anchors if len(agents) >= VOTER_COUNT else []
         for peer in anchors:
             if peer != self._own_peer and peer not in self._backups:
@@ -309,7 +312,9 @@ class Leader:
         learners = self._choose_learners(learner_count, unhealthy, anchors, now)
         ready += self._select_with_snapshot(learners)
 
-        # Two anchors are no majority of four, so a voter beside them leaves before its successor.
+        # Normally a new voter is added before the old one is removed. If both anchors vote, remove
+        # first. Otherwise there would briefly be four voters, of which the two anchors are no
+        # majority.
         do_both_anchors_vote = len(healthy_anchors) == 2 and not idle_anchors
         must_make_room = do_both_anchors_vote and bool(ready) and len(self.voters) == target_count
         if len(self.voters) > target_count or must_make_room:

@@ -95,7 +95,8 @@ class _Lock:
 
     def select_fitting(self, waiters: Iterable[_LockClaim]) -> list[_LockClaim]:
         """Return those of `waiters` that fit beside the holders. The earlier ones come first."""
-        # Unlike `sum`, this gives every replica the same result, whatever the holders' order.
+        # Use `fsum`, whose result does not depend on the order of the holders. With `sum`, replicas
+        # could round differently and disagree.
         taken_share = math.fsum(claim.share for claim in self.holders.values())
         fitting = []
         for claim in waiters:
@@ -103,7 +104,9 @@ class _Lock:
                 taken_share += claim.share
                 fitting.append(claim)
                 if claim.is_exclusive:
-                    break  # Thousands may wait behind it, and none of them fits.
+                    # Stop searching. Thousands of claims may wait, and none fits beside an
+                    # exclusive one.
+                    break
         return fitting
 
 

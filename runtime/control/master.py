@@ -144,8 +144,9 @@ class Master:
         query = self._waiting_queries.get(call.client, {}).get(call.id)
         if query is None:
             return self.plane.explain_wait(call)
-        # A state machine says `Changed` only when there may be an answer. The reason changes more
-        # often, for example when some of the awaited ranks have come, so ask again.
+        # Run the query again to get its current reason. A waiting query is otherwise rerun only
+        # when it may have an answer (`Changed`), but its reason changes more often, for example
+        # when some of the awaited ranks have arrived.
         with suppress(RuntimeFault):
             (effect,) = query.state_machine.handle(query.request, call, query.asked_at)
             if isinstance(effect, Later):
@@ -156,7 +157,8 @@ class Master:
         """Return what the user's code waits for here. Equal waits are listed once."""
         shared_waits: dict[object, SharedWait] = {}
         for waiter, wait in self._iter_waits():
-            # To compare the tuples of workers by their content would take ranks times ranks.
+            # Compare the tuples of awaited workers by identity. Comparing their contents would take
+            # time quadratic in the number of ranks.
             key = (wait.kind, wait.what, id(wait.on))
             if key not in shared_waits:
                 shared_waits[key] = SharedWait(wait, [])
@@ -174,7 +176,8 @@ class Master:
             awaited_workers = None
             for call in calls:
                 query = self._waiting_queries[call.client][call.id]
-                # Most queries are the runtime's own long polls, which need not be asked again.
+                # Skip a query that describes no wait of the user's code, without running it again.
+                # Most queries are the runtime's own long polls.
                 reason = None if query.later.awaited is None else self.explain_wait(call)
                 if reason is None or reason.awaited is None:
                     continue
@@ -237,7 +240,8 @@ class Master:
             case ListWaits():
                 return self.list_waits()
             case ListVersions():
-                # This is a `WeightUpdates`, which the control plane's layer may not import.
+                # Typed as `Any`, since the control plane's layer may not import the class
+                # `WeightUpdates`.
                 weights: Any = self.plane.state_machines.get("weights")
                 return [] if weights is None else weights.list_versions()
 
@@ -261,7 +265,8 @@ class Master:
         if not isinstance(effect, Later):
             return [effect]
         if effect.awaited is not None and effect.awaited.on:
-            # Each of thousands of queries may name thousands of workers. A look asks again anyway.
+            # Do not store the names of the awaited workers, since each of thousands of queries may
+            # name thousands. `list_waits` runs the query again anyway.
             effect = effect._replace(awaited=replace(effect.awaited, on=()))
         query = _WaitingQuery(state_machine, request, effect, now)
         self._waiting_queries.setdefault(call.client, {})[call.id] = query
@@ -306,7 +311,8 @@ class Master:
             for call in list(self._queries_by_topic.get(topic, ())):
                 query = self._waiting_queries[call.client][call.id]
                 answers += self._run_query(query.state_machine, query.request, call, now)
-        # Clients that wait for a change learn of it before the client that made it does.
+        # Put the answers to waiting queries first, so that their clients learn of a change before
+        # the client that made it gets its reply.
         return answers + remaining
 
     def _track_membership_event(self, event: Event, now: float) -> None:

@@ -97,7 +97,8 @@ class Replica:
 
     def handle(self, command: Command, call: CallId, now: float) -> list[Effect]:
         """Handle a client's command. Unless this is the master, drop it: the client repeats it."""
-        # The answer to a heartbeat can wait for the next round.
+        # A heartbeat does not start a round of replication, since its answer can wait for the next
+        # one.
         is_urgent = not is_heartbeat(command)
         return self._run_master_step(
             partial(self.master.handle, command, call), now, is_urgent=is_urgent
@@ -175,7 +176,7 @@ class Replica:
             self._ballot = None
             self._postpone_campaign(now, self._election_timeout_s)
 
-        # A master of an older view is answered too, so that it learns that it is deposed.
+        # Acknowledge even a master of an older view, so that it learns that it has been replaced.
         is_up_to_date = is_current and self._log_position >= append.position
         ack = AppendAck(
             sender=self.me,
@@ -252,7 +253,8 @@ class Replica:
 
     def _receive_vote_request(self, request: RequestVote, now: float) -> list[Effect]:
         """Grant a vote if the candidate's view (election term) and log are new enough."""
-        # A real request has moved this replica to its view already. A pre-vote has not.
+        # A pre-vote must be for a view above ours. A real request may equal our view, since
+        # receiving it has already moved this replica to that view.
         lowest_view = self.view + 1 if request.is_pre_vote else self.view
         if request.view < lowest_view:
             refusal = Vote(self.me, self.view, is_pre_vote=False, is_granted=False)
@@ -295,11 +297,13 @@ class Replica:
 
     def _become_master(self, view: int, now: float) -> list[Effect]:
         """Take over as the master of `view`, and tell the other agents."""
-        # Log time leaves out the silence, during which nobody could renew a key or a lease.
+        # Set log time back by the time without a master, up to the election timeout. Nobody could
+        # renew a key or a lease during that time, so it must not count towards their expiry.
         self._log_time_offset -= min(now - self._last_master_contact_at, self._election_timeout_s)
         log_time = now + self._log_time_offset
 
-        # The last master gets no fresh lease: a majority has not heard it for some time.
+        # Backdate the previous master's last contact, instead of giving it a fresh lease like the
+        # other agents. A majority has not heard from it for some time.
         _, last_master = self._known_master
         last_contact_times: dict[str, float] = {}
         if last_master != self.me:

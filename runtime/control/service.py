@@ -164,7 +164,8 @@ class ControlService(Service):
             return future
         self._outcome_futures.setdefault(call, []).append(future)
         future.add_done_callback(partial(self._forget_outcome_future, call))
-        # A replicated master wakes several times a second anyway, and takes all heartbeats then.
+        # Do not wake a replicated master for a heartbeat. It wakes several times a second anyway,
+        # and then handles all queued heartbeats.
         can_wait = self._has_other_voters() and is_heartbeat(command)
         self._get_runner().handle(command, call, wake=not can_wait)
         return future
@@ -244,7 +245,8 @@ class ControlService(Service):
         if isinstance(event, ProcessLost):
             stays_connected = event.peer == self._endpoint.peer or event.peer in self._known_agents
             if not stays_connected:
-                # Wait a moment: the answer to the process's own `leave` is still on its way out.
+                # Disconnect only after a moment, since the answer to the process's own `LeaveJob`
+                # may not have been sent yet.
                 loop = asyncio.get_running_loop()
                 loop.call_later(
                     _DISCONNECT_DELAY_S, self._endpoint.mark_dead, event.peer, event.cause

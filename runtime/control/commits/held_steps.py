@@ -133,13 +133,13 @@ class HeldSteps(Payload):
             tokens.append(token)
             steps = gathering.list_steps()
             if not steps:
-                continue  # The ranks have dropped their held steps.
+                continue  # The ranks have discarded their in-memory steps, so nothing is lost.
             lost_steps += steps
             missing = [str(rank) for rank in range(gathering.world) if rank not in gathering.offers]
             reason = f"rank {join_names(missing, 8)} has not ended, or had none"
             losses.append(HeldStepsLost(role, gathering.path, reason, max(steps)))
         if role in self.losses:
-            # The lost host is why the offers are missing.
+            # The offers are missing because a host was lost, so report that reason instead.
             highest_step = max(lost_steps, default=None)
             losses = [HeldStepsLost(role, "", self.losses.pop(role), highest_step)]
         return tokens, losses + self.mismatches.pop(role, [])

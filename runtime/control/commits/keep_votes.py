@@ -91,6 +91,8 @@ class KeepVotes(Payload):
         return [Reply(asking.call, False) for asking in vote.asking.values()]
 
 
-@lru_cache(maxsize=1)  # The master lists equal waits once only if they share one tuple.
+# Cache the result, so that all waiting ranks get the same tuple object. The master merges equal
+# waits by the identity of this tuple.
+@lru_cache(maxsize=1)
 def _name_missing_ranks(role: str, world: int, present: frozenset[int]) -> tuple[str, ...]:
     return tuple(format_actor_name(role, rank) for rank in range(world) if rank not in present)

@@ -36,8 +36,8 @@ class EndReport:
     def select_for_node(self, number: int, host: str) -> PackedEnd:
         """Return the end with the first failures and those of one host, and count the rest."""
         end = self._end
-        # A launcher that has no link to the master takes the outcome from its first host that is
-        # left, so that host gets all.
+        # Give the full list to the first host that is not lost. A launcher without a link to the
+        # master takes the job's outcome from that host.
         is_first_host = all(earlier in end.lost_hosts for earlier in range(number))
         others = self._packed_failures
         if not is_first_host and len(others) > _LATER_FAILURES_FOR_ALL:

@@ -19,7 +19,8 @@ def stop_job(
     grace_s: float | None = None,
 ) -> None:
     """Begin the job's end. Without `code` the job fails, with the code of its first failure."""
-    # A job that has failed, or has lost its launcher, cannot finish a step any more.
+    # Normally the drivers are stopped first, so that they can finish their step. A job that has
+    # failed or has lost its launcher cannot finish a step, so all its workers are stopped at once.
     is_orderly = code not in (None, HOST_LOST)
 
     if job.stage not in ("stopping", "ended"):
@@ -46,8 +47,9 @@ def stop_on_request(job: JobState, request: StopJob) -> None:
     stop_job(job, request.reason, request.code, grace_s=request.grace_s)
     if job.draining is None:
         return
-    # A scheduler also signals the program that holds the job, which may then save. The stop waits
-    # for that program until somebody else, such as the program itself, asks for the stop.
+    # If a scheduler has begun the stop, wait for the program that keeps the job alive. It has got
+    # the signal too, and may want to save. Stop waiting when anybody else, such as that program
+    # itself, asks for the stop.
     if not request.by_scheduler:
         job.draining.awaits_program = False
     elif is_first_request:
@@ -69,7 +71,8 @@ def stop_hung_job(job: JobState, reason: str) -> None:
     if job.stage == "running":
         job.has_hung = True
         stop_job(job, reason, TIMED_OUT)
-        stop_order.stop_remaining_workers(job)  # No driver is going to finish its step.
+        # Stop all workers at once, since no driver of a hung job will finish its step.
+        stop_order.stop_remaining_workers(job)
 
 
 def kill_all_workers(job: JobState) -> None:
@@ -84,7 +87,9 @@ def finish_if_drivers_are_done(job: JobState) -> None:
     """Begin the job's end, with exit code 0, if all its drivers have returned."""
     for role in job.roles.values():
         if role.restarting and role.has_processes and role.actors[0].restarts >= role.max:
-            return  # Its failure may yet end the job.
+            # This role is stopping for a restart, but has none left. Wait, since its failure may
+            # still fail the job.
+            return
 
     drivers = [role for role in job.roles.values() if role.driver]
     working = [role for role in drivers if _has_unfinished_actors(role)]
@@ -117,11 +122,13 @@ def _has_unfinished_actors(role: Role) -> bool:
 def _finish_or_keep_serving(job: JobState, serving: list[Role], drivers: list[Role]) -> None:
     """Decide on a job whose remaining drivers only answer calls, and so never return."""
     names = ", ".join(role.name for role in serving)
-    # A job that was launched without a program is there for those who attach.
+    # End the job only if it was launched with a driver that runs a program. A job of only services
+    # exists for programs that attach to it later.
     had_program = any(role.drives and not role.added for role in drivers)
     is_kept_running = any(role.is_explicit_driver for role in serving)
     if had_program and not is_kept_running:
-        # Such a class may have work in the background, so it is not stopped without a word.
+        # Tell the user, since the class that is being stopped may have work running in the
+        # background.
         job.notify_user(
             f"the job ends without waiting for {names}, which only answers calls; "
             "driver = false (.not_driver()) confirms that, "

@@ -40,7 +40,7 @@ def place_what_fits(job: JobState) -> bool:
             if temporary_roles.list_homeless_actors(job, role)
         ]
 
-    # Counting the room looks at every actor of the job, so it is skipped where it is not needed.
+    # Compute the free room only if something waits, since that goes through every actor of the job.
     if keys or homeless_roles or job.pending_roles:
         free = FreeRoom(job)
         for key in keys:
@@ -70,7 +70,8 @@ def give_up(job: JobState) -> None:
     for key, reservation in list(job.reservations.items()):
         if reservation.is_pending:
             job.end_reservation(key)
-    _retry_waiting_requests(job)  # A job that ends refuses them.
+    # Retrying the waiting requests fails them, since the job is ending.
+    _retry_waiting_requests(job)
 
 
 def wait_for_reservation(job: JobState, query: WaitForReservation) -> ReservationSummary | Later:
@@ -92,7 +93,8 @@ def wait_for_reservation(job: JobState, query: WaitForReservation) -> Reservatio
         awaited = _describe_shortage(job, [reservation])
         if not _may_fit_later(job, reservation):
             raise ResourceInsufficientError(f"no room for {awaited}")
-        # The GPUs of a role whose reservation is gone are about to be free, so any cluster waits.
+        # Wait even without `wait=True` if a role still runs on a reservation that has ended, since
+        # that role's GPUs are about to become free.
         is_room_coming = any(map(job.is_orphaned, job.roles.values()))
         if not query.patient and not is_room_coming:
             raise ResourceInsufficientError(f"no room for {awaited}; wait=True waits for room")
@@ -102,7 +104,8 @@ def wait_for_reservation(job: JobState, query: WaitForReservation) -> Reservatio
 
 def _may_fit_later(job: JobState, reservation: Reservation) -> bool:
     """Return whether a host can join, or the reservation would fit if all room were free."""
-    # The agent of a job that stays on one host has no IP address.
+    # Assume that hosts can join if any agent has an IP address. In a job that is confined to one
+    # host, the agent has none.
     if any(node.ip for node in job.nodes):
         return True
     empty_rooms = [Room.of_empty_host(node) for node in job.nodes]
@@ -161,7 +164,9 @@ def _describe_shortage(job: JobState, waiters: list[Role | Reservation]) -> str:
     offers = []
     for name, number in find_usable_nodes(job).items():
         amounts = free.hosts[number].sum_up()
-        if amount_names:  # A role that waits inside a bundle names none.
+        # Show only the kinds of amounts that are needed. If only roles inside bundles wait, that
+        # set is empty, so show all.
+        if amount_names:
             amounts = {kind: amount for kind, amount in amounts.items() if kind in amount_names}
         offer = format_amounts(amounts)
         if job.nodes[number].role is not None:

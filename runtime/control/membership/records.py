@@ -296,7 +296,8 @@ class Role(RoleDescription):
     @property
     def earns_restarts(self) -> bool:
         """Return whether a worker of the role gets its restarts back by answering a call."""
-        # A temporary role's limit holds for its whole life, as `max_restarts` does in Ray.
+        # Exclude temporary roles. Their restart limit holds for their whole life, as `max_restarts`
+        # does in Ray.
         return self.has_default_max and not self.driver and self.temporary is None
 
     @property

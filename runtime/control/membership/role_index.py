@@ -26,8 +26,8 @@ class RoleIndex:
 
     def has_actor(self, test: ActorTest) -> bool:
         """Return whether any actor passes `test`, which must not be a new function each time."""
-        # The search goes on where it has succeeded last. So while the ranks end one by one, in any
-        # order, all searches together look at each of them only about once.
+        # Resume the search at the rank where it last succeeded. While the ranks end one by one, in
+        # any order, all searches together then test each rank only about once.
         start = self._last_found_ranks.get(test, 0)
         for rank in chain(range(start, len(self._actors)), range(start)):
             if test(self._actors[rank]):

@@ -22,10 +22,12 @@ def stop_drivers(job: JobState, why: str, grace_s: float) -> None:
     job.draining = Draining(why, grace_s, deadline=job.now + grace_s)
     for role in job.roles.values():
         if role.drives:
-            # A driver that has returned only stays for the consumers of its queues.
+            # Skip the drivers that have returned. They stay only to serve the consumers of their
+            # queues, and are stopped later with the other workers.
             working = [actor for actor in role.actors if not actor.returned]
             job.ask_to_stop(role, why, grace_s, working)
-    # Every agent is to know, since its workers may have got the scheduler's signal, too.
+    # Tell every agent of the stop, also those without drivers, since their workers may have got the
+    # scheduler's signal too.
     job.wake_all_agents()
 
 

@@ -260,7 +260,8 @@ class ShardLeases(StateMachine):
                 return True
             self._shard_waits[key] = _describe_shard_wait(dataset, request)
         holders, later = self._shard_waits[key]
-        # A caller that has a lease must not wait, since the others might be waiting for it.
+        # Do not wait if no shard is leased, or if the caller holds a lease itself. The other
+        # holders may be waiting for the caller, which would be a deadlock.
         if not holders or client in holders:
             return False
         return later
@@ -360,7 +361,8 @@ class ShardLeases(StateMachine):
         busy = self._list_busy(request)
         if not busy:
             return None
-        # If each waiting rank named all busy ones, the master would pay for ranks times ranks.
+        # Name only one busy worker. If each waiting rank named all of them, the master's work would
+        # be quadratic in the number of ranks.
         worker = get_actor_name(busy[0])
         why = f"{worker} unpacks the files of dataset {request.dataset!r}"
         return Later(_SHARD_LEASES_TOPIC, why, request.describe_wait(on=(worker,)))
@@ -378,7 +380,8 @@ class ShardLeases(StateMachine):
                 was_busy = True
             if peer in unpacking.members:
                 unpacking.members.remove(peer)
-            # After a restart of all ranks, none of the new ones is late.
+            # Forget the unpacking once all its ranks are gone. Otherwise, after a restart of all
+            # ranks, the new ones would be told that the others have gone on without them.
             if not unpacking.members:
                 del self._state.unpackings[name]
         return was_busy
@@ -397,7 +400,8 @@ def _lease_shard(
     """Lease a shard that was given back, or else the next new one. Return None if none is free."""
     epoch = request.epoch
     if request.generation not in (None, dataset.generation):
-        # Another process has set the dataset back, so an earlier epoch may be unfinished again.
+        # Another process has rewound the dataset, so an earlier epoch may have free shards again.
+        # Lease those first.
         earlier_epochs = range(min(dataset.handed_out, default=0), epoch)
         epoch = next(filter(dataset.has_free_shard, earlier_epochs), epoch)
 
@@ -475,7 +479,8 @@ def _restore_lease_snapshot(dataset: _DatasetRecord, request: requests.RestoreLe
 def _commit_read_position(dataset: _DatasetRecord, request: requests.CommitPosition) -> None:
     epoch = request.epoch
     if len(dataset.positions.get(epoch, ())) != request.world:
-        # The number of ranks is new. Each of them begins at what all old ranks have committed.
+        # The number of ranks has changed. Start each new rank at the position that all old ranks
+        # have committed.
         start = dataset.get_committed_position(epoch)
         dataset.positions[epoch] = dict.fromkeys(range(request.world), start)
     dataset.positions[epoch][request.rank] = request.position

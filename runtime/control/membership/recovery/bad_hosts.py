@@ -47,8 +47,9 @@ def is_death_due_to_unfit_host(job: JobState, actor: Actor, death: Death) -> boo
     if not (is_late_host_on_trial(job, role, actor.node) and _is_setup_failure(death)):
         return False
 
-    # If a host that is beyond doubt has just failed in the same way, the program is broken.
-    # Only hosts that have run the role count: a new one may have the name of one that was dropped.
+    # Do not blame this host if a trusted host has just failed in the same way, since the program is
+    # then broken. Trust only hosts that have run the role, because a new host may have the name of
+    # one that was dropped, and so seem to share its failures.
     trusted_hosts = {
         job.nodes[number].name
         for number in role.arrival_times
@@ -74,7 +75,8 @@ def count_failures_on_failing_host(job: JobState, actor: Actor, death: Death) ->
     for earlier in role.counted_failures:
         if earlier.host in hosts_left_behind:
             if earlier.actor == actor.name:
-                return 0  # It has been moved once, and the failure has come along.
+                # The actor has been moved once already and still fails, so no host is to blame.
+                return 0
         elif earlier.host == actor.host:
             if earlier.actor == actor.name:
                 failures_here += 1

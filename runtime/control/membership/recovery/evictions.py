@@ -30,7 +30,8 @@ def drop_unfit_hosts(job: JobState) -> None:
             actor = role.actors[death.rank]
             if actor.displaced or not bad_hosts.is_death_due_to_unfit_host(job, actor, death):
                 continue
-            # A missing file may yet appear, so a restart is better than the certain end of the job.
+            # Keep the host if the job cannot do without it, and the actor may still be restarted. A
+            # missing file may yet appear, whereas dropping the host is certain to end the job.
             if restart.may_restart(role, actors, failures) and not _can_job_do_without_node(
                 job, actor.node
             ):

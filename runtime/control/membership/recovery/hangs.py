@@ -63,7 +63,7 @@ def describe_hang(
     if not killed and not verdict.is_guess:
         blamed = [workers[name] for name in places if name in workers]
 
-    # Often only rank 0 reports the steps of its role.
+    # Often only rank 0 reports steps, so use its role's step for a worker that has reported none.
     steps = {worker.role: worker.step for worker in workers.values() if worker.step is not None}
     evidence = summarize_in_one_line(verdict)
     culprits = [
@@ -96,7 +96,7 @@ def explain_death(job: JobState, actor: Actor, death: Death) -> Death:
         if is_same_process and hang.are_killed and death.signal == signal.SIGKILL:
             return replace(death, hung_at=hung.place, step=hung.step)
 
-    # NCCL's watchdog aborts the process at a timeout, and everything else raises.
+    # A worker gives up at a timeout by raising, or by SIGABRT if NCCL's watchdog ends it.
     has_given_up = bool(death.exception) or death.signal == signal.SIGABRT
     if not has_given_up or actor.name not in hang.waiting:
         return death
@@ -128,12 +128,14 @@ def _record_hung_worker(job: JobState, actor: Actor, hung: HungWorker, victim: D
         pid=hung.pid,
         attempt=actor.incarnation,
         incarnation=actor.incarnation,
-        code=victim.exit_code,  # The job exits as its victim has.
+        code=victim.exit_code,  # Use the victim's exit code, so that the job exits with that.
         cause=HUNG,
         step=hung.step,
         evidence=hung.evidence,
         job_time=victim.job_time,
         hung_at=hung.place,
-        recovered=True,  # Only the victim's failure decides about restarts and the job's end.
+        # Mark it as recovered, so that only the victim's failure decides about restarts and the
+        # job's end.
+        recovered=True,
     )
     job.failures.append(failure)

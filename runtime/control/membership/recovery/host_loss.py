@@ -48,7 +48,7 @@ def lose_workers(job: JobState, number: int, cause: str, verb: str = "lost") -> 
         for actor in job.list_actors_on_node(role, number):
             _declare_actor_lost(job, actor, cause)
 
-    # The loss of an actor may have just ended the job.
+    # Check the stage here, since the loss of an actor above may have just ended the job.
     if job.stage in ("new", "running") and not node.spare:
         _replace_node_by_spare(job, number)
     if node.has_launcher:
@@ -64,7 +64,7 @@ def _declare_actor_lost(job: JobState, actor: Actor, cause: str) -> None:
         code = 0 if has_finished else HOST_LOST
         restart.handle_exit(job, actor, ReportExit(actor.peer, cause=cause, code=code, lost=True))
     actor.displaced = actor.start_pending
-    # If its role was waiting for a host already, that wait begins anew.
+    # If the role was already waiting for a host, restart the timeout of that wait.
     job.roles[actor.role].deadline = None
 
 

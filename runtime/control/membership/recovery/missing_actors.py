@@ -21,7 +21,8 @@ def accept_missing_actors(job: JobState) -> None:
         if role.min_total is None:
             continue
         missing = job.list_missing_actors(role)
-        # An open failure would be taken for the cause of whatever ends the job later.
+        # Mark their failures as recovered. Otherwise they would be reported as the cause of
+        # whatever ends the job later.
         failures = restart.list_unrecovered_failures(job, missing)
         if failures:
             restart.mark_failures_recovered(job, failures)
@@ -29,7 +30,8 @@ def accept_missing_actors(job: JobState) -> None:
         names = [actor.name for actor in missing]
         if names == role.announced_missing:
             continue
-        # Whoever waits for a whole role, as a sender of weights may, leaves the missing ones out.
+        # Announce the actors that have gone missing or come back. Code that waits for a whole role,
+        # such as a sender of weights, needs that to leave out the missing ones.
         changed_names = set(names) ^ set(role.announced_missing)
         for actor in role.actors:
             if actor.name in changed_names:

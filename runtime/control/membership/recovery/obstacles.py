@@ -39,7 +39,7 @@ def find_obstacle(
         return "edit"
 
     if role.restarting:
-        # An elastic gang may do without the hosts that it has lost.
+        # Ask `resize_role`, since an elastic gang may be able to start without its lost hosts.
         lacks_host = not placement.resize_role(job, role)
     else:
         lacks_host = any(map(job.is_unplaced, pending))

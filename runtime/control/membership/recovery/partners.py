@@ -43,7 +43,8 @@ def stop_partners_of_restarting_roles(job: JobState) -> set[str]:
 
 def _list_partners(job: JobState, role: Role) -> list[Role]:
     partners = [job.roles[name] for name in role.together_with if name in job.roles]
-    # A role that was added later may have the name of a partner that was removed.
+    # Accept only partners that were added together with this role. A role that was added later may
+    # have the name of a partner that has been removed.
     return [partner for partner in partners if partner.added == role.added]
 
 
@@ -64,7 +65,8 @@ def _may_start_again(job: JobState, role: Role) -> bool:
 
 def _include_in_restart(job: JobState, partner: Role, origin: Role) -> None:
     """Have `partner` restart with `origin`, unless it has finished or was given up."""
-    # A role that is no driver may go on answering calls after its program has returned.
+    # A returned program counts as finished only in a driver. Other roles may go on answering calls
+    # after their program has returned.
     has_finished = all(
         actor.gone or (partner.driver and actor.returned) for actor in partner.actors
     )
@@ -72,7 +74,8 @@ def _include_in_restart(job: JobState, partner: Role, origin: Role) -> None:
         return
     if not partner.restarting:
         restart.restart_role_without_failure(job, partner, f"{origin.name} restarts")
-        # The failure of `origin` may follow from one of the partner's that is not reported yet.
+        # If `origin` restarts after a failure, an exit of the partner that our stop has not caused
+        # must count as a failure. It may be the real cause, and may not have been reported yet.
         partner.renewing = origin.renewing
     partner.restart_begun_by = origin.name
 

@@ -55,7 +55,8 @@ def place_new_roles(
     capacities = _compute_host_capacities(job, usable)
     _, ranks_by_role = arrange_roles(_make_job_spec(roles, node_num), capacities)
 
-    # On hosts without devices, a plan lets roles do without. That must not hide a lost host.
+    # Refuse a role that needs devices but got none, if hosts with devices are lost. Planning lets a
+    # role run without devices when no host has any, which would hide the loss.
     if any(node.devices and node.state == "lost" for node in job.nodes):
         for role in roles:
             _, first_devices = ranks_by_role[role.name][0]
@@ -187,7 +188,8 @@ def _split_into_movable_units(job: JobState, actors: Iterable[Actor]) -> list[li
             key = key._replace(group=actor.rank // job.roles[actor.role].per_group)
         units[key].append(actor)
 
-    # The units that are hardest to place go first, and those that their role can do without last.
+    # Place first the units that are hardest to place, and last those that their role can do
+    # without.
     shrinkable_roles = {name for name, role in job.roles.items() if _may_role_shrink(job, role)}
     missing = set(job.list_missing_names())
 
@@ -319,7 +321,7 @@ def resize_role(job: JobState, role: Role) -> Places | None:
         for number, node in enumerate(job.nodes)
         if not node.spare and number not in nodes and number not in role.failing_nodes
     ]
-    # Counting the room looks at every actor of the job, so it is put off until it is needed.
+    # Compute the free room lazily, since that goes through every actor of the job.
     get_free_room = cache(lambda: FreeRoom(job))
 
     # A new host gets ranks like those on the host of rank 0, or as many as it has asked for.
@@ -340,7 +342,8 @@ def resize_role(job: JobState, role: Role) -> Places | None:
             places.append((number, [new_devices[device] for device in actor.devices]))
         nodes.add(number)
 
-    # Collocated ranks keep their order, since each belongs with the same group of its partner.
+    # Sort the ranks by host, unless the role is collocated. Collocated ranks must keep their order,
+    # since each is paired with a fixed group of the other role.
     if not role.collocation:
         places.sort(key=lambda place: _get_node_sort_key(job.nodes[place[0]]))
     if len(nodes) >= fewest_hosts or len(places) >= len(role.actors):

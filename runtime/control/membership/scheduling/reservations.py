@@ -104,7 +104,8 @@ def _is_on_gpus(job: JobState, cluster: ClusterShape) -> bool:
         return cluster.use_gpus
     if cluster.hosts:
         return any(node.devices for node in job.nodes if node.name in cluster.hosts)
-    # Hosts that are lost or kept count too, or the workers would silently run on CPUs.
+    # Include the hosts that are lost or kept for a role. Otherwise the workers would silently run
+    # on CPUs when no host with GPUs is available.
     return any(node.devices for node in job.nodes if not node.spare)
 
 
@@ -123,7 +124,8 @@ def give_up_lost_bundles(job: JobState, node: int) -> None:
 def try_to_place(job: JobState, key: str, free: FreeRoom) -> None:
     """Place all bundles of a pending reservation that have no host, or none of them."""
     reservation = job.reservations[key]
-    # Who waits is also woken after a failure, since a cluster may have to be refused now.
+    # Wake the waiting queries even if the placement fails, since a cluster may now have to be
+    # refused.
     job.wake_queries(make_reservation_topic(key))
     places = strategies.place_bundles(job, reservation, free.hosts)
     if places is None:
@@ -158,7 +160,8 @@ def offer_amounts(job: JobState, request: OfferAmounts) -> None:
     if dropped:
         names = fold_names(dropped, _MAX_NAMES)
         raise MisuseError(f"host {node.name} cannot give up what is in use: {names}")
-    # What is held must fit into the new totals, as it would have had to when it was taken.
+    # Refuse new totals that are too small for what is in use, by the same test that admits a new
+    # request.
     held = {name: total - free.amounts[name] for name, total in node.amounts.items()}
     if not Room({}, node.amounts | amounts).can_hold(held):
         raise MisuseError(f"host {node.name} cannot offer less than is in use")

@@ -145,7 +145,8 @@ class FreeRoom:
         device_counts = defaultdict[str, float](float)
         amount_names = defaultdict[str, set[str]](set)
         for holder, amounts, devices in self._holdings:
-            # A role whose devices are only a default may run without any.
+            # Count devices only if the holder really has some. A role whose `accelerator` is only a
+            # default may run without any.
             device_counts[holder] += amounts[ACCELERATOR] if devices else 0.0
             amount_names[holder].update(name for name in wanted if amounts.get(name))
 

@@ -45,7 +45,8 @@ def place_bundles(
     named_hosts = [] if cluster is None else cluster.hosts
     rooms = {node: all_rooms[node] for node in list_allowed_nodes(job, named_hosts)}
     if cluster is not None:
-        # Hosts that the user has named are taken in their order.
+        # Prefer hosts with few cluster nodes, unless the user has named the hosts. Those are taken
+        # in the given order.
         crowding = Counter[int]() if named_hosts else _count_cluster_nodes(job)
         return _place_cluster(cluster, reservation.bundles[0].amounts, rooms, crowding)
 
@@ -55,7 +56,8 @@ def place_bundles(
         if bundle.node is None
     ]
     needs = dict(sorted(unplaced, key=lambda item: -item[1].get(ACCELERATOR, 0.0)))
-    # After the loss of a host, the other bundles stay where they are.
+    # Count the bundles that are placed already. After the loss of a host, only its own bundles are
+    # placed again.
     used = Counter(bundle.node for bundle in reservation.bundles if bundle.node is not None)
 
     if reservation.strategy == "strict_spread":
@@ -143,8 +145,9 @@ def _place_apart(needs: _Needs, rooms: dict[int, Room]) -> BundlePlaces | None:
 def _match_bundle(
     new_bundle: int, candidates: dict[int, list[int]], bundle_by_node: dict[int, int]
 ) -> bool:
-    """Give a bundle one of its candidate nodes, and move other bundles on if that takes it."""
-    # Each path lists moves, as (bundle, node). Each move displaces the bundle of the next one.
+    """Give a bundle one of its candidate nodes, moving other bundles to theirs if needed."""
+    # Search for an augmenting path, as in bipartite matching. An entry has a bundle that needs a
+    # node, and the moves that have displaced it, each as (bundle, node).
     paths: list[tuple[int, list[tuple[int, int]]]] = [(new_bundle, [])]
     visited = set()
     for bundle, moves in paths:  # The list grows meanwhile, which makes the search breadth-first.
@@ -211,7 +214,8 @@ def _take_cluster_node(
         devices = offered.take(amounts)
         if devices is None:
             return None
-        # The room is a copy, so a GPU that must not be used again can count as wholly taken.
+        # With `apart`, mark the whole GPU as taken, so that no other bundle gets it. That does no
+        # harm, since `room` is only a copy.
         room.subtract({ACCELERATOR: 1.0} if cluster.apart else amounts, devices)
         devices_by_bundle.append(devices)
     return devices_by_bundle

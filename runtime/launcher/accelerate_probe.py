@@ -35,8 +35,9 @@ def describe_launch(arguments: list[str]) -> dict[str, Any]:
             raise ValueError("remove mpirun_config, and give --hostfile and -n in its place")
         env = _collect_variables(lambda: launch.prepare_simple_launcher_cmd_env(args)[1])
     elif args.use_deepspeed:
-        # List the settings that come from accelerate's config, as `accelerate launch` does. Its
-        # DeepSpeed plugin uses the list to refuse a setting that DeepSpeed's own file has too.
+        # List the settings that come from accelerate's config, as `accelerate launch` does. If
+        # DeepSpeed has a config file of its own, accelerate's plugin uses the list to refuse the
+        # settings that belong in that file.
         fields = list(config.deepspeed_config) if config else []
         if is_precision_from_config:
             fields.append("mixed_precision")

@@ -76,8 +76,7 @@ class MasterLoss(NamedTuple):
 
 def describe_link_exit(link: AgentLink, status: spawn.ExitStatus) -> str:
     """Explain why a link has ended without a final report, from the exit of its local process."""
-    # The process that we have started is the agent's parent, its reaper. The reaper exits with 128
-    # + n when signal n has killed the agent.
+    # If signal n has killed the agent, its parent process (the reaper) exits with 128 + n.
     is_from_reaper = 128 < status.code < 128 + signal.NSIG
     if is_from_reaper:
         status = spawn.ExitStatus(signal=status.code - 128)

@@ -87,8 +87,8 @@ def finish_if_drivers_are_done(job: JobState) -> None:
     """Begin the job's end, with exit code 0, if all its drivers have returned."""
     for role in job.roles.values():
         if role.restarting and role.has_processes and role.actors[0].restarts >= role.max:
-            # This role is stopping for a restart, but has none left. Wait, since its failure may
-            # still fail the job.
+            # This role is stopping in order to restart, but has used up its restarts. Wait, since
+            # its failure may still fail the job.
             return
 
     drivers = [role for role in job.roles.values() if role.driver]

@@ -39,7 +39,7 @@ report()
     # `subprocess.run` kills its child when the handler raises.
     "quitting_handler": """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(report()))
-subprocess.run(command)
+subprocess.run(command, stdout=subprocess.PIPE)
 """,
     # The worker prints more than a pipe holds, so it cannot save while this script stands still.
     "relay": """
@@ -78,7 +78,7 @@ def test_workers_save_before_their_wrappers_end(write, launch) -> None:
     for name, text in PYTHON_SCRIPTS.items():
         wrappers[name] = f"{sys.executable} {write(f'{name}.py', PYTHON_PRELUDE + text)}"
     wrappers["signalled"] = wrappers["tool"]
-    for outer in ("tool", "su", "exit_trap"):
+    for outer in ("tool", "su", "exit_trap", "quitting_handler"):
         wrappers[f"{outer}_above_shell"] = f"{wrappers[outer]} {wrappers['no_trap']}"
     del wrappers["su"]
     roles = [

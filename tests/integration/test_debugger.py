@@ -59,7 +59,7 @@ SERVICE = """
 
         @runtime.rpc(concurrency=2)
         def concurrent(self, value):
-            pdb.set_trace()
+            pdb.set_trace(header="my header")
             return value
 
         @runtime.rpc
@@ -184,6 +184,7 @@ def test_stopped_handlers_are_spared_and_a_stop_ends_them(write, launch):
     shown = debug(job, "value = 7", "c", "value = 8", "c", "c", "c", "p value")
     assert "ZeroDivisionError" in shown
     assert "service-0: 0\n" in shown
+    assert "my header" in shown
     job.wait_for_text("limited 7")
     job.wait_for_text("concurrent [1, 8]")
 

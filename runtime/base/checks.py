@@ -119,7 +119,8 @@ def parse_memory_limit(limit: object) -> int:
     """Read a worker's `memory_limit` as bytes. Raise `ValueError` unless it is at least 1 MiB."""
     with suppress(ValueError, OverflowError):
         size = parse_size(str(limit))
-        if size >= _MIN_MEMORY_LIMIT:  # Whoever writes 8 does not mean bytes.
+        # Refuse a tiny limit: a user who writes 8 has left out the unit, and does not mean bytes.
+        if size >= _MIN_MEMORY_LIMIT:
             return size
     raise ValueError("write it as '8GB' or '512MiB'")
 

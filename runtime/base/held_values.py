@@ -9,7 +9,8 @@ _size_by_future: dict[weakref.ref[object], int] = {}
 
 def add(future: object, size: int) -> None:
     """Count `size` bytes for as long as `future` exists."""
-    # The callback runs no Python code, in which the error of a signal handler would be lost.
+    # Use the built-in `pop` as the callback. A signal handler could run inside a callback that is
+    # written in Python, and Python would discard the handler's exception there.
     _size_by_future[weakref.ref(future, _size_by_future.pop)] = size
 
 

@@ -13,11 +13,13 @@ from types import ModuleType
 def get_imported(name: str) -> ModuleType | None:
     """Return the module `name` if its import has succeeded, else None. This never waits."""
     module = sys.modules.get(name)
-    # The `import` statement reads the same flag to decide whether it has to wait.
+    # `_initializing` is true while the import runs. The `import` statement reads the same flag to
+    # decide whether it has to wait.
     spec = getattr(module, "__spec__", None)
     if getattr(spec, "_initializing", False):
         return None
-    # An import that fails takes the module out of `sys.modules`, and then lowers the flag.
+    # Look again, in case the import has failed since the first lookup. A failed import takes the
+    # module out of `sys.modules` before it clears `_initializing`.
     if sys.modules.get(name) is not module:
         return None
     return module

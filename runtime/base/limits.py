@@ -43,7 +43,8 @@ def raise_open_file_limit() -> None:
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = min(_WANTED_OPEN_FILES, hard_limit)
     if soft_limit < wanted:
-        # A sandbox may forbid this, and a small job runs all the same.
+        # Ignore a failure. A sandbox may forbid raising the limit, and a small job does not need
+        # it.
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard_limit))
 

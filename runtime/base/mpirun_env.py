@@ -56,13 +56,15 @@ def find_mpirun_variables(env: Mapping[str, str]) -> MpirunVariables | None:
     has_pmi_rank = bool(env.get(_PMI.rank) and env.get(_PMI.size))
     if has_pmi_rank and env.get(HYDRA.local_rank):
         return HYDRA
-    # Slurm's own variables decide within a step. srun's plug-ins set those of PMI and PALS too,
-    # also for the shell of `srun --pty`, in which a lone script is no rank.
+    # Within a Slurm step, leave the decision to Slurm's own variables. srun's plug-ins set the
+    # variables of PMI and PALS too, even for the shell of `srun --pty`, and a single script that is
+    # run in that shell is not a rank.
     if "SLURM_STEP_NUM_TASKS" in env:
         return None
     if has_pmi_rank:
         return _PALS if _PALS.local_rank in env else _PMI
-    # A worker of our launcher inherits PALS_RANKID if mpiexec has started that launcher.
+    # Ignore PALS_RANKID in a worker of our launcher, which has RUNTIME_ACTOR. The worker merely
+    # inherits the variable if mpiexec has started the launcher.
     if env.get("PALS_RANKID") and "RUNTIME_ACTOR" not in env:
         return _find_variables_of_pals_with_pmix(env)
     return None

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import sys
 
-# Importing `typing` takes longer than all the rest of `import runtime`.
+# Define the flag here: importing `typing` takes longer than all the rest of `import runtime`.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
@@ -88,7 +88,8 @@ def _create(public_name: str, *arguments: object) -> object:
     return public_class.__new__(public_class, *arguments)
 
 
-# Pickles call it as `runtime._create`, so that this file may move, too.
+# Make pickles refer to the function as `runtime._create`, so that they still load if this file
+# moves.
 _create.__module__ = "runtime"
 
 

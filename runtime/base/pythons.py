@@ -35,16 +35,19 @@ borrowed_folders: list[str] = []
 
 def split_command(python: str) -> list[str]:
     """Return the words of a role's `python`, which is a path or a command such as "uv run"."""
-    import shlex  # Most workers never get here.
+    import shlex  # Imported late, since most workers never call this function.
 
     if os.path.isfile(python):
         return [python]  # A path may have spaces.
     try:
         words = shlex.split(python) or [python]
     except ValueError:
-        return [python]  # It is no command line either, and fails as a path that is not found.
+        # The text is neither a file nor a valid command line. Treat it as a path, so that starting
+        # it fails with "not found".
+        return [python]
 
-    # `uv run` has no option `-c`. Given a script of ours, it would choose that script's project.
+    # Name the interpreter explicitly. `uv run` itself has no option `-c`, and if it were given a
+    # script of ours, it would choose that script's project.
     if _is_uv_run_without_python(words):
         words.append("python")
     return words
@@ -72,7 +75,8 @@ def borrow_packages(description: str) -> None:
     """Put the packages of the Python that has made `description` behind this one's own."""
     version, *folders = description.split(os.pathsep)
     if version != OWN_VERSION:
-        folders = []  # Their compiled modules would not load.
+        # Borrow no folders: compiled modules of another Python version would not load.
+        folders = []
     for folder in folders:
         if folder not in sys.path:
             sys.path.append(folder)

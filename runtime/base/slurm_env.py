@@ -56,11 +56,14 @@ def find_own_step(env: Mapping[str, str]) -> OwnStep:
     count_text = env.get("SLURM_STEP_NUM_TASKS", "").strip()
     task_count = max(1, int(count_text)) if count_text.isdecimal() else 1
     if task.reads_pipe:
-        # With `--pty`, the first task would read a terminal, and the others /dev/null.
+        # The step was started without `--pty`, so the variables of a terminal are inherited. With
+        # `--pty`, the first task would read a terminal and the others /dev/null, and none a pipe.
         return OwnStep(task_count, _TERMINAL_PREFIXES)
     has_terminal = "SLURM_PTY_PORT" in env and env.get("SLURM_PROCID") == "0"
     if has_terminal and task.has_prompt:
-        return OwnStep(1)  # The user types only in the first task's shell.
+        # This is an interactive shell. Count one task, since the user's command runs only in the
+        # shell of the first task.
+        return OwnStep(1)
     return OwnStep(task_count)
 
 
@@ -97,7 +100,8 @@ def _inspect_task(pid: str) -> _Task:
         return _Task()
     job_id = re.search(r"(?:^|\0)SLURM_JOB_ID=(\d+)", _read_proc_file(pid, "environ"))
 
-    # Not every cluster uses cgroups, and some hide the daemon from their users.
+    # Recognize a batch script by the title of its Slurm daemon or by its cgroup. Both checks are
+    # needed: not every cluster uses cgroups, and some hide the daemon from their users.
     daemon_title = _read_proc_file(_find_parent(pid), "cmdline")
     has_batch_daemon = re.match(r"slurmstepd: \[\d+\.batch\b", daemon_title) is not None
     has_batch_cgroup = "/step_batch" in _read_proc_file(pid, "cgroup")

@@ -26,7 +26,8 @@ def pidfd_open(pid: int) -> int | None:
             return os.pidfd_open(pid)
         return call_libc("syscall", _PIDFD_OPEN, pid, 0)
     except OSError as error:
-        # The call itself checks no permission, so a `PermissionError` is a seccomp filter's.
+        # `pidfd_open` itself checks no permission, so a `PermissionError` means that a seccomp
+        # filter forbids the call.
         if error.errno in (errno.ENOSYS, errno.ENODEV) or isinstance(error, PermissionError):
             return None
         raise
@@ -41,7 +42,7 @@ def memfd_create(name: str) -> int:
     """Create an anonymous file in memory, and return its descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
-    # The C library has this function only from glibc 2.27 on, and RHEL 7 has 2.17.
+    # Call the kernel by number. glibc has a wrapper only from 2.27 on, and RHEL 7 has 2.17.
     return _call_by_number("memfd_create", _MEMFD_CREATE_BY_MACHINE, name.encode(), _MFD_CLOEXEC)
 
 

@@ -69,7 +69,8 @@ def record_failed_call(method: str, error: BaseException, calls_served: int) -> 
     """Remember the error of the call that has just been served, until the next one is."""
     is_ours = type(error).__module__.startswith("runtime.")
     if is_ours and error.__suppress_context__ and error.__context__ is not None:
-        error = error.__context__  # It was wrapped for the caller, as an actor's error is.
+        # Report the original error. Ours only wraps it for the caller, as with an actor's error.
+        error = error.__context__
     _failed_calls.clear()
     phrase = f"has failed in its last call, {method}(), with"
     _failed_calls[calls_served] = _describe_error(phrase, error)
@@ -82,7 +83,9 @@ def find_thread_errors(calls_served: int, tasks: Iterable[Any]) -> dict[int, Thr
     if failed_call := _failed_calls.get(calls_served):
         errors[main_thread] = failed_call
     for task in tasks:
-        # Asking for the exception would clear this flag, by which asyncio knows to log it later.
+        # `_log_traceback` is set while nobody has retrieved a failed task's error. Read the private
+        # attributes, since `task.exception()` would clear the flag, and asyncio would never log the
+        # error.
         if getattr(task, "_log_traceback", False):
             phrase = f"has lost its task {task.get_name()} to"
             errors[main_thread] = _describe_error(phrase, task._exception)
@@ -103,7 +106,8 @@ def _find_place(error: ThreadError) -> str:
 
 def _describe_error(phrase: str, error: BaseException) -> ThreadError:
     text = type(error).__name__
-    # The text of any other argument could block, as that of a tensor waits for its GPU.
+    # Show only the arguments that are strings or integers. Formatting another type could block: a
+    # tensor, for example, waits for its GPU.
     message = ", ".join(str(part) for part in error.args if type(part) in (str, int))
     if message.strip():
         text += f": {message.strip().splitlines()[0]}"

@@ -45,16 +45,19 @@ def get_handled_errors() -> dict[int, BaseException]:
 
 def call_without_collector(function: Callable[[], T]) -> T:
     """Call a function that is written in C, with no garbage collection inside of it."""
-    if sys.version_info >= (3, 12):  # These collect only between two instructions.
+    # From 3.12 on, Python collects garbage only between bytecode instructions.
+    if sys.version_info >= (3, 12):
         return function()
 
-    # No other thread may run meanwhile: it could find the collector off, or turn it off itself. So
-    # lazy iterators make all calls from within C.
+    # No other thread may run while the collector is off: it could see that state, or turn the
+    # collector off itself. So chain lazy iterators, which make all the calls from C, with no
+    # bytecode between them at which Python could switch threads.
     steps_by_collector_state = {
         True: (gc.disable, function, gc.enable),
         False: (gc.disable, function, gc.disable),
     }
     collector_state = map(call, [gc.isenabled])
     steps = chain.from_iterable(map(steps_by_collector_state.__getitem__, collector_state))
-    # The result holds this very frame. In a variable it would form a cycle, and keep all alive.
+    # Do not store the result in a variable. It refers to this very frame, so that would form a
+    # reference cycle, which keeps all the frames alive.
     return cast("T", tuple(map(call, steps))[1])

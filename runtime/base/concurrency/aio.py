@@ -90,7 +90,8 @@ class Service:
         except TimeoutError:
             if not limit.expired():
                 raise
-            # A busy host causes this in every process. Whoever loses work by it says so itself.
+            # Log this only as information, since on a busy host it happens in every process. Code
+            # that loses work through the timeout reports the loss itself.
             logger.info("%s did not close within %g s", self._name, self._close_timeout)
         finally:
             self._stop.set()
@@ -123,7 +124,8 @@ class Service:
         try:
             await self.close()
         finally:
-            # Take back the cancellation of `_fail`. One from anybody else must go on.
+            # `_fail` has cancelled the task of the `with` block, so undo that cancellation. If
+            # somebody else has cancelled the task too, the `CancelledError` must propagate.
             was_cancelled_only_by_us = (
                 self._has_cancelled_with_block and body is not None and body.uncancel() == 0
             )
@@ -152,7 +154,8 @@ class Service:
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        # A task that is cancelled before its first step never enters `work`.
+        # Close the coroutine explicitly. A task that is cancelled before its first step never
+        # enters `work`, and Python would warn that it was never awaited.
         task.add_done_callback(lambda _: work.close())
         return task
 

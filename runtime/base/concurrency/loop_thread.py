@@ -32,7 +32,8 @@ class LoopThread(Generic[T]):
         """Start the thread, with `work` as its main coroutine."""
         self._loop = asyncio.SelectorEventLoop()
         self._loop.set_default_executor(LoopExecutor())
-        # In the caller's context, a notebook would show all later output in the caller's cell.
+        # Run the task in an empty context. With a copy of the caller's context, a notebook would
+        # show all of the task's later output in the caller's cell.
         self._task = self._loop.create_task(work, name=name, context=Context())
         self.future: futures.SafeFuture[T] = futures.SafeFuture()
         """The main coroutine's result, set once the loop is closed. Only `cancel` cancels it."""
@@ -60,7 +61,7 @@ class LoopThread(Generic[T]):
         try:
             return self.future.result()
         except RuntimeFault as error:
-            # The frames of the loop tell the user nothing.
+            # Drop the traceback, since the frames of the event loop tell the user nothing.
             raise error.with_traceback(None) from error.__cause__
         finally:
             self.cancel()

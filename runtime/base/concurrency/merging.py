@@ -32,12 +32,13 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
             with closing(generator):
                 for item in generator:
                     inbox.put((item, may_resume))
-                    del item  # An error's traceback would keep it.
+                    del item  # Drop the item, or a later error's traceback would keep it alive.
                     may_resume.acquire()
                     if is_over.is_set():
                         break
         except BaseException as error:  # noqa: BLE001 - the caller raises it
-            # The frames of an error that is kept would keep the generator's buffers.
+            # Clear the frames' variables. Otherwise the generator's buffers would stay in memory
+            # for as long as somebody keeps the error.
             traceback.clear_frames(error.__traceback__)
             inbox.put(error)
         else:
@@ -71,6 +72,8 @@ def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generato
         for thread in threads:
             thread.join()
         while not inbox.empty():
-            inbox.get()  # The error of another thread refers to the inbox, in a cycle.
+            # Empty the inbox. Another thread's error may still be in it, and its traceback refers
+            # to the inbox, which makes a reference cycle.
+            inbox.get()
     for generator in unstarted:
         yield from generator

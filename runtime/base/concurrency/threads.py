@@ -74,7 +74,8 @@ def run_with_timeout(
     try:
         return future.result(0)
     finally:
-        del future  # It holds the error, whose traceback holds this frame.
+        # Avoid a reference cycle: the future holds the error, whose traceback holds this frame.
+        del future
 
 
 def call_and_settle_future(
@@ -129,7 +130,8 @@ class ThreadRunner:
         """The work that waits for a thread. A None ends the thread that takes it."""
         self._unfinished_work_count = 0
         """How much of the submitted work is queued or running."""
-        self._lock = threading.RLock()  # A finalizer may submit work while its thread holds this.
+        # The lock is reentrant, since a finalizer may submit work on the thread that holds it.
+        self._lock = threading.RLock()
 
     def submit(self, work: Callable[[], None]) -> None:
         """Run `work` at once, or when a thread is free if there may be no more of them.
@@ -156,14 +158,17 @@ class ThreadRunner:
         """End the threads when they have done all the work that is queued."""
         # This takes no lock, since a forked child may call it.
         for _ in self._threads:
-            self._unfinished_work_count += 1  # A thread that has ended is never free again.
+            # Count the None as work that never finishes, so that the thread which it ends is not
+            # taken for an idle one.
+            self._unfinished_work_count += 1
             self._work_queue.put(None)
 
     def _try_to_add_thread(self, work: Callable[[], None]) -> bool:
         """Start a thread that begins with `work`. Return False if that has to wait for another."""
         name = f"{self._name}-{len(self._threads)}"
         try:
-            # A thread keeps its arguments for life, so it takes the work out of a list.
+            # Pass the work in a list, from which the thread pops it. A thread keeps its arguments
+            # until it ends, and would otherwise keep the first work in memory.
             thread = start_daemon(name, self._run_queued_work, [work])
         except limits.ThreadLimitError:
             is_elastic = self._idle_timeout_s is not None
@@ -195,7 +200,8 @@ class ThreadRunner:
             try:
                 work()
             except BaseException:
-                # The thread also outlives a handler's `sys.exit()`, whose caller has its answer.
+                # Keep the thread alive even after a handler's `sys.exit()`. The handler's caller
+                # has already got its answer.
                 logger.exception("%s: work failed", self._name)
             del work  # It may hold gigabytes, and the next work may be long in coming.
             with self._lock:

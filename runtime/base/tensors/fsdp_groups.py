@@ -24,7 +24,8 @@ require = functools.partial(private_names.require, "using the shards of an FSDP2
 def iter_all_groups() -> Iterator[Any]:
     """Yield the groups of all modules that the program has given to `fully_shard`."""
     base = _find_module_base()
-    # `fully_shard` makes a subclass for each class of module.
+    # `fully_shard` makes a subclass of `base` for each class of module that it shards. So if there
+    # is no subclass, nothing is sharded.
     if base is None or not base.__subclasses__():
         return
     require(_REGISTRY_MODULE, "_module_state_mapping")

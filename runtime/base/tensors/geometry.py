@@ -128,7 +128,8 @@ def locate_shard(shape: Sequence[int], splits: Iterable[Split]) -> list[Tile]:
     for split in splits:
         runs_by_dim[split.dim] = _apply_split(runs_by_dim[split.dim], split)
 
-    # The local tensor has the runs of each dimension one after the other.
+    # Pair each run of indices with its start in the local tensor, which stores the runs of each
+    # dimension one after the other.
     placed_by_dim = []
     for runs in runs_by_dim:
         local_starts = itertools.accumulate(map(len, runs), initial=0)

@@ -115,7 +115,8 @@ def is_sharded(value: Any) -> bool:
     if hasattr(kind, "_local_tensor"):
         return True
     if is_torch_instance(value, "DTensor"):
-        # This rank's shard would be taken for the whole tensor.
+        # This DTensor has no `_local_tensor`, so raise an error. If we returned False, this rank's
+        # shard would be taken for the whole tensor.
         private_names.require(_READING_SHARDS, "torch", kind, "_local_tensor")
     return False
 
@@ -201,14 +202,16 @@ class ShardFinder:
         """Do `find_local_shard`."""
         if not is_sharded(tensor):
             return find_local_shard(tensor, label, verb, warns=warns)
-        # torch gives one spec to tensors of one layout. Its equality leaves out facts that we use.
+        # Key the cache by the identity of the spec, which torch shares between tensors of one
+        # layout. Comparing specs with `==` would ignore fields that we depend on.
         key = (id(tensor._spec), tensor._local_tensor.shape)
         if key in self._found:
             _, shard = self._found[key]
             return shard._replace(local=_get_dense_tensor(tensor._local_tensor, label, verb))
 
         shard = find_local_shard(tensor, label, verb, warns=warns)
-        # Rows that were guessed may need a warning, and a rank outside of the mesh has no memory.
+        # Do not cache a shard whose rows may have been guessed, since the next tensor may need a
+        # warning. Nor cache an empty shard: outside of the mesh, the local tensor must be ignored.
         if shard.literal_tiles is None and shard.local.numel():
             self._found[key] = (tensor._spec, shard)
         return shard
@@ -235,7 +238,7 @@ def locate_tiles(tensor: Any) -> ShardLocation:
         return ShardLocation([])
     literal_tiles = locate_shard(tensor.shape, splits)
     fsdp_splits = order_as_fsdp(splits)
-    # torch marks the strided shards that come from a view, and so not from FSDP2.
+    # torch sets this flag to False for strided shards that come from a view, and so not from FSDP2.
     may_be_fsdp = getattr(tensor._spec, "use_strided_shard_as_shard_order", True)
     if not may_be_fsdp or fsdp_splits == splits:
         return ShardLocation(literal_tiles)
@@ -243,7 +246,7 @@ def locate_tiles(tensor: Any) -> ShardLocation:
     if fsdp_tiles == literal_tiles:
         return ShardLocation(literal_tiles)
 
-    # An uneven shard may fit only one of the two.
+    # If the shards are uneven, the local tensor's size may match only one of the two layouts.
     local_size = tensor._local_tensor.numel()
     if local_size != _count_elements(fsdp_tiles):
         return ShardLocation(literal_tiles, literal_tiles)
@@ -270,7 +273,8 @@ def _is_fsdp_parameter(tensor: Any) -> bool:
     """Return whether a DTensor has the memory of one of FSDP2's parameters."""
     storage = find_storage(tensor)
     if storage not in _fsdp_storages:
-        # All are remembered at once, or each tensor of a model would search all the others.
+        # Cache the storages of all parameters at once. Otherwise each tensor of a model would
+        # search through all the parameters again.
         storages = map(find_storage, fsdp_groups.iter_all_parameters())
         _fsdp_storages.update(found for found in storages if found is not None)
     return storage in _fsdp_storages
@@ -330,7 +334,8 @@ def unwrap_subclasses(tensor: Any) -> Any:
         if type(tensor).__name__ == "AsyncCollectiveTensor":
             tensor = tensor.wait()
             continue
-        # A state_dict() detaches, too. That drops caches such as torchao's precomputed scale.
+        # Detach first, as `state_dict()` does. Detaching drops caches, such as torchao's
+        # precomputed scale, which would count as a second inner tensor.
         names, _ = tensor.detach().__tensor_flatten__()
         if len(names) != 1:
             break

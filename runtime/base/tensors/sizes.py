@@ -30,7 +30,8 @@ def estimate_bytes(state: Any, dtype: Any = None) -> int:
         return 2 * (estimate_bytes([each for each in parameters if each.requires_grad]) or 0)
     if isinstance(state, Mapping | list | tuple):
         values = state.values() if isinstance(state, Mapping) else state
-        # A buffer of tokens has millions of numbers, and a call for each would take seconds.
+        # Skip plain values. A buffer of tokens has millions of numbers, and a recursive call for
+        # each would take seconds.
         values = [each for each in values if type(each) not in (bool, int, float, str)]
         # Tied weights share their memory, and are copied once.
         untied = {identify_memory(each) if is_tensor(each) else id(each): each for each in values}

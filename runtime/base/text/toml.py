@@ -41,7 +41,8 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
 
 
 def _find_invalid_line(text: str, error: Exception) -> str:
-    # Before Python 3.14 the line number is only in the text. There is none at the file's end.
+    # Take the line number from the message, since the error has no attribute for it before Python
+    # 3.14. For an error at the end of the file, the message has no number, so use the last line.
     position = re.search(r"at line (\d+)", str(error))
     index = int(position[1]) - 1 if position else -1
     return text.split("\n")[index][:_MAX_SHOWN_CHARACTERS].strip(" ")

@@ -35,7 +35,8 @@ def apply_and_return(log_level: int, _is_seeded: bool, code: T) -> T:
     """
     if log_level < logging.WARNING and logging.lastResort is not None:
         logging.root.setLevel(log_level)
-        # A handler of ours on the root would make the worker's own `basicConfig` do nothing.
+        # Lower the level of logging's fallback handler instead of adding a handler. With a handler
+        # on the root logger, the worker's own `basicConfig` would do nothing.
         logging.lastResort.setLevel(log_level)
     return code
 

@@ -73,7 +73,8 @@ class DeepSpeedState:
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's part of the engine's state, without copying a tensor."""
         engine = self._engine
-        # A restore comes here too. It would leave these gradients for the next step.
+        # A restore also calls `state_dict`, and must be refused too: it would leave the accumulated
+        # gradients in place for the next step.
         if _has_gradients(engine):
             raise MisuseError(
                 "the engine has accumulated gradients, which no checkpoint holds or replaces: "
@@ -82,7 +83,7 @@ class DeepSpeedState:
         if engine.zero_optimization_partition_weights():
             _clear_padding_of_master_weights(engine.optimizer)
         optimizer = engine.optimizer.state_dict()
-        # These objects serve only DeepSpeed's converters.
+        # Leave out the slice mappings, which only DeepSpeed's checkpoint converters use.
         optimizer.pop("param_slice_mappings", None)
         if "loss_scaler" in optimizer:
             optimizer["loss_scaler"] = vars(optimizer["loss_scaler"])
@@ -98,7 +99,8 @@ class DeepSpeedState:
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load this rank's part, and gather the model's weights. All ranks call this together."""
-        if state["layout"] is not None:  # Otherwise `restore` has compared it.
+        # The layout is None if `CheckpointManager.restore` has already compared it.
+        if state["layout"] is not None:
             self._layout.refuse_other(state["layout"], ())
         engine = self._engine
         for name, tensor in self._collect_untrained().items():
@@ -115,11 +117,12 @@ class DeepSpeedState:
         if "loss_scaler" in saved:
             vars(optimizer.loss_scaler).update(saved["loss_scaler"])
             saved = saved | {"loss_scaler": optimizer.loss_scaler}
-        # DeepSpeed takes the states of all ranks, and reads only this rank's.
+        # DeepSpeed expects a list with the states of all ranks, but reads only this rank's entry.
         states = [saved] * dist.get_world_size(optimizer.dp_process_group)
         optimizer.load_state_dict(states, load_from_fp32_weights=True)
 
-        # With `save_muon_momentum_buffer_in_memory`, steps use buffers that loading passes over.
+        # With `save_muon_momentum_buffer_in_memory`, the optimizer steps with separate momentum
+        # buffers, which `load_state_dict` does not fill. Copy the loaded values into them.
         momenta = getattr(optimizer, "muon_momentum_buffer_partitioned_groups_flat", {})
         for group, momentum in momenta.items():
             loaded = optimizer.state[optimizer.fp32_partitioned_groups_flat[group]]
@@ -127,10 +130,11 @@ class DeepSpeedState:
 
         if self._engine.zero_optimization_partition_weights():
             optimizer.checkpoint_event_prologue()  # This drops all gathered parameters.
-            # ZeRO++ gathers from a second partition, which it renews only for trained parameters.
+            # Drop the secondary partitions of frozen parameters. ZeRO++ gathers from those, and
+            # refreshes them only for trained parameters, so they would keep the old values.
             for parameter in self._frozen.values():
                 parameter.ds_secondary_tensor = None
-            optimizer.checkpoint_event_epilogue()  # This gathers the small ones anew.
+            optimizer.checkpoint_event_epilogue()  # This gathers the small parameters again.
         else:
             optimizer.update_lp_params()
 

@@ -89,8 +89,8 @@ def _begin_next_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> 
     for loop in (fit_loop, epoch_loop, epoch_loop.val_loop):
         loop.on_iteration_done()  # This clears all flags of a resume.
 
-    # Lightning has made an iterator before it set the sampler's epoch, and will now make another.
-    # A loader without a length keeps the first, which has already fetched a batch.
+    # Lightning made an iterator before it set the sampler's epoch, and would now make a new one.
+    # For a loader without a length, keep the first iterator, since it has already fetched a batch.
     if fit_loop._data_fetcher.length is None:
         # Lightning 2.5.0 lacks this flag, so it is not among the required names.
         fit_loop._resuming_from_checkpoint = True
@@ -111,7 +111,8 @@ def rewind_counters_after_epoch(trainer: Trainer) -> None:
     epochs = trainer.fit_loop.epoch_progress
     batches = trainer.fit_loop.epoch_loop.batch_progress
     is_epoch_completed = epochs.current.completed == epochs.current.started
-    # Lightning knows that a batch was the last one only by their number.
+    # Rewind only an epoch that has had all its batches, since Lightning recognizes the last batch
+    # only by the batch count.
     has_had_all_batches = batches.current.completed >= trainer.num_training_batches
     if not (is_epoch_completed and has_had_all_batches):
         return

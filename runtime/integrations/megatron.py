@@ -39,7 +39,8 @@ class _InPlaceEntry:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Refuse any other caller, since nothing would have been filled."""
-        # A restore passes None for the `FixedLayout` that it has compared.
+        # `CheckpointManager.restore` compares the `FixedLayout` itself and passes None in its
+        # place. So any other value comes from another caller.
         if state["layout"] is not None:
             raise MisuseError(
                 f"a {type(self).__name__} cannot load a dict: "
@@ -69,10 +70,12 @@ class MegatronModelState(_InPlaceEntry):
         """Return this rank's chunks of the model, with the weights of the last step."""
         for chunk in self._chunks:
             if hasattr(chunk, "ddp_config") and chunk.ddp_config.overlap_param_gather:
-                # Other ranks' updates would arrive only during the next forward pass.
+                # Gather the parameters now. With `overlap_param_gather`, the other ranks' updates
+                # would arrive only during the next forward pass.
                 chunk.start_param_sync(force_sync=True)
 
-        # The names of the weights count each chunk's layers from 0.
+        # Record the global layer numbers in the layout. The names of the weights do not show them,
+        # since they count each chunk's layers from 0.
         numbers = {getattr(module, "layer_number", None) for module in self._chunks.modules()}
         return {
             "layout": _describe_layout(layers=sorted(filter(None, numbers))),
@@ -99,11 +102,13 @@ class MegatronOptimizerState(_InPlaceEntry):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's part of the optimizer, without copying a tensor."""
-        # The buckets decide which parameters a rank of the distributed optimizer trains.
+        # Record the bucket sizes in the layout, since they decide which parameters a rank of the
+        # distributed optimizer trains.
         buffers = [buffer for each in self._optimizers for buffer in getattr(each, "buffers", ())]
         chained = [
             {
-                # As a module they are filled in place, with no second copy on the GPU.
+                # Wrap the master weights in a module, so that a restore fills them in place,
+                # without a second copy on the GPU.
                 "master_weights": torch.nn.ParameterList(each.get_parameters()),
                 "optimizer": each.optimizer,
                 "loss_scale": getattr(each, "grad_scaler", None),
@@ -125,7 +130,7 @@ class MegatronOptimizerState(_InPlaceEntry):
         """Load the scheduler. `CheckpointManager.restore` has filled the rest."""
         super().load_state_dict(state)
         if self._scheduler is not None:
-            # Megatron adds the saved steps to those that the scheduler has taken.
+            # Reset the count, since Megatron's `load_state_dict` adds the saved steps to it.
             self._scheduler.num_steps = 0
             self._scheduler.load_state_dict(state["scheduler"])
 

@@ -35,10 +35,12 @@ def replay_finished_epochs(trainer: Any) -> None:
         sampler = loader.batch_sampler or loader.sampler
         generators = read_generators([])
         for _ in range(finished_epochs):
-            # The limit lets a sampler come to its end, unless it has none.
+            # Ask for one batch more than the loader has. A finite sampler then runs to its end, and
+            # an infinite one is cut off.
             deque(islice(sampler, len(loader) + 1), maxlen=0)
         restore_generators(generators, [])
-    # transformers 5.0 sets the epoch only after it has wrapped the sampler to skip batches.
+    # Set the epoch here. transformers 5.0 does so only after it has wrapped the sampler to skip
+    # batches.
     if hasattr(loader, "set_epoch"):
         loader.set_epoch(finished_epochs)
 
@@ -54,7 +56,8 @@ class EpochGenerators:
     def begin_epoch(self) -> None:
         """Note the generators. If the epoch is a resumed one, first set them back to its start."""
         if self.saved is not None:
-            # Those of the resumed step are restored once the first batch has been read.
+            # The generators of the resumed step itself are restored later, once the first batch has
+            # been read.
             restore_generators(self.saved, [])
         self.saved = None
         self.present = read_generators([])

@@ -23,9 +23,11 @@ def list_tensors(model: Any) -> dict[str, Any]:
     """Return the parameters, and the buffers that Trainer would save, by their names."""
     parameters: dict[Any, str] = {}
     buffers: dict[Any, str] = {}
-    # One walk does it all, since each takes milliseconds. A tied tensor keeps its first name.
+    # Collect everything in one walk over the modules, since each walk takes milliseconds. A tied
+    # tensor keeps its first name.
     for path, module in model.named_modules():
-        # After an evaluation, FSDP2 shows gathered copies in place of its shards.
+        # Reshard first. After an evaluation, an FSDP2 module holds gathered copies of its
+        # parameters in place of the shards.
         if fsdp_groups.list_groups(module):
             module.reshard()
         prefix = f"{path}." if path else ""
@@ -66,7 +68,8 @@ def _take_fingerprint(tensor: Any) -> int:
 
     values = unwrap_subclasses(local).flatten()
     stride = max(len(values) // _SAMPLED_VALUES, 1)
-    # The sample ends with the last value, since the rows of added tokens are drawn at random.
+    # Align the sample so that it includes the last value. The last rows of an embedding may belong
+    # to added tokens, which are initialized at random.
     first = (len(values) - 1) % stride
     return zlib.crc32(repr(values[first::stride].tolist()).encode())
 

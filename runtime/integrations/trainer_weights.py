@@ -39,7 +39,7 @@ class RenamedWeightsLoader(TrainerCallback):  # type: ignore[misc]
     def put_first(self, trainer: Any) -> None:
         handler = trainer.callback_handler
         others = [callback for callback in handler.callbacks if callback is not self]
-        # This must be a new list, since Trainer is in a loop over the present one.
+        # Assign a new list instead of changing the old one, over which Trainer is iterating.
         handler.callbacks = [self, *others]
 
     def on_train_begin(
@@ -94,10 +94,13 @@ def load_renamed_weights(trainer: Any, checkpoint: Path) -> bool:
         parameters = model.named_parameters()
         if any(parameter.requires_grad and name in left_out for name, parameter in parameters):
             raise MisuseError(problem) from error
-        log.warning("%s", problem)  # Frozen tensors may well have the right values.
+        # Only warn, since the tensors are all frozen, and so may well have the right values
+        # already.
+        log.warning("%s", problem)
         return False
 
-    # What the files lack under any name has random values in `converted`.
+    # Skip the tensors that the files do not have under any name. In `converted` they have random
+    # values.
     found = left_out.keys() - set(report["missing_keys"])
     values = {name: tensor for name, tensor in converted.state_dict().items() if name in found}
     model.load_state_dict(values, strict=False)

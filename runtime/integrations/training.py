@@ -90,7 +90,7 @@ def report_checkpoint(step: int, path: str) -> None:
     try:
         notify_checkpoint(step, path)
     except RuntimeFault as error:
-        # The checkpoint is there all the same, and the training needs no master.
+        # Only warn. The checkpoint exists anyway, and the training can go on without the master.
         log.warning("%s is saved, but the job could not be told so: %s", path, error)
 
 

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from runtime.base.exports import export_lazily
 
-# vLLM imports this package in all its processes, also where nobody uses the plug-in.
+# Export lazily, since vLLM imports this package in all its processes, even if nobody uses the
+# plug-in.
 if TYPE_CHECKING:
     from runtime.integrations.vllm.receiver import VllmWeightReceiver as VllmWeightReceiver
 

@@ -71,7 +71,8 @@ class LlmControl:
 
     def wake_up(self, tag: str | None = None) -> None:
         """Wake a part of the engine, or all of it."""
-        if tag != "scheduling":  # `pause` has stopped nothing.
+        # There is no scheduling to resume, since this class's `pause` stops nothing.
+        if tag != "scheduling":
             self._llm.wake_up(tags=[tag] if tag else None)
 
     def set_version_label(self, label: str) -> None:

@@ -18,7 +18,7 @@ _watched_managers = WeakSet[Any]()
 def tie_to_worker(engine: Any) -> None:
     """Restart this worker if the processes of an `LLM` or `AsyncLLM` die, and end them at exit."""
     client: Any = getattr(getattr(engine, "llm_engine", engine), "engine_core", None)
-    # A server has no such manager here, and neither has an engine that runs in this process.
+    # `manager` is None for a server's URL, and for an engine that runs in this process.
     manager = getattr(getattr(client, "resources", None), "engine_manager", None)
     if manager is None or manager in _watched_managers:
         return
@@ -46,7 +46,8 @@ def _shut_down(reference: ref[Any]) -> None:
     engine = reference()
     if engine is None:
         return
-    # This task of an `AsyncLLM` runs on another thread, and would log the end as a crash.
+    # Cancel the output task of an `AsyncLLM` first. It runs on another thread, and would log the
+    # shutdown as a crash.
     task = getattr(engine, "output_handler", None)
     if task is not None and not task.get_loop().is_closed():
         task.get_loop().call_soon_threadsafe(task.cancel)

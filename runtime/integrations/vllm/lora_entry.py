@@ -53,7 +53,7 @@ class LoraEntry:
                 "and a max_lora_rank of at least that, or with --enable-lora and --max-lora-rank"
             )
         backend = self._worker.vllm_config.parallel_config.distributed_executor_backend
-        # That executor calls the model directly, so `apply` would never run.
+        # vLLM's older executor for Ray calls the model directly, so our `apply` would never run.
         if backend == "ray" and not getattr(envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True):
             raise MisuseError(
                 "vLLM's older executor for Ray would run requests without the adapter: unset "
@@ -73,13 +73,15 @@ class LoraEntry:
 
         # safetensors refuses tied tensors, so each is copied.
         scaled = {name: tensor.clone() for name, tensor in self._weights.adapter_tensors.items()}
-        # With the scalings in the tensors, one config fits rsLoRA and all patterns of ranks.
+        # Multiply each layer's scaling into its `lora_B`. Then a single config with a scaling of 1
+        # also covers rsLoRA and layers of different ranks.
         for layer, settings in adapter.layers.items():
             name = f"{PEFT_PREFIX}{layer}.lora_B.weight"
             scaled[name] = scaled[name].float() * settings.scaling
         config = {"r": rank, "lora_alpha": rank, "target_modules": list(adapter.layers)}
 
-        # vLLM reads an adapter only from files. It never reads a pinned one again.
+        # vLLM reads an adapter only from files. A temporary folder is enough, since vLLM never
+        # reads a pinned adapter again.
         with tempfile.TemporaryDirectory(prefix="peer-runtime-adapter-") as folder:
             Path(folder, "adapter_config.json").write_text(json.dumps(config))
             save_file(scaled, Path(folder, "adapter_model.safetensors"))
@@ -134,7 +136,8 @@ class LoraEntry:
 
     def _applies_adapter(self, name: str, layer: Any) -> bool:
         if name.endswith(".kv_b_proj"):
-            # Earlier versions decode with a copy of this weight, which has no adapter.
+            # Versions of vLLM without this method decode with a copy of the weight, to which the
+            # adapter is not applied.
             return hasattr(layer, "apply_mla_absorbed_kv_b_lora")
         model_type = self._worker.vllm_config.model_config.hf_config.model_type
         if model_type.startswith("llama4") and name.endswith(".qkv_proj"):

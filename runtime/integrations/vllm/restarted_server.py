@@ -41,6 +41,6 @@ async def _lacks_first_update(engine: Any) -> bool:
     transfer_config = engine.vllm_config.weight_transfer_config
     if transfer_config is None or transfer_config.backend != BACKEND:
         return False
-    # Only an update that has succeeded in all ranks makes the label a number.
+    # The version label is a number only after an update has succeeded in all ranks.
     label: str = await engine.get_weight_version()
     return not label.isdigit()

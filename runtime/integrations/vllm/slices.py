@@ -48,7 +48,8 @@ class RankSlices:
 
     def has_moved(self) -> bool:
         """Return whether a parameter has other memory by now, so that writes would miss it."""
-        # The slices keep the old memory allocated, so no new parameter can have its address.
+        # Comparing addresses is reliable: the slices keep the old memory allocated, so no new
+        # parameter can get the same address.
         return self._read_addresses() != self._planned_addresses
 
     def _read_addresses(self) -> dict[str, int]:

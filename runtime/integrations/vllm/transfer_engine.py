@@ -16,7 +16,7 @@ from runtime.weights.checksums import take_samples
 
 logger = logging.getLogger(__name__)
 
-# This comes first, since another version may well fail at the imports below.
+# Warn before the imports below, since they may well fail with an unknown version of vLLM.
 if _problem := describe_unknown_version(vllm.__version__):
     logger.warning("%s. If it starts, compare its log-probabilities with the trainer's", _problem)
 
@@ -43,7 +43,8 @@ class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]
         super().__init__(config, vllm_config, device, model)
         model_config = vllm_config.model_config
         self.weights = RankWeights(Reloader(model, model_config, device), model_config.hf_config)
-        # The plug-in sees no sleep before a receiver's first request, but it can see the damage.
+        # Sample the weights for `has_lost_weights`. The plug-in is not told of a sleep before a
+        # receiver's first request, but it can see that the values have changed.
         self._first_samples = self._sample_weights() if model_config.enable_sleep_mode else None
 
     def has_lost_weights(self) -> bool:
@@ -89,7 +90,8 @@ class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]
 
     def receive_weights(self, update_info: UpdateArguments) -> None:
         """Load the newest version into the model, unless it has that."""
-        # In its batch-invariant mode vLLM sets variables of NCCL which the senders do not have.
+        # In its batch-invariant mode, vLLM sets NCCL variables that the senders do not have. Undo
+        # those settings during the update.
         with unpinned_nccl_env():
             self.weights.update(update_info)
 

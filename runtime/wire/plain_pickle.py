@@ -95,7 +95,9 @@ class _Output(msgspec.Struct):
         opcode = _make_bytes_opcode(chunk)
         is_bytes = self.announcement.endswith(opcode)
         self.announcement = b""
-        if not is_bytes:  # A long str is written in the same way.
+        # The chunk is a long `str`, which the pickler also writes separately. Leave it in the
+        # pickle.
+        if not is_bytes:
             self.stream.write(chunk)
             return
         self.stream.seek(-len(opcode), io.SEEK_END)
@@ -160,7 +162,8 @@ class _PlainPickler(pickle.Pickler):
         if library not in libraries:
             libraries.append(library)
 
-        if type(source) is kind:  # It is an earlier tensor with the same memory.
+        # `source` is not a buffer, but an earlier tensor that has the same memory.
+        if type(source) is kind:
             return tensors.restore, described
         if len(source) < INLINE_TENSOR_BYTES and type(source) is not GpuCopy:
             return tensors.restore, (tensor_kind, description, bytearray(source))
@@ -191,9 +194,10 @@ def load(data: bytes, buffers: Sequence[Buffer], *, is_trusted: bool, may_import
 
     pickled = buffers[contents.pickled] if isinstance(contents.pickled, int) else contents.pickled
     if is_trusted:
-        # An `Unpickler` needs a file, which costs two more copies.
+        # Use `loads`, since an `Unpickler` reads from a file, which costs two more copies.
         return pickle.loads(pickled, buffers=buffers)
-    # The sender could change shared memory between the dry run and the real one, hence the copy.
+    # Copy the pickle, since the sender could change shared memory between the dry run of
+    # `load_restricted` and the real load.
     return load_restricted(bytes(pickled), buffers, _REBUILDERS)
 
 

@@ -31,7 +31,8 @@ def load_restricted(pickled: bytes, buffers: Sequence[Any], functions: Functions
     has_taken_buffer = len(list(dry_run.unused_buffers)) < len(buffers)
     if not dry_run.has_found_function and not has_taken_buffer:
         return value
-    del value, dry_run  # They may be as large as the real value.
+    # Free the dry run's result first, since it may be as large as the real value.
+    del value, dry_run
     return _RestrictedUnpickler(pickled, buffers, functions).load()
 
 
@@ -57,7 +58,8 @@ class _RestrictedUnpickler(pickle.Unpickler):
         self.has_found_function = False
         self._functions = functions
         super().__init__(io.BytesIO(pickled), buffers=self.unused_buffers)
-        # pickle takes a cached object of `copyreg.add_extension` without asking `find_class`.
+        # Clear the cache of `copyreg.add_extension`, since pickle would take an object from it
+        # without asking `find_class`.
         copyreg.clear_extension_cache()
 
     def find_class(self, module: str, name: str) -> Any:

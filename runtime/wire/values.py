@@ -130,7 +130,8 @@ def _pickle_or_explain(
 ) -> Encoded:
     """Encode `value` as a pickle. Raises a `MisuseError` that names the part which fails."""
     futures: dict[str, Any] = {}
-    outer_futures = thread_state.collected  # Pickling runs the user's code, which may encode too.
+    # Save and restore the outer value, since pickling runs user code, which may call `encode` too.
+    outer_futures = thread_state.collected
     try:
         thread_state.collected = futures if carries_futures else None
         payload = encode_as_pickle(value, gpu_mode)
@@ -183,5 +184,6 @@ def add_tensor_reducers(pickler: pickling.Pickler, state: tensors.TensorEncoding
         return
     fallback: Any = getattr(pickler, "dispatch_table", copyreg.dispatch_table)
     table = reducers.DispatchTable(state, fallback)
-    # Set it through the descriptor. A subclass's attribute would hide it from the C pickler.
+    # Set the table through the base class's descriptor. If a subclass defines `dispatch_table`, a
+    # plain assignment would not reach the C pickler.
     vars(pickling.Pickler)["dispatch_table"].__set__(pickler, table)

@@ -145,7 +145,8 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             fill = reducers.fill_dispatcher
             state = reducers.get_singledispatch_state(function)
         elif library is not None and not variables.is_method_without_globals(function):
-            # A library's closure, such as a decorator's wrapper, uses the receiver's own library.
+            # Give a closure from a library, such as a decorator's wrapper, the globals of the
+            # receiver's own copy of that library.
             slots["_cloudpickle_submodules"] = []
             arguments = (arguments[0], Deferred(modules.get_globals, library), *arguments[2:])
         else:
@@ -364,9 +365,8 @@ def _require_known_reductions() -> None:
 def _begin_arrival(late_folders: modules.AddedPathFolders) -> Arrival:
     """Prepare the receiver for a pickle that has code. This runs when it is unpickled."""
     enable()
-    modules.add_folders_to_sys_path(
-        late_folders
-    )  # For the `import` statements inside of functions.
+    # The `import` statements inside the received functions may need these folders.
+    modules.add_folders_to_sys_path(late_folders)
     return Arrival(_get_unique_process_name(os.getpid()), is_program=values.PICKLER is Pickler)
 
 
@@ -431,7 +431,8 @@ def _reduce_for_child_process(value: Any) -> Any:
         or definition not in arrivals.transferred_definitions
     ):
         return NotImplemented
-    # By name, a forked child uses the globals that it has inherited, and none is pickled.
+    # Prefer pickling by name: a forked child then uses the globals that it has inherited, and no
+    # global has to be pickled.
     can_go_by_name = is_found_under_own_name(value) and get_spawning_popen() is None
     if can_go_by_name and all(
         map(_has_inherited_all_received_code, multiprocessing.active_children())
@@ -452,7 +453,8 @@ def _reduce_for_child_process(value: Any) -> Any:
 
 def _has_inherited_all_received_code(child: Any) -> bool:
     """Return whether `child` was forked after this process last received new or changed code."""
-    # If the method is unknown, the code is sent again, which is right for every child.
+    # If the start method is unknown, return False. The code is then sent again, which works for
+    # every child.
     method = getattr(child, "_start_method", "unknown") or multiprocessing.get_start_method()
     return method == "fork" and child not in arrivals.outdated_children
 

@@ -53,7 +53,8 @@ def parse_mask(mask: str, installed: int | None = None) -> list[str]:
         devices.append(device)
 
     if installed and mask.startswith("MIG-"):
-        return devices  # One GPU can have several MIG instances.
+        # Do not cut the list to `installed`: one GPU can have several MIG instances.
+        return devices
     return devices[:installed]
 
 
@@ -70,7 +71,7 @@ def compute_masks(job: JobSpec, places: RankPlaces) -> dict[tuple[str, int], str
     devices.
     """
     if job.device_type == "CPU":
-        return {}  # Its devices are slots, whose numbers mean nothing to CUDA.
+        return {}  # A CPU job's devices are slots, whose numbers mean nothing to CUDA.
     masks = {}
     for name, ranks in places.items():
         role = job.roles[name]
@@ -85,7 +86,8 @@ def compute_masks(job: JobSpec, places: RankPlaces) -> dict[tuple[str, int], str
         for rank, (host, devices) in enumerate(ranks):
             visible: Iterable[str] = devices
             if sees_neighbours:
-                # Each worker's first device comes first, so that `cuda:LOCAL_RANK` is its own.
+                # List the first device of every worker before the other devices, so that
+                # `cuda:LOCAL_RANK` is the worker's own device.
                 visible = chain(*zip_longest(*device_lists_by_host[host]))
             masks[name, rank] = ",".join(dict.fromkeys(visible))
     return masks
@@ -112,7 +114,8 @@ def divide_devices(job: JobSpec, capacities: Sequence[HostCapacity]) -> RankPlac
             try:
                 places |= _place_groups(roles, hosts, free, apart=False)
             except ConfigError as error:
-                # Roles whose request is only a default run without devices then.
+                # Fail only if a role has asked for devices explicitly. If the requests are only
+                # defaults, the roles run without devices.
                 if any(get_device_request(role) and not role.resource.implied for role in roles):
                     raise error from None
     return places
@@ -156,7 +159,8 @@ def _place_groups(
     leader = roles[0]
     groups_left = leader.total // leader.per_group
     fewest_hosts, hosts_left = leader.nnodes or (1, len(hosts))
-    # An elastic role that says anything about its hosts is spread evenly. Others fill host by host.
+    # Spread an elastic role evenly if it constrains its hosts with `nnodes` or `nproc_per_node`.
+    # All other roles fill one host after the other.
     constrains_hosts = leader.nproc_per_node or fewest_hosts > 1 or hosts_left < len(hosts)
     is_even = leader.kind == "elastic" and constrains_hosts
 
@@ -192,8 +196,9 @@ def _fit_groups_on_host(
         group: _WorkerGroupDevices = []
         group_devices: set[str] = set()
         for role in roles:
-            # NCCL refuses two ranks on one GPU, so an elastic role avoids all of its own devices.
-            # Collocated roles are to share devices with each other, and not with themselves.
+            # An elastic role avoids every device that it already uses, since NCCL refuses two ranks
+            # on one GPU. A collocated role avoids its own devices within this group, since it
+            # should share devices with the other roles and not with itself.
             is_elastic = role.kind == "elastic"
             avoid = ranks_per_device[role.name] if is_elastic else Counter[str]()
             for _ in range(role.per_group):

@@ -49,7 +49,7 @@ def _convert_launch_to_json(launch: Launch) -> dict[str, Any]:
 def _convert_for_json(value: Any) -> Any:
     """Convert a value to JSON's types. Anything else in a user's config becomes its repr."""
     if isinstance(value, Mapping):
-        # Empty bytes are the `code` of an entry that is sent by name.
+        # Leave out empty bytes, which are the `code` of an entry that is sent by name.
         return {str(key): _convert_for_json(item) for key, item in value.items() if item != b""}
     if isinstance(value, list | tuple):
         return [_convert_for_json(item) for item in value]
@@ -70,7 +70,8 @@ def format_as_text(plan: Plan) -> str:
         if launches:
             lines += ["", *_format_role(plan.job, role, launches, has_spares)]
     text = "\n".join(lines) + "\n"
-    return text.encode(errors="backslashreplace").decode()  # Arguments need not be Unicode.
+    # Escape what cannot be encoded, since command-line arguments need not be valid Unicode.
+    return text.encode(errors="backslashreplace").decode()
 
 
 def _format_host(host: Host) -> str:

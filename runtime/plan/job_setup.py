@@ -3,7 +3,8 @@
 The control plane never sees a `JobSpec`. It gets only what placement and restarts depend on.
 """
 
-# With `from __future__ import annotations`, msgspec would compile each one at every start.
+# Do not add `from __future__ import annotations` here: msgspec would then compile each annotation
+# at every start.
 import sys
 from typing import Any, Literal
 
@@ -145,7 +146,7 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         _, join_timeout_s = role.node_group_failover
     nnodes = None
     if role.nnodes:
-        # The most may be `math.inf`, for a role that takes every host.
+        # The upper bound may be `math.inf`, for a role that takes every host.
         nnodes = [int(min(count, sys.maxsize)) for count in role.nnodes]
     restart = resolve_restart(job, role)
     return RoleDescription(
@@ -156,7 +157,8 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         per_group=role.per_group,
         nnodes=nnodes,
         nproc_per_node=role.nproc_per_node,
-        # The role may have been given numbers and truth values of other types, such as numpy's.
+        # Convert to Python's own types, since the role may have been given numbers and booleans of
+        # other types, such as numpy's.
         accelerator=float(get_device_request(role)),
         implied=bool(role.resource.implied),
         collocation=collocation,

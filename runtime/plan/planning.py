@@ -170,7 +170,9 @@ def compute_capacities(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> lis
     for host in hosts:
         devices: Sequence[str] = _list_devices(job, host, facts)
         if runs_on_gpus and _get_gpu_count(host, facts) == 0:
-            devices = ()  # Beside hosts with GPUs, the slots of a head node do not stand for GPUs.
+            # If other hosts have GPUs, a host without any, such as a head node, gets no devices.
+            # Its slots must not be counted as GPUs.
+            devices = ()
         slots = host.slots or job.device_per_node
         capacities.append(HostCapacity(host.name, slots, host.role, devices))
     return capacities

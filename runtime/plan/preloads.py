@@ -39,7 +39,8 @@ class _SlowImport(NamedTuple):
 
 
 _SLOW_IMPORTS = (
-    # torch imports its compiler at the first use of any of these. That brings FSDP and DTensor.
+    # torch imports its compiler at the first use of any of these names, and the compiler imports
+    # FSDP and DTensor.
     _SlowImport(
         ("torch._dynamo",),
         r"\b(optim|DistributedDataParallel|fsdp|DTensor|_dynamo|torch\.compile)\b"
@@ -73,7 +74,8 @@ def choose_preload(role: RoleSpec, scan: ProgramScan | None) -> tuple[str, ...]:
     runtime_needs_torch = role.sets_up_process_group or role.checks_node
 
     if scan is None:
-        # Pickled code shows only the names that it uses, and not what its modules do.
+        # There is no source to scan, so search the pickled code. It shows only the names that it
+        # uses, and not what its modules do, so preload at most torch.
         code = role.entry.code or b""
         names_torch = re.search(TORCH_IMPORTING_PACKAGE_PATTERN.encode(), code)
         may_set_variable = re.search(rb"environ|putenv|load_dotenv", code)

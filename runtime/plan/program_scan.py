@@ -121,7 +121,8 @@ def _has_dotenv_for_libraries(folder: str) -> bool:
     path = Path(folder).absolute()
     for parent in (path, *path.parents):
         for name in re.findall(_DOTENV_VARIABLE_PATTERN, read_source(f"{parent}/.env")):
-            # The token is in many such files, and is read only when it is needed.
+            # Ignore HF_TOKEN. Many `.env` files have it, and it is read when it is needed and not
+            # at import.
             if name.startswith(_LIBRARY_VARIABLE_PREFIXES) and name != "HF_TOKEN":
                 return True
     return False
@@ -177,7 +178,8 @@ class ProgramScan:
 
         early_code = text[:torch_position]
         if not self.imports_torch:
-            # This is a module of helpers. Its functions count where they are called.
+            # This is a module of helpers, so ignore the bodies of its definitions. Its functions
+            # count only where they are called.
             early_code = re.sub(_DEFINITION_PATTERN, "", early_code)
         call_pattern = rf"\b({'|'.join(imported_names)})(\.\w+)*\("
         if imported_names and re.search(call_pattern, early_code):
@@ -188,7 +190,8 @@ class ProgramScan:
         run an unknown library before torch is imported.
         """
         if re.search(r"\b(environb?|putenv|load_dotenv) as ", statement["names"]):
-            self._note_variable("")  # Its uses cannot be found under the other name.
+            # The scan cannot find uses under the alias, so assume that a variable is set.
+            self._note_variable("")
         is_certain = is_certain and not statement["lead"]
         lead_to_library = [
             self._follow_import(name, file, is_certain=is_certain)
@@ -224,7 +227,8 @@ class ProgramScan:
             self._note_variable("")
 
         own_files = find_module_files(name, self._project_folders, installed=False)
-        if any(own_files):  # A folder of data has no file, and hides no module.
+        # A folder without Python files, such as one of data, does not hide an installed module.
+        if any(own_files):
             self.read_files(own_files, is_certain=is_certain)
             return self.imports_library_before_torch
         if package in _HARMLESS_PACKAGES:
@@ -243,7 +247,8 @@ class ProgramScan:
             files = find_module_files(name, sys.path)
             self._read_installed_files(files, is_certain=is_certain)
             if not files and self.may_prepare_imports:
-                self._note_unseen_code()  # It may lie in a folder that was added to `sys.path`.
+                # The module may be in a folder that the program adds to `sys.path`.
+                self._note_unseen_code()
         return not brings_torch
 
     def _read_installed_files(self, files: list[str], *, is_certain: bool) -> None:

@@ -46,7 +46,8 @@ def prepare_own_files(
     folders = _list_project_folders(assignment, role, workdir)
     entry_files = _find_entry_files(role, workdir, folders)
 
-    # The list of preloads stays that of the launch.
+    # A restart keeps the preloads that were chosen at the launch, so check that they still suit the
+    # edited files.
     if role.name in assignment.derived_preloads and not only_reads:
         _refuse_outdated_preload(role, EntrySources(entry_files, folders[0], folders[1:]))
 
@@ -71,7 +72,7 @@ def prepare_own_files(
             tree = _compile_source(source, path)
         except SyntaxError as error:
             if role.python is not None:
-                continue  # That Python may know a newer syntax than ours.
+                continue  # The role's own Python may know a newer syntax than ours.
             place = f"{path}:{error.lineno}" if error.lineno else path
             raise MisuseError(f"{place}: {type(error).__name__}: {error.msg}") from None
         unread += _find_imported_files(tree, path, role, folders)
@@ -139,7 +140,8 @@ def _find_entry_files(role: RoleSpec, workdir: str, folders: Sequence[str]) -> l
     module, _, _ = entry.target.partition(":")
     files = find_module_files(f"{module}.__main__" if entry.form == "module" else module, folders)
     is_missing = len(files) <= module.count(".")
-    # Another Python has packages of its own.
+    # Report a missing module only for our own Python. Another Python may have it among its own
+    # packages.
     if is_missing and role.python is None:
         raise MisuseError(f"the module {module} is not found any more")
     return list(filter(os.path.isfile, files))
@@ -178,7 +180,8 @@ def _find_imported_files(
         if name.startswith("."):
             files += find_relative_module_files(name, path)
         else:
-            # Other packages that are installed in editable mode are libraries, and may be huge.
+            # Among the installed packages, follow only the entry's own. Others are libraries even
+            # if they are installed in editable mode, and may be huge.
             package, _, _ = name.partition(".")
             files += find_module_files(name, folders, installed=package == entry_package)
     return [file for file in files if os.path.isfile(file) and is_user_file(file)]

@@ -31,7 +31,7 @@ def make_entry(function: Callable[..., Any]) -> Entry:
     log_level = top_level.find_screen_log_level()
     code = modules.Deferred(top_level.apply_and_return, log_level, False, function)
     settings = torch_settings.find_changed()
-    # Code that comes without settings must not make its workers import torch.
+    # Wrap the code only if there are settings, since applying them makes the workers import torch.
     if settings:
         code = modules.Deferred(torch_settings.apply_and_return, settings, code)
     return Entry("object", target, code=pickle_for_workers(code))

@@ -49,7 +49,8 @@ UNINHERITED_VARIABLES = (
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 
-# By these variables a role asks for what a flag of the launcher means. No worker gets them.
+# A role sets these variables to ask for the effect of one of the launcher's flags. They are removed
+# before a worker starts.
 VIRTUAL_LOCAL_RANK_VARIABLE = "RUNTIME_VIRTUAL_LOCAL_RANK"
 DEEPSPEED_VARIABLE = "RUNTIME_AS_DEEPSPEED"
 ROLE_LABEL_VARIABLE = "RUNTIME_ROLE_LABEL"
@@ -118,7 +119,8 @@ def plan_worker_envs(
 def _make_default_env(role: RoleSpec, workers_on_host: int, facts: Facts) -> dict[str, str]:
     """Return the variables that we set only if the launcher's environment lacks them."""
     defaults = {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
-    # deepspeed sets neither of these, and its optimizer for the CPU needs the threads.
+    # The `deepspeed` launcher sets neither of the two variables below, and DeepSpeed's CPU
+    # optimizer needs more than one thread.
     follows_torchrun = DEEPSPEED_VARIABLE not in role.env
     if follows_torchrun and workers_on_host > 1:
         # torchrun does the same. Otherwise each worker would start a thread for each core.
@@ -171,7 +173,8 @@ def make_worker_env(
     env.update(make_server_env(start))
     bypass_proxy(env, [url for urls in (start.server_urls or {}).values() for url in urls])
 
-    # Only the worker's own host knows which GPUs are visible there.
+    # Apply these two options here and not in the plan, since only the worker's own host knows which
+    # GPUs are visible there.
     if DEEPSPEED_VARIABLE in planned and start.rank_variables:
         del env[DEEPSPEED_VARIABLE]
         _add_deepspeed_variables(env)
@@ -185,8 +188,8 @@ def make_worker_env(
     if start.master_port is not None:
         env.setdefault("MASTER_PORT", str(start.master_port))
 
-    # The actors of a Ray program inherit what the driver's script exports. Checksums that were
-    # passed on to another worker do not describe that one's start.
+    # Drop inherited checksums, since they describe the start of another worker. Only the driver of
+    # a Ray program gets new ones, because its actors inherit the variables that its script exports.
     env.pop(start_variables.CHECKSUMS_VARIABLE, None)
     if ray_path.JOB_VARIABLE in env and env.get("RUNTIME_ROLE") == ray_path.DRIVER_ROLE:
         env[start_variables.CHECKSUMS_VARIABLE] = start_variables.make_checksums(env)

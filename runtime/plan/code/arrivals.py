@@ -113,7 +113,8 @@ class Arrival:
         """
         code, namespace, *rest = arguments
         if header.origin[0] == self._receiving_process_name:
-            return make(*arguments)  # The sender's own function has come back. It is only a copy.
+            # This process's own function has come back. Make a plain copy, and merge nothing.
+            return make(*arguments)
         if header.digest is not None:
             existing: Any = vars(sys.modules["__main__"]).get(header.qualname)
             is_function = type(existing) is FunctionType
@@ -217,7 +218,8 @@ class Arrival:
             namespace[name] = value
             digests[name] = digest
 
-        # It is read once, since another thread may unpickle a later sending meanwhile.
+        # Read the entry only once, since another thread may replace it meanwhile, by unpickling a
+        # later message.
         kept_digest, kept = latest.get(name, (None, None))
         is_changed = kept_digest != digest
         self._replace_if_group_changed(is_changed, group, replace)
@@ -251,7 +253,8 @@ class Arrival:
         """
         transferred_definitions.add(definition)
         main = vars(sys.modules["__main__"])
-        # A script's own globals stay as they are.
+        # Never add to the `__main__` of the program or of a script, whose own globals must stay as
+        # they are.
         if definition.__module__ != "__main__" or self.is_program or "__file__" in main:
             return
         name = definition.__qualname__
@@ -298,10 +301,13 @@ def _update_class_from_other_worker(
         if own.digests.get(name) == edition.digests.get(name):
             continue
         if _uses_shared_globals(vars(cls).get(name)):
-            # The other worker's copy would bring that worker's model, say, in place of this one's.
+            # Keep this process's method. The other worker's copy would bring that worker's globals
+            # along, and so use its model, for example, in place of ours.
             _warn_of_kept_method(f"{cls.__qualname__}.{name}")
             continue
-        class_digests[cls].pop(name, None)  # The program's next sending replaces the copy.
+        # Forget the attribute's digest, so that the program's next sending replaces this forwarded
+        # copy.
+        class_digests[cls].pop(name, None)
         if name in attributes:
             setattr(cls, name, attributes[name])
         elif name in vars(cls):

@@ -119,7 +119,9 @@ class Fingerprinter:
                 namespace
             )
         assigned = self._assigned_globals_by_namespace[id(namespace)]
-        assigned.update(names.assigned)  # The search misses what a decorator hides.
+        # Add what this function assigns, since the search of the module misses a function that a
+        # decorator hides.
+        assigned.update(names.assigned)
         return not assigned.isdisjoint(names.used)
 
     def _hash_once(self, value: Any, place: str) -> _HashedValue:
@@ -208,7 +210,8 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         """Put a stand-in in the place of each class and function that is sent by value."""
         kind: Any = type(value)
-        if value is bytes:  # It stands in for the others below.
+        # Pickle `bytes` itself as usual, since the stand-ins below are made from it.
+        if value is bytes:
             return NotImplemented
         if issubclass(kind, type):
             if modules.is_importable(value):
@@ -248,7 +251,7 @@ def describe_global(function: FunctionType, name: str) -> str:
 
 @functools.lru_cache(maxsize=4096)
 def _hash_code(code: CodeType) -> bytes:
-    # Version 2 is the last whose bytes do not depend on reference counts.
+    # Use version 2 of marshal's format, the last whose output does not depend on reference counts.
     return hashlib.sha256(marshal.dumps(_replace_slices(code), 2)).digest()
 
 

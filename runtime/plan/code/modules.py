@@ -102,7 +102,8 @@ def is_installed(module: object) -> bool:
     file = getattr(module, "__file__", None)
     if not isinstance(file, str):
         return False
-    # A `.pth` file may add the packages of another environment, as `uv run --with` does.
+    # Do not rely on this Python's prefixes alone. A `.pth` file may add the packages of another
+    # environment, as `uv run --with` does.
     return file.startswith(_LIBRARY_PREFIXES) or is_library_file(file)
 
 
@@ -132,16 +133,19 @@ def _is_off_the_import_path(module: ModuleType) -> bool:
         return False
     file: str | None = vars(module).get("__file__")
     if file is not None and file.startswith(program.PACKAGE_FOLDER):
-        return False  # Every worker has this package, even if its path leads to another or none.
+        # Every worker has the `runtime` package, even if the import path leads to another copy or
+        # to none.
+        return False
     files_on_path = find_module_files(name, sys.path)
     if len(files_on_path) > name.count("."):
-        # The path may lead to another file of the same name.
+        # The name is found on the import path, but may lead to a different file than this module's.
         if file is None or not os.path.isfile(files_on_path[-1]):
             return False
         return os.path.realpath(files_on_path[-1]) != os.path.realpath(file)
     # A package may make submodules of its own when it is imported.
     is_made_by_package = bool(files_on_path) and file is None
-    # Workers still have a folder that has left this process's path.
+    # Workers can also import from a folder that was on this process's path at its start, and has
+    # been removed since.
     was_on_the_path = len(find_module_files(name, sorted(_INITIAL_SYS_PATH))) > name.count(".")
     return not is_made_by_package and not was_on_the_path
 
@@ -190,7 +194,8 @@ def import_late(folders: AddedPathFolders, module_name: str, qualname: str) -> A
     if module is None or not hasattr(module, qualname.partition(".")[0]):
         add_folders_to_sys_path(folders)
         if module is None:
-            importlib.invalidate_caches()  # Its file may be newer than the listing of its folder.
+            # The module's file may be newer than Python's cached listing of its folder.
+            importlib.invalidate_caches()
         module = _import_or_explain(folders, module_name, qualname)
     return attrgetter(qualname)(module) if qualname else module
 

@@ -46,7 +46,7 @@ def warn_of_unsendable_resolver(name: str, reason: str) -> None:
 
 def find_used_resolvers(node: Any) -> dict[str, Any]:
     """Return the resolvers that a node of a config calls, without OmegaConf's own."""
-    # A value and a container keep their text under different names.
+    # A value node keeps its text in `_val`, and a container node in `_content`.
     if "_val" not in vars(node) and "_content" not in vars(node):
         _SENDING.say_off(f"has no {type(node).__name__}._val or _content")
     text = vars(node).get("_val", vars(node).get("_content"))
@@ -92,13 +92,14 @@ def _let_own_resolvers_win() -> None:
     """
     omega_conf = importlib.import_module("omegaconf").OmegaConf
     has_any_resolver = omega_conf.has_resolver
-    # It is deprecated, so a later version may lack it.
+    # `legacy_register_resolver` is deprecated, so a later version may lack it.
     register_unknown_name: Any = getattr(omega_conf, "legacy_register_resolver", None)
 
     def has_resolver(name: str) -> bool:
         return has_any_resolver(name) and not _is_received(name)
 
-    # This one does not ask `has_resolver`. In OmegaConf 2.3, `register_resolver` calls it.
+    # Patch `legacy_register_resolver` too, since it does not check through `has_resolver`. In
+    # OmegaConf 2.3, `register_resolver` calls it.
     def legacy_register_resolver(name: str, resolver: Any) -> None:
         if _is_received(name):
             del _get_registry()[name]

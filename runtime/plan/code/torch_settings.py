@@ -39,7 +39,8 @@ def find_changed() -> dict[str, Any]:
     if torch is None:
         return {}
     changed = {}
-    # Older versions lack `fp32_precision`. Once that is set, torch refuses the older getters.
+    # Skip the settings that cannot be read. Older versions of torch lack `fp32_precision`, and once
+    # that is set, the older getters raise `RuntimeError`.
     for (getter, setter), default_text in _DEFAULT_BY_FUNCTION.items():
         with suppress(RuntimeError):
             value = getattr(torch, getter)()

@@ -46,7 +46,8 @@ class GlobalNames(NamedTuple):
 def find_global_names(code: CodeType) -> GlobalNames:
     """Return the globals that `code` uses, and those among them that it assigns or deletes."""
     if not _can_read_global_names():
-        # The receiver would run the function with globals that are missing, or out of date.
+        # Refuse to send the function. The receiver would run it with globals that are missing or
+        # out of date.
         raise private_names.build_refusal(
             "sending a function that workers cannot import",
             private_names.PYTHON,
@@ -69,7 +70,8 @@ def _can_read_global_names() -> bool:
 def _read_global_names(code: CodeType) -> GlobalNames:
     used = set()
     assigned = set()
-    # Python itself reads these two in the body of a class.
+    # Python itself reads these two names in the body of a class, so they do not count as used
+    # globals.
     class_names = {"__name__", "__annotations__"}
     for instruction in dis.get_instructions(code):
         if instruction.opname in _GLOBAL_ASSIGNMENT_OPCODES:
@@ -116,7 +118,8 @@ def find_assigned_globals(namespace: dict[str, Any]) -> set[str]:
     """
     members = list(namespace.values())
     for value in list(members):
-        # Not `isinstance`, which asks a lazy proxy for its class and so runs its code.
+        # Avoid `isinstance`, which asks a lazy proxy for its `__class__` and so runs the proxy's
+        # code.
         if issubclass(type(value), type) and value.__module__ == namespace.get("__name__"):
             members.extend(vars(value).values())
     functions: list[FunctionType] = []

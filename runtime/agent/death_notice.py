@@ -64,7 +64,8 @@ class DeathNoticeSender(NamedTuple):
 
     async def _send_async(self, cause: str) -> None:
         """Open a temporary endpoint, and send the notice to all recipients at once."""
-        from runtime.transport.zmq_transport import ZmqTransport  # A job on one host does without.
+        # Imported late, since a job on one host does not need ZeroMQ.
+        from runtime.transport.zmq_transport import ZmqTransport
 
         keys = Security(*self.security) if self.security else None
         settings = SocketSettings(security=keys, ports=self.port_range, accept_from=(self.host,))

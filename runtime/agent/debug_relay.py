@@ -66,9 +66,10 @@ class DebugRelay:
                     answer = await exchange(locate_debugger_socket(spec.address), question)
                 views[name] = msgpack.decode(answer, type=ConsoleView)
             except (FileNotFoundError, ConnectionRefusedError):
-                pass  # The worker has never stopped, or has just ended.
+                pass  # The worker has never stopped in the debugger, or has just ended.
             except (OSError, DecodeError):
-                views[name] = None  # A command may hold the worker's GIL for minutes.
+                # The worker gives no answer. A debugger command may hold its GIL for minutes.
+                views[name] = None
 
         workers = self._supervisor.list_inspected_workers()
         await asyncio.gather(*(ask_worker(worker.spec) for worker in workers))

@@ -56,7 +56,7 @@ def is_exiting(pid: int) -> bool:
     info = proctable.read_process(pid)
     if info is None:
         return proctable.is_gone(pid)
-    # gVisor shows no flags, so there the state has to tell.
+    # gVisor does not show a process's flags, so check its state too.
     return info.has_exiting_flag or info.has_exited
 
 
@@ -90,8 +90,9 @@ def _read_status_of_zombie(process: ProcessInfo) -> ExitStatus | None:
     if zombie.started != process.started:
         return None  # Another process has got the pid.
 
-    # A 0 may only fill the field. gVisor does that, and fills the flags likewise. Linux does it
-    # for a process that we may not trace.
+    # Trust a status of 0 only with further evidence, since it may be a placeholder. gVisor shows 0
+    # for both the status and the flags, and Linux shows a status of 0 for a process that we may not
+    # trace.
     if zombie.wait_status == 0 and not (zombie.has_exiting_flag and _may_trace_zombie(zombie.pid)):
         return None
     return ExitStatus.from_status(zombie.wait_status)
@@ -101,8 +102,9 @@ def _may_trace_zombie(pid: int) -> bool:
     try:
         os.readlink(f"/proc/{pid}/exe")
     except OSError as error:
-        # Linux checks the permission first, and only then finds that a zombie has no program.
-        # The link is missing as well if the zombie has been reaped just now.
+        # `FileNotFoundError` means that we have the permission: Linux checks that first, and only
+        # then finds that a zombie has no executable. But the link is also missing if the zombie has
+        # just been reaped, so check that the process still exists.
         return isinstance(error, FileNotFoundError) and os.path.exists(f"/proc/{pid}")
     return True
 
@@ -174,7 +176,8 @@ def add_exit_note(death: Death, address: str) -> Death:
         return death
     death = replace(death, exit_trace=put_real_error_first(shorten_texts(note["trace"])))
     if note["code"] != death.exit_code:
-        return death  # Something else has ended it after all, such as a kill.
+        # The exit code is not the note's, so something else has ended the worker, such as a kill.
+        return death
     return _backdate_death_to_error(death, note["monotonic"])
 
 

@@ -42,7 +42,8 @@ def describe_host(greeting: GreetCommand | None = None) -> Hello:
     """Return this host's `Hello`, which also lists the files and interpreters that `greeting` asks
     for and the host lacks.
     """
-    from runtime.plan import hostinfo  # The local agent of a job with one host is never greeted.
+    # Imported late, since the local agent of a job with one host is never greeted.
+    from runtime.plan import hostinfo
 
     return Hello(
         hostname=socket.gethostname(),

@@ -52,7 +52,8 @@ class HistoryWriter(aio.Service):
                 self._unstored = self._encode_news() or self._unstored
                 if self._unstored is None:
                     return
-                # Without a timeout, a stuck disk holds one thread and not one for each attempt.
+                # Wait without a timeout. With one, each new attempt would leave another thread
+                # hanging on a stuck disk.
                 await run_on_disk(
                     history_files.replace_file, self._path, self._unstored, timeout_s=math.inf
                 )

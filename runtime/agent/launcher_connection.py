@@ -80,7 +80,8 @@ class LauncherConnection:
     async def take_standard_streams(cls) -> LauncherConnection:
         """Move the pipe away from standard input and output, and return the connection."""
         channel = await Channel.open(os.dup(0), os.dup(1))
-        # No print, not even a library's, may come between the frames.
+        # Send standard output to standard error from now on. A print, even by a library, would
+        # otherwise land between the frames on the pipe.
         null = os.open(os.devnull, os.O_RDWR)
         os.dup2(null, 0)
         os.dup2(2, 1)
@@ -98,7 +99,8 @@ class LauncherConnection:
         be receiving commands.
         """
         if self._channel.has_backlog() and self._has_launcher:
-            # Only missing pings reveal a broken network, which would keep us here for hours.
+            # Watch for the launcher's pings while flushing. Only their absence reveals a broken
+            # network, which would otherwise keep us waiting for hours.
             self._expects_pings = self._has_been_pinged and not self._is_launcher_suspended
             await wait_for_first(self._channel.flush(stall_timeout_s), self._ignore_commands())
         await self._channel.close()
@@ -125,7 +127,8 @@ class LauncherConnection:
             async with asyncio.timeout(timeout_s):
                 frame = await self._channel.receive()
                 if frame is not None and frame.kind is FrameKind.COMMAND:
-                    from runtime.agent import handshake  # A job with one host does without it.
+                    # Imported late, since a job with one host has no handshake.
+                    from runtime.agent import handshake
 
                     was_greeted = True
                     frame = await handshake.answer_greeting(self._channel, frame)
@@ -144,10 +147,12 @@ class LauncherConnection:
         """Add this host's environment variables to the assignment, since a launcher on another host
         cannot know them. Tell the launcher which of its values they override.
         """
-        from runtime.plan import hostinfo  # The local agent of a job with one host does without.
+        # Imported late, since the local agent of a job with one host never gets here.
+        from runtime.plan import hostinfo
 
         own_env = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
-        # Check this host's own variables too, since srun has copied them from the launcher.
+        # Check the network interfaces in this host's own variables too, since srun may have copied
+        # those variables from the launcher's host.
         env = {**assignment.default_env, **own_env}
         env = hostinfo.drop_absent_interfaces(env, hostinfo.list_interfaces())
         env.update(assignment.env)
@@ -215,7 +220,7 @@ class LauncherConnection:
         line = _format_event_for_log(event)
         if not line:
             return
-        # This happens on a thread, because the disk may be full or may hang.
+        # Write on a thread, because the disk may be full or may hang.
         data = f"{line.rstrip()}\n".encode(errors="backslashreplace")
         with suppress(RuntimeError):  # No thread can be started.
             self._log_writer.submit(self._append_to_log, data)
@@ -227,7 +232,8 @@ class LauncherConnection:
                 file.write(data)
         except OSError:
             if self.is_detached:
-                os.write(2, data)  # This needs no free descriptor.
+                # Fall back to standard error, which works even if no file can be opened.
+                os.write(2, data)
 
     def send_final_report(self, event: AgentEvent) -> None:
         """Send the agent's last event to the launcher, even if that is detaching just now."""

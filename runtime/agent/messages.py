@@ -12,7 +12,8 @@ Commands go down to the agent, and events come up. Both travel in the frames of
 A rank under torchrun that starts an agent takes the launcher's part (`worker/embedded.py`).
 """
 
-# With `from __future__ import annotations`, msgspec would compile each one at every start.
+# Do not add `from __future__ import annotations` here: msgspec would then compile each annotation
+# at every start.
 from typing import Any
 
 import msgspec

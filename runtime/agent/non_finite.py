@@ -60,7 +60,9 @@ class NonFiniteAnnouncer(aio.Service):
                 self._get_master(), _ANNOUNCE_METHOD, (encode(events),), timeout=_ANNOUNCE_TIMEOUT_S
             )
         except (RuntimeFault, TimeoutError):
-            self._collect(events)  # A second line is better than none.
+            # Announce the events from here. The user may then see a second line, which is better
+            # than none.
+            self._collect(events)
 
     async def _receive(self, data: object) -> None:
         self._collect(decode(data, list[JobEvent]))

@@ -79,7 +79,9 @@ class ReportRecorder(aio.Service):
             await asyncio.sleep(_READ_INTERVAL_S)
             for spec, reader in list(self._readers.values()):
                 self._read_news(spec, reader)
-                await asyncio.sleep(0)  # Many busy workers must not hold up the heartbeats.
+                # Yield to the event loop, so that reading many busy workers does not delay the
+                # heartbeats.
+                await asyncio.sleep(0)
 
     def _read_news(self, spec: WorkerSpec, reader: ProgressReader) -> None:
         """Record what a worker has reported since the last reading."""

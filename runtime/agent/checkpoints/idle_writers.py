@@ -47,7 +47,8 @@ class IdleWriters(aio.Service):
     def keep(self, writer: WriterProcess) -> None:
         """Keep a writer process that has finished a save, for its trainer's next save."""
         self._kill_writer_of_trainer(writer.trainer)
-        # A restore waits for all writers of dead trainers (`has_orphan`), so none may stay.
+        # Kill the writer when its trainer exits. A restore waits for all writers of dead trainers
+        # (`has_orphan`), so an idle one would block it.
         kill_writer = partial(self._kill_writer_of_trainer, writer.trainer)
         try:
             watcher = ExitWatcher(writer.trainer, kill_writer)
@@ -89,7 +90,8 @@ class IdleWriters(aio.Service):
     def _kill_writer(self, writer: WriterProcess) -> None:
         writer.link.close()
         with suppress(ChildProcessError):
-            # Only while the process is our living child is its pid surely not another's.
+            # Send the signal only if the writer has not been reaped. Otherwise its pid may already
+            # belong to another process.
             reaped_pid, _ = os.waitpid(writer.pid, os.WNOHANG)
             if not reaped_pid:
                 os.kill(writer.pid, signal.SIGKILL)

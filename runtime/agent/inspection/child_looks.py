@@ -55,7 +55,8 @@ async def look_at_children(
         logger.info("the children of the workers could not be listed: %s", error)
         return None
 
-    # Those that are not simply asleep get py-spy's first turns. Then the workers take turns.
+    # Give py-spy the processes that are not asleep first. Within each of the two groups, take the
+    # first child of every worker, then the second, and so on.
     descendants.sort(key=lambda each: (each.process.state == "S", each.place))
     looks = await asyncio.gather(*(_look_at_child(each, reader, deadline) for each in descendants))
 
@@ -74,16 +75,17 @@ def _list_descendants(workers: Sequence[InspectedWorker]) -> list[_Descendant]:
     children_by_parent: dict[int, list[ProcessInfo]] = defaultdict(list)
     for process in proctable.iter_processes():
         names[process.pid] = process.name
-        # Under torchrun, this agent is itself the child of a rank.
+        # Leave out this agent, which under torchrun is itself the child of a rank.
         if not process.has_exited and process.pid != os.getpid():
             children_by_parent[process.parent].append(process)
 
     descendants = []
     for worker in workers:
         tree = children_by_parent.pop(worker.pid, [])
-        for place, process in enumerate(tree):  # The list grows by each one's children.
+        for place, process in enumerate(tree):  # Walk breadth first: the loop appends to `tree`.
             tree += children_by_parent.pop(process.pid, [])
-            # A fork inherits the title of its worker, which differs from rank to rank.
+            # Call a forked child "fork". It inherits its worker's process title, which would give
+            # the same kind of child a different name in each rank.
             title = names.get(worker.pid)
             is_fork = process.name == title and worker.spec.info.name.startswith(process.name)
             name = "fork" if is_fork else process.name
@@ -99,7 +101,8 @@ async def _look_at_child(
         _measure_cpu_percent(pid), reader.read_with_py_spy(child.worker, pid, deadline)
     )
     process_state, kernel_function = read_process_state(pid)
-    # One look does not tell whether a thread keeps the GIL, or only has it at this moment.
+    # Clear `holds_gil`. A single sample cannot tell whether a thread keeps the GIL, or only has it
+    # at this moment.
     stacks = tuple(dataclasses.replace(stack, holds_gil=False) for stack in stacks)
     io_bytes = proctable.count_io_bytes(pid)
     return ChildLook(

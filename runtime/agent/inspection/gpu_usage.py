@@ -68,7 +68,8 @@ def _attribute_to_workers(reading: GpuReading, workers: Sequence[InspectedWorker
     """Return the use of all GPUs, and that of each worker whose GPUs are known."""
     if not reading.gpus:
         return HostGpuUsage()
-    # In a container the pids may be the host's. One of those can equal a worker's by chance.
+    # Use the pids of `nvidia-smi` only if all of them exist here. In a container they may be the
+    # host's pids, one of which could equal a worker's by chance.
     has_our_pids = bool(reading.processes) and all(
         os.path.exists(f"/proc/{process.pid}") for process in reading.processes
     )
@@ -100,7 +101,8 @@ def find_usage_by_mask(reading: GpuReading, mask: str) -> WorkerGpuUsage | None:
     """Return the GPUs that a value of `CUDA_VISIBLE_DEVICES` names, if that is certain."""
     devices = parse_mask(mask)
     gpus = [gpu for gpu in reading.gpus if gpu.uuid.startswith(tuple(devices))]
-    # CUDA puts the fastest GPU first. So its numbers are `nvidia-smi`'s only among equal GPUs.
+    # Match by number only if all GPUs are of one model. CUDA numbers the fastest GPU first, so
+    # otherwise its numbers may differ from those of `nvidia-smi`.
     if len({gpu.model for gpu in reading.gpus}) == 1:
         gpus += [gpu for gpu in reading.gpus if str(gpu.number) in devices]
     return _summarize_gpus(gpus, memory_bytes=None)

@@ -56,7 +56,8 @@ class OutsideStackReader:
     def __init__(self) -> None:
         half_the_cores = len(os.sched_getaffinity(0)) // 2
         runs_at_once = min(max(half_the_cores, _MIN_PY_SPY_RUNS_AT_ONCE), _MAX_PY_SPY_RUNS_AT_ONCE)
-        # Children have turns of their own, so that hundreds of them do not hold up a worker.
+        # Limit the runs of py-spy separately for workers and for their children, so that hundreds
+        # of children cannot hold up the run for a worker.
         self._worker_turns = asyncio.Semaphore(runs_at_once)
         self._child_turns = asyncio.Semaphore(runs_at_once)
         self._source_readers: list[Future[_Stacks]] = []
@@ -96,7 +97,8 @@ class OutsideStackReader:
         self._source_readers = [reader for reader in self._source_readers if not reader.done()]
         if len(self._source_readers) >= _MAX_SOURCE_READERS:
             return stacks
-        with suppress(TimeoutError, RuntimeError):  # The latter, if no thread can be started.
+        # A `RuntimeError` means that no thread can be started.
+        with suppress(TimeoutError, RuntimeError):
             reader = threads.run_on_thread("runtime-source", _add_code_lines, stacks)
             self._source_readers.append(reader)
             async with asyncio.timeout(_SOURCE_TIMEOUT_S):
@@ -120,7 +122,8 @@ def _run_py_spy(pid: int, timeout_s: float) -> list[py_spy.SpiedThread]:
 
 
 def _convert_thread(pid: int, thread: py_spy.SpiedThread) -> ThreadStack:
-    # Some versions of py-spy put the class before a method's name. The other sources never do.
+    # Strip the class name that some versions of py-spy put before a method's name. Our other
+    # sources of stacks never include it.
     frames = tuple(
         StackFrame(frame.filename, frame.line, frame.name.rpartition(".")[2])
         for frame in trim_stack(thread.frames)
@@ -141,7 +144,7 @@ def _mark_user_frames(worker: InspectedWorker, pid: int, stack: ThreadStack) -> 
         folder = os.readlink(f"/proc/{pid}/cwd").encode(errors="backslashreplace").decode()
     frames = []
     for frame in stack.frames:
-        is_file = not frame.file.startswith("<")  # Others have names such as "<string>".
+        is_file = not frame.file.startswith("<")  # Code without a file has a name like "<string>".
         path = os.path.join(folder, frame.file) if is_file else frame.file
         is_user = is_user_file(path, worker.spec.entry.target)
         frames.append(dataclasses.replace(frame, file=path, is_user=is_user))

@@ -55,7 +55,7 @@ async def signal_threads(
     `deadline`. This must never run twice at once for one process.
     """
     stats = _read_thread_stats(pid)
-    # The threads that matter most come first, in case the time runs out.
+    # Take running threads first, and then the main thread, in case the time runs out.
     thread_ids = sorted(stats, key=lambda tid: (stats[tid].state != "R", tid != pid))
     frames_by_thread = {}
     # An `OSError` means that the time is over, or that the worker has no such file.
@@ -71,7 +71,9 @@ async def signal_threads(
 def parse_frames(text: str) -> tuple[StackFrame, ...]:
     """Return the frames in `faulthandler`'s output for one thread, with the innermost first."""
     if text.count(_STACK_HEADING) != 1:
-        return ()  # Another thread has written too, at a signal of an earlier look.
+        # The text is not exactly one stack. Another thread may have written too, in late response
+        # to the signal of an earlier look.
+        return ()
     frames = []
     for file, line, function in _FRAME_PATTERN.findall(text):
         line_number = int(line) if line.isdecimal() else 0
@@ -86,7 +88,7 @@ def _unescape(text: str) -> str:
         code = int(escape[1] or escape[2] or escape[3], 16)
         return chr(code) if code <= 0x10FFFF else escape[0]
 
-    # No message can carry a lone surrogate.
+    # Replace lone surrogates, which our messages cannot encode.
     return _ESCAPE_PATTERN.sub(restore, text).encode(errors="replace").decode()
 
 
@@ -98,7 +100,8 @@ def _open_emptied_file(path: str) -> BinaryIO:
 async def _signal_thread(pid: int, thread_id: int, file: BinaryIO) -> str:
     """Make one thread write its stack to `file`, and return that. Return "" if it would not."""
     stats = proctable.read_process(pid, thread_id)
-    # A thread that is stuck in the kernel would write at some later time, into another's stack.
+    # Signal only a thread that is running or in an interruptible sleep. One that is stuck in the
+    # kernel would write its stack later, into the middle of another thread's.
     if stats is None or stats.state not in "RS":
         return ""
     if not proctable.would_handle_signal(pid, thread_id, STACK_SIGNAL):
@@ -108,8 +111,9 @@ async def _signal_thread(pid: int, thread_id: int, file: BinaryIO) -> str:
     except ProcessLookupError:
         return ""
 
-    # The signal is pending at first, and then blocked until its handler returns. For an instant
-    # in between it is neither, so one reading is not enough.
+    # Wait until the handler has finished. The signal is pending at first, and then blocked until
+    # its handler returns. For an instant in between it is neither, so require two readings in a row
+    # in which it is neither pending nor blocked.
     calm_readings = 0
     while calm_readings < 2 and proctable.read_process(pid, thread_id) is not None:
         await asyncio.sleep(_POLL_INTERVAL_S)

@@ -84,7 +84,8 @@ class SlowRankFinder(aio.Service):
     async def _close_window(self) -> None:
         """Add the steps since the last window, and log the ranks that have become slow."""
         hosts = await self._inspector.fetch_arrivals()
-        # With hundreds of ranks this takes seconds, in which the agent must go on serving.
+        # Measure on a thread. With hundreds of ranks it takes seconds, during which the agent must
+        # go on serving.
         measuring = threads.run_on_thread(
             "runtime-slow-ranks", measure_steps, hosts, self._history.measured_until
         )

@@ -75,7 +75,8 @@ async def look_at_worker(
         state = answer.result() if answer.done() else None
         if state is None:
             found = await _find_stacks_from_outside(worker, activity, reader, deadline)
-            # On a busy host the watcher may only be late, and it knows more than the stacks.
+            # Still wait for the watcher if it should be able to answer. On a busy host it may only
+            # be late, and its answer has the worker's waits as well as the stacks.
             if should_answer or answer.done():
                 state = await answer
 
@@ -91,13 +92,15 @@ async def _find_stacks_from_outside(
     """Try py-spy, and then the signal if that is safe."""
     process_state, _ = read_process_state(worker.pid)
     is_stale = is_pulse_stale(activity.pulse_age_s)
-    # A stopped process would get the signal much later, when it is healthy again.
+    # A stale pulse suggests that a thread keeps the GIL, unless the process is stopped. Do not
+    # signal a stopped process: it would get the signal much later, when it is healthy again.
     is_gil_kept = is_stale and process_state != "stopped"
     py_spy_deadline = deadline - _TIME_FOR_SIGNALS_S if is_gil_kept else deadline
     stacks, problem = await reader.read_with_py_spy(worker, worker.pid, py_spy_deadline)
     if stacks:
         if not is_gil_kept:
-            # Some thread has the GIL at almost any moment. That matters only if it keeps it.
+            # Clear `holds_gil`. Some thread has the GIL at almost any moment, which matters only if
+            # that thread keeps it.
             stacks = tuple(dataclasses.replace(stack, holds_gil=False) for stack in stacks)
         return _FoundStacks("py-spy", stacks)
 

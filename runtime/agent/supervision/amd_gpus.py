@@ -58,7 +58,8 @@ class SharedGpuCheck:
         """Check workers of one role that have just started beside the `running` ones."""
         if not self._is_needed:
             return
-        # The roles of a launch are meant to run together, even if one of them ends quickly.
+        # Forget ended workers only if their role was added later. The roles of the launch are meant
+        # to run together, even if one of them ends quickly.
         self._request_by_worker = {
             name: request
             for name, request in self._request_by_worker.items()
@@ -73,7 +74,8 @@ class SharedGpuCheck:
         if sum(share_by_user.values()) <= 1 + SHARE_TOLERANCE:
             return
         self._is_needed = False
-        # A laptop with AMD's graphics has the driver too, and usually a torch for the CPU.
+        # Warn only if torch is built for ROCm. A laptop with AMD graphics has the driver too, but
+        # usually a CPU build of torch.
         with suppress(OSError):
             if await run_on_disk(_has_torch_for_rocm, specs[0].env.get("PYTHONPATH", "")):
                 self._send_event(MessageEvent(_WARNING, is_for_whole_job=True))

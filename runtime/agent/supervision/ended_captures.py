@@ -20,7 +20,8 @@ class EndedCaptures:
     def add(self, death: Death, capture: Capture, running_count: int) -> None:
         """Keep the output of a process that has ended, while `running_count` others still run."""
         self._captures[death.name, death.incarnation] = capture
-        # The first failure must outlast the ends of all that have run beside it.
+        # Keep at least as many captures as workers have ever run at once. The output of the first
+        # failure must still be here after all the other workers have ended.
         self._most_workers = max(self._most_workers, running_count + 1)
         if len(self._captures) > self._most_workers + _EARLIER_CAPTURES_KEPT:
             oldest = next(iter(self._captures))

@@ -88,7 +88,8 @@ class Orphans:
             if loop.time() > deadline:
                 self._warn(_describe_unkillable_processes(worker, members))
                 return
-            # A resource tracker begins its work only when all its users have ended.
+            # Restart the trackers' grace period while other processes remain. A resource tracker
+            # begins its cleanup only when all its users have ended.
             if not all(proctable.is_resource_tracker(info.pid) for info in members):
                 trackers_deadline = loop.time() + spawn.RESOURCE_TRACKER_GRACE_S
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)

@@ -67,7 +67,8 @@ async def probe_server(
         health = "silent"
         problem = f"no answer within {timeout_s:g} s"
     except OSError as error:
-        # Other errors may be this agent's own, such as a lack of descriptors.
+        # Count only a refused connection against the server. Other errors may be this agent's own,
+        # such as a lack of descriptors.
         health = "failing" if isinstance(error, ConnectionRefusedError) else "unclear"
         problem = os.strerror(error.errno).lower() if error.errno else str(error)
 

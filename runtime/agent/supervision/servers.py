@@ -63,8 +63,9 @@ class ServerPorts:
     def assign(self, name: str) -> int:
         """Return the port for a server's next process. Raise `ResourceInsufficientError`."""
         last = self._ports.get(name)
-        # Closed connections block a port for a minute, unless the server sets `SO_REUSEADDR`.
-        # Nearly all do. One that has failed to start on such a port may be the exception.
+        # Reuse the last port if it is free. Closed connections block a port for a minute, unless
+        # the server sets `SO_REUSEADDR`, as nearly all do. Rely on that only if the server became
+        # ready last time: one that has failed to start may be the exception.
         if last is not None and is_free(last.number, reuse=last.was_ready):
             number = last.number
         else:
@@ -84,7 +85,8 @@ class ServerPorts:
                 del self._ports[name]
 
     def _choose_unassigned_port(self, name: str) -> int:
-        # The port of a server that is still loading looks free.
+        # Avoid the ports that other servers have been given. The port of a server that is still
+        # loading looks free.
         taken = {port.number for other, port in self._ports.items() if other != name}
         for _ in range(2 * len(taken) + 1):
             number = self._chooser.choose()

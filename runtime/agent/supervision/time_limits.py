@@ -25,7 +25,8 @@ _STACK_TIMEOUT_S = 1.0
 
 async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
     """Watch the limited calls of this host's workers, until this is cancelled."""
-    # A job that its scheduler has suspended is not running. A round may wait for stacks.
+    # Do not count the time in which a scheduler has suspended the job. Allow for the stack timeout
+    # between two ticks, since a round of the loop may wait that long for stacks.
     clock = AwakeClock(max(_CHECK_INTERVAL_S, _STACK_TIMEOUT_S))
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
@@ -36,7 +37,8 @@ async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
             calls = limited_calls.read_notes(worker.spec.address)
             overdue = [call for call in calls if clock.measure(call.started_at, now) > call.limit_s]
             if overdue:
-                # The later ones may only be waiting for the first, as for a lock that it holds.
+                # Blame the call that began first. The later ones may only be waiting for it, for
+                # example for a lock that it holds.
                 first = min(overdue, key=lambda call: call.started_at)
                 kills.append(_kill_for_call(supervisor, worker, first))
         await asyncio.gather(*kills)
@@ -52,7 +54,8 @@ async def _kill_for_call(
     if call not in limited_calls.read_notes(spec.address):
         return  # It has ended meanwhile.
 
-    # A call that is being debugged loses its limit, or it would be killed as soon as it goes on.
+    # Remove the call's limit even if we spare it because it is in the debugger. Otherwise it would
+    # be killed as soon as it continues.
     limited_calls.remove_note(spec.address, call)
     if any(is_in_debugger(stack.frames) for stack in stacks):
         return
@@ -70,7 +73,8 @@ def describe_overdue_call(
         frames = [frame for frame in stack.frames if is_user_file(frame.file, entry_target)]
         if frames and stack.name == str(call.thread_id):
             own_place = f", at {format_place(frames[0])}"
-        elif frames and stack.holds_gil:  # The call may be late only for want of the GIL.
+        elif frames and stack.holds_gil:
+            # The call may be late only because this other thread holds the GIL.
             rival_place = f", while another thread was busy at {format_place(frames[0])}"
     overrun = f"{call.method}() ran longer than its kill_after of {call.limit_s:g} s"
     return overrun + own_place + rival_place

@@ -35,10 +35,12 @@ def leave_out_existing_handlers() -> None:
     import ctypes
 
     libc = ctypes.CDLL(None)
-    libc.fflush(None)  # Each worker would write its copy of the buffers.
+    # Flush C's streams now, or each forked worker would write its own copy of the buffered output.
+    libc.fflush(None)
     if not hasattr(libc, "on_exit"):  # Only glibc has it.
         return
-    # The last handler that was registered runs first. `on_exit` passes the exit code to `_exit`.
+    # Register `_exit` as a handler, so that the older handlers never run: the last one registered
+    # runs first. `on_exit` passes it the exit code. `fflush` runs just before it.
     libc.on_exit(libc._exit, None)
     libc["__cxa_atexit"](libc.fflush, None, None)
 
@@ -53,8 +55,9 @@ def run_and_exit(code: int, timeout: float = _TIMEOUT_S) -> NoReturn:
     # as they do under plain Python, and call no library that has shut down.
     libc = ctypes.PyDLL(None)
 
-    # Python's own signal handlers would wait for `exit` to return. This one runs at once on the
-    # thread that has the GIL. Any other thread that crashes waits for the GIL here, for good.
+    # Install this as a C signal handler, since one of Python's `signal` module would run only after
+    # `exit` has returned. It runs at once on the thread that has the GIL. Any other thread that
+    # crashes blocks here for good, waiting for the GIL.
     def give_up(number: int) -> None:
         problem = f"crashed with {signal.Signals(number).name}"
         if number == signal.SIGALRM:

@@ -55,7 +55,8 @@ def renew(path: str, end: float) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        # A lease that cannot be renewed would stop all saves of a healthy host.
+        # Remove the file, since a missing lease counts as valid. An expired one that cannot be
+        # renewed would stop all saves of a healthy host.
         logger.debug("%s cannot be renewed: %s", path, error)
         with suppress(OSError):
             os.unlink(path)

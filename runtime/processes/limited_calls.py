@@ -30,7 +30,7 @@ def write_note(address: str, call: LimitedCall) -> None:
     path = _locate_note(address, call)
     try:
         os.symlink(json.dumps(call), path)
-    except FileNotFoundError:  # It is the worker's first.
+    except FileNotFoundError:  # This is the worker's first note, so the folder does not exist yet.
         os.makedirs(locate_limited_calls(address), exist_ok=True)
         os.symlink(json.dumps(call), path)
 

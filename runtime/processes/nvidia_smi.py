@@ -70,7 +70,8 @@ def _query(subject: str, fields: tuple[str, ...], timeout_s: float) -> list[list
     except (OSError, subprocess.TimeoutExpired):
         return []
 
-    # Complaints, such as about one failed GPU, come between the rows of the others.
+    # Skip the lines that are not rows. Complaints, such as about one failed GPU, come between the
+    # rows of the other GPUs.
     rows = []
     for line in result.stdout.decode(errors="replace").splitlines():
         cells = [cell.strip() for cell in line.split(",", len(fields) - 1)]

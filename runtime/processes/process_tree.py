@@ -29,7 +29,9 @@ def find_root(agent_pid: int) -> int:
         if ancestor.pid == agent_pid:
             return root
         root = ancestor.pid
-    return os.getsid(0)  # This is the last resort, since a wrapper may begin another session.
+    # The agent is not among our ancestors, so take the session's leader. That is only a last
+    # resort, since a wrapper may begin another session.
+    return os.getsid(0)
 
 
 def mark_as_tree_root(agent_pid: int) -> None:
@@ -43,7 +45,7 @@ def mark_as_tree_root(agent_pid: int) -> None:
 
 
 def _compute_tree_mark(pid: int) -> int:
-    # With the time of its start, the mark differs from that of a later process with the same pid.
+    # Include the start time, so that a later process with the same pid gets a different mark.
     info = proctable.read_process(pid)
     started = 0 if info is None else info.started
     return (started << _PID_BITS) | pid
@@ -77,8 +79,9 @@ class ProcessTree:
         """
         members: list[proctable.ProcessInfo] = []
         own_mark = _read_tree_mark(os.getpid())
-        # We adopt all orphans, so each member is our child or the child of another member.
-        # Most of our children are other workers. Their marks are quicker to read than their states.
+        # Begin with our own children: we adopt all orphans, so each member is our child or the
+        # child of another member. Most of our children are other workers, so filter them by their
+        # marks, which are quicker to read than their states.
         known_pids = {pid for pid, _ in self._known_members}
         possible_marks = (self._tree_mark, own_mark, None)
         pending = [
@@ -93,7 +96,8 @@ class ProcessTree:
                 continue
             if has_member_as_parent or self._is_member(info, own_mark):
                 members.append(info)
-                # A member that has changed its mark must still be found when its parent has died.
+                # Remember the member, so that it is still found after its parent has died, even if
+                # it has changed its mark.
                 self._known_members.add((info.pid, info.started))
                 pending += [(child, True) for child in proctable.list_children(pid)]
         return members

@@ -54,7 +54,7 @@ def read_process(pid: int, thread_id: int | None = None) -> ProcessInfo | None:
     fields = after_name.split()
     if not fields:
         return None
-    # proc(5) counts from the pid, so its number of each field is higher by 3.
+    # `fields[i]` is field number i + 3 in proc(5), which counts from the pid.
     return ProcessInfo(
         pid=pid,
         name=up_to_name.partition("(")[2],

@@ -55,7 +55,8 @@ def fork_agent() -> AgentStart:
     plan_fd = syscalls.memfd_create("cleanup-plan")
     # The launching program may have ignored SIGCHLD, and then no child could be waited for.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    # The signal stays pending until the reaper has a handler for it.
+    # Block this signal across the fork, so that it stays pending until the reaper has a handler for
+    # it.
     signal.pthread_sigmask(signal.SIG_SETMASK, [spawn.KILL_AGENT_SIGNAL])
     has_other_threads = len(os.listdir("/proc/self/task")) > 1
     agent_pid = os.fork()
@@ -68,7 +69,8 @@ def fork_agent() -> AgentStart:
         finally:
             os._exit(exit_code)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    # A fork would lose the threads and descriptors of a `sitecustomize` or a preloaded library.
+    # Do not make the zygote by a fork if a `sitecustomize` or a library in `LD_PRELOAD` may have
+    # set something up. The fork would lose their threads and descriptors.
     may_fork = not has_other_threads and "LD_PRELOAD" not in os.environ
     return AgentStart(zygote.start_first(plan_fd, may_fork=may_fork), plan_fd)
 
@@ -95,7 +97,8 @@ def _wait_for_agent_exit(agent_pid: int) -> spawn.ExitStatus:
         if pid == agent_pid:
             break
     for number in (spawn.KILL_AGENT_SIGNAL, *forwarded):
-        signal.signal(number, signal.SIG_IGN)  # Another process may get the agent's pid now.
+        # Stop forwarding signals, since another process may get the agent's pid now.
+        signal.signal(number, signal.SIG_IGN)
     return spawn.ExitStatus.from_status(status)
 
 

@@ -49,7 +49,8 @@ _ENV_VARS_APPLIED_BY_WORKER = frozenset(
     (
         "PYTHONUNBUFFERED",
         "PYTHONFAULTHANDLER",
-        # torch reads this when it makes a process group. Only elastic roles have it by default.
+        # torch reads this when it makes a process group, and not at import. Only elastic roles set
+        # it by default.
         "TORCH_NCCL_ASYNC_ERROR_HANDLING",
     )
 )
@@ -156,7 +157,8 @@ class _ZygoteClient:
         node_modules = [name for name in specs[0].preload if name in zygote.NODE_MODULES]
         request = zygote.PreloadRequest(node_modules)
 
-        # Each module gets a request of its own, which shows the one that is to blame.
+        # Import each module with a request of its own, so that a failure shows which module is to
+        # blame.
         steps: list[tuple[str, ...]] = [(name,) for name in modules]
         for step in steps or [()]:
             fallback = tuple(self._modules) if step else None
@@ -263,7 +265,8 @@ class _ZygoteClient:
             except OSError as error:
                 reason = f"it is gone while {activity} ({error.strerror})"
             finally:
-                # This covers cancellation, too: a late answer would be mistaken for the next one.
+                # Close the zygote whenever its answer is missing, also after a cancellation. A late
+                # answer would be mistaken for the answer to the next request.
                 if not data:
                     self.close()
         if not data:
@@ -363,7 +366,8 @@ class Starter:
         """End the zygotes whose preloads were edited or reinstalled, so that new workers get them
         as they are now.
         """
-        # One that is importing is as good as new, and would count as failed if it were ended.
+        # Skip the zygotes that are still importing. Their modules are as good as fresh, and ending
+        # them would count as a failed import.
         ready = [client for client, key in self._zygotes.items() if not self._locks[key].locked()]
         await asyncio.gather(*(client.close_if_outdated() for client in ready))
 
@@ -386,7 +390,7 @@ class Starter:
         client = await self._ensure_zygote(specs)
         try:
             pids = await client.fork(workers)
-        except _ZygoteLost:  # It was killed just now, and a new one will do.
+        except _ZygoteLost:  # The zygote was killed just now. Try once more with a new one.
             client = await self._ensure_zygote(specs)
             pids = await client.fork(workers)
         return pids + _exec_workers(sys.executable, workers[len(pids) :])
@@ -480,7 +484,8 @@ def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
         wrapper[0] = os.path.abspath(wrapper[0])
     pids = []
     for worker in workers:
-        # A command such as `uv run` looks for its project in the directory in which it starts.
+        # Start a wrapper in the worker's directory, since a command such as `uv run` looks for its
+        # project in the current one.
         workdir = os.path.abspath(worker.spec.workdir)
         starts_in_workdir = bool(wrapper) and os.path.isdir(workdir)
         spec_fd = child.pack_spec(worker.spec._replace(workdir=workdir))
@@ -497,7 +502,9 @@ def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
             raise
         if python == sys.executable:
             os.close(spec_fd)
-        else:  # Our copy stays open for a worker whose wrapper closes its own, as `conda run` does.
+        else:
+            # Keep our descriptor open until the process exits. A wrapper may close the inherited
+            # one, as `conda run` does, and the worker then opens ours.
             wrappers.call_after_exit(pid, partial(os.close, spec_fd))
         pids.append(pid)
     return pids

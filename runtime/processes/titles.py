@@ -46,7 +46,7 @@ def set_title(worker_name: str, job_id: str) -> None:
     The program's arguments are left out, since every user of the host can read a title.
     """
     set_command_line(f"runtime worker {worker_name} of job {job_id}")
-    # This comes last, since setproctitle also sets the name, to the beginning of the title.
+    # Set the name last, since setproctitle overwrites it with the beginning of the title.
     set_name(worker_name)
 
 

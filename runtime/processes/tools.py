@@ -16,6 +16,6 @@ def run_tool(command: Sequence[str], timeout_s: float) -> subprocess.CompletedPr
         stdin=subprocess.DEVNULL,
         capture_output=True,
         timeout=timeout_s,
-        start_new_session=True,  # Signals to the agent's process group are not meant for it.
+        start_new_session=True,  # Keep signals to the agent's process group from the tool.
         check=False,
     )

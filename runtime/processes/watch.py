@@ -81,7 +81,8 @@ class ExitWatcher:
             return proctable.is_gone(self._pid)
         if self._process is not None and current.started != self._process.started:
             return True
-        # A process looks like a zombie as soon as its first thread has ended.
+        # Check the threads too, since a process looks like a zombie as soon as its main thread has
+        # ended.
         return current.has_exited and len(proctable.list_thread_ids(self._pid)) <= 1
 
 
@@ -123,7 +124,8 @@ class ChildWatcher:
         """Kill the child and the processes that it has started, unless it has exited."""
         if self.exit is None:
             ProcessTree(self.pid).kill()
-            self.send_signal(signal.SIGKILL)  # The search in /proc can miss a process.
+            # Also kill the child directly, since the search in /proc can miss a process.
+            self.send_signal(signal.SIGKILL)
 
     def disown(self) -> None:
         """Let the child outlive this event loop. A daemon thread reaps it."""

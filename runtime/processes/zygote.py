@@ -140,7 +140,8 @@ def start(env: Mapping[str, str]) -> StartedZygote:
                 # With -u the C library's printf is unbuffered, too.
                 [sys.executable, "-u", "-c", code],
                 env=env,
-                # What modules print while they are imported is no worker's output.
+                # Send standard output to the agent's standard error, since what modules print at
+                # import belongs to no worker.
                 streams=spawn.StandardStreams(stdout=2, stderr=2),
                 pass_fds=[zygote_end.fileno()],
             )
@@ -156,7 +157,8 @@ def start_first(agents_own_fd: int, *, may_fork: bool) -> FirstZygotes:
     They are forks of the agent if possible, and close `agents_own_fd`.
     """
     env = guess_worker_env()
-    # Some variables take effect only when a process is executed.
+    # Start a new interpreter if workers need another environment than ours, since some variables
+    # take effect only at exec.
     if not may_fork or env != dict(os.environ):
         started = start(env)
         return FirstZygotes(plain=started, with_node=started)
@@ -193,7 +195,8 @@ def _detach_from_agent() -> None:
     os.dup2(null, 0)
     os.close(null)
     os.dup2(2, 1)
-    # The inheritable descriptors are those that the agent has got from whoever started it.
+    # Close the inheritable descriptors, which are those that the agent has got from whoever started
+    # it.
     for fd in map(int, os.listdir("/proc/self/fd")):
         with suppress(OSError):  # This was the descriptor with which the directory was listed.
             if fd > 2 and os.get_inheritable(fd):
@@ -304,7 +307,8 @@ class _ZygoteServer:
     def _fork_workers(self, count: int, fds: Sequence[int], pids_fd: int) -> child.ChildSpec:
         """Fork the workers, write their pids to `pids_fd`, and exit. Only workers return."""
         pids = []
-        # At its limit of open files, this process has received fewer descriptors than were sent.
+        # Fork only as many workers as there are descriptors for. At its limit of open files, this
+        # process receives fewer descriptors than were sent.
         for index in range(min(count, (len(fds) - 1) // FDS_PER_WORKER)):
             try:
                 pid = os.fork()
@@ -343,7 +347,8 @@ class _ZygoteServer:
 def _list_module_files() -> set[str]:
     """Return the files of all imported modules."""
     modules = [module for module in sys.modules.values() if issubclass(type(module), ModuleType)]
-    # A lazy module would load itself, or import others, if it were asked in the usual way.
+    # Bypass the module's own attribute lookup, with which a lazy module would load itself or import
+    # others.
     files = [object.__getattribute__(module, "__dict__").get("__file__") for module in modules]
     return {file for file in files if isinstance(file, str)}
 
@@ -359,7 +364,7 @@ def _read_change_time(file: str) -> int | None:
 def _work_in(workdir: str) -> Iterator[None]:
     """Let imports resolve relative paths, such as that of a cache, as they would in a worker."""
     with ExitStack() as stack:
-        with suppress(OSError):  # The workers say what is wrong with their directory.
+        with suppress(OSError):  # The workers themselves report a bad working directory.
             stack.enter_context(chdir(workdir))
         yield
 
@@ -370,7 +375,8 @@ def _prevent_arrow_thread() -> Iterator[None]:
     if _ARROW_ALLOCATOR_VARIABLE in os.environ:
         yield
         return
-    # Only C code sees this, so it does not count as a variable that the imports have set.
+    # Use `putenv`, which only C code sees. A change of `os.environ` would count as a variable that
+    # the imports have set.
     os.putenv(_ARROW_ALLOCATOR_VARIABLE, "background_thread:false")
     try:
         yield
@@ -400,7 +406,8 @@ def _record_read_variables() -> Iterator[set[str]]:
             value: str = super().__getitem__(name)
             return value
 
-    # The object stays the same, since modules keep references to it.
+    # Change the class of `os.environ` instead of replacing the object, since modules keep
+    # references to it.
     os.environ.__class__ = RecordingEnviron
     try:
         yield read_names
@@ -425,8 +432,8 @@ def find_fork_hazard(own_fds: set[int]) -> str | None:
     if _has_open_zmq_context():
         return "a zmq context is open"
 
-    # Some libraries stop their threads before a fork, as numpy's OpenBLAS does. Only the threads
-    # that remain after this trial fork are a hazard.
+    # Make the trial fork before counting the native threads. Some libraries stop their threads
+    # before a fork, as numpy's OpenBLAS does, and only the threads that remain are a hazard.
     if not _can_fork_use_cuda():
         return "CUDA's driver is initialized, as by torch.cuda.is_available()"
     native_threads = len(os.listdir("/proc/self/task")) - 1
@@ -442,7 +449,8 @@ def _can_fork_use_cuda() -> bool:
     """Fork a throwaway child, and return whether torch would let it use CUDA."""
     is_in_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", lambda: False)
     with warnings.catch_warnings():
-        # Python warns of a fork beside native threads, which is just what is being tested.
+        # Silence Python's warning about forking while native threads run, since that is the very
+        # case that we are testing.
         warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
@@ -457,7 +465,8 @@ def _has_open_zmq_context() -> bool:
     if zmq is None:
         return False
     context_class = zmq.Context
-    # `isinstance` would ask objects that pretend to be others, and some of them warn about it.
+    # Avoid `isinstance`, which reads each object's `__class__`. Some proxy objects warn when that
+    # is read.
     return any(
         issubclass(type(candidate), context_class) and not candidate.closed
         for candidate in gc.get_objects()

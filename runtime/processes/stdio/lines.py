@@ -196,13 +196,15 @@ def _shorten_crash_dump(lines: list[str]) -> list[str]:
     if not threads:
         return [*above, *below]
 
-    # A thread that runs no Python is not listed. Then the main thread, the last, tells the most.
+    # A crashed thread that runs no Python is missing from the dump. In that case show the main
+    # thread, which comes last.
     crashed = [thread for thread in threads if thread[0].startswith(_CRASHED_THREAD_HEADLINE)]
     headline, *frames = (crashed or threads)[-1]
     shown = frames[:_MAX_CRASH_FRAMES]
     if len(frames) > len(shown):
         shown.append(_MORE_FRAMES_MARK)
-        # The user's own line may lie far out, behind the frames of libraries.
+        # Also show the innermost of the user's own frames, which may come after many frames of
+        # libraries.
         own_frames = [frame for frame in frames if not _LIBRARY_FRAME.search(frame)]
         shown += [frame for frame in own_frames[:1] if frame not in shown]
     return [*above, headline, *shown, *below]

@@ -86,7 +86,8 @@ class BufferedLogFile:
             except OSError as error:
                 self._report_lost_output(str(error.strerror))
             if bars is not None:
-                with suppress(OSError):  # The log gets the bars' last state in any case.
+                # Ignore a failure, since the log itself gets the bars' final state anyway.
+                with suppress(OSError):
                     await loop.run_in_executor(self._executor, self._store_bars, bars)
             if is_last:
                 return

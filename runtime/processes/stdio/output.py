@@ -136,7 +136,8 @@ class Capture:
         is_shown = self._settings.shows(source.local_rank, name)
         ends = None
         if is_shown and name in self._settings.terminal_streams:
-            with suppress(OSError):  # A host has a limited number of them, and a pipe will do.
+            # A host has a limited number of pseudo-terminals. If none is left, fall back to a pipe.
+            with suppress(OSError):
                 ends = open_pty(self._compute_pty_size())
         read_fd, write_fd = ends or os.pipe()
 
@@ -159,7 +160,8 @@ class Capture:
         if self._readers:
             return
         self._last_lines = self.list_last_lines()
-        # These references form cycles, which an agent's garbage collector would find only rarely.
+        # Break the reference cycle between the two copiers, since an agent's garbage collector
+        # would find it only rarely.
         for copier in self._copiers.values():
             copier.other_stream = None
         self._copiers = {}

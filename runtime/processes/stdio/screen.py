@@ -102,7 +102,8 @@ class _EditableRow:
         if self.replaced_texts:
             return b"\r".join([*self.replaced_texts, self.text])
         if self.is_redrawn:
-            return bytes(self.text.rstrip())  # A bar covers its last state with spaces.
+            # Strip the spaces with which a progress bar covers its previous text.
+            return bytes(self.text.rstrip())
         return bytes(self.text)
 
     def is_blank(self) -> bool:
@@ -190,7 +191,8 @@ class Screen:
         data = self._incomplete_sequence + data
         self._incomplete_sequence = b""
         position = 0
-        # These three searches are many times faster than the pattern.
+        # Look for control characters with `in` first, which is many times faster than the regular
+        # expression.
         if b"\r" in data or b"\x1b" in data or b"\b" in data:
             incomplete = _INCOMPLETE_SEQUENCE.search(data, max(0, len(data) - _MAX_SEQUENCE_BYTES))
             if incomplete:
@@ -221,9 +223,11 @@ class Screen:
         if row.text:
             row.tick_count += 1
 
-        # Between two frames of rich, the cursor rests at the end of the last row.
+        # Keep a frame open while the hidden cursor is in a row with text. That is where rich leaves
+        # the cursor between two frames.
         rests_in_frame = self._is_cursor_hidden and bool(row.text)
-        # On a busy host, tqdm may be held up while its cursor is in a nested bar.
+        # Keep the rows open after a recent move up too. On a busy host, tqdm may be delayed while
+        # its cursor is in a nested bar.
         is_in_nested_bar = self.has_moved_up_lately and not row.is_blank()
         if not (rests_in_frame or is_in_nested_bar or self._has_returned_to_finished_row):
             self._finish_rows(self._top_visited_row)
@@ -294,7 +298,8 @@ class Screen:
             row.replaced_texts.clear()
         elif not row.is_blank():
             row.keep_text_if_data()
-        if remove_escape_sequences(bytes(row.text)):  # A colour alone is meant for the new text.
+        # Keep a row that has only escape sequences, since a colour there is meant for the new text.
+        if remove_escape_sequences(bytes(row.text)):
             row.text.clear()
         row.is_redrawn = self._has_returned or self._draws_frames
 
@@ -391,7 +396,8 @@ class Screen:
     def _move_up(self, count: int) -> None:
         missing_count = min(count - self._cursor, _MAX_OPEN_ROWS - len(self._rows))
         if missing_count > 0:
-            # The program returns to rows that have been handed out. New ones take their place.
+            # The program moves up into rows that we have already finished. Insert empty rows to
+            # stand for them.
             self._rows[:0] = [_EditableRow(is_redrawn=True) for _ in range(missing_count)]
             self._has_returned_to_finished_row = True
         self._ticks_since_move_up = 0

@@ -158,7 +158,8 @@ class StreamCopier:
         if not self._screen.is_cursor_below_rows:
             return
         if self._screen.has_moved_up_lately:
-            # On its way to a nested bar, tqdm prints the same line feed as at a bar's end.
+            # Wait a moment for more output before finishing the bars. On its way to a nested bar,
+            # tqdm prints the same line feed as at the end of a bar.
             last_output_at = self.output_at
             await asyncio.sleep(_NESTED_BAR_WAIT_S)
             if self.output_at != last_output_at:
@@ -198,12 +199,15 @@ class StreamCopier:
                 shown_lines = self._probe_lines.filter(lines)
                 self._tail.feed(shown_lines)
                 await self._write_to_file(lines)
-                # At the stream's end, the console may have this very text from a sample.
+                # Do not repeat text that the console has already got as a sample of an open row,
+                # which can happen at the stream's end.
                 if lines != self._text_on_console:
                     self._write_to_console(shown_lines, is_last=is_last)
                 self._text_on_console = b""
         if self._rows_on_terminal and (lines or is_last):
-            self._update_terminal()  # Otherwise the lines would be there twice for a moment.
+            # Redraw the open rows now, or the terminal would briefly show these lines twice: as
+            # finished lines and as open rows.
+            self._update_terminal()
 
     async def _write_to_file(self, text: bytes, *, is_open: bool = False) -> None:
         """Append text that begins at the start of a line, of which the file may have a part.

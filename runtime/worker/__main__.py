@@ -24,7 +24,8 @@ def main() -> int:
     parser.add_argument("--entry", required=True, metavar="MODULE:OBJECT", help="what to run")
     entry = parser.parse_args().entry
 
-    # The variables that `--dry-run` prints describe a job that does not exist.
+    # Ignore the rank variables that `--dry-run` prints, since they describe a job that does not
+    # exist. Warn if they ask for several ranks.
     world_size = os.environ.get("WORLD_SIZE", "1")
     if world_size != "1":
         sys.stderr.write(

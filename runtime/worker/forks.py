@@ -48,13 +48,15 @@ def _register_fork_hooks() -> None:
     os.register_at_fork(
         before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_prepare_child
     )
-    # Another thread may have received a signal during the fork. Its handler can then raise at the
-    # very start of the first hook, which would leave this thread's signals blocked for good.
+    # Register the unblocking a second time. If another thread has received a signal during the
+    # fork, its handler can raise at the very start of the first hook, which would leave this
+    # thread's signals blocked for good.
     os.register_at_fork(after_in_parent=_unblock_signals)
 
 
 def _block_signals() -> None:
-    # The signals are noted before they are blocked, since each call may run a handler that raises.
+    # Record the signals before blocking them, since each call of `pthread_sigmask` may run a signal
+    # handler that raises.
     blocked_by_program = signal.pthread_sigmask(signal.SIG_BLOCK, [])
     _forking_thread.signals_to_unblock |= BLOCKABLE_SIGNALS - blocked_by_program
     signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKABLE_SIGNALS)
@@ -66,7 +68,8 @@ def _unblock_signals() -> None:
 
 
 def _prepare_child() -> None:
-    # The stack calls its functions in reverse order, and goes on if one of them raises.
+    # Use an `ExitStack`, so that all steps run even if one raises. It calls them in reverse order,
+    # so the signals are unblocked last.
     with ExitStack() as steps:
         steps.callback(_unblock_signals)
         for prepare in _child_preparations:

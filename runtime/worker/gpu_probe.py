@@ -50,8 +50,8 @@ def is_driver_unusable() -> bool:
         return False
     if os.waitstatus_to_exitcode(status) != _NO_GPU_EXIT_CODE:
         return False
-    # The child also fails if a library has initialized the driver here. Either way, forks of this
-    # process cannot use a GPU, so asking does no more harm.
+    # Confirm it here, since the child also fails if a library has already initialized the driver in
+    # this process. Either way, our forks cannot use a GPU, so `is_available` does no further harm.
     return not torch.cuda.is_available()
 
 
@@ -68,7 +68,8 @@ def _is_driver_new_enough(torch: Any) -> bool:
 def _probe_driver_and_exit(torch: Any) -> NoReturn:
     exit_code = 0
     try:
-        # A driver may hang, and so may a lock that another thread has held during the fork.
+        # Limit the probe's time. The driver may hang, and so may waiting for a lock that another
+        # thread held during the fork.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(_PROBE_TIMEOUT_S)
         warnings.simplefilter("ignore")  # The parent gets torch's warning too.

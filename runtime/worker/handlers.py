@@ -46,7 +46,8 @@ class HandlerRunner:
 
     def serve(self, after_each: Callable[[], None]) -> None:
         """Run handlers on the calling thread, up to those that were queued before `stop`."""
-        from runtime.base import waits  # A script that makes no calls does not need it.
+        # Imported late, since a script that makes no calls does not need it.
+        from runtime.base import waits
 
         waits.main_thread.only_serves = True
         after_each()
@@ -57,7 +58,7 @@ class HandlerRunner:
                 logger.error("a handler asked to exit (%s): its caller was told so", error.code)
             except Exception:
                 logger.exception("a handler failed after it was answered")
-            del work  # It holds the arguments, and the next call may be long in coming.
+            del work  # Free the arguments now, since the next call may not come for a long time.
             after_each()
         waits.main_thread.only_serves = False
 

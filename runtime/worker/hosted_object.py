@@ -117,8 +117,8 @@ class HostedObject:
             handler = self._call_sync_method
         handler = functools.partial(handler, name)
 
-        # The time limit is added here and not at the export, since a group's worker may hold a
-        # call back before it begins this handler.
+        # Add the time limit here and not at the export, so that it covers only the handler itself.
+        # A group's worker may hold a call back before it begins the handler.
         options = get_rpc_options(method)
         if options is not None and options.kill_after is not None:
             handler = limit_time(name, handler, options.kill_after)
@@ -146,8 +146,8 @@ class HostedObject:
             time.sleep(_POLL_INTERVAL_S)
         instance = self._instance
         self._instance = None
-        # A stream, a task or a global may still refer to the object, and the process ends without
-        # collecting it.
+        # Call the destructor explicitly. A stream, a task or a global may still refer to the
+        # object, and the process ends without collecting it.
         if hasattr(type(instance), "__del__"):
             _finalized_objects.append(instance)
             instance.__del__()
@@ -183,7 +183,8 @@ class HostedObject:
             method = self._get_method(name)
             if inspect.iscoroutinefunction(method):
                 return await method(*args, **kwargs)
-            # The decorator's wrapper either returns the coroutine, or runs it to its end.
+            # Call the sync decorator on a thread, since it may either return the coroutine or run
+            # it to its end.
             result = await asyncio.to_thread(method, *args, **kwargs)
             if inspect.isawaitable(result):
                 return await result

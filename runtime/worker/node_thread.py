@@ -180,8 +180,8 @@ class NodeThread:
 
     def _run_loop(self) -> None:
         """Run the peer loop until the node has closed, and then clean up."""
-        # `asyncio.run` would not do: a `sys.exit` in a user's handler comes out of the loop, and
-        # must end only that handler.
+        # Drive the loop ourselves instead of using `asyncio.run`. A `sys.exit` in a user's handler
+        # propagates out of the loop, and must end only that handler.
         loop = PromptLoop()
         asyncio.set_event_loop(loop)
         loop.set_default_executor(LoopExecutor())
@@ -232,11 +232,12 @@ def _tune_interpreter() -> None:
     """Shorten the GIL's switch interval and raise the garbage collector's threshold, since their
     defaults make remote calls slow.
     """
-    # A busy main thread keeps the interpreter for a whole interval whenever the loop has something
-    # to do. With the default of 5 ms, each call would take that long.
+    # A busy main thread keeps the GIL for a whole switch interval each time that the loop wants it.
+    # With the default of 5 ms, each call would take that long.
     sys.setswitchinterval(min(sys.getswitchinterval(), _GIL_SWITCH_INTERVAL_S))
-    # A call makes some ten objects that the collector counts. With its default it looks through a
-    # thousand outstanding calls again and again, which costs a fifth of their time.
+    # A call allocates about ten objects that the collector tracks. With its default threshold, the
+    # collector scans a thousand outstanding calls again and again, which costs a fifth of their
+    # time.
     if gc.get_threshold()[0] == _DEFAULT_GC_THRESHOLD:
         gc.set_threshold(_RAISED_GC_THRESHOLD)
 

@@ -48,7 +48,8 @@ def load_object(entry: Entry) -> LoadedObject:
         from runtime.plan import by_value  # Few workers need cloudpickle.
 
         by_value.enable()
-        # The module is empty: the program that has sent the object exports its functions itself.
+        # Return an empty module, so that no `@rpc` functions are exported from it. The program that
+        # has sent the object exports its functions itself.
         return LoadedObject(types.ModuleType("__main__"), pickle.loads(entry.code))
 
     module = _import_module(module_name, entry.target)
@@ -91,7 +92,8 @@ def _describe_missing_attribute(target: str, owner: Any, name: str) -> str:
     message = f"entry {target!r}: {owner_text} has no {name!r}"
 
     public_names = [other for other in dir(owner) if not other.startswith("_")]
-    # Only similar names are fetched, since a lazy module imports something for each.
+    # Call `getattr` only for the similar names, since a lazy module imports something for each name
+    # that is fetched.
     similar_names = difflib.get_close_matches(name, public_names)
     suggestions = [repr(other) for other in similar_names if callable(getattr(owner, other, None))]
     if suggestions:

@@ -92,14 +92,16 @@ class HandlerGpu:
         self._spec = spec
         role = spec.job.roles[spec.info.role]
         shares_mask = role.kind == "elastic" or role.rank_based_gpu_selection
-        # Choosing starts CUDA. Other workers see their GPU as device 0, where each thread begins.
+        # Choose a GPU only if the worker shares its visible GPUs and is not local rank 0, since
+        # choosing starts CUDA. Any other worker's GPU is device 0, where each thread begins.
         self._must_choose_gpu = shares_mask and spec.info.local_rank > 0
         self._main_thread_id = threading.main_thread().ident
 
     def enter(self) -> None:
         """Prepare the calling thread for a handler."""
         if threading.get_ident() == self._main_thread_id:
-            return  # It is on the device that the constructor has left it on.
+            # The main thread stays on the device that the user's constructor has left it on.
+            return
         if self._must_choose_gpu and get_imported("torch") is not None:
             if gpu.get_selected() is None:
                 select_gpu(self._spec)
@@ -201,7 +203,8 @@ def check_matmul(rank_name: str, device: str) -> None:
     """
     import torch
 
-    # The entry's module may have chosen a low precision, so the numbers fit into bfloat16.
+    # Use only numbers that are exact in bfloat16, since the entry's module may have lowered the
+    # precision of matrix products.
     size = _MATMUL_SIZE
     numbers = torch.arange(size * size, dtype=torch.float32, device=device)
     values = numbers.reshape(size, size) % 251

@@ -87,7 +87,8 @@ def install_empty_main() -> types.ModuleType:
     main = types.ModuleType("__main__")
     vars(main)["__builtins__"] = sys.modules["builtins"]
     sys.modules["__main__"] = main
-    # If multiprocessing was preloaded, it has stored the old one under this name for its children.
+    # If multiprocessing was preloaded, it has stored the old `__main__` under this name for its
+    # children. Replace that too.
     if "__mp_main__" in sys.modules:
         sys.modules["__mp_main__"] = main
     return main
@@ -209,11 +210,13 @@ def _put_first_on_sys_path(folder: str, *, always: bool = False) -> None:
 
     own_folder = os.path.join(folder, "runtime")
     if find_other_runtime_package():
-        # `import runtime` must now mean the user's package, so nothing of ours can be loaded later.
+        # `import runtime` must now find the user's package, so our modules cannot be imported
+        # later. Load what the watcher needs first, and then remove ours from `sys.modules`.
         import_answer_builder()
         our_modules = [name for name in sys.modules if name.partition(".")[0] == "runtime"]
         for name in our_modules:
             del sys.modules[name]
     elif os.path.isdir(own_folder):
-        # The user's folder has no __init__.py, so its modules can share the name with ours.
+        # The user's folder has no __init__.py. Add it to our package's path, so that its modules
+        # can be imported as `runtime.NAME` beside ours.
         sys.modules["runtime"].__path__.append(own_folder)

@@ -22,7 +22,8 @@ _OPTIONAL_SEPARATOR_PATTERN = r"\$\{PYTHONPATH:?\+"
 def read_scripts(command: Sequence[str]) -> str:
     """Return the text of a command, and of the scripts that it leads to."""
     texts = [*command]
-    # A shell's script is its first operand, under any name. Later ones may be large data.
+    # Read the first operand whatever its name, since that is a shell's script. Do not read later
+    # operands, which may be large data files.
     operands = [argument for argument in command[1:] if not argument.startswith("-")]
     unread = [shutil.which(command[0]) or command[0], *operands[:1]]
     unread += _list_named_scripts("\n".join(command), ".")
@@ -51,7 +52,8 @@ def _list_named_scripts(text: str, folder: str) -> list[str]:
     """Return the paths at which the scripts may be that a script in `folder` sources or runs."""
     paths = []
     for name in re.findall(_SOURCED_FILE_PATTERN, text) + re.findall(_SHELL_FILE_PATTERN, text):
-        # Of `$HERE/env.sh`, only the end is known. The variable is usually one of two folders.
+        # In a name like `$HERE/env.sh`, the variable's value is unknown. It is usually the script's
+        # folder or the working directory, so try both.
         end = name.partition("/")[2]
         paths += [os.path.expanduser(name), f"{folder}/{name}", f"{folder}/{end}", f"./{end}"]
     return paths

@@ -72,7 +72,8 @@ class StageRunner:
         from runtime.calls.loops.user_loop import restore_on_main_thread
 
         if self._loop is not None:
-            # The next sync code needs the loop again, even if the last has called `asyncio.run`.
+            # Make our loop the current one again. The sync code that has just run may have unset it
+            # by calling `asyncio.run`, and the next sync code needs it.
             restore_on_main_thread()
             self._loop.start_tasks()
 

@@ -319,7 +319,8 @@ def _iterate_store_addresses(location: StoreLocation) -> Iterator[tuple[str, int
     others_per_pass = min(len(other_hosts), _FALLBACK_HOSTS_PER_SEARCH_PASS)
     while True:
         hosts = [first_host, *islice(rotation, others_per_pass)]
-        # Hosts change faster than ports, so one that never answers delays the others only once.
+        # Try all hosts for one port before the next port, so that a host which never answers delays
+        # the other hosts only once.
         for port, host in product(location.ports, hosts):
             yield host, port
         time.sleep(_MAX_POLL_INTERVAL_S)
@@ -342,7 +343,8 @@ def _open_store(host: str, port: int, **options: bool) -> Any:
 
 def _open_store_server(port: int, marker_key: str) -> Any:
     """Serve a store on all addresses, which the script's own `init_process_group` can share."""
-    # torch uses the host only to connect to itself, and would try a wrong MASTER_ADDR for minutes.
+    # Pass "localhost" and not MASTER_ADDR. torch uses the host only to connect to its own server,
+    # and would keep trying a wrong address for minutes.
     store = _open_store("localhost", port, is_master=True, multi_tenant=True)
     store.set(marker_key, "1")
     return store

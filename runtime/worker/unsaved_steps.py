@@ -25,7 +25,8 @@ def keep_file_up_to_date(address: str) -> None:
         if os.getpid() != worker_pid:
             return  # A forked child is not the worker.
         with rewriting, suppress(OSError):
-            # An outdated file would report a loss, so it goes even if no new one can be written.
+            # Remove the old file first, even if no new one can be written. An outdated file would
+            # report a save as lost.
             with suppress(FileNotFoundError):
                 os.unlink(path)
             steps = background_saves.list_unsaved_steps()

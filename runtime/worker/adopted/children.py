@@ -41,7 +41,7 @@ def remove_mark(spec: WorkerSpec) -> None:
 @contextmanager
 def check_for_parent_rank(me: ExternalRank) -> Iterator[None]:
     """Warn, or raise `MisuseError`, if an ancestor is the rank `me`. The block joins the job."""
-    # The child of a job's only rank waits for nobody.
+    # Skip the check in a job of one rank, where a child has no other ranks to wait for.
     mark = _find_mark_of_ancestor(me) if me.world_size > 1 else None
     if mark is None:
         yield
@@ -49,7 +49,9 @@ def check_for_parent_rank(me: ExternalRank) -> Iterator[None]:
 
     problem = f"this process is a child of rank {me.rank}, and no rank itself. {ADVICE}"
     if not me.store.is_served:
-        raise MisuseError(problem)  # The real rank 0 has the port at which the children would meet.
+        # The children cannot meet: rank 0 would have to serve the store, and the real rank 0
+        # already has that port.
+        raise MisuseError(problem)
     with mark.open() as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -71,7 +73,8 @@ def _locate_own_mark(spec: WorkerSpec) -> Path:
 def _find_mark_of_ancestor(me: ExternalRank) -> Path | None:
     for ancestor in proctable.iter_ancestors():
         for mark in map(Path, find_in_job_dirs(f"rank.{ancestor.pid}")):
-            # A rank may also start a launcher of its own, whose ranks have other variables.
+            # Count an ancestor only if it is the very same rank. A rank may also start a launcher
+            # of its own, whose ranks have other variables and are real ranks.
             with suppress(OSError):
                 if mark.read_text() == ascii(me):
                     return mark

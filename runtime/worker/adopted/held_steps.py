@@ -34,7 +34,7 @@ def wait_for_held_steps(worker: Worker, pid: int) -> None:
     wait_s = _choose_wait_for_other_ranks(worker)
     if wait_s is None:
         return
-    worker._stop_request.redirect_to(lambda: None)  # The rank is ending already.
+    worker._stop_request.redirect_to(lambda: None)  # Ignore stop requests: the rank is ending.
     loss = background_saves.write_held_steps(wait_s)
     if loss:
         program.fail_in_exit_handler(loss)
@@ -49,7 +49,8 @@ def _choose_wait_for_other_ranks(worker: Worker) -> float | None:
     if worker._stop_request.is_requested and not hasattr(sys, "last_value"):
         return _STOP_SPREAD_S
     if exit_code is None:
-        # `raise SystemExit(code)` leaves no trace of its code. Such a rank waits for the write
-        # only if it is the last to end, since it then keeps no other rank running.
+        # The exit code is unknown, since `raise SystemExit(code)` leaves no trace of it. So do not
+        # wait for the other ranks, which would keep running if this one has failed. The rank still
+        # waits for the write if it is the last to end.
         return 0.0
     return None

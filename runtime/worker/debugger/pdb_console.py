@@ -111,7 +111,7 @@ class PdbConsole:
     def write(self, text: str) -> None:
         """Add `text` to the output."""
         if text:
-            # A lone surrogate could not be sent.
+            # Escape lone surrogates, which could not be encoded for sending.
             self._written.append(text.encode(errors="backslashreplace").decode())
             self._is_line_open = not text.endswith("\n")
 
@@ -134,8 +134,9 @@ class PdbConsole:
                     return self._lines.get(timeout=_POLL_INTERVAL_S)
         except KeyboardInterrupt:
             if self._is_interrupted:
-                raise  # The command has ended just before the interrupt.
-            # torchrun passes Ctrl-C on to its ranks, and pdb would only prompt again.
+                raise  # The user's interrupt was meant for a command that has just ended.
+            # This is a real Ctrl-C, which torchrun passes on to its ranks. Exit, since pdb would
+            # catch a `KeyboardInterrupt` and prompt again.
             raise SystemExit(128 + signal.SIGINT) from None
         raise StopRequested
 
@@ -149,7 +150,8 @@ class PdbConsole:
                 with connection.makefile("rb") as reader:
                     query = msgpack.decode(reader.read(), type=ConsoleQuery)
                 connection.sendall(msgpack.encode(self.answer(query)), socket.MSG_NOSIGNAL)
-                # Closing would not end the stream if a child has been forked meanwhile.
+                # Shut the socket down explicitly. If a child has been forked meanwhile, it has a
+                # copy of the descriptor, and closing ours would not end the stream.
                 connection.shutdown(socket.SHUT_WR)
 
     def answer(self, query: ConsoleQuery) -> ConsoleView:
@@ -184,7 +186,8 @@ class PdbConsole:
         self._dropped_length += len(output) - len(self._output)
 
     def _build_view(self, query: ConsoleQuery) -> ConsoleView:
-        # The state is read first, so that a worker which counts as waiting has written its prompt.
+        # Read the state before the output, so that the output includes the prompt whenever the
+        # state is "waiting".
         state = self.state
         self._collect_output()
         seen_length = query.offset if query.turn == self._turn else 0

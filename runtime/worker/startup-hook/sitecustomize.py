@@ -19,7 +19,8 @@ def _restore_python_path():
         folders = [folder for folder in folders if folder != _FOLDER]
         sys.path[:] = [folder for folder in sys.path if folder != _FOLDER]
     else:
-        # Without us, `$PYTHONPATH:/x` would have had an empty entry: the working directory.
+        # Put an empty entry in the place of our folder. Without our folder, a script's
+        # `$PYTHONPATH:/x` would have had one, which stands for the working directory.
         folders = ["" if folder == _FOLDER else folder for folder in folders]
         sys.path[:] = [os.getcwd() if folder == _FOLDER else folder for folder in sys.path]
     if folders:
@@ -28,7 +29,8 @@ def _restore_python_path():
 
 def _start_watching():
     # type: () -> None
-    # The package may not be installed for this Python, and what lies beside it may not fit it.
+    # Put our root on the path only for this import. The package may not be installed for this
+    # Python, and the other packages in that folder may not be compatible with it.
     root = os.path.dirname(os.path.dirname(os.path.dirname(_FOLDER)))
     sys.path.insert(0, root)
     try:
@@ -47,6 +49,7 @@ if _SPEC_FILE and sys.version_info >= (3, 11):
     except Exception:  # noqa: BLE001, S110 - the program must run, and its agent warns the user
         pass
 
-# Run the module that this one hides. If there is none, `site` expects the ImportError.
+# Import the `sitecustomize` that this file hides. If there is none, the ImportError is fine, since
+# `site` expects it.
 _THIS_MODULE = sys.modules.pop("sitecustomize")
 __import__("sitecustomize")

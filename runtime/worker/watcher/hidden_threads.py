@@ -30,7 +30,8 @@ class HiddenThread:
         """Start `function` on the thread. Raises `RuntimeError` if no thread can be started."""
         self._running = allocate_lock()
         self._running.acquire()
-        # A new thread inherits the mask, so it is never open to a signal, even for a moment.
+        # Block signals while starting the thread. It inherits the mask, and so cannot receive a
+        # signal even for a moment.
         own_mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKABLE_SIGNALS)
         try:
             start_new_thread(self._run, (function,))
@@ -75,7 +76,8 @@ class LastingThread(HiddenThread):
         self._functions.put(None)
 
     def _run_functions(self) -> None:
-        # If a function raises, the thread ends and stays busy, so that it is given no other.
+        # If a function raises, the thread ends with `is_busy` still set, so that nobody gives it
+        # another function.
         while (function := self._functions.get()) is not None:
             function()
             hide_again()

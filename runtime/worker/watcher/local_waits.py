@@ -46,10 +46,13 @@ def find_local_wait() -> str:
     if innermost is None or not _is_blocking_file(innermost.f_code.co_filename):
         return ""
     if innermost.f_locals.get("timeout") == 0:
-        return ""  # A busy event loop polls, and only that lets other threads see its stack.
+        # This is a busy event loop, which polls with a timeout of 0. Other threads tend to see it
+        # here, since this is where it releases the GIL.
+        return ""
     files = [frame.f_code.co_filename for frame in list_frames(innermost)[:_DEPTH]]
     library_files = list(takewhile(lambda file: not is_user_file(file), files))
-    # This package registers its waits itself, and its other threads work for the main one.
+    # Do not report a wait inside this package. It registers its waits itself, and its other threads
+    # work on behalf of the main one.
     if not library_files or any(file.startswith(PACKAGE_FOLDER) for file in library_files):
         return ""
     for path, awaited in _AWAITED_BY_PATH.items():

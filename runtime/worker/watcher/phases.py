@@ -38,7 +38,7 @@ class OpenPhases:
     def begin(self, name: str, timeout_s: float | None) -> object:
         """Open a phase, and return the key with which to `end` it."""
         key = object()
-        # Beginnings are kept by a clock that stands still in the debugger.
+        # Record the start by a clock that stands still while the program is in the debugger.
         since = (self._debugger_since or time.monotonic()) - self._debugged_s
         self._records[key] = (name, since, timeout_s)
         self._publish()
@@ -69,7 +69,8 @@ class OpenPhases:
         pulse_file = self._pulse_file
         if pulse_file is None:
             return
-        # Another thread may write newer phases just before this one writes. Then it writes again.
+        # Repeat until what we have written is current. Another thread may write newer phases just
+        # before our write, which would then replace them with older ones.
         written = None
         while (current := self._choose_shown_phases()) != written:
             pulse_file.write_phases(*current)
@@ -102,7 +103,8 @@ class PhaseBlock:
                 "as in phase('evaluation')"
             )
         self._phases = phases
-        self._name = str.__str__(name)  # The pulse takes no subclass, such as a `StrEnum`.
+        # Convert to a plain `str`, since the pulse file cannot take a subclass such as `StrEnum`.
+        self._name = str.__str__(name)
         self._timeout_s = check_seconds("timeout", timeout, above_0=True)
         self._keys: list[object] = []
 

@@ -63,5 +63,6 @@ def _read_unchanged_file(path: str, since: float) -> list[str]:
             return []
         with tokenize.open(path) as file:
             return file.readlines()
-    except (OSError, SyntaxError, ValueError):  # It is on another host, or it is no source.
+    except (OSError, SyntaxError, ValueError):
+        # The file is on another host, or is not Python source.
         return []

@@ -22,11 +22,12 @@ class StackSignalHandler:
         if signal.getsignal(STACK_SIGNAL) not in (signal.SIG_DFL, signal.SIG_IGN):
             return
         self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        # Whenever the handler is removed, as at Python's exit, a late signal must not kill.
+        # Ignore the signal first. faulthandler restores this setting when its handler is removed,
+        # as at Python's exit, so a late signal cannot kill the process.
         with suppress(ValueError):  # Only the main thread may set this.
             signal.signal(STACK_SIGNAL, signal.SIG_IGN)
-        # With `all_threads` it would read the frames of running threads, which can crash the
-        # process (cpython#116008).
+        # Dump only the signalled thread. With `all_threads`, faulthandler would read the frames of
+        # running threads, which can crash the process (cpython#116008).
         faulthandler.register(STACK_SIGNAL, self._fd, all_threads=False)
 
     def abandon(self) -> None:

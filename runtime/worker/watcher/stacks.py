@@ -230,7 +230,8 @@ def _list_awaited_futures(task: Any) -> list[Any]:
     awaited = getattr(task, "_fut_waiter", None)
     futures = [awaited, *getattr(awaited, "_children", ())]  # A `gather` has children.
     for frame in _list_awaiting_frames(task)[:1]:
-        # These wait for a plain future, and keep the tasks in their variables.
+        # asyncio's `wait_for`, `wait` and `TaskGroup` await a plain future, so take the tasks from
+        # their local variables.
         if frame.f_code.co_filename.endswith(("/asyncio/tasks.py", "/asyncio/taskgroups.py")):
             variables = frame.f_locals
             futures.append(variables.get("fut"))  # `wait_for`
@@ -241,7 +242,7 @@ def _list_awaited_futures(task: Any) -> list[Any]:
 
 def _get_frame_and_awaited(awaitable: Any) -> tuple[Any, Any]:
     for frame_attribute, awaited_attribute in _AWAITABLE_ATTRIBUTES:
-        # Asking the type runs no `__getattr__` of the program's own objects.
+        # Check the type and not the object, so that no `__getattr__` of the program's objects runs.
         if hasattr(type(awaitable), frame_attribute):
             return getattr(awaitable, frame_attribute), getattr(awaitable, awaited_attribute, None)
     return None, None

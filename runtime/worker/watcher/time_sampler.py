@@ -60,7 +60,8 @@ class TimeSampler:
         has_computed = cpu_s - self._cpu_s > _MIN_COMPUTING_SHARE * late_s
         kind, _ = use
         if late_s > _MAX_WAKING_DELAY_S and has_computed and kind in ("wait", "idle"):
-            # The program has kept the GIL from the watcher until the moment that it began to wait.
+            # Count the delay as work. The program was computing, and kept the GIL from the watcher
+            # until the moment that it began to wait.
             self._credit(WORK, late_s)
             elapsed_s -= late_s
         self._credit(use, max(elapsed_s, 0.0))
@@ -76,7 +77,7 @@ class TimeSampler:
 
     def _credit(self, use: TimeUse, seconds: float) -> None:
         sums = self.seconds_by_use
-        sums[use] = sums.pop(use, 0.0) + seconds  # This moves it to the end.
+        sums[use] = sums.pop(use, 0.0) + seconds  # Reinserting moves the key to the end.
         if len(sums) > MAX_TIME_USES:
             del sums[next(iter(sums))]
 
@@ -97,5 +98,5 @@ class TimeSampler:
 
 def draw_chance() -> float:
     """Return a random number from 0 to 1."""
-    # Drawing from `random` would change the numbers that a seeded program gets.
+    # Avoid `random`, since drawing from it would change the numbers that a seeded program gets.
     return os.urandom(1)[0] / 255

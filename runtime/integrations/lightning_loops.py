@@ -89,8 +89,9 @@ def _begin_next_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> 
     for loop in (fit_loop, epoch_loop, epoch_loop.val_loop):
         loop.on_iteration_done()  # This clears all flags of a resume.
 
-    # Lightning made an iterator before it set the sampler's epoch, and would now make a new one.
-    # For a loader without a length, keep the first iterator, since it has already fetched a batch.
+    # Lightning made an iterator before it set the sampler's epoch. With the flags cleared, it makes
+    # a new one. Prevent that for a loader without a length, since the first iterator has already
+    # fetched a batch from it.
     if fit_loop._data_fetcher.length is None:
         # Lightning 2.5.0 lacks this flag, so it is not among the required names.
         fit_loop._resuming_from_checkpoint = True

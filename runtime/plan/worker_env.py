@@ -49,8 +49,9 @@ UNINHERITED_VARIABLES = (
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 
-# A role sets these variables to ask for the effect of one of the launcher's flags. They are removed
-# before a worker starts.
+# A role sets these variables to ask for the effect of one of the launcher's flags. No worker gets
+# the role label's variable. The other two are removed from a worker's environment only if its role
+# has `rank_variables`, and are otherwise passed on unchanged.
 VIRTUAL_LOCAL_RANK_VARIABLE = "RUNTIME_VIRTUAL_LOCAL_RANK"
 DEEPSPEED_VARIABLE = "RUNTIME_AS_DEEPSPEED"
 ROLE_LABEL_VARIABLE = "RUNTIME_ROLE_LABEL"

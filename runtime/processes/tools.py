@@ -16,6 +16,7 @@ def run_tool(command: Sequence[str], timeout_s: float) -> subprocess.CompletedPr
         stdin=subprocess.DEVNULL,
         capture_output=True,
         timeout=timeout_s,
-        start_new_session=True,  # Keep signals to the agent's process group from the tool.
+        # The tool must not get the signals that are sent to the agent's process group.
+        start_new_session=True,
         check=False,
     )

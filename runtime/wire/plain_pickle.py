@@ -95,9 +95,9 @@ class _Output(msgspec.Struct):
         opcode = _make_bytes_opcode(chunk)
         is_bytes = self.announcement.endswith(opcode)
         self.announcement = b""
-        # The chunk is a long `str`, which the pickler also writes separately. Leave it in the
-        # pickle.
         if not is_bytes:
+            # The chunk is a long `str`, which the pickler also writes separately. Leave it in the
+            # pickle.
             self.stream.write(chunk)
             return
         self.stream.seek(-len(opcode), io.SEEK_END)
@@ -162,8 +162,8 @@ class _PlainPickler(pickle.Pickler):
         if library not in libraries:
             libraries.append(library)
 
-        # `source` is not a buffer, but an earlier tensor that has the same memory.
         if type(source) is kind:
+            # `source` is not a buffer, but an earlier tensor that has the same memory.
             return tensors.restore, described
         if len(source) < INLINE_TENSOR_BYTES and type(source) is not GpuCopy:
             return tensors.restore, (tensor_kind, description, bytearray(source))

@@ -22,8 +22,8 @@ _OPTIONAL_SEPARATOR_PATTERN = r"\$\{PYTHONPATH:?\+"
 def read_scripts(command: Sequence[str]) -> str:
     """Return the text of a command, and of the scripts that it leads to."""
     texts = [*command]
-    # Read the first operand whatever its name, since that is a shell's script. Do not read later
-    # operands, which may be large data files.
+    # Read the first operand whatever its name, since that is a shell's script. Read a later operand
+    # only if it is named like a script, since it may be a large data file.
     operands = [argument for argument in command[1:] if not argument.startswith("-")]
     unread = [shutil.which(command[0]) or command[0], *operands[:1]]
     unread += _list_named_scripts("\n".join(command), ".")

@@ -91,7 +91,8 @@ class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]
     def receive_weights(self, update_info: UpdateArguments) -> None:
         """Load the newest version into the model, unless it has that."""
         # In its batch-invariant mode, vLLM sets NCCL variables that the senders do not have. Undo
-        # those settings during the update.
+        # those settings during the update, so that both sides form their group with the same ones.
+        # vLLM can do that only with NCCL 2.29.7 or newer, and otherwise warns.
         with unpinned_nccl_env():
             self.weights.update(update_info)
 

@@ -160,8 +160,8 @@ class Capture:
         if self._readers:
             return
         self._last_lines = self.list_last_lines()
-        # Break the reference cycle between the two copiers, since an agent's garbage collector
-        # would find it only rarely.
+        # Break the reference cycles between the copiers, and between them and this object. An
+        # agent's garbage collector would find those only rarely.
         for copier in self._copiers.values():
             copier.other_stream = None
         self._copiers = {}

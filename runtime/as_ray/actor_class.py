@@ -26,7 +26,8 @@ class ActorClass(Generic[T]):
     """A class whose instances are actors. It also shows the attributes of the user's class."""
 
     def __init__(self, user_class: type[T], options: Mapping[str, Any]) -> None:
-        # Nothing is read from the class yet. While it is unpickled, it may still lack its methods.
+        # Read nothing from `user_class` yet. If it is being unpickled, it may still lack its
+        # methods.
         self.__ray_actor_class__ = user_class
         self._default_options = dict(options)
         # Programs take the class from here to construct it without an actor.
@@ -74,9 +75,10 @@ class ActorClass(Generic[T]):
             raise AttributeError(name)
         stored = inspect.getattr_static(self.__ray_actor_class__, name, None)
         if type(stored) is FunctionType and not is_generator_function(stored):
-            # Pickle looks for a method here, by its name. If it found the very one, the actor would
-            # import the module, and use the method and the globals of a second class. Static
-            # methods and generators do go by name, as in Ray.
+            # Return a copy of the method, so that pickle sends it by value. Pickle looks a method
+            # up here by its name, and sends only the name if it finds the same object. The actor
+            # would then import the module, and use the method and the globals of a second copy of
+            # the class. Static methods and generators do go by name, as in Ray.
             return _copy_function(stored)
         return getattr(self.__ray_actor_class__, name)
 

@@ -25,7 +25,8 @@ from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.errors import Closed
 from runtime.wire.codec import encode_arguments
 
-# With this prefix they run on the peer loop, and so even while the user's code blocks.
+# The reserved prefix makes these methods run on the peer loop, so they are served even while the
+# user's code blocks.
 _CANCEL_METHOD = RESERVED_PREFIX + "ray_cancel"
 _CANCEL_CHILDREN_METHOD = RESERVED_PREFIX + "ray_cancel_children"
 
@@ -81,7 +82,7 @@ def cancel(future: Future[Any], *, force: bool, recursive: bool) -> None:
 
 
 def _cancel_own(future: Future[Any], force: bool, recursive: bool) -> None:
-    # Look these up first, since a cancelled call is soon forgotten.
+    # Look up the worker and the call before cancelling, since a cancelled call is soon forgotten.
     kill_worker = killers.get(future) if force else None
     call = _find_running_call(future) if recursive else None
     future.cancel()

@@ -88,14 +88,16 @@ def _run_command(words: Sequence[str]) -> int:
         case ["job", "submit", *options]:
             return _submit(options)
         case ["job", "list" | "logs" as command, *_]:
-            # Scripts run these to wait for the cluster or for a program. Neither is needed here.
+            # Succeed without doing anything. Scripts run these commands to wait for the cluster or
+            # for a program, and neither wait is needed here.
             _say(f"`ray job {command}` has nothing to show: {_NO_RECORDS}")
             return 0
         case ["job", "status" | "stop" as command, *_]:
-            # With an empty answer, a script that polls for the result would never end.
+            # Refuse these commands. If they succeeded with an empty answer, a script that polls for
+            # the job's result would never end.
             refuse(f"the command `ray job {command}`", f"{_NO_RECORDS}. Use its exit code")
         case ["disable-usage-stats"]:
-            return 0  # None are collected.
+            return 0  # No usage statistics are collected.
         case ["start", *options]:
             return _start(options)
         case ["status", *_]:
@@ -141,13 +143,15 @@ def _submit(words: Sequence[str]) -> int:
         os.chdir(runtime_env.working_dir)
     ray_path.activate(runtime_env.working_dir)
 
-    # The program's `init` passes this on to its actors. Their values must not be expanded twice.
+    # Store the `runtime_env` with its variables already expanded. The program's `ray.init` passes
+    # it on to the actors, and the original values would be expanded a second time.
     submitted = runtime_env._replace(env_vars=variables)
     os.environ[SUBMITTED_VARIABLE] = json.dumps({"runtime_env": submitted.to_dict()})
 
     if options.no_wait:
         _say("`ray job submit` waits despite --no-wait, since the job ends with its script")
-    # As in Ray, each word arrives as it is, and `NAME=value` may come before the program.
+    # Run the program through a shell, with each word quoted. As in Ray, each word then arrives
+    # unchanged, and `NAME=value` may come before the program.
     return child.exec_program(["/bin/sh", "-c", shlex.join(program)])
 
 
@@ -195,7 +199,7 @@ def _start(words: Sequence[str]) -> int:
     parser.add_argument("--num-gpus", type=int)
     parser.add_argument("--resources", default="{}")
     parser.add_argument("--block", action="store_true")
-    # The other options set up the ports, folders and services of Ray's own processes.
+    # Ignore all other options. They set up the ports, folders and services of Ray's own processes.
     options, _ = parser.parse_known_args(words)
     resources = _parse_json("--resources", options.resources)
     amounts = session.read_amounts(

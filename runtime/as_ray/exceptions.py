@@ -16,8 +16,9 @@ class RayError(Exception):
     """The base of all errors of `ray`."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The constructors take other arguments than those in `args`. Older pickles look for the
-        # function in this module.
+        # Unpickle without calling the constructor, whose parameters differ from what is in `args`.
+        # Keep `create_without_constructor` importable from this module, since older pickles look
+        # for it here.
         return create_without_constructor, (type(self), self.args), vars(self)
 
 

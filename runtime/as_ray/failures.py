@@ -47,7 +47,7 @@ class UserCodeFailure(Exception):
         self.task = task
         """If a task has raised it, the name of its worker and its number."""
         self.traceback_text = format_traceback(function_name, error)
-        if isinstance(error, exceptions.RayTaskError):  # It comes from a nested call.
+        if isinstance(error, exceptions.RayTaskError):  # The error comes from a nested call.
             error = error.cause
         self.original_class = type(error)
         self.pickled_original = pickle_part(error)
@@ -94,7 +94,8 @@ def format_traceback(function_name: str, error: BaseException) -> str:
         frames = frames.tb_next
     lines = traceback.format_exception(type(error), error, frames)
     place = f"{os.environ.get('RUNTIME_ACTOR')} on {os.environ.get('RUNTIME_HOST')}"
-    # The last screen of a failed job shows the first line as the cause, so that names the error.
+    # Put the error into the first line, because the error summary of a failed job shows that line
+    # as the cause.
     headline = f"{function_name}() failed in {place} (pid {os.getpid()}): {_summarize(error)}"
     return f"{headline}\n{''.join(lines)}"
 

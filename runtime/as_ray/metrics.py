@@ -16,7 +16,7 @@ class Metric:
         self, name: str, description: str = "", tag_keys: tuple[str, ...] | None = None
     ) -> None:
         self.name = name
-        self._tag_keys = tag_keys or ()  # vLLM reads this inner name of Ray's.
+        self._tag_keys = tag_keys or ()  # vLLM reads this private attribute of Ray's class.
 
     def set_default_tags(self, default_tags: Mapping[str, str]) -> Self:
         """Return this metric."""

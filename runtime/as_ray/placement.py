@@ -68,7 +68,7 @@ def choose_place(options: Mapping[str, Any], default_cpus: float) -> RolePlace:
         return _choose_bundle(strategy, needs)
     if isinstance(strategy, NodeAffinitySchedulingStrategy):
         return _choose_host(strategy, needs)
-    # The master takes the least crowded host anyway, so these two mean the same.
+    # Treat "DEFAULT" and "SPREAD" alike, since the master takes the least crowded host anyway.
     if strategy not in ("DEFAULT", "SPREAD"):
         refuse(
             f"scheduling_strategy={strategy!r:.80}",
@@ -79,7 +79,8 @@ def choose_place(options: Mapping[str, Any], default_cpus: float) -> RolePlace:
 
 def choose_actor_place(options: Mapping[str, Any]) -> RolePlace:
     """Return the place of an actor, as `choose_place` does."""
-    # As in Ray, an actor that asks for nothing holds no CPU, and any other holds one.
+    # As in Ray, `num_cpus` defaults to 1 for an actor that asks for GPUs or other resources, and to
+    # 0 for any other.
     asks_for_amounts = "resources" in options or "num_gpus" in options
     return choose_place(options, default_cpus=1 if asks_for_amounts else 0)
 
@@ -140,7 +141,8 @@ def _check_fit(group: object, index: int, resources: Mapping[str, float]) -> Non
 
 def _choose_host(strategy: NodeAffinitySchedulingStrategy, needs: dict[str, float]) -> RolePlace:
     living_hosts = {hosts.make_node_id(host): host.name for host in list_hosts() if host.is_up}
-    # An id that is unknown stands in for the name. The master finds no such host, and says so.
+    # Pass an unknown node id on as if it were a host's name. The master then reports that there is
+    # no such host.
     host = living_hosts.get(strategy.node_id.lower(), strategy.node_id)
     return RolePlace(needs, host=host, soft_host=bool(strategy.soft))
 

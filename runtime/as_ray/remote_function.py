@@ -76,7 +76,8 @@ class RemoteFunction:
             call = self._prepare_call("run", [header, *args], kwargs)
 
         max_retries = options.get("max_retries", _DEFAULT_MAX_RETRIES)
-        # Only the end of its process surely frees the memory of a GPU.
+        # By default, a worker runs only one task that needs a GPU. Only the end of its process is
+        # sure to free the GPU's memory.
         default_max_calls = 1 if ACCELERATOR in place.needs else 0
         task = SubmittedTask(
             number=header.number,
@@ -101,7 +102,8 @@ class RemoteFunction:
                 "Setting 'max_calls' is not supported in '.options()': give it to @ray.remote"
             )
         options = override_options(self._default_options, given, TASK_OPTIONS, "a task")
-        variant = copy.copy(self)  # Both use one copy of the function.
+        # Copy shallowly, so that both objects share one stored copy of the function.
+        variant = copy.copy(self)
         variant._default_options = _copy_options(options)
         return variant
 

@@ -32,7 +32,8 @@ class _EncodedArgument:
         if carried is not None:
             buffers = buffers[:-1]
             futures = {key: sharing.Pinnable(future) for key, future in carried.futures.items()}
-        # In this form the bytes of large arrays and tensors are not copied into the pickle.
+        # Wrap the buffers in `PickleBuffer`, so that the bytes of large arrays and tensors are not
+        # copied into the pickle.
         return _decode_argument, (body, list(map(PickleBuffer, buffers)), futures)
 
 
@@ -57,8 +58,11 @@ def separate_arguments(
     if len(places) < 2:
         return args, kwargs
 
-    session.ensure_started()  # Only then are the program's functions and classes sent by value.
-    for place in places[1:]:  # The first may stay as it is, when all others are apart.
+    # Start the session before encoding. Only in a session are the program's functions and classes
+    # pickled by value.
+    session.ensure_started()
+    # Skip the first argument. Once all others are encoded separately, it shares nothing with them.
+    for place in places[1:]:
         try:
             by_place[place] = _EncodedArgument(by_place[place], f"argument {place!r}")
         except MisuseError as error:

@@ -47,7 +47,8 @@ class FunctionStore:
             return self._stored
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Another process makes a copy of its own, which is not lost with this one.
+        # Arrive empty in another process. That process then stores its own copy of the function,
+        # which is not lost when this process ends.
         return FunctionStore, ()
 
 

@@ -92,7 +92,8 @@ class _ItemPump(StreamBuffer[Any]):
 
     def end(self, index: int, error: Exception | None = None) -> None:
         """End the attempt."""
-        # This object is in a cycle with its source, and must not keep the results alive.
+        # Drop the reference to the results. This object is in a reference cycle with its source, so
+        # it would keep them alive until the next garbage collection.
         self._add_item = None
         self.ended.settle(None, error)
 

@@ -48,11 +48,13 @@ class MethodStream:
     def _on_answer(self, source: StreamSource, answer: Future[Any]) -> None:
         if answer.cancelled():
             return
-        if source.opening_call is not None:  # It may have used some retries before it began.
+        # The call that opened the stream may have used up some of the retries.
+        if source.opening_call is not None:
             self._retries_left = source.opening_call.retries_left
         if is_callee_lost(answer.exception()) and self._retries_left:
             self._retries_left -= 1
-            # Only an ordinary call finds out whether the actor restarts, or is dead for good.
+            # Call `READY_METHOD` before opening the stream again. Only an ordinary call finds out
+            # whether the actor restarts or is dead for good.
             self._worker.call(READY_METHOD).add_done_callback(self._on_restart)
         else:
             attempts.copy_answer(answer, self._results)

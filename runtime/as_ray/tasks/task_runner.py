@@ -66,7 +66,8 @@ class TaskRunner:
         self._cancelled_number: int | None = None
         signal.signal(_INTERRUPT_SIGNAL, self._raise_if_cancelled)
 
-        # These are answered while a task runs. As methods, they would make this an async actor.
+        # The following handlers must answer while a task runs, so they are async. They are local
+        # functions, because an async method would make this class an async actor.
         async def interrupt(number: int) -> None:
             self._interrupt(number)
 
@@ -81,7 +82,9 @@ class TaskRunner:
             return is_needed
 
         async def retire(life_token_holder: object) -> None:
-            fetch_function.cache_clear()  # Their closures may keep other workers from ending.
+            # Drop the cached functions. Their closures may hold references that keep other workers
+            # from ending.
+            fetch_function.cache_clear()
             loop = self._session.endpoint.mailbox.loop
             peer_loop.submit(_keep_while_needed(self._session, life_token_holder), loop)
 
@@ -94,7 +97,8 @@ class TaskRunner:
         """Return the result of a task."""
         self._session.own_needs = task.needs
         if ACCELERATOR in task.needs and self._device_mask is not None:
-            # An earlier task may have changed it, to give a child process one of its GPUs.
+            # Restore the GPU mask. An earlier task may have changed it, to give a child process one
+            # of its GPUs.
             os.environ[MASK_VARIABLE] = self._device_mask
         function = self._run_user_code(task, partial(fetch_function, task.function))
         return self._run_user_code(task, partial(function, *args, **kwargs))
@@ -160,7 +164,8 @@ async def _keep_while_needed(current: session.RaySession, life_token_holder: obj
         async with asyncio.timeout(_RELEASE_DELAY_S):
             await _wait_until_not_needed(current)
     except TimeoutError:
-        # It may stay for long, and other tasks may be waiting for its devices.
+        # Others still need this worker, perhaps for a long time. Release its devices meanwhile,
+        # since other tasks may be waiting for them.
         await _release_own_needs(current)
         await _wait_until_not_needed(current)
 
@@ -185,6 +190,7 @@ def _has_dependents(current: session.RaySession) -> bool:
         return True
     if current.owned_roles or current.owned_groups:
         return True
-    # The runtime always has calls of its own open. Only those for a stream's items are the user's.
+    # Ignore internal calls, since the runtime always has some open. The exception is a call for a
+    # stream's next items, which is made on the user's behalf.
     open_methods = [call.method for call in current.endpoint.caller.list_open_calls()]
     return any(method == NEXT_ITEMS_METHOD or not is_internal(method) for method in open_methods)

@@ -117,7 +117,8 @@ class TaskScheduler:
                 pool.close()
             for task, run in list(self._runs.items()):
                 task.results.fail(Closed("ray.shutdown() was called"))
-                # Without this, the loss of its handle would give the worker time to end by itself.
+                # Kill the worker explicitly. Merely dropping its handle would give it time to end
+                # by itself.
                 _kill_worker(task)
                 run.cancel()
 
@@ -169,20 +170,22 @@ class TaskScheduler:
         budget = self._find_budget(task.place)
         with ExitStack() as held:
             worker, claim = await self._acquire(task, pool, budget, held)
-            if task.results.completion.done():  # It was cancelled just now.
+            if task.results.completion.done():  # The task was cancelled just now.
                 pool.give_back(worker)
                 return
             task.worker = worker
             answer = attempts.start_attempt(self._endpoint, worker.name, task.call, task.results)
             try:
                 await _wait_for_answer(answer, worker, budget, claim)
-                # The program may remove the group as soon as it has the result. A worker with
-                # devices leaves only when it is retired, since its end would free their memory.
+                # Move a worker that others still need out of its placement group before the result
+                # is delivered, since the program may then remove the group at once. A worker with
+                # devices leaves only when it is retired, because only its end frees the devices'
+                # memory.
                 if task.place.group is not None and not needs_more_than_cpus(task.place):
                     await worker.leave_group_if_needed()
             finally:
                 task.worker = None
-                answer.cancel()  # This does something only at a shutdown.
+                answer.cancel()  # The answer is still pending here only at a shutdown.
 
             error = answer.exception()
             is_worker_dead = is_callee_lost(error)
@@ -214,7 +217,8 @@ class TaskScheduler:
             return claim
 
         if needs_more_than_cpus(task.place):
-            # Its devices may stay taken for long, and it must not hold CPUs meanwhile.
+            # Get the worker first, and the CPUs afterwards. The devices that the task needs may
+            # stay taken for long, and it must not hold CPUs while it waits for them.
             task.note_waiting_for("resources")
             async with pool.admission:
                 worker = await _take_living_worker(task, pool)
@@ -224,8 +228,9 @@ class TaskScheduler:
                     pool.give_back(worker)
                     raise
 
-        # Callers often begin together. If the quickest took all CPUs before it had any worker, the
-        # first task of each other one would come on top of those.
+        # Claim CPUs for only one task until the pool has started its first worker. Callers often
+        # begin together, and each may always run one task. If the quickest took all CPUs before it
+        # had any worker, the first task of every other caller would oversubscribe them.
         task.note_waiting_for("a worker")
         async with pool.first_start:
             if not pool.has_started_worker:
@@ -286,7 +291,8 @@ async def _wait_for_answer(
     It may be waiting for one of those, through a queue or a reference.
     """
     ended = attempts.watch(answer)
-    # Most tasks end within this time, and cost no further call.
+    # Wait a moment before asking the worker whether the task is blocked. Most tasks end within this
+    # time, and then cost no further call.
     await asyncio.wait([ended], timeout=BLOCKED_CHECK_INTERVAL_S)
     is_blocked = False
     while claim.cpus and not ended.done():
@@ -299,7 +305,8 @@ async def _wait_for_answer(
             break  # The task has ended, or its worker is lost.
         is_blocked = not is_blocked
         budget.set_lent(claim, is_blocked)
-        # A task that waits very often must not keep the master busy with its CPUs.
+        # Pause between changes. A task that blocks very often would otherwise flood the master with
+        # requests to release and acquire its CPUs.
         await asyncio.wait([ended], timeout=BLOCKED_CHECK_INTERVAL_S)
     await ended
 
@@ -308,7 +315,8 @@ def _is_retried(error: BaseException | None, task: SubmittedTask, worker: TaskWo
     """Return whether the task's own function has raised one of its `retried_errors`."""
     if not isinstance(error, UserCodeFailure):
         return False
-    # The failure of an argument comes back, too, and would do so each time.
+    # Do not retry an error that another task has raised. It comes from a failed argument, and would
+    # come back on every attempt.
     if error.task != (worker.name, task.number):
         return False
     return issubclass(error.get_original_class(), task.retried_errors)

@@ -118,7 +118,7 @@ class ActorPool:
         try:
             result = get(call.result)
         except ActorDiedError:
-            raise  # A dead actor leaves the pool.
+            raise  # Do not free a dead actor, so that it leaves the pool.
         except BaseException:
             self._free(call.actor)
             raise

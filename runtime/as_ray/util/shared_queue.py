@@ -40,7 +40,8 @@ class QueueStore:
         self._maxsize = maxsize
         self._items: deque[Any] = deque()
         self._changed = asyncio.Condition()
-        # With these, the verdict of a hang leads past this actor to whoever should call it.
+        # Report the queue's owner, producers and consumers to the hang diagnosis. A hang report can
+        # then look past this actor, and name the worker that should put or get an item.
         self._owner = current_worker().actor_info.name
         self._producers: set[str] = set()
         self._consumers: set[str] = set()

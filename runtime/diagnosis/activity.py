@@ -152,7 +152,8 @@ class ActivityTracker:
             self._record_step(sample)
         has_worked = has_new_step or _count_own_work(pulse) != _count_own_work(old_pulse)
         if pulse.phase and not old_pulse.phase:
-            # A loop that evaluates after each step would otherwise never show its pace.
+            # Record a gap when a phase begins. Progress next to a phase records none below, so a
+            # loop that evaluates in a phase after each step would otherwise never show its pace.
             self._record_gap(sample.at, has_only_served=not has_worked and self._step is None)
         if has_worked or pulse.calls_served != old_pulse.calls_served:
             if not touches_phase:
@@ -161,13 +162,15 @@ class ActivityTracker:
             self._progress_count += 1
         elif _has_phase_ended(old_pulse, pulse):
             self._progress_at = sample.at
-        # The pauses of the start do not come again. Some scripts report step 0 before they begin.
+        # Forget the longest gap when start-up ends, since the pauses of start-up do not come again.
+        # Step 0 does not end it, because some scripts report step 0 before they begin.
         is_end_of_start = self._step or self._progress_count == SET_UP_PROGRESS_COUNT
         if is_end_of_start and not self._has_done_a_step:
             self._longest_gap_s = 0.0
             self._has_done_a_step = bool(self._step)
 
-        # A thread that prefetches or logs may move items while the steps have stopped.
+        # Once a worker reports steps, count only steps and collectives for `_worked_at`. A thread
+        # that prefetches or logs may still move queue items after the steps have stopped.
         has_collective = pulse.collectives_done != old_pulse.collectives_done
         has_got_on = has_new_step or has_collective or (has_worked and self._step is None)
         if has_got_on or _has_phase_ended(old_pulse, pulse):
@@ -226,11 +229,14 @@ class ActivityTracker:
             return
         start = self._progress_at
         if has_only_served:
-            # The time in which nobody has called a server says nothing about its speed.
+            # Measure only from when the worker was last without a call. The time in which nobody
+            # has called a server says nothing about its speed.
             start = max(start, self._unasked_at)
         gap_s = self._clock.measure(start, now)
         if not self._has_done_a_step and self._progress_count < SET_UP_PROGRESS_COUNT:
-            # A model is loaded once. So a long gap of the start counts only if it comes twice.
+            # Hold the longest gap of start-up back in `_loading_s`, and record the shorter one.
+            # Loading a model takes long but happens once, so a long gap counts only if it comes
+            # twice.
             gap_s, self._loading_s = sorted([gap_s, self._loading_s])
         self._gaps.append(gap_s)
         self._longest_gap_s = max(self._longest_gap_s, gap_s)
@@ -241,7 +247,8 @@ class ActivityTracker:
         if self._step is not None and self._step_at is not None:
             steps = sample.step - self._step
             seconds = self._clock.measure(self._step_at, sample.at)
-            # A step that goes back, as in a new epoch, does not tell how many steps were made.
+            # Skip a step number that goes back, as in a new epoch. It does not tell how many steps
+            # were made.
             if steps > 0 and seconds > 0 and not self._had_phase_in_step:
                 self._step_changes.append(_StepChange(steps, seconds))
         self._step = sample.step
@@ -252,8 +259,8 @@ class ActivityTracker:
         """Return the mean time of the recent usual steps, or None before the second step."""
         if not self._step_changes:
             return None
-        # The median alone would not do: with a sample each second, steps of 1.4 s seem to take 1 s
-        # or 2 s.
+        # Use the median only to drop outliers, and return the mean of the rest. The median itself
+        # is too coarse: with a sample each second, steps of 1.4 s seem to take 1 s or 2 s.
         median_s = median(change.seconds for change in self._step_changes)
         limit_s = _UNUSUAL_STEP_FACTOR * max(median_s, SAMPLE_INTERVAL_S)
         usual = [change for change in self._step_changes if change.seconds <= limit_s]

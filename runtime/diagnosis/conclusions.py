@@ -39,14 +39,16 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
     if verdict.verdict != "none":
         return _name_repeated_prompts(verdict, looks)
     if all(worker.step is None for worker in workers):
-        # Calls and collectives also go on in a loop that polls, or that never ends.
+        # No worker reports steps, so show what the workers are running. Calls and collectives alone
+        # prove little: they also go on in a loop that polls, or that never ends.
         verdict.running = _describe_running_workers(looks, verdict)
     return mention_pause(verdict, workers, looks[-1].roles)
 
 
 def _name_repeated_prompts(verdict: Verdict, looks: Sequence[JobLook]) -> Verdict:
     """Blame the prompts instead of the engines, if a loop stands still for their repeats."""
-    # If the trainer reports no steps, only its engines are seen to stand still.
+    # Also check the waits of workers outside the stalled roles, if they are for a stalled role's
+    # repeats. A trainer that reports no steps is not seen to stall, and only its engines are.
     repeats_in_stalled_roles = tuple(f"{REPEATS} {role}." for role in verdict.roles)
     sentences = []
     for name, worker in observe_workers(looks).items():
@@ -82,7 +84,8 @@ def _is_expected(verdict: Verdict, stalls: Sequence[Stall], is_in_phase: bool) -
         return True
     if stalls[0].announcement != "facts if lasting" or verdict.verdict != "busy":
         return False
-    # Many programs work for hours, and never show a step, a collective or a call.
+    # Keep quiet about a busy role that has never shown progress, unless others wait or stand still
+    # too. Many programs work for hours without a step, a collective or a call.
     has_begun = any(stall.has_begun for stall in stalls)
     return is_in_phase or not (has_begun or verdict.waits or verdict.also_standing)
 

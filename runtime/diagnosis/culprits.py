@@ -20,7 +20,8 @@ from runtime.diagnosis.strands import Strand
 from runtime.diagnosis.verdicts import Culprit
 from runtime.diagnosis.worker_state import StackFrame
 
-# Answering the looks costs a sleeping worker a few percent of a core.
+# This must be well above zero, since even a sleeping worker uses a few percent of a core to answer
+# our requests for its stacks.
 _COMPUTING_CPU_PERCENT = 20.0
 _WORKING_IO_BYTES_PER_S = 50_000
 """Heartbeats, logs and the polling of a lock move less than this."""
@@ -45,7 +46,8 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
     if worker.io_bytes_per_s >= _WORKING_IO_BYTES_PER_S and not worker.collectives:
         return "reads or writes"
     if strand.is_communicating or strand.own_waits or worker.collectives:
-        # NCCL and gloo may spin while they wait.
+        # The strand is waiting. Do not take its CPU use for work, since NCCL and gloo may spin
+        # while they wait.
         return ""
     if stack_clues.has_moved_on(trace_frames(strand)):
         return "its stack changes"
@@ -55,9 +57,11 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
         return "answers its health check"
     if worker.has_made_progress:
         if strand.call is not None and strand.call.seconds >= worker.observed_s:
-            # A callee's progress, output and CPU time may all come from its other calls.
+            # This call has been running all the time that we have watched. The worker's progress,
+            # output and CPU time may all come from its other calls, so they prove nothing.
             return ""
-        # Another thread may serve calls or move items while a script's steps have stopped.
+        # Progress of the worker does not prove that this strand moves. Another thread may serve
+        # calls or move queue items while the script's steps have stopped.
         has_got_on = measure_own_standstill(activity) < max(stalled_s / 2, worker.observed_s)
         if strand.is_serving or (has_got_on and not worker.has_only_served_calls):
             return "makes progress"
@@ -79,13 +83,15 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
     activity = worker.activity
     frames: tuple[StackFrame, ...] = ()
     for stack in strand.chain:
-        # A screen has room for few frames, and the line that waits must be among them.
+        # Take only a few frames from each stack of the chain. The screen has room for few, and the
+        # line that waits must be among them.
         frames = stack_clues.list_user_frames(stack.frames)[:_MAX_FRAMES_OF_AWAITED] + frames
     if len(strand.chain) == 1:
         frames = stack_clues.list_user_frames(strand.frames)
     details = _list_details(strand)
     child = find_awaited_child(strand)
-    # Of a stack that changes, only the outer part tells what takes so long.
+    # Keep only the frames that all samples share. If a stack changes, only its constant outer part
+    # tells what takes so long.
     innermost_frames = stack_clues.list_common_frames(trace_frames(strand))
     if child is not None:
         innermost_frames = list_child_frames(child)
@@ -203,7 +209,8 @@ def _list_details(strand: Strand) -> list[str]:
 
 def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:
     output_age_s = worker.activity.output_age_s
-    # What a worker has printed just before it got stuck is no sign of work.
+    # Count only output from the second half of the stall. What a worker has printed just before it
+    # got stuck is no sign of work.
     return output_age_s is not None and output_age_s < min(_RECENT_OUTPUT_S, stalled_s / 2)
 
 
@@ -224,7 +231,8 @@ def _is_waiting_for_gpu(strand: Strand) -> bool:
 
 def _is_computing(worker: ObservedWorker) -> bool:
     lowest_percent = min(look.activity.cpu_percent for look in worker.looks)
-    # On a crowded host, a process that computes gets only a small share of a core.
+    # Use a lower threshold for a process that was runnable in every sample. On a crowded host, a
+    # process that computes gets only a small share of a core.
     is_always_running = all(look.process_state == "running" for look in worker.looks)
     if is_always_running and len(worker.looks) > 1:
         return lowest_percent >= IDLE_CPU_PERCENT

@@ -33,7 +33,8 @@ def find_stuck_waits(
     """Follow the waits of `first_strands` as far as the `busy` strands will not resolve them."""
     successors = _link_vertices(edges)
     free_vertices = _find_free_vertices(successors, busy)
-    # The walk treats the free vertices as visited, so it leaves out what only they lead to.
+    # Mark the free vertices as visited, so that the walk skips them and everything that can be
+    # reached only through them.
     visited = set(free_vertices)
     stuck_successors = {
         vertex: [target for target in successors[vertex] if target not in free_vertices]
@@ -112,7 +113,7 @@ def _walk_depth_first(
         return []
     visited.add(start)
     finished = []
-    # A chain of waits can be longer than Python's limit on recursion.
+    # Use an explicit stack, since a chain of waits can be longer than Python's recursion limit.
     path: list[tuple[Vertex, Iterator[Vertex]]] = [(start, iter(successors[start]))]
     while path:
         vertex, targets = path[-1]

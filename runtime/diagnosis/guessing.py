@@ -18,11 +18,14 @@ def guess_culprits(strands: Sequence[Strand]) -> list[Strand]:
     not_waiting = [
         strand for strand in strands if not strand.is_communicating and not strand.own_waits
     ]
-    # A rank that has exited may just have finished its work. A stopped one is a better guess.
+    # Prefer a frozen rank that still exists to one that has exited, which may just have finished
+    # its work.
     frozen_and_present = [strand for strand in frozen if not strand.worker.has_exited]
     at_work = [strand for strand in not_waiting if not strand.worker.has_exited]
     at_work = [strand for strand in at_work if not strand.is_idle]
-    # A line like `irecv(...).wait()` proves nothing, but any other line is a better guess.
+    # Prefer strands whose current line does not look like a wait. A line such as
+    # `irecv(...).wait()` does not prove that a rank is only waiting, but any other line is a better
+    # guess.
     likeliest = [strand for strand in at_work if not stack_clues.reads_like_wait(strand.frames)]
     candidates = frozen_and_present or likeliest or at_work or frozen or not_waiting or strands
 
@@ -47,6 +50,7 @@ def _identify_place(strand: Strand) -> tuple[tuple[str, int], ...]:
         return ()
     frames = strand.frames
     if stack_clues.is_blocked(frames):
-        # Such code of Python's own often wakes up to poll, so its lines differ by chance.
+        # Leave out the frames of Python's own blocking code. It often wakes up to poll, so its
+        # lines differ between ranks by chance.
         frames = [*stack_clues.list_framework_frames(frames), *stack_clues.list_user_frames(frames)]
     return tuple((frame.function, frame.line) for frame in frames)

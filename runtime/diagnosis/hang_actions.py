@@ -31,7 +31,8 @@ class KillPlan(NamedTuple):
 def summarize_in_one_line(verdict: Verdict) -> str:
     """Return a verdict as the evidence of a death, or as the reason for a job's end."""
     if verdict.verdict == "busy":
-        return escape_for_terminal(verdict.summary)  # It has the place and those who wait.
+        # This summary already names the line of code and the workers that wait.
+        return escape_for_terminal(verdict.summary)
     return escape_for_terminal(f"{verdict.summary}; {describe_who_waits(verdict)}")
 
 
@@ -62,7 +63,8 @@ def plan_kills(
     if verdict.is_guess:
         remark = ", on a guess"
     if not targets:
-        # The death of any rank restarts its gang.
+        # No culprit is running, so kill one worker that waits or stands still. One is enough, since
+        # the death of any rank restarts its whole gang.
         waiting = [workers[wait.worker] for wait in verdict.waits if wait.worker in workers]
         stalled = [worker for worker in workers.values() if worker.role in verdict.roles]
         targets = (waiting or stalled)[:1]
@@ -74,7 +76,8 @@ def plan_kills(
         return KillPlan(targets, f"{names} {verb} killed (RUNTIME_ON_HANG=restart){remark}")
     explanation = f"{names} {verb} killed (--on-hang restart){remark}"
     for role in dict.fromkeys(worker.role for worker in targets):
-        # A worker group is no driver. Its program restarts it, and counts those restarts itself.
+        # Mention the restart limit only for a driver. A worker group is not one: the program that
+        # made it restarts it, and counts those restarts itself.
         if roles[role].is_driver and not roles[role].has_restarts_left:
             explanation += f"; {role} has no restart left (--max-restarts, or its role's restart)"
             break

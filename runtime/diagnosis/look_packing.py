@@ -35,7 +35,8 @@ def pack_look(look: JobLook) -> PackedLook:
     frame_indices: dict[StackFrame, int] = {}
     distinct_stacks: dict[tuple[int, ...], int] = {}
     stack_indices: list[int] = []
-    # Equal stacks of a look that was unpacked are one object, which saves comparing their frames.
+    # Look a stack up by its `id` first. If this look was unpacked before, its equal stacks are one
+    # object, so their frames need not be compared again.
     index_by_identity: dict[int, int] = {}
 
     def take_out(frames: _Frames) -> _Frames:

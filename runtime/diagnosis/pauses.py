@@ -31,7 +31,8 @@ def mention_pause(
     tracker.update(workers, roles, now=0.0)
     resting_roles = tracker.list_resting_roles()
     if any(worker.idle_s is not None and worker.idle_s < _MIN_PAUSE_S for worker in workers):
-        # A role that waits while others make progress probably waits for them.
+        # Some worker is making progress. Do not mention the roles that are waiting, since they
+        # probably wait for that worker.
         waiting_roles = {worker.role for worker in workers if worker.is_waiting}
         resting_roles = [rest for rest in resting_roles if rest.role not in waiting_roles]
 
@@ -49,7 +50,8 @@ def mention_pause(
     elif resting_roles:
         pause = resting_roles[0].describe()
     elif called_roles and work_idle_s >= _MIN_PAUSE_S:
-        # Such calls may do the job's work, or only ask whether something has happened.
+        # Calls have been the only progress. Mention that, since they may be doing the job's work,
+        # but may also be mere polling.
         duration = format_duration(work_idle_s)
         pause = f"for {duration}, the only progress has been calls to {fold_names(called_roles, 2)}"
     else:

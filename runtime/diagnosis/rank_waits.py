@@ -158,7 +158,8 @@ def _measure_world(ranks: Mapping[int, _RankArrivals], measured_until: float) ->
 
     steps = []
     for index, (begin, end) in enumerate(pairwise(boundaries)):
-        # Each estimate of a clock's offset differs a little, so compare the step's middle.
+        # Compare the middle of the step, and not its edge, with `measured_until`. The times shift a
+        # little with each new estimate of the clocks' offsets.
         is_new = (begin + end) / 2 > measured_until
         if is_new and recorded_since <= begin < end:
             steps.append(_measure_step(ranks, meetings_by_step[index], bucket_sizes, begin, end))
@@ -265,7 +266,8 @@ def _measure_step(
     uses_nccl = False
     for meeting in meetings:
         shape = meeting.shape
-        # A collective of NCCL blocks the GPU's stream, and not the CPU whose times are recorded.
+        # Do not count an NCCL collective as blocking. It blocks the GPU's stream, whereas the
+        # recorded times are those of the CPU.
         is_nccl = shape.operation.startswith("nccl")
         uses_nccl |= is_nccl
         blocks = not is_nccl and not (shape.is_reduction and shape.elements in bucket_sizes)
@@ -289,7 +291,8 @@ def _measure_step(
     step_s = end - begin
     delays = {}
     for rank, usual_wait_s in waits_of_others.items():
-        # A rank that has never come late may have waited little, but has kept nobody waiting.
+        # Cap the delay at how late the rank has entered its collectives. A rank that was never late
+        # may have waited little, but has kept nobody waiting.
         delay_s = min(usual_wait_s - waits[rank], lateness[rank])
         if delay_s > errors[rank]:
             delays[ranks[rank].name] = min(1.0, delay_s / step_s)

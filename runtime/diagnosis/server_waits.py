@@ -42,7 +42,8 @@ def list_stalls_of_servers(server_waits: Mapping[str, OpenWait]) -> list[Stall]:
 
 def describe_starting_servers(server_waits: Mapping[str, OpenWait]) -> str:
     """Return a text such as "waiting for server-0 to be ready", or "" if nobody waits."""
-    # A client waits for other workers, and a server only for its own health check.
+    # A wait that names no worker is a server's wait for its own health check. A client's wait names
+    # the servers that it needs.
     servers = {name for name, wait in server_waits.items() if not wait.on}
     servers.update(*(wait.on for wait in server_waits.values()))
     if not servers:

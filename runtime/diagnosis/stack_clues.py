@@ -17,7 +17,7 @@ Frames = Sequence[StackFrame]
 """The frames of one stack, with the innermost first."""
 
 _TORCH_DISTRIBUTED_PATHS = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
-# Hugging Face's `datasets` uses the second, which is a fork of the first.
+# Hugging Face's `datasets` uses `multiprocess`, which is a fork of `multiprocessing`.
 _PROCESS_LIBRARIES = ("/multiprocessing/", "/multiprocess/")
 _BLOCKING_PATHS = (
     "/threading.py",
@@ -53,7 +53,8 @@ FRAMEWORK_FILE_PATTERN = rf"/(site|dist)-packages/(?!({_PLUMBING})/)"
 _DECORATOR_PATTERN = r"^<|wrap|decorat|^inner$"
 """Matches the names of functions that say nothing, such as "wrapper" and "<lambda>"."""
 _TIMED_REST_PATTERN = r"sleep\(|\.wait\([^)]"
-# Other libraries have a folder "runtime" too, such as DeepSpeed.
+# Match our subfolders, and not just "/runtime/". Other libraries, such as DeepSpeed, have a folder
+# of that name too.
 _OWN_PATHS = ("/runtime/base/", "/runtime/api/", "/runtime/calls/", "/runtime/worker/")
 # Torch wraps its functions in decorators and dispatchers, which add a few frames.
 _WRAPPER_DEPTH = 3

@@ -145,7 +145,8 @@ def _format_groups(
     groups: dict[object, list[_ShownProcess]] = defaultdict(list)
     for process in processes:
         threads = frozenset(_fold_threads(process, formatter))
-        # A process goes back and forth between these two states, so they tell no two apart.
+        # Do not group by "running" or "asleep". A process goes back and forth between these states,
+        # so they would separate equal processes by chance.
         is_ordinary = process.state in ("running", "asleep")
         unusual_state = "" if is_ordinary else _describe_state(process)
         groups[threads, unusual_state, process.stack_problem, process.child_name].append(process)

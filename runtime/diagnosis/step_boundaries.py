@@ -57,7 +57,8 @@ def find_step_boundaries(shapes: Sequence[CollectiveShape]) -> list[int]:
             indexes_by_kind[shape, follows_forward_pass].append(index)
             gather_count = 0
 
-    # A reduction that has hardly repeated may belong to a step that is longer than it seems.
+    # Consider only the collectives after the last reduction that has hardly repeated. That
+    # reduction may belong to a step that is longer than the frequent ones suggest.
     rare = [indexes for indexes in indexes_by_kind.values() if len(indexes) < _MIN_REPETITIONS]
     last_rare_index = max((indexes[-1] for indexes in rare), default=-1)
     regular = []
@@ -65,7 +66,8 @@ def find_step_boundaries(shapes: Sequence[CollectiveShape]) -> list[int]:
         later_indexes = [index for index in indexes if index > last_rare_index]
         if _is_regular(later_indexes, len(shapes)):
             regular.append(later_indexes)
-    # Equal layers and equal buckets come several times in a step, so the rarest kind is the one.
+    # Choose the rarest of the regular reductions. The others may come several times in a step,
+    # since equal layers and equal buckets have the same shape.
     return min(regular, key=len, default=[])
 
 
@@ -84,7 +86,8 @@ def select_large_shapes(shapes: Sequence[CollectiveShape]) -> set[CollectiveShap
         for shape in counts
         if shape.is_gather and shape.elements * shape.member_count >= min_elements
     }
-    # FSDP gathers about as often as it reduces, or more. Fewer gathers are an evaluation's.
+    # Leave the gathers out if there are few. FSDP gathers about as often as it reduces, or more
+    # often, so rarer gathers come from an evaluation.
     gather_count = sum(counts[shape] for shape in large_gathers)
     reduction_count = sum(counts[shape] for shape in large_reductions)
     if gather_count < reduction_count / 2:

@@ -106,7 +106,8 @@ class Strand:
             return False
         if stack_clues.is_in_torch_distributed(self.frames):
             return True
-        # With a recorder, a backward pass that waits would show as an open collective.
+        # Take a backward pass for a wait only if there is no flight recorder. With a recorder, a
+        # backward pass that waits shows as an open collective.
         return not self.worker.has_recorder and stack_clues.is_in_backward(self.frames)
 
     @cached_property
@@ -126,12 +127,14 @@ class Strand:
         task_waits = [wait for wait in waits if not wait.thread]
         is_in_package = stack_clues.is_blocked_in_this_package(self.frames)
         if not is_in_package and stack_clues.is_awaiting_outside_of_job(self.frames):
-            return []  # The waits are those of other tasks.
+            # This strand awaits something outside the job, so the waits belong to other tasks.
+            return []
         if self.call is not None:
             handler_waits = [wait for wait in task_waits if wait.serving == self.call.method]
             if handler_waits and (is_in_package or not self.call.thread):
                 return handler_waits
-            # The master reports the waits for barriers and locks, and knows of no handlers.
+            # Fall back on the waits that name no handler. The master reports the waits for barriers
+            # and locks, and does not know which handler they belong to.
             return [wait for wait in task_waits if is_in_package and not wait.serving]
         is_task = self.stack is not None and self.stack.is_task
         if is_in_package or is_task or stack_clues.find_user_frame(self.frames) is None:
@@ -147,7 +150,8 @@ class Strand:
         waits = [wait for wait in self.worker.waits if wait.serving == method]
         if stack_clues.is_blocked(self.frames):
             return waits
-        # The code may be polling the future of a call. Other waits are in the background.
+        # The strand is not blocked, but may be polling the future of a call. So keep only the waits
+        # for calls. Any other wait goes on in the background.
         return [wait for wait in waits if wait.kind == "call" and not wait.thread]
 
 
@@ -171,7 +175,8 @@ def _find_handler_stack(worker: ObservedWorker, call: ServedCall) -> ThreadStack
     stacks = worker.state.stacks
     if call.thread:
         return next((stack for stack in stacks if stack.thread == call.thread), None)
-    # Code that blocks the event loop holds up every async handler, whichever it belongs to.
+    # Prefer a stack that has blocked the event loop in every sample. Such code holds up every async
+    # handler, whichever handler it belongs to.
     for stack in stacks:
         if not stack.is_task and stack_clues.is_blocking_event_loop(stack.frames):
             was_always_blocking = all(
@@ -187,7 +192,8 @@ def _find_handler_stack(worker: ObservedWorker, call: ServedCall) -> ThreadStack
         if any(frame.function == call.method for frame in stack.frames)
     ]
     tasks = [stack for stack in user_stacks if stack.is_task]
-    # A handler of this package, such as a pipeline's, may have passed the work to a thread.
+    # If no stack shows the method, fall back on the tasks, and then on all of the user's stacks. A
+    # handler of this package, such as a pipeline's, may have passed the work to a thread.
     return _choose_stack(worker, handlers or tasks or user_stacks)
 
 
@@ -226,7 +232,8 @@ def _list_awaited_stacks(worker: ObservedWorker, chain: list[ThreadStack]) -> li
             return tasks  # The future is that of `run_coroutine_threadsafe`.
     elif not stack_clues.is_waiting_for_local_queue(frames):
         return []
-    # If the other threads are at different lines, any of them may be the awaited one.
+    # Return the other threads only if they are all at the same line. Otherwise we cannot tell which
+    # of them is awaited.
     lines = {stack_clues.find_user_frame(stack.frames) for stack in working}
     return working if len(lines) == 1 else []
 
@@ -236,7 +243,7 @@ def _choose_stack(worker: ObservedWorker, stacks: list[ThreadStack]) -> ThreadSt
     awaited_tasks = {name for stack in stacks for name in stack.awaited_tasks}
 
     def rate(stack: ThreadStack) -> tuple[int, ...]:
-        # Each of these counts for more than all that follow it.
+        # The criteria are in order of importance, since tuples compare from the left.
         return (
             sum(earlier.frames == stack.frames for earlier in worker.trace_stack(stack)),
             stack.name in awaited_tasks,

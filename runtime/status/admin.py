@@ -88,7 +88,8 @@ class AdminEndpoint:
         try:
             envelope = decode(data, AdminEnvelope)
             if envelope.op not in _HOST_REQUEST_TAGS:
-                # The agent may be of another version than we are, so it gets the request as it is.
+                # Forward the request without decoding it further, since the agent may run another
+                # version than this process.
                 return await self._forward_to_agent(envelope, data)
             request = decode(data, HostRequest)
         except WireError as error:
@@ -96,7 +97,8 @@ class AdminEndpoint:
 
         if isinstance(request, ProcessesRequest):
             return encode(await self._list_processes(envelope, request))
-        # A search through the logs of many thousand workers gets as long as the asker waits.
+        # Give a search through the logs of all workers no timeout, since there may be many
+        # thousands. It may run for as long as the client waits.
         is_search = isinstance(request, LogsRequest) and logfiles.ANY_WORKER in request.ranks
         try:
             return encode(
@@ -139,10 +141,12 @@ class AdminEndpoint:
         """Kill the job's processes if the request says so, wait, and list those that still run."""
         tree = _find_agent_process_tree(*envelope.process)
         if tree:
-            # Remember them, because once the agent has exited, nothing leads to the others.
+            # Remember the processes now. Once the agent has exited, its descendants can no longer
+            # be found.
             self._processes = tree
         if tree and request.kill:
-            # The agent's reaper ends the rest. If the reaper hangs too, we do that.
+            # Kill only the agent at first, since its reaper process then kills the rest. If the
+            # reaper hangs too, kill the survivors here.
             spawn.kill_exact_process(tree[0])
             for process in await self._wait_for_exits(_REAPER_TIMEOUT_S):
                 spawn.kill_exact_process(process)

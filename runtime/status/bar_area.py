@@ -23,8 +23,8 @@ _DOWN_OR_SCROLL = b"\x1bD"
 _TO_NEXT_ROW = b"\r\x1b[B"
 _WRAPPING_OFF = b"\x1b[?7l"
 _WRAPPING_ON = b"\x1b[?7h"
-# The space moves the cursor away from the screen's corner. There, tmux would take the erasing for
-# a "clear screen", and save the bars to its history each time.
+# Write a space before erasing, to move the cursor away from the screen's corner. There, tmux would
+# take the erasing for a "clear screen", and save the bars to its history each time.
 _ERASE_AFTER_CURSOR = _SAVE_CURSOR + b" \x1b[J" + _RESTORE_CURSOR
 
 _MIN_HEIGHT = 2
@@ -65,7 +65,8 @@ class BarArea:
         """Draw the current rows over the earlier ones. Rows that are too wide are cut off."""
         prompt, bars = self._choose_rows()
         if prompt and prompt == self._drawn_prompt:
-            drawing = _ERASE_AFTER_CURSOR  # The user may have typed behind the prompt.
+            # Do not redraw an unchanged prompt, since the user may have typed behind it.
+            drawing = _ERASE_AFTER_CURSOR
         else:
             drawing = self.erase()
             if prompt:
@@ -84,7 +85,8 @@ class BarArea:
         prompts = [each for each in streams if each.is_prompt]
         prompt = b""
         if prompts:
-            # Usually it is rank 0 that reads the user's input.
+            # Show the prompt of the lowest rank, since it is usually rank 0 that reads the user's
+            # input.
             asking = min(prompts, key=lambda each: each.stream.rank)
             streams.remove(asking)
             prompt = asking.rows[0]
@@ -103,7 +105,8 @@ def _limit_height(rows: list[bytes], size: TerminalSize) -> list[bytes]:
 
 def _draw_below_cursor(rows: list[bytes]) -> bytes:
     """Return the bytes that draw `rows`, and leave the cursor in its place in the text."""
-    # The terminal must scroll first, because a saved position does not move with the text.
+    # Scroll to make room before saving the cursor's position. A saved position does not move with
+    # the text when the terminal scrolls.
     making_room = _DOWN_OR_SCROLL * len(rows) + b"\x1b[%dA" % len(rows)
     drawing = b"".join(_TO_NEXT_ROW + _cut_off_at_margin(row) for row in rows)
     return making_room + _SAVE_CURSOR + drawing + _RESTORE_CURSOR

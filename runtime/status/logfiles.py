@@ -158,7 +158,7 @@ def _read_changed_bars(
         data = b""
         if path in existing_paths:
             data = _read_byte_range(os.path.join(folder, path), 0, _MAX_BYTES_PER_FILE_READ)
-        checksum = zlib.crc32(data)  # It is 0 for no data.
+        checksum = zlib.crc32(data)  # The checksum of no data is 0, as for an unknown path.
         match = re.fullmatch(_LOG_PATH_PATTERN, path)
         if match is not None and checksum != positions.get(path, 0):
             positions[path] = checksum
@@ -170,7 +170,7 @@ def find_log_files(
     folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] = ()
 ) -> Iterator[_FileInfo]:
     """Yield the log files that `query` selects. If there are `ranks`, yield only theirs."""
-    # A long job has the folders of many thousand roles, so only those in question are opened.
+    # List only the folders of the wanted roles, since a long job may have many thousands of roles.
     for wanted_role in {role for role, _ in ranks} or [query.role]:
         for path in _list_paths(folder, wanted_role, query.rank):
             match = re.fullmatch(_LOG_PATH_PATTERN, path)

@@ -134,7 +134,8 @@ class LogPrinter:
     def _update_bars(self, key: _StreamKey, piece: LogPiece) -> None:
         name = cast(StreamName, piece.stream.removesuffix(BARS_SUFFIX))
         rows = self._make_formatter(key).format_rows(piece.data.splitlines())
-        # The bars of a new attempt replace those that a lost host could not remove.
+        # Always use attempt 0 in the key, so that the bars of a new attempt replace those that a
+        # lost host could not remove.
         self._bars.update(OpenRows(StreamId(piece.role, piece.rank, 0, name), rows))
 
     def _draw_bars(self) -> None:
@@ -144,7 +145,9 @@ class LogPrinter:
     def _print(self, key: _StreamKey, log: _OpenLog, lines: bytes, is_last: bool = False) -> None:
         """Write finished lines, either with a prefix or as one JSON document each."""
         if self._measure_terminal is not None and BAR_SAMPLE_MARK in lines:
-            lines = _remove_bar_samples(lines)  # The bars themselves are drawn below.
+            # Drop the logged samples of progress bars, since the live bars are drawn below the
+            # lines.
+            lines = _remove_bar_samples(lines)
         text = log.formatter.format_lines(lines, is_last=is_last)
         if not text:
             return

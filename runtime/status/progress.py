@@ -89,12 +89,14 @@ class ProgressFile:
         self._first_step: int | None = None
         self._is_full = False
 
-        # These are the parts of the record. The first two have the metrics in the same order.
+        # These are the parts of the record. `_metrics` and `_counts` list the metrics in the same
+        # order.
         self._metrics: dict[str, float] = {}
         self._counts: list[int] = []
         self._non_finite: dict[int, tuple[int, int | None, float]] = {}
 
-        # A ring takes no space until it is used.
+        # Allocate disk space only for the record. A metric's ring gets its space when it is first
+        # used.
         self._mapped_file = map_file(self._path, _FILE_BYTES, allocated_size=_RECORD_BYTES)
 
     def write(self, step: int | None, metrics: Mapping[str, Any]) -> None:
@@ -104,7 +106,8 @@ class ProgressFile:
         if self._first_step is None:
             self._first_step = step
         for name, value in metrics.items():
-            # Reading a tensor waits for its GPU, so those that are dropped anyway stay unread.
+            # Skip a metric for which there is no room before reading its value, since reading a
+            # tensor waits for its GPU.
             if self._is_full and _shorten_name(name) not in self._rings:
                 continue
             try:
@@ -153,8 +156,9 @@ class ProgressFile:
 
     def _add_point(self, ring: _Ring, step: int | None, value: float) -> None:
         index = ring.index
-        # A metric that has been infinite from its start, such as a best loss, has not diverged.
-        # NaN differs even from itself, so it counts at once.
+        # Note a value that is not finite only if it differs from the last one. A metric that has
+        # been infinite from its start, such as a best loss, has not diverged. NaN differs even from
+        # itself, so it is noted at once.
         if not isfinite(value) and value != self._metrics[ring.name]:
             self._non_finite.setdefault(index, (index, step, value))
         self._metrics[ring.name] = value
@@ -193,7 +197,8 @@ class ProgressReader:
             self.step = record["step"]
             names = list(record["metrics"])
 
-            # Another thread may have been adding a metric, so the record's parts can differ by it.
+            # Allow for lists of different lengths. Another thread of the worker may have been
+            # adding a metric while the record was written.
             for index, step, value in record["non_finite"]:
                 if index < len(names) and names[index] not in self._non_finite_metrics:
                     self._non_finite_metrics.add(names[index])

@@ -53,7 +53,8 @@ def find_rollout_metrics(metrics: Mapping[str, float]) -> dict[str, RolloutMetri
         if is_rollout_metric(name) and isfinite(value):
             method, _, field = name.removeprefix(_PREFIX).rpartition("/")
             values_by_method[method][field] = value
-    # A worker that has reached the limit on its metrics may have only some of a loop's.
+    # Skip a loop whose metrics are incomplete, as they may be once the worker has reached its limit
+    # on metrics.
     required = set(RolloutMetrics._fields) - set(RolloutMetrics._field_defaults)
     return {
         method: RolloutMetrics(**values)

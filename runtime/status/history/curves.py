@@ -77,7 +77,8 @@ def select_curves(curves: Iterable[CurveT]) -> tuple[list[CurveT], int]:
         if place < _RANKS_PER_ROLE:
             places_and_curves.append((place, curve))
 
-    # In this order `MAX_CURVES` costs further ranks before it costs a metric.
+    # Put the lowest rank of every metric first, then the second lowest, and so on. The cut at
+    # `MAX_CURVES` then drops additional ranks before it drops a whole metric.
     places_and_curves.sort(key=lambda pair: pair[0])
     selected = [curve for _, curve in places_and_curves[:MAX_CURVES]]
     return selected, len(by_rank) - len(selected)
@@ -123,7 +124,8 @@ def thin_points(
     if len(steps) <= limit:
         return list(steps), list(values)
 
-    # With powers of two, each stretch consists of whole stretches of an earlier thinning.
+    # Make the length of a stretch a power of two. If a curve is thinned again later, each new
+    # stretch then consists of whole earlier stretches.
     most_stretches = (limit - 2) // 2
     stretch_length = 1
     while steps[-1] // stretch_length - steps[0] // stretch_length >= most_stretches:

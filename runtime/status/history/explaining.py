@@ -45,7 +45,8 @@ def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdi
         return replace(stall, notes=[note, *stall.notes])
 
     notes = [outcome.detail] if outcome.detail else []
-    # No outcome has the master's own death. Workers that have started since have got over it.
+    # The outcome never records the master's own death, so look for that in the events. Ignore those
+    # before the last start of a worker, since the job has recovered from them.
     recent = takewhile(lambda event: event.kind != "start", reversed(events))
     master_losses = [event.text for event in recent if event.kind == "cut off"]
     if master_losses:
@@ -70,7 +71,8 @@ def _ends_stall(event: JobEvent, stall: Verdict) -> bool:
     """Return whether the job moves again, or whoever has held it up has a new process."""
     if event.kind == "moving again":
         return True
-    if event.kind not in ("start", "restart"):  # A long log has lost its earlier starts.
+    # Accept "restart" too, since a long log has dropped its earlier "start" events.
+    if event.kind not in ("start", "restart"):
         return False
     culprits = [culprit.worker for culprit in stall.culprits]
     if culprits:
@@ -92,7 +94,8 @@ def _explain_failure(outcome: Outcome, stall: Verdict | None) -> Verdict:
 
     for seen in stall.culprits:
         if seen.worker == first.name and not first.error:
-            # It has left no traceback, so only the look at it knows where it was.
+            # The worker has left no traceback, so take its place in the code from the stall's
+            # verdict.
             detail = f"until then {', '.join(filter(None, (seen.state, seen.detail)))}"
             if first.hung_at is None:
                 detail = f"{culprit.detail}; {detail}"
@@ -127,10 +130,11 @@ def _blame_failure(failure: Death) -> Culprit:
 
 def _find_remote_raiser(failure: Death) -> Culprit | None:
     """Return the worker in which a `RemoteError` began, if one has ended the failed worker."""
-    # An error that has passed through several workers has a part for each, and the last is the
-    # first raiser's.
+    # An error that has passed through several workers has a part for each. The last part comes from
+    # the worker that raised it first.
     *earlier_parts, last_part = re.split(_RAISER_PATTERN, failure.error.get("message", ""))
-    # An error that the first one has led to may have been raised in another worker.
+    # Keep only the first traceback of a chain. The errors that followed from it may have been
+    # raised in another worker.
     remote_traceback, *_ = re.split(r"\n\n(?:During handling|The above exception)", last_part)
     frames = _parse_user_frames(remote_traceback)
     if not earlier_parts or not frames:

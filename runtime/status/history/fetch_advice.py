@@ -36,7 +36,8 @@ def find_fetch_advice(
         for process in file.processes:
             processes_by_role[generalize_role(process.role)].append(process)
 
-    # Engines that wait for their trainer anyway gain nothing from a shorter pause.
+    # A faster fetch is no gain if the trainer is the bottleneck, since the engines wait for it
+    # anyway.
     is_trainer_slower = {bottleneck.cause for bottleneck in bottlenecks} == {"trainer"}
     advice_by_role = {}
     for role, processes in sorted(processes_by_role.items()):
@@ -44,7 +45,8 @@ def find_fetch_advice(
         if advice is None:
             continue
         is_costly = advice.share >= max(min_share, _MIN_SHARE) and not is_trainer_slower
-        # Whoever has turned the setting on wants to know that a host lacks the memory for it.
+        # If `fetch = "host"` is already set, keep the advice even for cheap fetches. The user then
+        # wants to know whether a host lacks the memory for it.
         if is_costly or advice.is_host_copy_on:
             advice_by_role[role] = advice
     return advice_by_role
@@ -72,7 +74,8 @@ def _sum_fetches(processes: list[ProcessTime]) -> FetchAdvice | None:
     waited_s = sum(each.seconds for each in fetches)
     running_s = sum(each.counted_until - each.ready_at for each in processes)
     return FetchAdvice(
-        # The first fetch may have been a part of the start.
+        # Cap the share at 1. The first fetch may have happened during start-up, which `running_s`
+        # leaves out.
         share=waited_s / running_s if waited_s < running_s else 1.0,
         copy_bytes=max(each.copy_bytes for each in fetches),
         hosts_without_room=sorted({each.host for each in fetches if each.lacks_room}),

@@ -77,7 +77,9 @@ class _GrowingCurve:
         for number, step, value in points:
             if step is None:
                 if self.axis == "step":
-                    continue  # A restarted worker has not reported its step yet.
+                    # Skip the point. The curve is by step, and a restarted worker has not reported
+                    # its step yet.
+                    continue
                 step = self._earlier_report_count + number
             elif self.axis == "report":
                 self.axis = "step"
@@ -122,7 +124,8 @@ class MetricHistory:
                 curves[metric] = _GrowingCurve()
             curves[metric].extend(new_points, incarnation)
 
-        # Each process has at most so many metrics, but a restarted one may have other names.
+        # Drop the curves of the oldest incarnations first. Each process has at most `MAX_METRICS`
+        # metrics, but a restarted process may use other names.
         while len(curves) > MAX_METRICS:
             del curves[min(curves, key=lambda metric: curves[metric].incarnation)]
         for curve in curves.values():

@@ -80,7 +80,7 @@ class _Trace:
 def build_timeline(job: JobRecord, times: JobTimes, events: Sequence[JobEvent]) -> dict[str, Any]:
     """Return the document of `why --timeline`."""
     processes = link_to_predecessors(times)
-    # This puts "trainer-2" before "trainer-10".
+    # Sort by the name's length first, so that "trainer-2" comes before "trainer-10".
     processes.sort(key=lambda each: (each.role, len(each.worker), each.worker, each.began_at))
 
     trace = _Trace(job.started)

@@ -133,7 +133,7 @@ def _wrap_between_shares(text: str, width: int) -> list[str]:
 
 def _list_notable_events(events: Sequence[JobEvent]) -> list[JobEvent]:
     """Return the events that may explain a job's state, folded over workers."""
-    # A restart names the failure that has caused it.
+    # Leave out a death that has caused a restart, since the restart's event already names it.
     named_deaths = {
         ("death", event.worker, event.incarnation) for event in events if event.kind == "restart"
     }

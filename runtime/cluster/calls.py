@@ -123,7 +123,9 @@ class GroupCaller:
             for rank, future in sent:
                 self.open_calls[rank][future] = now
             self._endpoint.mailbox.run(self._start_calls, calls, wraps_errors)
-        except BaseException:  # After a signal nobody has the futures, though they may be sent.
+        except BaseException:
+            # The caller never gets the futures, as after a KeyboardInterrupt. Cancel them, since
+            # the calls may have been sent.
             futures.cancel_all([future for _, future in sent])
             raise
         for step in tickets:
@@ -137,7 +139,8 @@ class GroupCaller:
         list_awaited = partial(futures.list_awaited, rank_futures)
         joint: Future[Any] = Future(endpoint.mailbox, (), describe, lambda _: None, list_awaited)
 
-        # A callback has run when `cancel` returns, so no later call overtakes the cancellation.
+        # Cancel the ranks' calls in a done callback. That has run by the time `joint.cancel()`
+        # returns, so no later call can overtake the cancellation.
         def pass_on_cancellation(done: Future[Any]) -> None:
             if done.cancelled():
                 futures.cancel_all(rank_futures)
@@ -214,7 +217,7 @@ class GroupCaller:
             on_answer = partial(self._handle_answer, call, wraps_errors)
             name = self._actor_names[call.rank]
             submit.start_call(self._endpoint, name, prepared, on_answer, call.outgoing)
-            for outgoing in call.outgoing:  # There is none if it could not be sent.
+            for outgoing in call.outgoing:  # The list is empty if the call could not be sent.
                 self._failing_members.record_start(outgoing, self._clock())
 
     def _handle_answer(
@@ -227,7 +230,8 @@ class GroupCaller:
     ) -> None:
         """Tell the balancer and the lockstep of a rank's answer, and settle the call's future."""
         rank, step, future, _ = call
-        # All of this comes before anybody sees the answer, or finds the rank idle.
+        # Do all the bookkeeping before the future is settled, so that it is up to date when anybody
+        # sees the answer or finds the rank idle.
         self._failing_members.record_answer(outgoing, error, self._clock())
         has_died = is_callee_lost(error) and self._endpoint.running
         if has_died:

@@ -39,12 +39,14 @@ def count_collectives(group_size: int) -> CollectiveCounts | None:
     c10d = sys.modules["torch.distributed.distributed_c10d"]
     try:
         size = c10d.get_world_size()
-    except (ValueError, RuntimeError):  # It is still joining, or another thread has just left.
+    except (ValueError, RuntimeError):
+        # The process is still joining the group, or another thread has just destroyed the group.
         return {}
     if size == 1:
         return None
     if size < group_size:
-        # Several engines have a default group each, and their names do not tell them apart.
+        # Count nothing. The workers form several default groups, such as one for each inference
+        # engine, and the groups' names do not tell them apart.
         return {}
 
     counts = {}

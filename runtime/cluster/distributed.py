@@ -58,7 +58,8 @@ def ddp(model: Any, **options: Any) -> Any:
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     elif method:
         compress = getattr(default_hooks, f"{method}_compress_hook")
-        # torch refuses its bf16 hook by name where there is no NCCL, though gloo can do it.
+        # Hide the hook in a lambda. Without NCCL, torch refuses its bf16 hook by the function's
+        # name, although gloo can run it.
         wrapped.register_comm_hook(group, lambda state, bucket: compress(state, bucket))
     return wrapped
 
@@ -76,7 +77,8 @@ def ensure_connected() -> None:
     if not dist.is_initialized():
         init_process_group()
         return
-    # A group of another size has other members, or is an engine's own.
+    # Connect only a process group of all workers. A group of another size has other members, or
+    # belongs to an inference engine.
     has_all_workers = dist.get_world_size() == len(_group_setup.workers)
     if has_all_workers and "nccl" in dist.get_backend_config() and _uses_nccl():
         process_group.connect(_describe_own_rank())

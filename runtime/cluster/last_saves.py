@@ -16,7 +16,7 @@ def wait_for_saves(role: str) -> bool:
     """Wait for a role's saves while they make progress. Return False if they have stalled."""
     identity = context.get_identity()
     if identity is None:
-        return True  # The job has ended, and has waited for them.
+        return True  # The job has ended, and has already waited for the saves.
     stall_limit_s = compute_stall_limit(identity.options.drain_timeout)
     while True:
         with suppress(Timeout):

@@ -174,11 +174,13 @@ class Lockstep:
         if rank not in step.unanswered_ranks:
             return
         if step.previous is None or len(step.ranks) == 1 or self.fault:
-            # An async method is cancelled where it stands, which counts as a failure.
+            # Cancel the calls at once, and count that as a failure of the step, since an async
+            # method is cancelled wherever it has got to.
             self._endpoint.caller.abandon_all(calls)
             self.note_answer(step, rank, _CANCELLED_TEXT)
         elif rank not in step.pauses:
-            # The pause is sent now, so that it arrives before any later call of the program.
+            # Send the pause now, and not from the step's monitor, so that it arrives before any
+            # later call of the program.
             step.pauses[rank] = _PauseRequest(self._call_gate(rank, "pause", step.number), calls)
             self._ensure_step_monitor(step)
 
@@ -191,7 +193,8 @@ class Lockstep:
             self._call_gate(rank, "reset", rank, self._world_size, last_step) for rank in ranks
         ]
         for answer in await asyncio.gather(*requests):
-            if not isinstance(answer, Exception):  # The first call tells of a worker that has died.
+            # Ignore a worker that has died. The program's first call to it will report that.
+            if not isinstance(answer, Exception):
                 self._is_sync_by_method.update(answer)
         self.fault = ""
 
@@ -212,7 +215,8 @@ class Lockstep:
 
     def _forget_monitor(self, step: GroupStep) -> None:
         monitor = self._step_monitor_tasks.pop(step)
-        if step.has_changed and not monitor.cancelled():  # The change came as the task ended.
+        # The step has changed just as its monitor was ending, so start a new monitor.
+        if step.has_changed and not monitor.cancelled():
             self._ensure_step_monitor(step)
 
     async def _monitor_step(self, step: GroupStep) -> None:
@@ -262,7 +266,8 @@ class Lockstep:
 
         This clears the step, or declares the ranks out of step, or notes which are unfinished.
         """
-        # These are read before the reports are made, which are then final for all other ranks.
+        # Take these snapshots before asking for the reports. Any rank that is not in `unfinished`
+        # has then answered already, so its report is final.
         unfinished = set(step.unanswered_ranks)
         failed = set(step.failures)
         queries = [
@@ -289,7 +294,8 @@ class Lockstep:
                     unfinished.add(rank)
         unfinished |= silent
 
-        # A failed rank holds its calls only if it has a process group, as a silent one may.
+        # The unfinished ranks matter only if a failed rank is holding back its later calls. It does
+        # so only if it has a process group, and a rank that has not reported may have one.
         may_hold_calls = not failed.isdisjoint(counts.keys() | silent)
         step.unfinished_ranks = sorted(unfinished) if may_hold_calls else []
         step.has_process_group |= bool(counts)

@@ -74,7 +74,9 @@ class MultiWorkerFuture(list[Future[Any]]):
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if not self.done():
             futures.wait_for_all(self.futures, timeout, or_until=futures.has_failed)
-        is_done = self.done()  # This is read first, since an error may come at any moment.
+        # Read this before looking for errors. In the other order, a call could fail in between, and
+        # we would miss its error.
+        is_done = self.done()
         if self._list_errors():
             self._wait_after_failure(deadline)
             raise self._build_error()
@@ -98,7 +100,8 @@ class MultiWorkerFuture(list[Future[Any]]):
                 await signal_first_done(signal_all_done_or_failed(self.futures)).wait()
             if self.done():
                 return self.result()
-            # After a failure, `result` may block while it waits for the other ranks.
+            # A rank has failed. Run `result` on a thread, since it may block while it waits for the
+            # other ranks.
             return await asyncio.to_thread(self.result)
         except asyncio.CancelledError:
             self.cancel()
@@ -136,7 +139,8 @@ class MultiWorkerFuture(list[Future[Any]]):
 
     def _build_error(self) -> BaseException:
         """Combine the errors of all ranks. Results that come later still reach its `partial`."""
-        # Ranks that were refused, since the group is out of step, have not failed themselves.
+        # An error without `failures` is a refusal: the call was not run because the group is out of
+        # step. Such a rank has not failed itself.
         refusals = [error for error in self._list_errors() if not getattr(error, "failures", None)]
         failures = self._list_failures()
         if not failures:
@@ -164,7 +168,7 @@ def signal_all_done_or_failed(calls: list[Future[Any]]) -> futures.SafeFuture[An
 
     def on_done(call: Future[Any]) -> None:
         if futures.has_failed(call):
-            signal.settle(call)  # A second one does nothing.
+            signal.settle(call)  # Settling it a second time does nothing.
         pending.discard(call)
         if not pending:
             signal.settle(calls[0])

@@ -58,7 +58,8 @@ class SequenceCutter:
             return value
         if is_jagged(value):
             return value
-        # Where the patches of images are the sequences, their masks are cut with them.
+        # Leave the columns of images whole, unless the input itself is such a column. Then the
+        # images' patches are the sequences, and their masks must be cut with them.
         if path[-1] in _IMAGE_NAMES and self._input_key not in _IMAGE_NAMES:
             return value
 

@@ -148,7 +148,7 @@ def _pick_item(name: str, nested: Any, index: _ItemIndex, axis_sizes: Mapping[st
 
 
 def _get_item(values: Any, position: int) -> Any:
-    # pandas would take the number for a label.
+    # Use `iloc` if there is one, since pandas would take the position for a label.
     return getattr(values, "iloc", values)[position]
 
 

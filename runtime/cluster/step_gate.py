@@ -139,7 +139,8 @@ class StepGate:
                 self._refuse_collectives_in_rescue(call)
                 return result
             except BaseException as error:
-                # It may have overtaken sync calls, which the other ranks are waiting for.
+                # Hold only the calls that come after this one. It may have overtaken earlier sync
+                # calls, and the other ranks may be waiting for those to run here.
                 self._note_step_failure(ticket, holds_above=ticket.number)
                 if ticket == _NO_TICKET:
                     self._warn_of_failure_outside_step(name, error)
@@ -182,7 +183,7 @@ class StepGate:
 
     async def _wait_for_turn_async(self, ticket: Ticket) -> None:
         """Delay an async call until the gate admits it. Raise if the call must not run."""
-        async with self._async_turn:  # Calls that were held begin in their order.
+        async with self._async_turn:  # The lock makes calls that were held begin in their order.
             while self._is_held_by_failed_step(ticket):  # noqa: ASYNC110 - another thread ends the hold
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -251,7 +252,7 @@ class StepGate:
         self._running_calls.add(call)
         if (
             ticket.number in self._collective_counts_by_step
-        ):  # The program has been told that it never ran.
+        ):  # `report` has told the program that this step never ran.
             self._running_calls.discard(call)
             raise WorkerFailureError("the call was given up")
         if len(self._running_calls) > 1:
@@ -349,7 +350,8 @@ class StepGate:
         for call in self._running_calls.copy():
             if call.number == number:
                 counts = self._count_collectives_since(call.counts_before)
-                # If it has ended just now, the counts may include those of the next call.
+                # Use the counts only if the call is still running. If it has ended just now, they
+                # may include the collectives of the next call.
                 if call in self._running_calls:
                     return encode(StepReport(is_running=True, collectives=counts or {}))
         counts = self._collective_counts_by_step.get(number, zero_counts)

@@ -61,5 +61,7 @@ def _measure_gpu_memory() -> tuple[int, int]:
     if not gpu.is_cuda_started():
         return 0, 0
     cuda = sys.modules["torch.cuda"]
-    device = gpu.get_selected()  # The peer loop, which may be asking, is on no particular GPU.
+    # Name the device explicitly. This may run on the peer loop's thread, which has not selected the
+    # worker's GPU.
+    device = gpu.get_selected()
     return cuda.memory_reserved(device), cuda.max_memory_reserved(device)

@@ -126,7 +126,8 @@ class VirtualCluster:
         if bundles is None:
             return True
         problems = lifetimes.shut_down(lifetimes.list_supervisors(bundles), lifetimes.TIMEOUT_S)
-        # In a `finally` block, the exception that is on its way out decides how the job is listed.
+        # If this runs in a `finally` block, pass on the exception that is being raised, since it
+        # decides whether the job is listed as failed.
         job_error = _LOST_WORK_ERROR if problems else sys.exception()
         self._release(bundles, job_error)
         return not problems
@@ -185,7 +186,8 @@ class VirtualCluster:
 
     def _wait_for_bundles(self, bundles: Bundles) -> None:
         """Wait until the bundles are placed. Wait for room only if this program cannot make any."""
-        # The job's lock is not held during the wait: another thread must be able to make room.
+        # Do not hold the job's lock during this wait, since another thread must be able to make
+        # room.
         try:
             lifetimes.retry_after_making_room(
                 lambda: bundles.wait_until_placed(patient=False), bundles
@@ -206,7 +208,9 @@ class VirtualCluster:
             bundles.release()
             if self._bundles is bundles:
                 self._bundles = None
-                lifetimes.sweep()  # A dropped cluster does not keep the job.
+                # Release the garbage collected clusters first, so that they do not keep the job
+                # running.
+                lifetimes.sweep()
                 implicit_job.end_if_unused(job_error)
 
     def _assign(
@@ -276,7 +280,7 @@ def _check_bundle_indices_list(
     """Return `bundle_indices_list` as lists of ints. Raises `MisuseError` if it is wrong."""
     try:
         is_valid = _names_each_bundle_at_most_once(tied, node_sizes)
-    except (TypeError, ValueError):  # It does not have the form of pairs.
+    except (TypeError, ValueError):  # `tied` is not a list of pairs.
         is_valid = False
     if per_node is not None or not is_valid:
         raise MisuseError(

@@ -62,7 +62,8 @@ class CallOrder:
 
     def wait_until_sent(self, service: str) -> None:
         """Hold back a synchronous call until the asynchronous ones before it are sent."""
-        # An interceptor or a callback occupies a thread, which the other calls may be waiting for.
+        # Do not wait if the call comes from an interceptor or a callback. That occupies one of the
+        # threads for calls, and the earlier calls may be waiting for that thread.
         is_on_thread_of_call = _current_turn.get() is not None
         if self._turns and not is_on_thread_of_call:
             self._make_turn(service).wait_for_earlier()

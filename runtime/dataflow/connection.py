@@ -134,5 +134,7 @@ class Connection:
         except Timeout:
             return False
         except Closed:
-            pass  # The reader has finished. Only a restarted sender repeats packets after that.
+            # Drop the entry, since the reader has finished. Only a restarted sender gets here, with
+            # packets that it is sending a second time.
+            pass
         return True

@@ -125,7 +125,8 @@ class BaseRuntimeContext:
         packet = self.current.packet
 
         def restore_current_item() -> None:
-            # Callbacks run on another thread, and what they send keeps the key of this item.
+            # Callbacks run on another thread. Restore the current item there, so that what they
+            # send keeps this item's key.
             self.current.route = route
             self.current.packet = packet
 

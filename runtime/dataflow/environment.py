@@ -30,7 +30,7 @@ class LocalEnvironment:
 
     platform = "local"
 
-    # Set these to subclasses to replace the parts.
+    # To replace a part of the pipeline's machinery, set one of these to a subclass.
     queue_class: type[QueueDescriptor] = QueueDescriptor
     connection_class: type[Connection] = Connection
     service_manager_class: type[ServiceManager] = ServiceManager

@@ -20,10 +20,10 @@ def check_collection(items: Any) -> None:
     if isinstance(items, str | bytes) or not is_iterable:
         raise MisuseError(f"from_collection takes a list or another iterable, not {items!r:.60}")
     if not _iterates_over_keys(items):
-        iterate_rows(items)  # This refuses the tables that it cannot read.
+        iterate_rows(items)  # This raises for a kind of table that cannot be read by rows.
         return
-    # A tokenizer's result and a `BatchedDataDict` hold columns, so their keys are never meant.
-    # The keys of a plain dict may be.
+    # Refuse a tokenizer's result and a `BatchedDataDict`. They hold columns, so the user cannot
+    # mean to iterate over their keys. Allow a plain dict, whose keys may well be the items.
     if isinstance(items, UserDict) or hasattr(items, "shard_by_batch_size"):
         raise MisuseError(
             f"from_collection would give only the keys of a {type(items).__name__}: "

@@ -86,7 +86,7 @@ def normalize_key(key: Any) -> Any:
     """Replace each scalar tensor in `key` by its number, since a dict tells equal tensors apart."""
     if type(key) is tuple:
         return tuple(map(normalize_key, key))
-    # numpy's scalars have no `__len__`, and already compare like numbers.
+    # The check for `__len__` leaves out numpy's scalars, which already compare like numbers.
     if getattr(key, "ndim", None) == 0 and hasattr(key, "__len__"):
         return key.item()
     return key

@@ -48,7 +48,8 @@ class ReplicaEntryPoint:
         wiring, factory = worker.job_info.user_config
         self._task = make_task(factory, wiring, actor.rank, actor.restart_count)
         if actor.restart_count:
-            # The senders then prefer the other replicas while this one loads its model again.
+            # Report this replica as not ready until its operator is open. The senders then prefer
+            # the other replicas while it loads its model again.
             readiness = context.get_current().endpoint.readiness
             readiness.add_reason(_NOT_OPENED)
             self._task.on_opened = partial(readiness.remove_reason, _NOT_OPENED)
@@ -139,11 +140,12 @@ def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRo
         f"{__name__}:ReplicaEntryPoint",
         total=node.parallelism,
         resource=Resource(accelerator=node.gpus),
-        # A task reports what its operator raises, so a process that fails has crashed.
+        # Restart any process that fails, since it must have crashed. An error of the operator does
+        # not fail the process: the task reports it.
         restart=Restart("one", node.restarts),
     )
     try:
-        # Pickling the operator finds out whether workers can import its module.
+        # Pickle the operator once by itself, to find out whether workers can import its module.
         shipping.pickle_for_workers(node.operator)
         job = JobSpec(role, {role: spec}, config=(wiring, factory))
         return build_add_request(job)

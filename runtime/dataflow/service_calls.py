@@ -159,15 +159,19 @@ class ProxyManager:
 
         This method blocks while too many calls are open.
         """
-        self.service_manager.get_service(name)  # An unknown one is raised here, not by the future.
-        args, kwargs = unpack(pack(arguments))  # The caller may change them from now on.
+        # Raise for an unknown service here, and not later through the future.
+        self.service_manager.get_service(name)
+        # Copy the arguments, so that the caller may change them at once.
+        args, kwargs = unpack(pack(arguments))
         finished = Future[None]()
 
         def call() -> Any:
             try:
                 return self._call(True, name, *args, **kwargs)
             finally:
-                turn.end()  # The call may have failed unsent, and callbacks may take long.
+                # Let the later calls go now. This call may have failed before it was sent, and its
+                # callbacks may take long.
+                turn.end()
 
         def run() -> None:
             prepare()

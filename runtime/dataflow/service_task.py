@@ -75,7 +75,9 @@ class BaseServiceTask(ReplicaTask):
                 f"the service {self.ctx.name} is closed already: "
                 "register it before the services that call it in their close()"
             )
-        self._may_open.set()  # An earlier service may need this one to open itself.
+        # Open at the first call, even without the dispatcher's `OPEN`. An earlier service may be
+        # calling this one from its own `open`.
+        self._may_open.set()
         return futures.submit(self._serve_call(method, arguments), self._loop)
 
     def measure_wait(self, call_id: str) -> float:
@@ -116,7 +118,8 @@ class BaseServiceTask(ReplicaTask):
             if work is None:
                 break
             work()
-            del work  # It holds the arguments, and the next call may be long in coming.
+            # Free the call's arguments now, since the next call may not come for a long time.
+            del work
         if self.ctx.aborted.is_set():
             raise Aborted
         self._close()
@@ -135,7 +138,8 @@ class BaseServiceTask(ReplicaTask):
                 break
             self._report("drained")
 
-        # A call that has timed out may never give the main thread back, so finish from here.
+        # If a call still occupies the main thread, close the service from this thread. A call that
+        # has timed out may never return.
         if self._is_main_thread_busy():
             self._close()
             self._finish()
@@ -161,7 +165,8 @@ class BaseServiceTask(ReplicaTask):
 
     def _release(self) -> None:
         super()._release()
-        # The loop ends first, since a call that it begins would start another thread.
+        # Stop the loop before the threads, since a call that the loop begins would start a new
+        # thread.
         self._loop.shut_down()
         self._threads.stop()
 
@@ -169,7 +174,8 @@ class BaseServiceTask(ReplicaTask):
 
     async def _serve_call(self, method: str, request: ServiceRequest) -> Any:
         """Run one call when the service is open, and return its packed result."""
-        # A call that arrives just as the service opens must not pass those that are waking up.
+        # The lock keeps the calls in order. Without it, a call that arrives just as the service
+        # opens would overtake those that are still waking up from this wait.
         async with self._arrival_order:
             await self._ready.wait()
         self._items_in += 1
@@ -204,7 +210,8 @@ class BaseServiceTask(ReplicaTask):
         async with self._concurrency_slots:
             self._turn_began_at[call_id] = time.monotonic()
             try:
-                # A coroutine that is made on a thread would be lost if the call ends meanwhile.
+                # Call an async function here on the loop. If a thread made the coroutine and the
+                # call ended meanwhile, nobody would ever await it.
                 if inspect.iscoroutinefunction(work):
                     result = work()
                 else:
@@ -224,7 +231,9 @@ class BaseServiceTask(ReplicaTask):
     def _begin_on_thread(self, work: Callable[[], Any]) -> Future[Any]:
         """Start `work` on the main thread if that is allowed and free, or else on another one."""
         future = Future[Any]()
-        if self._node.concurrency == 1:  # The loop can adopt only one thread at a time.
+        # Give the method the service's event loop only if calls run one at a time, since the loop
+        # can adopt only one thread at once.
+        if self._node.concurrency == 1:
             work = partial(self._run_with_service_loop, work)
         if self._uses_main_thread and not self._is_main_thread_busy():
             self._main_thread_call = future
@@ -246,7 +255,8 @@ class BaseServiceTask(ReplicaTask):
         try:
             return work()
         except SystemExit as error:
-            # SIGTERM arrives as this exit, and ends the service. Any other fails only the call.
+            # SIGTERM arrives as a `SystemExit` with this code, and stops the service. Any other
+            # `SystemExit` fails only the call.
             if error.code == _SIGTERM_EXIT_CODE:
                 self.stop()
             raise
@@ -264,5 +274,6 @@ async def _await_converting_exit_to_error(work: Awaitable[Any]) -> Any:
     """Await `work`, and turn a `SystemExit` or `KeyboardInterrupt` into a `RuntimeError`."""
     try:
         return await work
-    except (SystemExit, KeyboardInterrupt) as error:  # They would end the service's loop.
+    except (SystemExit, KeyboardInterrupt) as error:
+        # These two would stop the service's event loop.
         raise RuntimeError(f"it has raised {error!r}") from error

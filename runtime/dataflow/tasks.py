@@ -29,7 +29,8 @@ from runtime.dataflow.service_calls import NoService
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.wire import codec
 
-# Pickles of version 0.1 look for this class here. Its own file imports this one.
+# Pickles of version 0.1 look for `TaskFactory` in this module. Export it lazily, since the module
+# that defines it imports this one.
 if TYPE_CHECKING:
     from runtime.dataflow import TaskFactory as TaskFactory
 
@@ -171,12 +172,13 @@ class ReplicaTask:
         elif node.parallelism > 1:
             self.operator = deepcopy(node.operator)
 
-        # A callable object need not be written for pipelines, and its `ctx` may be something else.
+        # Do not overwrite an unrelated `ctx`. A callable object need not have been written for
+        # pipelines, and may use that attribute for something else.
         existing_ctx = None
         if node.is_callable_object:
             existing_ctx = getattr(self.operator, "ctx", None)
         if existing_ctx is None or isinstance(existing_ctx, BaseRuntimeContext):
-            with suppress(AttributeError):  # It has slots, or is frozen.
+            with suppress(AttributeError):  # The object has slots, or is frozen.
                 self.operator.ctx = self.ctx
         self._call_hook("open")
         self._is_open = True

@@ -27,14 +27,16 @@ def measure_all_reduce() -> dict[str, Any]:
     device = get_own_device()
     for size in _TENSOR_BYTES_BY_DEVICE[device.type]:
         tensor = allocate_tensor(size, device)
-        check_all_reduce(tensor)  # also the warm-up: NCCL connects and allocates at the first use
+        # This is also the warm-up, since NCCL connects and allocates at its first use.
+        check_all_reduce(tensor)
         seconds = _time_all_reduce(tensor)
         measured_bytes = tensor.nbytes
         del tensor
         if seconds > _SLOW_ALL_REDUCE_S:
             break
 
-    # Jobs all-reduce flags and metrics on the CPU. In a group of GPUs, gloo carries those.
+    # Check a CPU tensor too, since jobs all-reduce flags and metrics on the CPU. In a process group
+    # of GPUs, those go through gloo.
     check_all_reduce(allocate_tensor(_MIB, torch.device("cpu")))
     return {"device": str(device), "bytes": measured_bytes, "seconds": seconds}
 
@@ -79,8 +81,8 @@ def _compute_rank_addend(rank: int) -> int:
 
 def _time_all_reduce(tensor: torch.Tensor) -> float:
     """Return the seconds that one all-reduce takes on the slowest rank."""
-    tensor.zero_()  # repeated sums of anything else would overflow
-    dist.all_reduce(tensor)  # the ranks leave this one together
+    tensor.zero_()  # Repeated sums of anything but zeros would overflow.
+    dist.all_reduce(tensor)  # This acts as a barrier, so that all ranks start timing together.
     _synchronize(tensor.device)
 
     began = time.perf_counter()
@@ -89,7 +91,7 @@ def _time_all_reduce(tensor: torch.Tensor) -> float:
     _synchronize(tensor.device)
     seconds = (time.perf_counter() - began) / _TIMED_ROUNDS
 
-    # All ranks need the same number, or they would disagree on whether to go on.
+    # Give all ranks the same time, or they would disagree on whether to try a larger size.
     return find_maximum(seconds, tensor.device)
 
 

@@ -72,7 +72,8 @@ def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
     if slurm.is_follower(options, os.environ):
         return None
     if is_url(arguments.storage):
-        # This refuses an address of another kind of storage before any host is asked.
+        # Resolve the address only to refuse an unsupported kind of storage before any host is
+        # contacted.
         resolve_address(arguments.storage, None, read_config().storage, None, None)
     facts = gather_facts(options)
     return Surveyor(options, facts, arguments.step_timeout, print_notice, arguments.storage)

@@ -61,7 +61,8 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
             action="append",
             default=[],
             dest=flag.field,
-            metavar=flag.metavar.partition("[")[0],  # argparse takes brackets for its own
+            # Cut the placeholder at "[", since argparse takes brackets for its own usage syntax.
+            metavar=flag.metavar.partition("[")[0],
             help=flag.help,
         )
 
@@ -74,7 +75,8 @@ def read_launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -
             words.append(f"{name}={text}")
     parsed = parse_options([*words, "--job=check"], env)
 
-    # Variables such as RUNTIME_DETACH or PET_NNODES are meant for the user's own jobs.
+    # Keep only the options of `_LAUNCH_FLAGS`. The parser has also read variables such as
+    # RUNTIME_DETACH or PET_NNODES, which are meant for the user's own jobs.
     fields = [FLAGS_BY_NAME[name].field for name in _LAUNCH_FLAGS]
     return LaunchOptions(**{field: getattr(parsed, field) for field in fields})
 

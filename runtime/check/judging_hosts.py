@@ -91,7 +91,8 @@ def _judge_versions(host: HostRecord) -> Finding:
         return finding(Status.FAILED, host.refusal, _SAME_ENVIRONMENT_ADVICE)
     if not host.versions.torch:
         return finding(Status.FAILED, "torch is not installed", "Run `pip install torch` there.")
-    # The workers know better: with --python, this machine's agent has another interpreter.
+    # Prefer the versions that the workers have reported. With --python, this machine's agent runs
+    # another interpreter than its workers.
     known = host.software or host.versions
     text = f"Python {known.python}, torch {known.torch}, peer-runtime {host.versions.package}"
     if host.software is not None and host.software.cryptography_error:
@@ -169,7 +170,7 @@ def _judge_no_gpus(host: str, software: Software, others_have_gpus: bool) -> Fin
     text = "none"
     if software.mask is not None:
         text += f" with CUDA_VISIBLE_DEVICES={software.mask}"
-    # An empty mask, or -1, is the usual way to ask for no GPU.
+    # Fail only if the mask names GPUs. An empty mask, or -1, is the usual way to ask for none.
     if software.installed_gpus and parse_mask(software.mask or ""):
         advice = "Unset CUDA_VISIBLE_DEVICES, or name GPUs that exist. They are numbered from 0."
         return finding(Status.FAILED, f"{text}, but the host has {software.installed_gpus}", advice)

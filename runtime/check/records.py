@@ -43,7 +43,8 @@ class StepResult:
     @classmethod
     def from_line(cls, line: str) -> StepResult | None:
         """Decode a line of a worker's output. Return None if it holds no result."""
-        # The launcher's prefix, or a line that a library left unfinished, stands before the marker.
+        # Ignore what comes before the marker. That may be the launcher's prefix, or a line that a
+        # library has left unfinished.
         _, _, text = line.partition(_RESULT_MARKER)
         try:
             return cls(**json.loads(text))

@@ -45,7 +45,8 @@ class Surveyor:
         self._log_progress = log_progress
 
         with_job = jobs.make_job_options(options, jobs.INSPECT, step_timeout_s)
-        # A host file may keep hosts for roles of the user's job. Here, all are tested alike.
+        # Drop the roles for which a host file reserves hosts, since the check tests all hosts
+        # alike.
         hosts = [replace(host, role=None) for host in choose_hosts(with_job, facts)]
         self._hosts = {host.name: host for host in hosts}
         self._dial_settings = build_dial_settings(
@@ -82,7 +83,8 @@ class Surveyor:
                 group.create_task(test_in_turn(host))
 
         fit = self._select_fit_hosts()
-        # Ranks with NCCL and ranks with only gloo cannot form one group.
+        # If some hosts have GPUs, leave out those that have none. Ranks with NCCL and ranks with
+        # only gloo cannot form one process group.
         alike = [host for host in fit if _count_gpu_ranks(host)] or fit
         if len(alike) > 1:
             self._log_progress(f"testing an all-reduce and weights between {len(alike)} hosts")
@@ -120,7 +122,9 @@ class Surveyor:
         host.inspection = inspection.record
         await inspection.run()
         if host.software is None:
-            return  # torch cannot be imported, or CUDA hangs: another job would only wait again
+            # torch cannot be imported, or CUDA hangs. A second job would fail in the same way, and
+            # only cost more waiting.
+            return
 
         all_reduce = self._make_job(
             jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or _MIN_RANKS_PER_HOST}

@@ -114,7 +114,8 @@ def _make_row(group: Sequence[Finding], details: str, host_count: int) -> _Row:
 
 def _describe_findings(group: Sequence[Finding]) -> str:
     """Join the text that these findings share and the range of their values."""
-    # The text may quote another host's program, which must not steer the terminal.
+    # Replace control characters. The text may quote the output of a program on another host, which
+    # must not send escape sequences to this terminal.
     text = "".join(letter if letter.isprintable() else " " for letter in group[0].text)
     text = textwrap.shorten(text, _LONGEST_TEXT, placeholder=" ... (--json has all)")
     values = [finding.value for finding in group if finding.value is not None]

@@ -30,7 +30,7 @@ _ALL_REDUCE_BYTES = 1 << 20
 def measure_transfer(size: int) -> dict[str, Any]:
     """Transfer two versions of about `size` bytes, and return the time of the slowest receiver."""
     with _open_transfer("check-alone", size) as transfer:
-        # The first update also connects and allocates.
+        # Do not time the first update, since it also connects and allocates.
         transfer.publish(version=1)
         transfer.receive(version=1)
         transfer.verify(version=1)
@@ -112,12 +112,14 @@ class _Transfer:
 
     def publish(self, version: int) -> None:
         """Publish `version` if this rank sends, and wait until all senders have."""
-        # No sender may replace a version that a receiver has yet to fetch.
+        # Wait for all receivers first, so that no sender replaces a version that one has yet to
+        # fetch.
         barrier(self._name)
         if self._sender is not None:
             self._sent.copy_(self._make_values(self._rank, version))
             self._sender.publish(version)
-            # A trainer goes on at once. A copy that is still under way would publish these zeros.
+            # Overwrite the tensor at once, as a trainer would. If `publish` has returned before its
+            # copy was complete, the receivers get these zeros, and `verify` fails.
             self._sent.zero_()
         barrier(self._name)
 

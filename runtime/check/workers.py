@@ -50,7 +50,8 @@ def inspect_host() -> None:
     """Test all that needs neither a process group nor another host."""
     _run_step(CheckStep.LIMITS, lambda: asdict(host_facts.read_limits()))
     _run_step(CheckStep.CALL, _time_calls)
-    # A broken torch ends the job, and calls that were still under way would get the blame.
+    # Let all workers finish their calls before any imports torch. A broken torch ends the job, and
+    # calls that were still under way would get the blame.
     barrier("called")
 
     from runtime.check import tensors
@@ -59,13 +60,13 @@ def inspect_host() -> None:
     _run_step(CheckStep.DEVICE, tensors.run_matmul)
     _run_step(CheckStep.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
     _run_step(CheckStep.CHECKPOINT, tensors.save_and_restore)
-    barrier("done")  # A worker that has returned answers no calls.
+    barrier("done")  # Stay until all are done, since a worker that has returned answers no calls.
 
 
 def call_next_host() -> None:
     """Call the worker of the next host, so that the calls of all hosts form a ring."""
     _run_step(CheckStep.CALL, _time_calls)
-    barrier("done")  # A worker that has returned answers no calls.
+    barrier("done")  # Stay until all are done, since a worker that has returned answers no calls.
 
 
 def use_storage() -> None:
@@ -76,7 +77,8 @@ def use_storage() -> None:
     _run_step(CheckStep.STORAGE, lambda: _save_and_restore_below(storage_path, path))
     barrier("restored")
 
-    # Each host cleans up, since they may not share the folder. The step has told of any error.
+    # Each host cleans up, since the hosts may not share the folder. Ignore errors here, because the
+    # step above has already reported any problem with the storage.
     with suppress(OSError, MisuseError):
         store = open_store(resolve_address(path, "local", read_config().storage, None, None))
         for folder in store.list_folders():
@@ -108,7 +110,8 @@ def all_reduce() -> None:
 
     from runtime.check import weight_transfer
 
-    # The all-reduce has found a size that even a slow network carries quickly.
+    # Reuse the size at which the all-reduce has stopped, since even a slow network carries that
+    # quickly.
     size = measured["bytes"]
     _report_step(CheckStep.WEIGHTS, weight_transfer.measure_transfer(size))
     weight_transfer.transfer_during_all_reduces(size)
@@ -130,7 +133,8 @@ def _call_echo(value: Any) -> Any:
 
 def _time_calls() -> dict[str, Any]:
     """Call the next worker repeatedly, and return the median time of a round trip."""
-    # This call also makes the connection. It is large, since a wrong MTU lets small packets pass.
+    # Make a first, untimed call, which also opens the connection. Its payload is large, since a
+    # wrong MTU loses only large packets.
     payload = os.urandom(_PAYLOAD_BYTES)
     if _call_echo(payload).result() != payload:
         raise RuntimeFault("a call returned other bytes than were sent")

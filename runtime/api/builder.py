@@ -81,7 +81,8 @@ class JobBuilder:
         (role,) = job.roles.values()
         table = convert_role_to_table(role) | {"entry": role.entry}
         if role.nproc_per_node:
-            # The total is derived again in `build`, so that it follows a later `.nnodes()`.
+            # Drop the total, so that `build` derives it again and takes a later `.nnodes()` into
+            # account.
             del table["total"]
         builder.global_env(env | dict(job.global_env))
         return builder.role(role.name)._set_role_options(**table)
@@ -375,7 +376,8 @@ class JobBuilder:
         """List the roles of each `with_collocation_all`, now that all roles are known."""
         collocations = []
         for excluded in self._exclusions:
-            # An excluded name that is no role stays in the list, so that validation refuses it.
+            # The symmetric difference keeps an excluded name that is not a role, so that validation
+            # later refuses it.
             names = sorted(self._roles.keys() ^ set(excluded))
             has_unknown_name = any(name not in self._roles for name in names)
             if len(names) > 1 or has_unknown_name:

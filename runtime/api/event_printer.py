@@ -75,7 +75,8 @@ class EventPrinter:
         """Write to `sys.stdout` or `sys.stderr`, which is where notebooks and test runners look."""
         if not self._prints_output:
             return
-        # The job goes on if nobody reads the stream, since the log files have all the output.
+        # Ignore a closed or missing stream. The job should go on, and the log files have all the
+        # output.
         with suppress(OSError, ValueError, AttributeError):
             stream = getattr(sys, stream_name)
             encoding = getattr(stream, "encoding", None) or "utf-8"
@@ -83,7 +84,8 @@ class EventPrinter:
             start = 0
             while start < len(text):
                 limit = start + _MAX_WRITE_CHARACTERS
-                # The program writes to the same stream, so a write ends with a line if it can.
+                # End each write at a line break if possible. The program writes to the same stream,
+                # and its output would otherwise land in the middle of a line.
                 end = text.rfind("\n", start, limit) + 1 or limit
                 stream.write(text[start:end])
                 stream.flush()

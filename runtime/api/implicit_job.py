@@ -77,7 +77,8 @@ def end_if_unused(error: BaseException | None = None) -> None:
     global _started_run
     if _started_run is None or clusters or _open_use_blocks:
         return
-    # Once the main thread has ended, the job's own exit handler ends it.
+    # End the job here only while the main thread is alive. After that, the job's own exit handler
+    # ends it.
     if threading.main_thread().is_alive():
         ending_run = _started_run
         _started_run = None
@@ -94,7 +95,9 @@ def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterat
     try:
         yield
     except Exception as error:
-        if not threading.main_thread().is_alive():  # The program has ended without waiting.
+        # If the main thread has already ended, nobody can catch this error. So make the program's
+        # exit code show it.
+        if not threading.main_thread().is_alive():
             program.fail_at_exit(str(error))
         raise
     finally:

@@ -49,7 +49,8 @@ def parse_keywords(keywords: Mapping[str, Any]) -> LaunchOptions:
     ]
     raise_problems(problems)
 
-    # The parser wants something to run. The caller replaces this file by the real job.
+    # The parser requires something to run, so name a dummy job file. The caller replaces it with
+    # the real job.
     argv = ["--job=job"]
     for keyword, value in keywords.items():
         if value is not None and value is not False:

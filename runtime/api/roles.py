@@ -121,7 +121,8 @@ def kill_roles(names: Sequence[str], cause: str) -> None:
     """Remove many roles by killing their workers, and do not wait until those have ended."""
 
     async def remove_all(client: ControlClient) -> None:
-        # An agent handles the removals that arrive together in one pass over its workers.
+        # Send the removals in batches, since an agent handles those that arrive together in one
+        # pass over its workers.
         for start in range(0, len(names), _REMOVALS_AT_ONCE):
             batch = names[start : start + _REMOVALS_AT_ONCE]
             requests = [RemoveRole(name, kill=True, cause=cause) for name in batch]
@@ -151,7 +152,8 @@ def build_hosting_role(
 
     `user_entry` names the user's class, which is then checked as an entry is.
     """
-    # Pickled code has no source to look at, so this process's imports say whether it needs torch.
+    # Preload torch if this process has imported it. The user's class may come as pickled code,
+    # whose source cannot be searched for imports.
     preload: tuple[str, ...] = ("torch",) if "torch" in sys.modules else ()
     if user_entry is not None and not (user_entry.code and preload):
         stand_in = JobSpec(name, {name: RoleSpec(name, "simple", user_entry)})
@@ -179,7 +181,8 @@ def build_add_request(
 
 def _pickle_program(job: JobSpec) -> bytes:
     """Pickle the `AddedProgram` of the roles of `job`."""
-    # The agents have other working directories than this process.
+    # Make each `workdir` absolute, since the agents have other working directories than this
+    # process.
     roles = {
         name: replace(role, workdir=os.path.abspath(role.workdir or ""))
         for name, role in job.roles.items()

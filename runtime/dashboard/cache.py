@@ -64,7 +64,7 @@ class AnswerCache(Generic[T]):
             self._value = await self._ask()
         except RuntimeFault as error:
             self._problem = str(error)
-        except Exception as error:  # The rest of the page is still of use.
+        except Exception as error:  # Catch everything, so that the rest of the page keeps working.
             logger.exception("the dashboard has failed to ask the job")
             self._problem = f"{type(error).__name__}: {error}"
         else:

@@ -93,7 +93,8 @@ def rebuild_roles(
     job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent]
 ) -> dict[str, list[WorkerStatus]]:
     """Return the last status of each worker of a job that is over, by role."""
-    # The record and the outcome also cover the hosts whose events cannot be read.
+    # Start from the job's record, and apply the outcome below. Unlike the events, these two also
+    # cover the hosts whose files cannot be read.
     workers = {
         format_actor_name(role, rank): _make_ended_worker(role, rank, host.name)
         for host in job.hosts

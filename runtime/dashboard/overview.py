@@ -115,7 +115,7 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
         if snapshot.has_ended and verdict.verdict != "failed":
             title = f"Ended: {verdict.verdict}"
     elif status.stage == "failed":
-        # The verdict finds no fault with a job that somebody has stopped.
+        # A failed job with the verdict "none" is one that somebody has stopped.
         title, tone = "Stopped", "plain"
 
     first_culprits = verdict.culprits[:1]
@@ -146,7 +146,8 @@ def _list_versions_by_worker(status: JobStatus) -> dict[str, list[str]]:
 
 def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:
     """Return the waits of the verdict, and the other workers' long waits that the status shows."""
-    # A verdict has only the waits that lead from the stalled roles to the culprit.
+    # Add the other workers' long waits from the status. A verdict has only the waits that lead from
+    # the stalled roles to the culprit.
     explained = {wait.worker for wait in snapshot.verdict.waits}
     long_waits = [
         WorkerWait(worker.name, "other", worker.waits_for, list(worker.waits_on), worker.wait_s)
@@ -162,7 +163,8 @@ def _choose_conditions(snapshot: JobSnapshot, waits: Sequence[WorkerWait]) -> di
     silent_hosts = {host.host for host in snapshot.status.hosts if host.problem}
     conditions = {each.name: _describe_process(each, silent_hosts) for each in snapshot.workers}
 
-    # The verdict can be older than the status, so a worker that has ended no longer waits.
+    # Mark only running workers as waiting or slow. The verdict can be older than the status, so it
+    # may name workers that have ended since.
     findings = {wait.worker: "waiting" for wait in waits}
     findings |= {rank.worker: "slow" for rank in verdict.slow_ranks}
     for name, finding in findings.items():

@@ -101,9 +101,10 @@ class _JobCollector(Collector):
     def _add_sample(self, gauge: GaugeMetricFamily, value: float | None, /, **labels: str) -> None:
         if value is None:
             return
-        # Prometheus sets the label "job" itself.
+        # Use "job_id", since Prometheus sets the label "job" itself.
         labels["job_id"] = self._job_id
-        # The format can escape no control character but the line feed, and no lone surrogate.
+        # Escape the labels here. Prometheus' format cannot represent lone surrogates, or any
+        # control character but the line feed.
         printable_labels = {name: escape_for_terminal(text) for name, text in labels.items()}
         gauge.add_sample(gauge.name, printable_labels, float(value))
 

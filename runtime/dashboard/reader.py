@@ -81,7 +81,8 @@ class JobReader:
         state = await job_client.query_state(self._job, with_details=True)
         if isinstance(state, MissingJob) and state.stage == "unknown":
             raise RuntimeFault(state.reason)
-        # The query has stored the hosts that have joined, and the workers that have moved.
+        # Reload the job's record. `query_state` has stored in it the hosts that have joined, and
+        # the workers that have moved.
         self._job = await load_learned_hosts(self._job)
 
         if isinstance(state, JobStatus):
@@ -102,7 +103,8 @@ class JobReader:
         if queues.problem:
             problems.append(f"The queue levels are not up to date: {queues.problem}")
         standing_verdict = verdict.value or Verdict("none")
-        # A hang may involve a queue that the search has not found yet.
+        # Include the verdict's queues too. A hang may involve a queue whose owner the dashboard's
+        # own search has not found yet.
         levels = (*standing_verdict.queues, *(queues.value or ()))
         newest_levels = {(queue.owner, queue.name): queue for queue in levels}
         return JobSnapshot(status, standing_verdict, list(newest_levels.values()), problems)

@@ -106,7 +106,9 @@ class PageServer(socketserver.ThreadingTCPServer):
             refusal = _refuse(HTTPStatus.METHOD_NOT_ALLOWED, "The dashboard is read-only.")
             return refusal._replace(headers={"Allow": "GET"})
 
-        if not path:  # The page's relative links keep the token only after a slash.
+        # Redirect "/TOKEN" to "/TOKEN/". Without the slash, the page's relative links would lose
+        # the token.
+        if not path:
             location = {"Location": f"/{self._token}/"}
             return HttpResponse(b"", status=HTTPStatus.FOUND, headers=location)
         if path in self._files:
@@ -163,7 +165,8 @@ class _PageRequestHandler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(response.body)
 
-    # The base class looks for these names. It refuses all other methods by itself.
+    # `BaseHTTPRequestHandler` looks up a `do_` method for each request, and refuses all other HTTP
+    # methods by itself.
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = _respond
 
     def log_message(self, format: str, *args: Any) -> None:

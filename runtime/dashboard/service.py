@@ -64,7 +64,7 @@ class Dashboard:
         self._job_ended.set()
         is_page_open = time.monotonic() - self._page_read_at < _OPEN_PAGE_S
         if is_page_open and self._outcome_read.wait(_OPEN_PAGE_S):
-            time.sleep(_SHUTDOWN_POLL_S)  # The answer is still on its way.
+            time.sleep(_SHUTDOWN_POLL_S)  # Give the server time to send its last response.
 
     def close(self) -> None:
         """Stop serving, and log out of the job's hosts."""
@@ -81,7 +81,8 @@ class Dashboard:
     def _fetch_document(self, path: str, query: Mapping[str, str]) -> HttpResponse | None:
         """Build a document on the event loop, and wait for it. The server's threads call this."""
         if path == "/end.json":
-            # A hidden tab's timers may run only once a minute, but an answer wakes it at once.
+            # Hold this request until the job ends (long polling). A hidden tab's timers may run
+            # only once a minute, but a response wakes the tab at once.
             self._page_read_at = time.monotonic()
             self._job_ended.wait(_END_WAIT_S)
         try:
@@ -108,7 +109,9 @@ class Dashboard:
                 return encode_answer(CachedAnswer(has_ended))
             case "/events.json":
                 events = await reader.events.read()
-                if self._is_end_shown:  # A page that has learned of the end asks for these last.
+                # The events are the last thing that the page asks for after it has learned of the
+                # job's end.
+                if self._is_end_shown:
                     self._outcome_read.set()
                 return encode_answer(events, history.build_events)
             case "/curves.json":
@@ -119,7 +122,8 @@ class Dashboard:
                 return encode_answer(await reader.read_log(worker))
             case "/metrics":
                 snapshot = await reader.snapshot.read()
-                # Prometheus would store old values as if they were new.
+                # If the job could not be asked, leave out the cached values. Prometheus would store
+                # them as if they were new.
                 current = None if snapshot.problem else snapshot.value
                 body = prometheus.format_metrics(self._job_id, current)
                 return HttpResponse(body, prometheus.CONTENT_TYPE)

@@ -30,7 +30,7 @@ class UsageDescriber:
             for gpu in gpus
             if gpu.used_bytes is not None and gpu.total_bytes
         ]
-        # The fullest GPU is the one that runs out of memory.
+        # Report the fullest GPU, since that is the first to run out of memory.
         return {"busy": worker.gpu_percent, "full": max(fills, default=None)}
 
     def build_table(self) -> list[list[str]]:
@@ -41,7 +41,8 @@ class UsageDescriber:
         ]
         groups = [workers for workers in roles if workers]
         if len(groups) > _MAX_ROWS:
-            # Each actor is a role, so there can be hundreds. The largest roles keep their rows.
+            # Each actor is a role, so there can be hundreds of roles. Give the largest a row each,
+            # and merge the rest into the last row.
             groups.sort(key=len, reverse=True)
             groups[_MAX_ROWS - 1 :] = [list(chain.from_iterable(groups[_MAX_ROWS - 1 :]))]
         rows = [self._build_row(workers) for workers in groups]

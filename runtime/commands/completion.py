@@ -41,7 +41,8 @@ complete --command peer-runtime --condition 'count (__peer_runtime) > /dev/null'
 def suggest_words(parser: argparse.ArgumentParser, line: str) -> list[str]:
     """Return what the last word of `line` may become. `line` begins with the command's own name."""
     try:
-        # The added letter keeps the last word, even if nothing of it has been typed yet.
+        # Append a letter, so that there is a last word even if the user has typed nothing of it
+        # yet.
         words = shlex.split(line.replace("\\\n", "") + "x")
     except ValueError:  # The cursor is within quotes.
         return []

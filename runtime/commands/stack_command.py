@@ -75,7 +75,7 @@ async def _explain_missing_workers(job: JobRecord, missing: set[str]) -> str:
     if not unknown:
         return f"{fold_names(missing)} is waiting to be started, and has no process at the moment"
     problem = f"job {job.job_id} has no worker {unknown[0]!r}"
-    if state.reason:  # It may be an actor that waits for room.
+    if state.reason:  # The worker may be an actor that is still waiting for resources.
         problem += f" ({state.reason})"
     if not names:
         return f"{problem}, nor any other"

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from runtime.errors import ConfigError
 from runtime.job import Entry
 
-# These patterns are compiled at their first use, since the launch of a script needs none of them.
+# Keep these patterns as strings, which `re` compiles at their first use. Launching a script needs
+# none of them.
 _DOTTED_NAME_PATTERN = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
 _OBJECT_PATH_PATTERN = f"{_DOTTED_NAME_PATTERN}:{_DOTTED_NAME_PATTERN}"
 _QUOTED_OR_ESCAPED_PATTERN = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
@@ -46,7 +47,8 @@ def parse_entry(text: str) -> Entry:
 
     is_path = "/" in first and ":" not in first
     if is_path or first.endswith((*PYTHON_FILE_SUFFIXES, ".sh")):
-        # Only the file itself shows whether it is Python. `plan/entries.py` looks at it.
+        # Call it a script for now. Only the file's content shows whether it is Python, and
+        # `plan/entries.py` checks that.
         return Entry("script", first, arguments)
 
     names_an_object = "." in first and re.fullmatch(_DOTTED_NAME_PATTERN, first)

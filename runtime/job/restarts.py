@@ -21,9 +21,11 @@ def resolve_restart(job: JobSpec, role: RoleSpec) -> Restart:
     limit = role.restart.max
     if role.restart.has_default_max and limits:
         limit = max(limits)
-    # A service that earned its restarts back could send a driver to its beginning for ever.
+    # With `has_default_max`, each answered call resets a service's restart count. Turn that off if
+    # a partner is a driver, or the service could restart the driver from its beginning for ever.
     has_driver = any(member.driver for member in members)
-    # Errors are restarted too, since the death of one side often shows as an error of the other.
+    # Leave `only_killed` off, so that errors cause a restart too. The death of one partner often
+    # shows as an error in another.
     return Restart(
         "gang",
         limit,

@@ -249,7 +249,7 @@ def find_device_problems(job: JobSpec) -> list[str]:
     }
     asked = sum(asked_by_role.values())
     available = job.node_num * job.device_per_node
-    # Shares such as 1/3 do not add up exactly.
+    # Round the sum, since shares such as 1/3 do not add up exactly.
     if round(asked, 6) <= available:
         return []
     detail = ", ".join(f"{name} {amount:g}" for name, amount in asked_by_role.items() if amount)

@@ -76,13 +76,15 @@ def read_or_create_key() -> Security:
             public_key, secret_key, *_ = generate_keys()
             file.write((public_key + secret_key).hex() + "\n")
             file.flush()
-            # A link appears whole or not at all, and never replaces another coordinator's key.
+            # Publish the file by a hard link. It then appears whole or not at all, and never
+            # replaces a key that another coordinator has just written.
             os.link(file.name, path)
     return read_key()
 
 
 def _warn_if_key_is_exposed(mode: int) -> None:
-    # This is no refusal, because Kubernetes mounts secrets with mode 0644 where no other user is.
+    # Only warn, and do not refuse the key. Kubernetes mounts secrets with mode 0644, in containers
+    # that have no other user.
     if mode & 0o077:
         logger.warning(
             "the coordinator's key has mode %04o, and whoever reads it can run code in the "

@@ -55,7 +55,8 @@ class TrainingOrchestrator:
         # What nobody has set stays None until the coordinator decides it.
         self.rank: int | None = None
         self.world_size: int | None = None
-        # A run may span several groups that programs have formed, each with a rank 0.
+        # If the user gives another `world_size`, ignore the rank in a process group that the
+        # program has formed itself. A run may span several such groups, each with its own rank 0.
         has_other_size = world_size is not None and world_size != self._link.world_size
         is_other_world = has_other_size and identify_rank().is_own_group
         if self._link.knows_rank and not is_other_world:

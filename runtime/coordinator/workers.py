@@ -98,7 +98,7 @@ class WorkerRegistry(StateMachine):
             ranks = [RegisteredRank(rank, "expected") for rank in range(world_size)]
         rank = _choose_rank(request, ranks)
 
-        # Nothing is refused from here on, so the state may change.
+        # Change the state only from here on, after all checks that can refuse the request.
         effects: list[Effect] = [Reply(call, Registration(rank, world_size))]
         previous_peer = ranks[rank].peer
         replaces_process = previous_peer not in (None, call.client)

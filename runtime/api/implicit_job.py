@@ -95,8 +95,8 @@ def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterat
     try:
         yield
     except Exception as error:
-        # If the main thread has already ended, nobody can catch this error. So make the program's
-        # exit code show it.
+        # If the main thread has already ended, the program has not waited for this block. So make
+        # its exit code show the error.
         if not threading.main_thread().is_alive():
             program.fail_at_exit(str(error))
         raise

@@ -215,7 +215,7 @@ class Lockstep:
 
     def _forget_monitor(self, step: GroupStep) -> None:
         monitor = self._step_monitor_tasks.pop(step)
-        # The step has changed just as its monitor was ending, so start a new monitor.
+        # Start a new monitor if the step has changed just as the old one was ending.
         if step.has_changed and not monitor.cancelled():
             self._ensure_step_monitor(step)
 

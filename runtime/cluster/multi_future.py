@@ -75,7 +75,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         if not self.done():
             futures.wait_for_all(self.futures, timeout, or_until=futures.has_failed)
         # Read this before looking for errors. In the other order, a call could fail in between, and
-        # we would miss its error.
+        # the group would count as done without an error.
         is_done = self.done()
         if self._list_errors():
             self._wait_after_failure(deadline)

@@ -45,8 +45,8 @@ def find_fetch_advice(
         if advice is None:
             continue
         is_costly = advice.share >= max(min_share, _MIN_SHARE) and not is_trainer_slower
-        # If `fetch = "host"` is already set, keep the advice even for cheap fetches. The user then
-        # wants to know whether a host lacks the memory for it.
+        # If the setting `fetch` already asks for a copy on each host, keep the advice even for
+        # cheap fetches. The user then wants to know that a host lacks the memory for that copy.
         if is_costly or advice.is_host_copy_on:
             advice_by_role[role] = advice
     return advice_by_role

@@ -16,8 +16,9 @@ open(f"{role}.ready", "w").close()
 worker.stop_event.wait()
 time.sleep(0.3)
 print("saving" * int(os.environ.get("WORDS", 1)), flush=True)
-with open(f"{role}.order", "a") as file:
-    file.write("save ")
+# The end of the program flushes this file, and no wrapper may cut that short.
+file = open(f"{role}.order", "a")
+file.write("save ")
 """
 PYTHON_PRELUDE = """
 import os, signal, subprocess, sys

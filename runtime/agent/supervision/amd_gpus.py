@@ -96,7 +96,9 @@ def _find_ignored_request(spec: WorkerSpec, desired: DesiredRole) -> _IgnoredReq
     # Workers with different masks are meant to use different GPUs.
     mask = spec.env.get(MASK_VARIABLE, "")
     if not amount:
-        user = ("", mask)  # Ray's actors and virtual local ranks have a mask, but no amount.
+        # Ray's actors and virtual local ranks get a mask without a requested GPU count. Count all
+        # such workers with the same mask as one user of that GPU.
+        user = ("", mask)
     elif role.kind == "elastic" or role.rank_based_gpu_selection:
         user = (role.name, mask)
     else:

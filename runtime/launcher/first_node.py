@@ -69,8 +69,8 @@ class FirstNode:
         """Ask the job that has invited this node to let it in, and keep its welcome if it does."""
         from runtime.launcher import joining
 
-        # Ignore a failure. The invitation then came from some other job that once used the same
-        # endpoint.
+        # Ignore a failure, since the invitation may have come from another job that once used the
+        # same endpoint.
         with suppress(OSError, RuntimeFault):
             self.welcome_back = await joining.follow_invitation(
                 self._options, self._facts, plan, endpoint

@@ -193,7 +193,8 @@ def distribute_workers(options: LaunchOptions, hosts: Sequence[Host], facts: Fac
         raise ConfigError(f"-n {total}: must be a multiple of --nproc-per-node {nproc}")
 
     if nproc is None and any(host.slots is None for host in hosts):
-        # No limits are known, so spread the workers evenly.
+        # Spread the workers evenly, since there is no --nproc-per-node and some host's slots are
+        # not known.
         share, remainder = divmod(total, len(hosts))
         return [share + 1] * remainder + [share] * (len(hosts) - remainder)
 

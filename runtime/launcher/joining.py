@@ -274,7 +274,8 @@ async def _ask_rendezvous(
 
 
 def _describe_connect_error(error: OSError) -> str:
-    # asyncio's own text is "Connect call failed", whatever the reason.
+    # Prefer the system's text for the error number, since asyncio's own text is "Connect call
+    # failed", whatever the reason.
     if error.errno and error.errno > 0:
         return os.strerror(error.errno)
     return error.strerror or str(error) or "no answer"

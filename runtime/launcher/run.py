@@ -137,8 +137,9 @@ class Launcher:
         try:
             outcome = await self._run_session(listener)
             session = self._session
-            # Try once more if the job began to stop after it had accepted this host. That job frees
-            # the rendezvous, and the next job can use it. Under `srun` there is no next job.
+            # Try once more if the rendezvous accepted this host, but the job then turned it away,
+            # as a job does that has begun to stop. That job frees the rendezvous for the next one.
+            # Under `srun` there is no next job.
             if session and session.was_turned_away and not self.options.slurm_step:
                 self._session = None
                 outcome = await self._run_session(listener)

@@ -188,7 +188,8 @@ async def resolve_own_names(iface: Sequence[str]) -> tuple[str, ...]:
 
 async def resolve_name(name: str, timeout_s: float) -> list[str]:
     """Return the IP addresses of a host name, or none if it cannot be resolved in time."""
-    # The name may be only an alias in ssh's configuration, and the resolver may hang.
+    # Ignore a failure, since the name may be only an alias in ssh's configuration. Limit the time,
+    # since the resolver may hang.
     with suppress(OSError, UnicodeError, TimeoutError):
         async with asyncio.timeout(timeout_s):
             entries = await asyncio.get_running_loop().getaddrinfo(name, None)

@@ -208,7 +208,8 @@ class AgentLink:
             self._exit_watcher.kill()
             return
         self._exit_watcher.send_signal(spawn.KILL_AGENT_SIGNAL)
-        # Our child is the agent's reaper. If it is stopped, it handles no signal until it is
+        # Send SIGCONT too. Our child is the agent's parent process (the reaper), which kills the
+        # agent when it gets the signal above. If it is stopped, it handles no signal until it is
         # continued.
         self._exit_watcher.send_signal(signal.SIGCONT)
 

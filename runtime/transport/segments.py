@@ -158,7 +158,8 @@ class SegmentUse(ctypes.Array[ctypes.c_char]):
     segment: SharedSegment
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        # While Python exits, the globals of modules may be gone. The exit frees the memory.
+        # Do nothing while Python exits. The globals of modules may be gone by then, and the exit
+        # frees the memory anyway.
         if not is_finalizing():
             self.segment.on_unused(self.segment)
 

@@ -165,7 +165,8 @@ class UnixTransport:
         peer_uid = connection.read_peer_uid()
         if peer_uid != os.geteuid():
             reason = f"the socket of {link.peer} belongs to another user ({peer_uid})"
-            # End it later, since the caller of `connect` does not know the link yet.
+            # End the link in a later turn of the loop, since the caller of `connect` does not know
+            # it yet.
             link.start_timeout(0, lambda: link.end(reason))
             return
         link.send_link_message(frames.HELLO, self.peer, link.peer, str(link.traffic_class.value))

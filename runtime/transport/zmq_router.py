@@ -215,7 +215,8 @@ class BoundRouter(LinkRouter):
         if addressed_peer != self.hub.peer:
             raise WireError("wrong peer", f"{addressed_peer} was wanted, this is {self.hub.peer}")
 
-        self.read_monitor()  # The peer's earlier connection may just have ended.
+        # Read the monitor's events first, since the peer's earlier connection may just have ended.
+        self.read_monitor()
         earlier_link = self._links_by_peer.get((peer, traffic_class))
         if earlier_link is not None and earlier_link.draining is None and not earlier_link.closing:
             raise WireError("duplicate peer", f"{peer} has a link here")

@@ -64,7 +64,8 @@ class PayloadStager:
 
         copies = [buffer for buffer in buffers if type(buffer) is GpuCopy]
         staging = Staging()
-        # Mark it as running, so that one waiter that gives up cannot cancel it for the others.
+        # Mark the `staging` future as running, so that one waiter that gives up cannot cancel it
+        # for the others.
         staging.set_running_or_notify_cancel()
         self._runner.submit(partial(self._stage_gpu_copies, copies, staging, broadcast))
 

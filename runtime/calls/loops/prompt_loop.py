@@ -69,7 +69,8 @@ class PromptLoop(asyncio.SelectorEventLoop):
             return
 
         reader._run()
-        # Run what the reader has scheduled. What that schedules in turn waits for the next turn.
+        # Run the callbacks that the reader has scheduled. Any that these callbacks schedule wait
+        # for the next turn.
         if self._ready:
             for _ in range(len(self._ready)):
                 callback = self._ready.popleft()

@@ -244,8 +244,9 @@ class HostCopies:
         answer = self._call(keeper, KEEPER_METHOD, codec.join_payloads(encode(request)), options)
         link = answer.call.link
         if link is None or not link.delivers_after_death:
-            # The call has not gone over a unix socket, so the keeper's socket refuses connections.
-            # Treat the keeper as gone, since another transport would keep waiting for it to listen.
+            # Treat the neighbour as gone if the call has not gone over a unix socket. Its socket
+            # has then refused the connection, and another transport would keep waiting for it to
+            # listen.
             answer.cancel()
             return "gone", []
         head, payloads = codec.split_payloads(await answer)

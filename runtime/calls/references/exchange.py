@@ -176,8 +176,8 @@ class FutureExchange:
         except msgspec.DecodeError as error:
             raise WireError("malformed message", str(error)[:200]) from None
 
-        # Do not add futures whose values are enclosed to the table. The handler gets only their
-        # values, so no program ever holds these futures.
+        # Do not add a future to the table if its value has come along with the call. The handler
+        # gets only the value, so no program ever holds that future.
         buffers = list(record.buffers)
         futures_by_place: defaultdict[int, dict[str, Future[Any]]] = defaultdict(dict)
         for value in hand_over.values:
@@ -242,8 +242,8 @@ class FutureExchange:
         futures = [future for future in found if future is not None]
         for future in futures:
             self._apply(self._counter.add_holder(future.id, holder))
-        # The holder's death may have been reported before this request arrived. Release its futures
-        # then.
+        # If the holder is known to be dead, release its futures again. Its death may have been
+        # reported before this request arrived.
         if self._endpoint.caller.is_dead(holder.peer):
             self.on_death(holder.peer)
         return futures

@@ -288,8 +288,9 @@ class Leader:
         if self._election_timeout_s is None or self._own_peer not in agents or self._plane.is_over:
             return self.voters
 
-        # Keep each anchor that is not a voter as a learner, even while it is silent, so that it can
-        # become a voter again when it answers.
+        # Keep each anchor (the witness or the first host) that is not a voter as a learner, which
+        # gets the log but does not vote. Do so even while it is silent, so that it can become a
+        # voter again when it answers.
         anchors = self._plane.anchors if len(agents) >= VOTER_COUNT else []
         for peer in anchors:
             if peer != self._own_peer and peer not in self._backups:
@@ -312,9 +313,9 @@ class Leader:
         learners = self._choose_learners(learner_count, unhealthy, anchors, now)
         ready += self._select_with_snapshot(learners)
 
-        # Normally a new voter is added before the old one is removed. If both anchors vote, remove
-        # first. Otherwise there would briefly be four voters, of which the two anchors are no
-        # majority.
+        # If both anchors vote, remove the old voter before adding the new one, which is the reverse
+        # of the usual order. Otherwise there would briefly be four voters, of which the two anchors
+        # are no majority.
         do_both_anchors_vote = len(healthy_anchors) == 2 and not idle_anchors
         must_make_room = do_both_anchors_vote and bool(ready) and len(self.voters) == target_count
         if len(self.voters) > target_count or must_make_room:
@@ -363,7 +364,8 @@ class Leader:
 
     def _add_learner(self, peer: str, now: float) -> None:
         self._backups[peer] = _Backup(now)
-        # A learner gets its snapshot when it has answered a heartbeat, so send one now.
+        # Send a heartbeat now, since the new learner gets its snapshot only after it has answered
+        # one.
         self._next_heartbeat_at = now
 
     def _is_backup_silent(self, backup: _Backup, now: float) -> bool:

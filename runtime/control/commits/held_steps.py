@@ -133,7 +133,8 @@ class HeldSteps(Payload):
             tokens.append(token)
             steps = gathering.list_steps()
             if not steps:
-                continue  # The ranks have discarded their in-memory steps, so nothing is lost.
+                # The ranks have discarded their in-memory checkpoints, so nothing is lost.
+                continue
             lost_steps += steps
             missing = [str(rank) for rank in range(gathering.world) if rank not in gathering.offers]
             reason = f"rank {join_names(missing, 8)} has not ended, or had none"

@@ -164,8 +164,8 @@ def _describe_shortage(job: JobState, waiters: list[Role | Reservation]) -> str:
     offers = []
     for name, number in find_usable_nodes(job).items():
         amounts = free.hosts[number].sum_up()
-        # Show only the kinds of amounts that are needed. If only roles inside bundles wait, that
-        # set is empty, so show all.
+        # Show only the kinds of resources that the waiters need. If only roles inside reserved
+        # bundles wait, `amount_names` is empty, so show all kinds.
         if amount_names:
             amounts = {kind: amount for kind, amount in amounts.items() if kind in amount_names}
         offer = format_amounts(amounts)

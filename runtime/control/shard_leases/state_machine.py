@@ -380,8 +380,9 @@ class ShardLeases(StateMachine):
                 was_busy = True
             if peer in unpacking.members:
                 unpacking.members.remove(peer)
-            # Forget the unpacking once all its ranks are gone. Otherwise, after a restart of all
-            # ranks, the new ones would be told that the others have gone on without them.
+            # Forget which ranks were unpacking the dataset's files once all of them are gone.
+            # Otherwise, after a restart of all ranks, the new ones would be told that the others
+            # have gone on without them.
             if not unpacking.members:
                 del self._state.unpackings[name]
         return was_busy

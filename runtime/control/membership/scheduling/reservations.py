@@ -124,8 +124,8 @@ def give_up_lost_bundles(job: JobState, node: int) -> None:
 def try_to_place(job: JobState, key: str, free: FreeRoom) -> None:
     """Place all bundles of a pending reservation that have no host, or none of them."""
     reservation = job.reservations[key]
-    # Wake the waiting queries even if the placement fails, since a cluster may now have to be
-    # refused.
+    # Wake the waiting queries even if the placement fails, since the query of a `VirtualCluster`
+    # may now have to be answered with an error.
     job.wake_queries(make_reservation_topic(key))
     places = strategies.place_bundles(job, reservation, free.hosts)
     if places is None:

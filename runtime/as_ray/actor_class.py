@@ -30,7 +30,8 @@ class ActorClass(Generic[T]):
         # methods.
         self.__ray_actor_class__ = user_class
         self._default_options = dict(options)
-        # Programs take the class from here to construct it without an actor.
+        # Provide this attribute of Ray's, from which programs take the class to construct it
+        # without an actor.
         self.__ray_metadata__ = SimpleNamespace(modified_class=user_class)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> ActorHandle[T]:

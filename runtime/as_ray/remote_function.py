@@ -76,8 +76,8 @@ class RemoteFunction:
             call = self._prepare_call("run", [header, *args], kwargs)
 
         max_retries = options.get("max_retries", _DEFAULT_MAX_RETRIES)
-        # By default, a worker runs only one task that needs a GPU. Only the end of its process is
-        # sure to free the GPU's memory.
+        # By default, a worker exits after one task if that task needs a GPU. Only the end of its
+        # process is sure to free the GPU's memory.
         default_max_calls = 1 if ACCELERATOR in place.needs else 0
         task = SubmittedTask(
             number=header.number,

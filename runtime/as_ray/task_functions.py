@@ -47,8 +47,8 @@ class FunctionStore:
             return self._stored
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Arrive empty in another process. That process then stores its own copy of the function,
-        # which is not lost when this process ends.
+        # Unpickle as an empty store. The receiving process then stores its own copy of the
+        # function, which is not lost when this process ends.
         return FunctionStore, ()
 
 

@@ -43,7 +43,8 @@ AFTER_ERROR_S = 5.0
 _FIRST_POLL_INTERVAL_S = 0.005
 _MAX_POLL_INTERVAL_S = 0.25
 _CANCELLED_TEXT = "the call was cancelled"
-# With a `parent`, calls to the gates overtake the calls that wait for room in the send window.
+# Give the calls to the ranks' `StepGate`s a `parent`, which exempts them from the send window. They
+# then overtake the calls that wait for room in it.
 _GATE_CALL_OPTIONS = CallOptions(parent="a step")
 _STEP_REPORT_CALL_OPTIONS = CallOptions(timeout=2.0, parent="a step")
 

@@ -74,8 +74,8 @@ class MultiWorkerFuture(list[Future[Any]]):
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if not self.done():
             futures.wait_for_all(self.futures, timeout, or_until=futures.has_failed)
-        # Read this before looking for errors. In the other order, a call could fail in between, and
-        # the group would count as done without an error.
+        # Call `done` before looking for errors. In the other order, a call could fail in between,
+        # and the group would count as done without an error.
         is_done = self.done()
         if self._list_errors():
             self._wait_after_failure(deadline)

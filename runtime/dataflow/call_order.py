@@ -40,7 +40,8 @@ class CallTurn:
 
     def end(self) -> None:
         """Take this call out of the order: it waits for no other, and none waits for it."""
-        self._earlier = []  # Otherwise each turn would keep all before it alive.
+        # Drop the earlier calls' turns, or each turn would keep all earlier turns in memory.
+        self._earlier = []
         self.is_over.set()
 
 

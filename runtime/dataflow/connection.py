@@ -134,7 +134,8 @@ class Connection:
         except Timeout:
             return False
         except Closed:
-            # Drop the entry, since the reader has finished. Only a restarted sender gets here, with
-            # packets that it is sending a second time.
+            # Drop the entry, since nobody reads the queue any more. That happens when a restarted
+            # sender repeats packets for a reader that has finished, or when the pipeline is being
+            # torn down.
             pass
         return True

@@ -155,7 +155,7 @@ def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRo
 
 def remove_roles(roles: Sequence[str]) -> None:
     """Remove `roles` from the job, and wait until their processes are gone."""
-    # A request fails if its role was never added, or if the job has ended.
+    # Ignore errors. A request fails if its role was never added, or if the job has ended.
     for role in roles:
         with suppress(RuntimeFault):
             ask_sync(RemoveRole(role, grace_s=_STOP_GRACE_S))

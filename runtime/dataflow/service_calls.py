@@ -247,7 +247,8 @@ def settle_future(future: Future[Any], work: Callable[[], Any]) -> None:
         if isinstance(error, Exception) and not isinstance(error, StopIteration):
             future.set_exception(error)
         else:
-            # An asyncio future can carry neither `SystemExit` nor `StopIteration`.
+            # Replace the error, since an asyncio future can carry neither `SystemExit` nor
+            # `StopIteration`.
             future.set_exception(RuntimeError(f"it has raised {error!r}"))
     else:
         future.set_result(result)

@@ -219,7 +219,9 @@ class BaseServiceTask(ReplicaTask):
                 if inspect.iscoroutine(result):
                     result = await _await_converting_exit_to_error(result)
                 packed = pack(result)
-            except Exception:  # An error is an answer, too; a cancelled call is not.
+            # Count an error as an answer too. A cancelled call does not count, and does not get
+            # here.
+            except Exception:
                 self._last_answer_at = time.monotonic()
                 raise
             else:
@@ -231,8 +233,8 @@ class BaseServiceTask(ReplicaTask):
     def _begin_on_thread(self, work: Callable[[], Any]) -> Future[Any]:
         """Start `work` on the main thread if that is allowed and free, or else on another one."""
         future = Future[Any]()
-        # Give the method the service's event loop only if calls run one at a time, since the loop
-        # can adopt only one thread at once.
+        # Make the service's event loop the current loop of the method's thread only if calls run
+        # one at a time, since the loop supports only one such thread at once.
         if self._node.concurrency == 1:
             work = partial(self._run_with_service_loop, work)
         if self._uses_main_thread and not self._is_main_thread_busy():
@@ -275,5 +277,5 @@ async def _await_converting_exit_to_error(work: Awaitable[Any]) -> Any:
     try:
         return await work
     except (SystemExit, KeyboardInterrupt) as error:
-        # These two would stop the service's event loop.
+        # Replace these two exceptions, which would stop the service's event loop.
         raise RuntimeError(f"it has raised {error!r}") from error

@@ -55,8 +55,9 @@ def choose_expired(
     highest_first = sorted(generations, reverse=True)
     spared = {saved_step, highest_first[0], *take_good(highest_first, 1)}
 
-    # Steps without a generation have no known order, and their job may already have gone back to an
-    # earlier step. Its latest saves are then the steps just below `saved_step`, so spare those too.
+    # If some old steps record no generation, also spare those just below `saved_step`. The order of
+    # their saves is unknown, and if the job has gone back to an earlier step, these are its latest
+    # saves.
     if any(generations[step] is None for step in older):
         leading_up = take_good((step for step in highest_first if step <= saved_step), keep_last_n)
         spared.update(step for step in leading_up if generations[step] is None)

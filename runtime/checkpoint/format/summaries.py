@@ -108,8 +108,9 @@ class SummaryMerger:
         if "unlocated" in group:
             merged["unlocated"] = True
 
-        # Ranks that have the same chunks at the same places of the same blobs hold the same bytes,
-        # on whichever mesh. So the index of one of them serves for all.
+        # Let one rank stand for all ranks that have the same chunks at the same places of the same
+        # blobs. They hold the same bytes, on whichever mesh, so only that rank's index has to be
+        # read.
         ranks_by_source = defaultdict[int, list[int]](list)
         for rank in ranks:
             ids = self._blob_ids[rank]
@@ -216,8 +217,9 @@ class Summary:
         if len(holdings_by_group) == 1 and coverage.find_flawed_copy(all_holdings) is None:
             return None
 
-        # The ranks may have saved different names, so a path can lie in several groups. Check one
-        # path for each combination of groups.
+        # Check one path for each combination of groups, since all paths that lie in the same groups
+        # have the same chunks. A path can lie in several groups if the ranks have saved different
+        # names.
         first_paths: dict[Groups, Path] = {}
         for path, groups in self._map_paths(holdings_by_group).items():
             first_paths.setdefault(groups, path)

@@ -44,8 +44,8 @@ class CheckpointFolder:
         self.path = address.path
         self.rank = rank
         self.keep_last_n = keep_last_n
-        # A program that passes `rank` keeps its ranks' files apart by itself, so they need no
-        # separate folders.
+        # If the program passes `rank`, it keeps its ranks' files apart by itself. So do not give
+        # each rank a separate folder, as `find_folder_roles` may.
         self.find_roles = find_folder_roles if rank is None else find_shared_folder_roles
         self.store = open_store(address, files)
         self.series = Series(

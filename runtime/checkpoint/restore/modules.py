@@ -57,8 +57,9 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
     saved_names = {strip_compile_prefix(name): name for name in saved}
     own_versions = getattr(own_state, "_metadata", {})
     saved_versions = _match_versions(own_versions, versions)
-    # Require the same entries only if the saved versions equal the module's. Otherwise the module
-    # converts the older state while it loads, and the entries may differ.
+    # Require the same entries only if the saved submodule versions (the state dict's `_metadata`)
+    # equal the module's. Otherwise the module converts the older state while it loads, and the
+    # entries may differ.
     if saved_versions == own_versions:
         _refuse_different_entries(set(own_names), set(saved_names))
 

@@ -30,7 +30,8 @@ def find_namesake(
     if not paths_by_blob:
         return None
 
-    # Leave out the restored numpy arrays, since only the tensors of other ranks are listed.
+    # Leave out the restored numpy arrays. They cannot be compared with other ranks, since
+    # `read_leaves` lists only tensors.
     tensor_paths = restored.keys() & step.list_paths(own)
     for blob, path in paths_by_blob.items():
         # Read only the index of the first rank that has each blob. Replicas on other meshes have

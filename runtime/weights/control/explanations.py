@@ -80,8 +80,8 @@ class Explainer:
             f"all ranks of the replica {_fold(replica.workers)} must call update(); "
             f"waiting for {_describe_workers(self._roster, missing)}"
         )
-        # Also name a missing version. If all ranks time out waiting for one, the later ranks would
-        # otherwise blame only the rank that gave up first.
+        # If the requested version has not been published, say that too. When all ranks time out
+        # waiting for it, the later ranks would otherwise blame only the rank that gave up first.
         missing_version = self._explain_missing_version(replica)
         if missing_version is not None:
             text += f". Besides, {missing_version.text}"

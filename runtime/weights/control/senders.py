@@ -102,7 +102,7 @@ def _have_senders_ended(weights: Weights, roster: Roster) -> bool:
         next_number = publications.settled_number + 1
         return have_all_ended or publications.find_ended_sender(next_number) is not None
 
-    # Nobody has said who the senders are, so any worker of the role might still publish.
+    # No sender has announced which workers publish, so any worker of the role still might.
     roles = {roster.workers[name].role for name in publications.ended if name in roster.workers}
     candidates = [worker for role in roles for worker in roster.roles[role]]
     return all(worker in publications.ended or roster.workers[worker].gone for worker in candidates)

@@ -98,8 +98,9 @@ class SourceSupply:
 
     def _list_peer_replicas_with_room(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
         peer_replicas = self._holders_by_layouts.get(replica.layouts, [])
-        # Remove the full peer replicas from the list itself, so that later replicas need not check
-        # them again. None gets free room during one round of choices.
+        # Remove the replicas that already serve as many fetches as they may from the stored list,
+        # so that later calls need not check them again. No fetch ends while this object is choosing
+        # sources.
         peer_replicas[:] = [
             holder
             for holder in peer_replicas
@@ -113,7 +114,8 @@ class SourceSupply:
         return all(host in newest.hosts_with_writer or (host,) == newest.hosts for host in hosts)
 
     def _choose_senders(self, need: Need) -> SourceChoice:
-        # A host needs a side group unless it has all the senders.
+        # Count one process group for each receiving host, except a host on which all the senders
+        # run. There the ranks map the senders' memory.
         hosts_with_group = [host for host in set(need.hosts) if (host,) != self._newest.hosts]
         return SourceChoice(
             self._newest.sources, peer_replica="", group_count=len(hosts_with_group)

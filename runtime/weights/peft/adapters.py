@@ -50,8 +50,9 @@ def locate_adapter(model: torch.nn.Module) -> LocalTensors:
     if not layers:
         raise MisuseError("adapter_only=True, but the model has no active LoRA adapter")
 
-    # Sample one base weight of each kind, since merging an adapter, or PiSSA, changes only some
-    # kinds. Take no more than that, since each sample waits for the GPU.
+    # Sample one base weight of each kind, where the weights of a kind differ only in their layer
+    # number. Merging an adapter, or initializing one with PiSSA, changes only some kinds. Take no
+    # more samples than that, since each waits for the GPU.
     name_by_kind = {}
     for name, weight in base_weights.items():
         if weight.requires_grad:
@@ -84,8 +85,8 @@ def locate_receiving_adapter(model: torch.nn.Module, offered: AdapterDescription
     check_same_base(own_samples, offered.base_samples)
 
     located = locate_listed_tensors(list_weights(tensors, writable=True), writable=True)
-    # Keep the senders' description, so that a peer replica that fetches from this receiver gets the
-    # senders' samples. A quantized model could not supply them itself.
+    # Keep the senders' description, so that another replica that fetches from this receiver gets
+    # the senders' samples of the base model. A quantized model could not supply them itself.
     located.adapter = offered
     return located
 

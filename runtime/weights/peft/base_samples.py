@@ -69,7 +69,7 @@ def check_same_base(own: Mapping[str, WeightSample], offered: Mapping[str, Weigh
     """Raise `MisuseError` if one of the samples `own` is not the senders' of that name."""
     for name, sample in sorted(own.items()):
         other = offered[name]
-        # A shard's sample may have fewer values.
+        # Compare only the values that both samples have, since a sample of a shard may be shorter.
         count = min(len(sample.values), len(other.values))
         are_close = np.allclose(
             sample.values[:count], other.values[:count], _RELATIVE_TOLERANCE, _ABSOLUTE_TOLERANCE

@@ -96,8 +96,8 @@ class TensorFamily:
             _HeldBox(box, self._select_holders(sources, is_buffer, turn))
             for box, sources in sources_by_box.items()
         ]
-        # Where different boxes overlap, the earlier one in `held` delivers the elements. So put the
-        # boxes of mapped sources first.
+        # Put first the boxes of the sources whose memory this receiver maps, so that they are
+        # preferred. Where different boxes overlap, the earlier one in `held` delivers the elements.
         if not is_buffer:
             held.sort(key=lambda candidate: candidate.holders[0] not in mapped)
         self._parts_by_box = [_cover_box(index, wanted.name, box, held) for box in wanted.boxes]
@@ -140,7 +140,8 @@ class TensorFamily:
     def _select_holders(self, holders: list[int], is_buffer: bool, turn: int) -> list[int]:
         """Return those holders of a box that are to take turns, beginning with the first to ask."""
         if is_buffer:
-            # Buffers may differ between data-parallel ranks, and all receivers must get the same.
+            # Take a buffer from the first holder only. Buffers may differ between data-parallel
+            # ranks, and all receivers must get the same values.
             return holders[:1]
         preferred = [source for source in holders if source in self._mapped] or holders
         first = turn % len(preferred)

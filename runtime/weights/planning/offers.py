@@ -60,7 +60,8 @@ class OfferIndex:
         mentions_by_name = defaultdict[str, list[_Mention]](list)
         self._tied_to: dict[str, str] = {}
         for team, sources in enumerate(self._teams):
-            known: dict[_Mention, _Mention] = {}  # Equal mentions share their memory.
+            # Reuse one tuple for all equal mentions, to save memory.
+            known: dict[_Mention, _Mention] = {}
             for name, entry in offers[sources[0]].inventory.items():
                 mention = (team, entry.kind, entry.is_buffer)
                 mentions_by_name[name].append(known.setdefault(mention, mention))

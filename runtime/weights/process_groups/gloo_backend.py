@@ -36,14 +36,16 @@ class GlooBackend:
     def connect(self) -> None:
         """Wait until this member is connected to the others."""
         gloo: Any = dist.ProcessGroupGloo
-        # Without these options, gloo would listen on an interface of its own choice.
+        # Use gloo's private options to choose the network interface. Otherwise gloo would listen on
+        # an interface of its own choice.
         operation = "moving tensors with gloo"
         private_names.require(operation, "torch", gloo, "_Options")
         options = gloo._Options()
         private_names.require(operation, "torch", options, "_devices", "_timeout", "_threads")
         options._devices = [gloo.create_device(**_choose_network())]
         options._timeout = self._timeout
-        options._threads = 1  # Only collectives use these threads.
+        # One is enough: only collectives use these threads, and this group runs none.
+        options._threads = 1
         self._group = gloo(self._store, self._rank, self._size, options)
 
     def post(self, messages: Sequence[TensorMessage], ready: None) -> list[PostedWork]:

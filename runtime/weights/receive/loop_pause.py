@@ -128,9 +128,9 @@ def _find_pool_frame(innermost: FrameType) -> FrameType | None:
     for frame, _ in walk_stack(innermost):
         module = frame.f_globals.get("__name__")
         if (module, frame.f_code.co_name) in _POOL_FUNCTIONS:
-            # Always count a thread of the user loop's pool, which only the program uses. Any other
-            # pool may be the runtime's own, so skip its thread if `_is_idle` shows that it cannot
-            # be in a forward pass.
+            # Always count a thread of the pool of the event loop that runs the user's handlers,
+            # since only the program uses that pool. Any other pool may be the runtime's own, so
+            # skip its thread if `_is_idle` shows that it cannot be in a forward pass.
             return frame if module == user_loop.__name__ or not _is_idle(innermost) else None
     return None
 

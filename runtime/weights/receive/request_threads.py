@@ -68,8 +68,8 @@ class RequestThreads:
                 break
             loop_pause.sleep_between_looks(self._waiter, started_at)
             awaited &= set(self._work.find().items())
-        # Work that has begun meanwhile is awaited during the pause, which holds up all requests. So
-        # from now on, wait no longer for a polling thread than for a blocked one.
+        # From now on, wait no longer for a polling thread than for a blocked one. Work that has
+        # begun meanwhile is awaited during the pause, and that wait holds up all requests.
         self._patience = self._patience.limit_polling(0)
 
     def wait_in_pause(self, pause: RequestPause, weights: Weights) -> None:

@@ -50,8 +50,8 @@ class FollowedLanes:
         header = copy.read_header()
 
         def has_advanced() -> bool:
-            # Report progress while waiting, so that the sources keep this rank's pins. If anybody
-            # is stalling, it is the writer.
+            # Report progress while waiting, so that the sources do not take this rank for stalled
+            # and drop its pins. If anybody is stalling, it is the rank that writes the copy.
             self._note_progress()
             return self._follower.has_round(number) or copy.read_header() != header
 

@@ -13,15 +13,17 @@ from runtime.weights.receive.host_copy.sharing import HostSharing, RemoteFetch
 def note_repeated_fetch(fetch: RemoteFetch, waited_s: float, sharing: HostSharing | None) -> None:
     """Add one transfer to the sum in this process's pulse. `sharing` is None by default."""
     if sharing is not None and not sharing.lacks_room:
-        # Host copies are in use, so do not count this fetch. The first version may still be fetched
-        # twice, and so may a version whose writer has failed.
+        # Do not count this fetch, since the host's receivers already share a copy of the weights.
+        # Even then the first version may be fetched twice, and so may a version whose writer has
+        # failed.
         return
     earlier = pulse.repeated_fetches
     copy_bytes = fetch.size_bytes * fetch.copy_count
     if sharing is not None:
         lacks_room = True
     elif earlier is not None and earlier.copy_bytes == copy_bytes:
-        # Without host copies, reuse the earlier answer, so that free memory is measured only once.
+        # Host copies are off and the size is unchanged, so reuse the earlier `lacks_room` instead
+        # of measuring the free memory again.
         lacks_room = earlier.lacks_room
     else:
         lacks_room = not fetch.has_room()

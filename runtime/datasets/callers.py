@@ -31,8 +31,8 @@ def refuse_second_sharding(cursor: Cursor) -> None:
         return
     classes = _list_calling_classes()
     if cursor.mode == "dynamic":
-        # In dynamic mode, only accelerate's sharding loses samples. If it dispatches instead, rank
-        # 0 reads for all ranks and leases all shards.
+        # In dynamic mode, samples are lost only if accelerate shards the loader. With its
+        # `dispatch_batches` instead, rank 0 reads for all ranks and leases all shards.
         loses_samples = _SHARDING_CLASS_NAME in classes
     else:
         loses_samples = cursor.world > 1 and bool(

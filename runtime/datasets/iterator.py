@@ -63,7 +63,8 @@ class ShardIterator:
         **options: Any,
     ) -> None:
         self._dataset = look_up(dataset_id, registry)
-        # Only the cursor uses this source. `mix=0` in a saved position says that nothing is mixed.
+        # Only the cursor uses this source, to describe the dataset in a saved position. There,
+        # `mix=0` says that no shards are mixed.
         source = FileSource(dataset_id, self._dataset.index, mix=0)
         self._cursor = make_cursor(source, self._dataset, mode, epoch, options)
         self._index = self._dataset.index
@@ -181,7 +182,8 @@ class ShardIterator:
                 f"step {step} has not been given out: steps are the shards' .position"
             )
         steps_ago = last.first // self._size - step
-        # Only the latest step can be an epoch's last one, whose size may be another.
+        # Take the end of the latest step from its task, since the last step of an epoch may have
+        # another size. All earlier steps have the full size.
         position = last.last
         if steps_ago:
             position = last.first - (steps_ago - 1) * self._size

@@ -45,9 +45,9 @@ def warn_if_epochs_differ(
     """Warn if a Trainer goes on after `resumed_at` epochs, but had trained for more or fewer."""
     if not trainer.state.epoch or trainer.args.ignore_data_skip:
         return
-    # Allow a difference of up to one optimizer step. Trainer counts batches, of which the last may
-    # be short. So its fraction of an epoch shifts that much if the same samples are divided into
-    # other batches.
+    # Allow a difference of up to one optimizer step. Trainer measures an epoch in batches, of which
+    # the last may be short. So its fraction of an epoch can shift by up to a step if the same
+    # samples are divided into other batches.
     optimizer_step = trainer.args.gradient_accumulation_steps / batches_per_epoch
     if abs(resumed_at - trainer.state.epoch) >= optimizer_step:
         log.warning(

@@ -45,8 +45,8 @@ class CopyBudget:
             reservations = _reservations_by_folder[self._cache.path] = _Reservations()
         self._reservations = reservations
 
-        # Subtract the room that other datasets have reserved only if this one has several files. A
-        # single file is needed by the first step in any case.
+        # Subtract the room that other datasets have reserved only if this dataset has several
+        # files. A single file must be cached in any case, since the first step needs it.
         self._reserved_bytes = 0
         if len(paths) > 1:
             sizes = reservations.bytes_by_files

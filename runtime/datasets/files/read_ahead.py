@@ -46,7 +46,7 @@ class ReadAhead:
             return []
 
         # Predict the next reads only for a regular pattern. A rank or its loader worker reads
-        # ranges at equal distances, but a source in a blend is not read that way.
+        # ranges at equal distances, but a dataset that is part of a blend is not read that way.
         is_regular = isinstance(positions, range) and stride >= len(positions)
         is_due = positions[0] >= self._predicted_until
         if is_regular and is_due and self._read_samples > _SAMPLES_BEFORE_PREDICTING:

@@ -148,16 +148,16 @@ def _is_single_column(reading: _Reading, width: int, columns: list[str]) -> bool
     if not columns and len(rows[0]) > 1:
         return False  # The header has this delimiter.
     if all(map(_has_one_value, rows)):
-        # Each row has only one value, and otherwise empty cells. That is still a table if all rows
-        # have the same width, as a spreadsheet pads them, or if the delimiter is a comma, which
-        # people type at the ends of lines.
+        # Each row has only one value, and otherwise empty cells. Still take the file for a table if
+        # all rows have the same width, since a spreadsheet pads them. Do the same if the delimiter
+        # is a comma, which people type at the ends of lines.
         return not reading.is_exact and reading.delimiter != ","
     if width == 1:
         return True
     if columns:
-        # `columns` has one name. Do not take a regular table, or one with commas, for a single
-        # column because of that. The name is then a mistake, since for csv `columns=` does not
-        # select columns.
+        # The user has passed one name as `columns`. Still do not take the file for a single column
+        # if all its rows have the same width, or if its delimiter is a comma. The user has then
+        # probably tried to select a column, which `columns=` does not do for csv.
         return not reading.is_exact and reading.delimiter != ","
     return not _is_table_below_titles(rows)
 

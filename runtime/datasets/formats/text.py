@@ -24,7 +24,8 @@ def _find_line_offsets(file_scan: FileScan, lines: LineReader) -> Iterator[int]:
     """Yield the byte offsets around the non-empty lines, and warn of doubtful line ends."""
     is_guessed = "split_at_cr" not in file_scan.decoding
 
-    # A mark is held back until the next row begins, since a row may go on after a stray CR.
+    # Yield a row's end offset (`mark`) only when the next row begins, since a row may go on after a
+    # stray CR.
     mark = lines.end
     marked_row = 0
     for line in lines:

@@ -38,8 +38,8 @@ class StorageBackend:
         return {name: value for name, value in vars(self).items() if name != "_store"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # Open the store anew with this job's lease. A store in the pickle of an earlier version has
-        # another job's lease.
+        # Open the store anew with this job's lease, the right of this host to change checkpoints. A
+        # pickle of an earlier version contains a store with another job's lease.
         vars(self).update(state)
         self._store = open_store(attach_own_lease(self.address))
 
@@ -168,8 +168,8 @@ class S3Backend(StorageBackend):
 def attach_own_lease(address: StoreAddress) -> StoreAddress:
     """Return the address with this host's lease, so that writes wait until the lease is held."""
     spec = context.get_identity()
-    # Only a job's workers need the lease. A driver program may outlive its job, and is never
-    # replaced by a successor whose files it could overwrite.
+    # Only a job's workers need the lease, which keeps a worker on a lost host from overwriting the
+    # files of its replacement. A driver program is never replaced, and may outlive its job.
     if spec is None or spec.info.role not in spec.job.roles:
         return address._replace(lease_path="")
     return address._replace(lease_path=lease.locate(locate_job_dir(spec.address)))

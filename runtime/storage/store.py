@@ -169,7 +169,8 @@ def put(
 
 def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]) -> Iterator[T]:
     """Call `read`, which reads a few bytes from `store`, for each item."""
-    # Starting a thread takes longer than reading a small file, but not than a request to S3.
+    # Use threads only for S3. Starting a thread takes longer than reading a small file, but less
+    # time than a request to S3.
     if store.is_file_system:
         return map(read, items)
     threads = min(_MAX_CONCURRENT_SMALL_READS, store.concurrent_reads)

@@ -152,8 +152,9 @@ class ActivityTracker:
             self._record_step(sample)
         has_worked = has_new_step or _count_own_work(pulse) != _count_own_work(old_pulse)
         if pulse.phase and not old_pulse.phase:
-            # Record a gap when a phase begins. Progress next to a phase records none below, so a
-            # loop that evaluates in a phase after each step would otherwise never show its pace.
+            # Record the time since the last progress (a gap) when a phase begins. The code below
+            # records no gap for progress next to a phase, so a loop that evaluates in a phase after
+            # each step would otherwise never show its pace.
             self._record_gap(sample.at, has_only_served=not has_worked and self._step is None)
         if has_worked or pulse.calls_served != old_pulse.calls_served:
             if not touches_phase:
@@ -234,9 +235,9 @@ class ActivityTracker:
             start = max(start, self._unasked_at)
         gap_s = self._clock.measure(start, now)
         if not self._has_done_a_step and self._progress_count < SET_UP_PROGRESS_COUNT:
-            # Hold the longest gap of start-up back in `_loading_s`, and record the shorter one.
-            # Loading a model takes long but happens once, so a long gap counts only if it comes
-            # twice.
+            # Keep the longest gap of start-up out of the statistics: store it in `_loading_s`, and
+            # record the shorter of the two. Loading a model takes long but happens once, so a long
+            # gap counts only if it comes twice.
             gap_s, self._loading_s = sorted([gap_s, self._loading_s])
         self._gaps.append(gap_s)
         self._longest_gap_s = max(self._longest_gap_s, gap_s)

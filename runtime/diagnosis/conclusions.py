@@ -47,8 +47,9 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
 
 def _name_repeated_prompts(verdict: Verdict, looks: Sequence[JobLook]) -> Verdict:
     """Blame the prompts instead of the engines, if a loop stands still for their repeats."""
-    # Also check the waits of workers outside the stalled roles, if they are for a stalled role's
-    # repeats. A trainer that reports no steps is not seen to stall, and only its engines are.
+    # Also check the workers outside the stalled roles, if they wait for prompts that a stalled role
+    # has to repeat. If a trainer reports no steps, only its engines are seen to stall, and not the
+    # trainer itself.
     repeats_in_stalled_roles = tuple(f"{REPEATS} {role}." for role in verdict.roles)
     sentences = []
     for name, worker in observe_workers(looks).items():

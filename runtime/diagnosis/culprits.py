@@ -83,8 +83,8 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
     activity = worker.activity
     frames: tuple[StackFrame, ...] = ()
     for stack in strand.chain:
-        # Take only a few frames from each stack of the chain. The screen has room for few, and the
-        # line that waits must be among them.
+        # Take only a few frames from each of the threads or tasks that wait for one another
+        # (`chain`). The screen has room for few, and the line that waits must be among them.
         frames = stack_clues.list_user_frames(stack.frames)[:_MAX_FRAMES_OF_AWAITED] + frames
     if len(strand.chain) == 1:
         frames = stack_clues.list_user_frames(strand.frames)

@@ -33,8 +33,8 @@ def find_stuck_waits(
     """Follow the waits of `first_strands` as far as the `busy` strands will not resolve them."""
     successors = _link_vertices(edges)
     free_vertices = _find_free_vertices(successors, busy)
-    # Mark the free vertices as visited, so that the walk skips them and everything that can be
-    # reached only through them.
+    # Mark as visited the vertices whose waits will end (`free_vertices`), so that the walk skips
+    # them and everything that can be reached only through them.
     visited = set(free_vertices)
     stuck_successors = {
         vertex: [target for target in successors[vertex] if target not in free_vertices]

@@ -63,8 +63,8 @@ def plan_kills(
     if verdict.is_guess:
         remark = ", on a guess"
     if not targets:
-        # No culprit is running, so kill one worker that waits or stands still. One is enough, since
-        # the death of any rank restarts its whole gang.
+        # No culprit is running, so kill one worker that waits or stands still. If its role's ranks
+        # restart together, that one death restarts them all.
         waiting = [workers[wait.worker] for wait in verdict.waits if wait.worker in workers]
         stalled = [worker for worker in workers.values() if worker.role in verdict.roles]
         targets = (waiting or stalled)[:1]
@@ -76,8 +76,9 @@ def plan_kills(
         return KillPlan(targets, f"{names} {verb} killed (RUNTIME_ON_HANG=restart){remark}")
     explanation = f"{names} {verb} killed (--on-hang restart){remark}"
     for role in dict.fromkeys(worker.role for worker in targets):
-        # Mention the restart limit only for a driver. A worker group is not one: the program that
-        # made it restarts it, and counts those restarts itself.
+        # Mention the restart limit only for a role whose end the job waits for (a driver). A worker
+        # group is no such role: the program that made it restarts it, and counts those restarts
+        # itself.
         if roles[role].is_driver and not roles[role].has_restarts_left:
             explanation += f"; {role} has no restart left (--max-restarts, or its role's restart)"
             break

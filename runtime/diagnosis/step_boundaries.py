@@ -57,8 +57,9 @@ def find_step_boundaries(shapes: Sequence[CollectiveShape]) -> list[int]:
             indexes_by_kind[shape, follows_forward_pass].append(index)
             gather_count = 0
 
-    # Consider only the collectives after the last reduction that has hardly repeated. That
-    # reduction may belong to a step that is longer than the frequent ones suggest.
+    # Consider only the collectives after the last reduction that has occurred too few times to show
+    # a pattern. That reduction may belong to a step that is longer than the frequent reductions
+    # suggest.
     rare = [indexes for indexes in indexes_by_kind.values() if len(indexes) < _MIN_REPETITIONS]
     last_rare_index = max((indexes[-1] for indexes in rare), default=-1)
     regular = []

@@ -150,8 +150,8 @@ class Strand:
         waits = [wait for wait in self.worker.waits if wait.serving == method]
         if stack_clues.is_blocked(self.frames):
             return waits
-        # The strand is not blocked, but may be polling the future of a call. So keep only the waits
-        # for calls. Any other wait goes on in the background.
+        # Keep only the waits for calls. The thread or task is not blocked, but may be polling the
+        # future of a call. Any other wait goes on in the background.
         return [wait for wait in waits if wait.kind == "call" and not wait.thread]
 
 

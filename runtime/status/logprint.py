@@ -134,8 +134,8 @@ class LogPrinter:
     def _update_bars(self, key: _StreamKey, piece: LogPiece) -> None:
         name = cast(StreamName, piece.stream.removesuffix(BARS_SUFFIX))
         rows = self._make_formatter(key).format_rows(piece.data.splitlines())
-        # Always use attempt 0 in the key, so that the bars of a new attempt replace those that a
-        # lost host could not remove.
+        # Always use attempt 0 in the key, so that the progress bars of a new attempt replace any
+        # that a worker on a lost host has left behind.
         self._bars.update(OpenRows(StreamId(piece.role, piece.rank, 0, name), rows))
 
     def _draw_bars(self) -> None:

@@ -95,8 +95,8 @@ class ProgressFile:
         self._counts: list[int] = []
         self._non_finite: dict[int, tuple[int, int | None, float]] = {}
 
-        # Allocate disk space only for the record. A metric's ring gets its space when it is first
-        # used.
+        # Allocate disk space only for the record at the start of the file. A metric's ring buffer
+        # gets its space when it is first used.
         self._mapped_file = map_file(self._path, _FILE_BYTES, allocated_size=_RECORD_BYTES)
 
     def write(self, step: int | None, metrics: Mapping[str, Any]) -> None:

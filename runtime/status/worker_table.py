@@ -35,8 +35,8 @@ _MIN_SHOWN_HELD_BYTES = 2**20
 
 def get_kind(worker: WorkerStatus) -> Hashable:
     """Return what workers must have in common to share a row."""
-    # Ignore the numbers in these texts. Temporary roles differ only in their numbers, and so do the
-    # waits of a healthy gang's ranks.
+    # Ignore the numbers in these texts. Roles that a job makes as it runs differ only in their
+    # numbers, and so do the waits of the ranks of a healthy role.
     texts = (worker.role, worker.phase, worker.waits_for, worker.cause)
     non_finite = frozenset(name for name, value in worker.metrics.items() if not isfinite(value))
     is_restarted = bool(worker.restart_count)
@@ -62,7 +62,7 @@ def format_worker_cells(workers: Sequence[WorkerStatus]) -> dict[str, str]:
     metrics = []
     for name in dict.fromkeys(name for worker in workers for name in worker.metrics):
         if is_rollout_metric(name):
-            continue  # The highlights of the status show these metrics.
+            continue  # Other lines of the status show the metrics of `rollouts`.
         values = [worker.metrics.get(name) for worker in workers]
         metrics.append(f"{name}={format_span(values, _format_metric)}")
     gpu = [

@@ -198,7 +198,8 @@ def _judge_shm(
     needed_bytes = _MIN_FREE_SHM_BYTES
     need = "NCCL and the workers of a DataLoader need room there."
     if software is not None and software.gpus and software.nccl:
-        # The trainer on each GPU keeps one communicator for each engine on another host.
+        # When weights are sent, the trainer on each GPU keeps one NCCL communicator for each
+        # receiving engine on another host.
         bytes_per_engine = len(software.gpus) * _get_communicator_shm_bytes(software.nccl)
         fitting_engines = format_count(limits.shm_free // bytes_per_engine, "engine")
         text = f"room to send weights to {fitting_engines} on other hosts"

@@ -224,8 +224,8 @@ def _judge_call_between_hosts(job: CheckJobRecord | None, host: str) -> Finding:
     results = job.list_results(CheckStep.CALL, host)
     if results and results[0].error:
         return finding(Status.FAILED, results[0].error, _ADVICE_BY_CHECK[Check.CALL_BETWEEN])
-    # Blame this host for the job's failure if it has no result, or if all hosts have one. If only
-    # other hosts lack a result, the failure is theirs.
+    # Blame this host if it has no result, or if the job has failed although all hosts have one. If
+    # only other hosts lack a result, the failure is theirs.
     failed_at_the_end = job.failure and len(job.results) == len(job.ranks)
     if not results or failed_at_the_end:
         return _judge_unfinished_step(Check.CALL_BETWEEN, job, host)

@@ -39,7 +39,8 @@ def measure_transfer(size: int) -> dict[str, Any]:
         seconds = transfer.receive(version=2)
         transfer.verify(version=2)
     slowest_s = collectives.find_maximum(seconds, transfer.device)
-    # On GPUs, an old NCCL, a setting or a failure to connect can make a receiver use gloo.
+    # Report whether any receiver has used gloo. Even on GPUs, an old NCCL, a setting or a failure
+    # to connect can cause that.
     has_used_gloo = collectives.find_maximum(transfer.has_used_gloo(), transfer.device) > 0
     return {
         "device": str(transfer.device),

@@ -98,7 +98,7 @@ class SourceSupply:
 
     def _list_peer_replicas_with_room(self, replica: ReplicaRecord) -> list[ReplicaRecord]:
         peer_replicas = self._holders_by_layouts.get(replica.layouts, [])
-        # Remove the replicas that already serve as many fetches as they may from the stored list,
+        # Drop the replicas that have reached their limit of fetches. Change the stored list itself,
         # so that later calls need not check them again. No fetch ends while this object is choosing
         # sources.
         peer_replicas[:] = [

@@ -80,7 +80,8 @@ def configure_logging(spec: LogSpec, target: TextIO | Callable[[str], object]) -
     package_logger.addHandler(handler)
     package_logger.propagate = False
 
-    # Forget the levels that an earlier call has set. Each `setLevel` visits all loggers.
+    # Reset the levels that an earlier call has set. Skip the loggers that have none, since each
+    # `setLevel` visits all loggers of the process.
     for name, logger in list(logging.Logger.manager.loggerDict.items()):
         if name.startswith("runtime.") and isinstance(logger, logging.Logger) and logger.level:
             logger.setLevel(logging.NOTSET)

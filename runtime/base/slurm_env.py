@@ -44,7 +44,8 @@ def find_own_step(env: Mapping[str, str]) -> OwnStep:
         return OwnStep(None)
     task = _inspect_task(env.get("SLURM_TASK_PID", ""))
     if task.job_id and task.job_id != env.get("SLURM_JOB_ID", task.job_id):
-        # `salloc` has made a new job, and runs its command within the task of the old one.
+        # `salloc` has been run within a task of another job. Its command runs in that old task, so
+        # the variables of the task and its step do not describe the new job.
         return OwnStep(None, _TASK_PREFIXES)
 
     step_id = env.get("SLURM_STEP_ID", "0")
@@ -56,8 +57,9 @@ def find_own_step(env: Mapping[str, str]) -> OwnStep:
     count_text = env.get("SLURM_STEP_NUM_TASKS", "").strip()
     task_count = max(1, int(count_text)) if count_text.isdecimal() else 1
     if task.reads_pipe:
-        # The step was started without `--pty`, so the variables of a terminal are inherited. With
-        # `--pty`, the first task would read a terminal and the others /dev/null, and none a pipe.
+        # Treat the SLURM_PTY_* variables as inherited from another step, since this step was
+        # started without `--pty`. With `--pty`, the first task would read a terminal and the others
+        # /dev/null, so no task would read a pipe.
         return OwnStep(task_count, _TERMINAL_PREFIXES)
     has_terminal = "SLURM_PTY_PORT" in env and env.get("SLURM_PROCID") == "0"
     if has_terminal and task.has_prompt:

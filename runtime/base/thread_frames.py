@@ -26,7 +26,8 @@ def get_current_frames() -> dict[int, FrameType]:
     """Return the innermost frame of each thread."""
     if not _THREAD_STACKS.finds(sys, "_current_frames"):
         return {}
-    # A garbage collection inside that call can deadlock (cpython#106883).
+    # Turn the garbage collector off, since a collection inside `sys._current_frames` can deadlock
+    # (cpython#106883).
     return call_without_collector(sys._current_frames)
 
 

@@ -184,7 +184,8 @@ class ThreadRunner:
             if self._prepare is not None:
                 self._prepare()
         except Exception:
-            # The thread goes on, so that each handler can tell its caller what is missing.
+            # Keep the thread and run the queued work anyway. Each remote call that it serves can
+            # then tell its own caller what is missing.
             logger.exception("%s: preparing the thread failed", self._name)
 
         timeout_s = self._idle_timeout_s

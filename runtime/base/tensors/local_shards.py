@@ -115,8 +115,8 @@ def is_sharded(value: Any) -> bool:
     if hasattr(kind, "_local_tensor"):
         return True
     if is_torch_instance(value, "DTensor"):
-        # This DTensor has no `_local_tensor`, so raise an error. If we returned False, this rank's
-        # shard would be taken for the whole tensor.
+        # Raise an error, since this is a DTensor without the `_local_tensor` that we read. If we
+        # returned False, this rank's shard would be taken for the whole tensor.
         private_names.require(_READING_SHARDS, "torch", kind, "_local_tensor")
     return False
 
@@ -238,7 +238,8 @@ def locate_tiles(tensor: Any) -> ShardLocation:
         return ShardLocation([])
     literal_tiles = locate_shard(tensor.shape, splits)
     fsdp_splits = order_as_fsdp(splits)
-    # torch sets this flag to False for strided shards that come from a view, and so not from FSDP2.
+    # Rule out FSDP2 if this flag is False. torch clears it for strided shards that come from a view
+    # of a tensor.
     may_be_fsdp = getattr(tensor._spec, "use_strided_shard_as_shard_order", True)
     if not may_be_fsdp or fsdp_splits == splits:
         return ShardLocation(literal_tiles)

@@ -40,7 +40,8 @@ def decode_text(data: bytes, source: str) -> str:
     # Files that were joined with `cat` have a byte order mark in front of later lines, too.
     lines = [line.removeprefix(_BYTE_ORDER_MARK) for line in re.split(r"\r*\n|\r", text)]
 
-    # A replacement character marks bytes that could not be decoded, unless the file has its own.
+    # Report undecodable bytes, which decoding has turned into replacement characters. Skip this
+    # check if the file itself contains that character, since the two cannot be told apart.
     if _REPLACEMENT_CHARACTER.encode() not in data:
         for number, line in enumerate(lines, 1):
             if _REPLACEMENT_CHARACTER in re.sub(_COMMENT_PATTERN, "", line):

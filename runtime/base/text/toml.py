@@ -28,7 +28,7 @@ _HINT_BY_PATTERN = {
 
 def parse_toml(text: str, source: str) -> dict[str, Any]:
     """Parse the file `source`. Raise a `ConfigError` that shows the wrong line, with a hint."""
-    import tomllib  # Most launches read no TOML.
+    import tomllib  # Imported late, since most launches read no TOML.
 
     try:
         return tomllib.loads(text.removeprefix("\ufeff"))

@@ -193,7 +193,8 @@ def _has_gradients(engine: Any) -> bool:
     if type(optimizer).__name__ == "BF16_Optimizer":
         return any(map(any, optimizer.fp32_groups_has_gradients))
     if engine.zero_optimization_partition_weights():
-        # ZeRO-3 counts a backward pass only at the next forward pass.
+        # Check the flag as well as the counter, since ZeRO-3 adds a backward pass to
+        # `micro_step_id` only at the next forward pass.
         is_uncounted = getattr(optimizer, "_epilogue_ran_this_backward", False)
         return bool(is_uncounted or optimizer.micro_step_id > 0)
     return bool(optimizer.micro_step_id >= 0)

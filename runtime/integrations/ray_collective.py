@@ -194,7 +194,9 @@ def _view_as_tensor(array: Any) -> torch.Tensor:
     if isinstance(array, torch.Tensor):
         return array
     if type(array).__module__ == "numpy":
-        return torch.from_numpy(array)  # Unlike DLPack, this refuses negative strides.
+        # Use `from_numpy` and not DLPack, since only `from_numpy` refuses an array with negative
+        # strides.
+        return torch.from_numpy(array)
     if hasattr(array, "__dlpack__"):
         return torch.utils.dlpack.from_dlpack(array)
     kind = type(array).__name__

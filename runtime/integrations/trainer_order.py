@@ -39,8 +39,8 @@ def replay_finished_epochs(trainer: Any) -> None:
             # an infinite one is cut off.
             deque(islice(sampler, len(loader) + 1), maxlen=0)
         restore_generators(generators, [])
-    # Set the epoch here. transformers 5.0 does so only after it has wrapped the sampler to skip
-    # batches.
+    # Set the epoch ourselves. transformers 5.0 sets it too late, after it has wrapped the sampler
+    # to skip batches.
     if hasattr(loader, "set_epoch"):
         loader.set_epoch(finished_epochs)
 
@@ -72,7 +72,8 @@ class EpochGenerators:
 
     def load(self, checkpoint: Path, args: TrainingArguments) -> None:
         path = _locate_file(checkpoint, args)
-        # An older release has written no such file, and a killed rank may have written half of it.
+        # Load the file only if it is complete. A checkpoint of an older release lacks it, and a
+        # killed rank may have written only half of it.
         if zipfile.is_zipfile(path):
             self.saved = torch.load(path, weights_only=True)
 

@@ -37,7 +37,8 @@ def list_tensors(model: Any) -> dict[str, Any]:
             if name not in module._non_persistent_buffers_set:
                 buffers.setdefault(buffer, prefix + name)
 
-    if buffers:  # A hook may keep some of them out of the state dict.
+    # Keep only the buffers that are in the state dict, since a hook may leave some out.
+    if buffers:
         saved_ids = {id(entry) for entry in model.state_dict(keep_vars=True).values()}
         buffers = {buffer: name for buffer, name in buffers.items() if id(buffer) in saved_ids}
     names = parameters | buffers

@@ -66,7 +66,7 @@ def find_resumed_checkpoint(args: TrainingArguments, state: TrainerState) -> Pat
 
 def load_renamed_weights(trainer: Any, checkpoint: Path) -> bool:
     """Load the tensors that `checkpoint` has under other names. Return whether there are any."""
-    # FSDP and DeepSpeed have files of their own, with the model's names.
+    # Skip FSDP and DeepSpeed. They write files of their own, in which no tensor is renamed.
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         return False
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)

@@ -23,7 +23,8 @@ def tie_to_worker(engine: Any) -> None:
     if manager is None or manager in _watched_managers:
         return
     _watched_managers.add(manager)
-    # An `LLM` has no `shutdown` itself. The reference is weak, so that `del llm` frees the GPU.
+    # Shut an `LLM` down through its client, since it has no `shutdown` method itself. Use a weak
+    # reference, so that `del llm` still frees the GPU.
     atexit.register(_shut_down, ref(engine if hasattr(engine, "shutdown") else client))
     start_daemon("runtime-vllm-watch", _watch_engine, manager)
 

@@ -94,7 +94,7 @@ class LoraEntry:
     def apply(self, new_requests: Iterable[Any]) -> None:
         """Prepare a step of the model, and give the adapter to the requests that name no other."""
         if _LORA_ID not in self._worker.list_loras():
-            self.load()  # vLLM drops all entries after a dummy run.
+            self.load()  # Load the adapter again, since vLLM drops all adapters after a dummy run.
         for request in new_requests:
             request.lora_request = request.lora_request or self._lora_request
 

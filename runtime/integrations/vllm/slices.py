@@ -69,6 +69,6 @@ def _needs_loader(entry: Any) -> bool:
 def _make_shard(
     box: tuple[tuple[int, int], ...], view: torch.Tensor, shape: tuple[int, ...]
 ) -> TensorShard:
-    # `reshape` might return a copy, in which the writes would be lost.
+    # Use `view`, since `reshape` might return a copy, in which the writes would be lost.
     local = view.view([stop - start for start, stop in box])
     return TensorShard(local, [start for start, _ in box], shape)

@@ -43,8 +43,8 @@ class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]
         super().__init__(config, vllm_config, device, model)
         model_config = vllm_config.model_config
         self.weights = RankWeights(Reloader(model, model_config, device), model_config.hf_config)
-        # Sample the weights for `has_lost_weights`. The plug-in is not told of a sleep before a
-        # receiver's first request, but it can see that the values have changed.
+        # Sample the weights, so that `has_lost_weights` can later see whether a sleep has discarded
+        # them. The plug-in is not told of a sleep that comes before a receiver's first request.
         self._first_samples = self._sample_weights() if model_config.enable_sleep_mode else None
 
     def has_lost_weights(self) -> bool:

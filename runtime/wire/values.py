@@ -130,7 +130,8 @@ def _pickle_or_explain(
 ) -> Encoded:
     """Encode `value` as a pickle. Raises a `MisuseError` that names the part which fails."""
     futures: dict[str, Any] = {}
-    # Save and restore the outer value, since pickling runs user code, which may call `encode` too.
+    # Save and restore the futures that an outer `encode` has collected. Pickling runs user code,
+    # which may call `encode` too.
     outer_futures = thread_state.collected
     try:
         thread_state.collected = futures if carries_futures else None

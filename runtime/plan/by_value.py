@@ -132,7 +132,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         slots["__globals__"] = variables.read_globals(function)
         lazy_annotations.add_annotate_function(slots)
         type_parameters = getattr(function, "__type_params__", ())
-        if type_parameters:  # cloudpickle drops them.
+        if type_parameters:  # Add them, since cloudpickle drops them.
             slots["__type_params__"] = type_parameters
         if slots["__defaults__"]:
             slots["__defaults__"] = tuple(

@@ -71,7 +71,9 @@ def compute_masks(job: JobSpec, places: RankPlaces) -> dict[tuple[str, int], str
     devices.
     """
     if job.device_type == "CPU":
-        return {}  # A CPU job's devices are slots, whose numbers mean nothing to CUDA.
+        # In a CPU job, a "device" is only a place for a worker, and its number means nothing to
+        # CUDA.
+        return {}
     masks = {}
     for name, ranks in places.items():
         role = job.roles[name]

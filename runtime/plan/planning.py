@@ -124,7 +124,8 @@ def _fit_elastic_role_to_hosts(
     if role.nnodes:
         fewest, most = role.nnodes
     else:
-        # The role spreads only if something says how its workers are to be divided among hosts.
+        # Spread the role over several hosts only if the job's `node_num`, or the hosts' slots or
+        # devices, say how to divide its workers.
         has_limits = any(
             host.slots or (host.devices and get_device_request(role)) for host in allowed
         )
@@ -243,7 +244,9 @@ def _list_devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
     if mask is None:
         devices = _list_device_numbers(gpu_count or host.slots or job.device_per_node or 0)
     elif gpu_count and MASK_VARIABLE not in job.global_env:
-        devices = parse_mask(mask)[:gpu_count]  # The GPUs were counted under this mask.
+        # `gpu_count` was measured with this CUDA_VISIBLE_DEVICES, so only that many of its entries
+        # are real GPUs.
+        devices = parse_mask(mask)[:gpu_count]
     else:
         devices = parse_mask(mask)
     return devices[: host.slots][: job.device_per_node]

@@ -74,8 +74,8 @@ def choose_preload(role: RoleSpec, scan: ProgramScan | None) -> tuple[str, ...]:
     runtime_needs_torch = role.sets_up_process_group or role.checks_node
 
     if scan is None:
-        # There is no source to scan, so search the pickled code. It shows only the names that it
-        # uses, and not what its modules do, so preload at most torch.
+        # There is no source to scan, so search the pickled code. A pickle shows only the names that
+        # the code uses, and not what the imported modules do, so preload at most torch.
         code = role.entry.code or b""
         names_torch = re.search(TORCH_IMPORTING_PACKAGE_PATTERN.encode(), code)
         may_set_variable = re.search(rb"environ|putenv|load_dotenv", code)

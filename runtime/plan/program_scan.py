@@ -171,15 +171,16 @@ class ProgramScan:
             elif statement["names"] is None:
                 self._note_variable(statement["variable"] or "")
             elif self._read_import(statement, file, is_certain=is_certain):
-                # After `import *`, any name may be the library's.
+                # `import *` lists no names, so assume that any name may come from the library.
                 imported_names += re.findall(r"\w+", statement["names"]) or [r"\w+"]
             if self._has_surely_imported_torch:
                 torch_position = min(torch_position, statement.start())
 
         early_code = text[:torch_position]
         if not self.imports_torch:
-            # This is a module of helpers, so ignore the bodies of its definitions. Its functions
-            # count only where they are called.
+            # No import of torch has been found so far, so treat this file as a module of helpers,
+            # and ignore the bodies of its definitions. Its functions count only where they are
+            # called.
             early_code = re.sub(_DEFINITION_PATTERN, "", early_code)
         call_pattern = rf"\b({'|'.join(imported_names)})(\.\w+)*\("
         if imported_names and re.search(call_pattern, early_code):

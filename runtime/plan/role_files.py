@@ -162,10 +162,11 @@ def _remove_bytecode(path: str) -> None:
 
 def _compile_source(source: bytes, path: str) -> ast.Module:
     """Return the syntax tree of a file. Raise `SyntaxError` where Python would."""
-    # The workers show the warnings themselves.
+    # Hide the compiler's warnings, since the workers show them when they load the file.
     with warnings.catch_warnings(action="ignore"):
         tree = ast.parse(source, path)
-        # Only the compiler finds such errors as a `return` outside a function.
+        # Compile the tree too, since only the compiler finds errors such as a `return` outside a
+        # function.
         compile(tree, path, "exec", dont_inherit=True)
     return tree
 

@@ -49,9 +49,9 @@ UNINHERITED_VARIABLES = (
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 
-# A role sets these variables to ask for the effect of one of the launcher's flags. No worker gets
-# the role label's variable. The other two are removed from a worker's environment only if its role
-# has `rank_variables`, and are otherwise passed on unchanged.
+# A role sets these variables to get the effect of one of the launcher's flags. RUNTIME_ROLE_LABEL
+# reaches the worker as ROLE_NAME. The other two are applied, and removed from the worker's
+# environment, only if its role has `rank_variables`. Otherwise they are passed on unchanged.
 VIRTUAL_LOCAL_RANK_VARIABLE = "RUNTIME_VIRTUAL_LOCAL_RANK"
 DEEPSPEED_VARIABLE = "RUNTIME_AS_DEEPSPEED"
 ROLE_LABEL_VARIABLE = "RUNTIME_ROLE_LABEL"
@@ -150,7 +150,7 @@ def _make_torchrun_env(
         "ROLE_WORLD_SIZE": str(info.world_size),
         "TORCHELASTIC_MAX_RESTARTS": str(max_restarts),
         "TORCHELASTIC_RUN_ID": job_id,
-        # Nobody but rank 0 itself serves the store at MASTER_PORT.
+        # Tell torch that no agent serves the store at MASTER_PORT, so that rank 0 starts it.
         "TORCHELASTIC_USE_AGENT_STORE": "False",
     }
 
@@ -189,8 +189,9 @@ def make_worker_env(
     if start.master_port is not None:
         env.setdefault("MASTER_PORT", str(start.master_port))
 
-    # Drop inherited checksums, since they describe the start of another worker. Only the driver of
-    # a Ray program gets new ones, because its actors inherit the variables that its script exports.
+    # Drop the inherited checksums of environment variables, since they describe the start of
+    # another worker. Only the driver of a Ray program gets new ones. They show which variables its
+    # script has exported since, and its actors inherit those.
     env.pop(start_variables.CHECKSUMS_VARIABLE, None)
     if ray_path.JOB_VARIABLE in env and env.get("RUNTIME_ROLE") == ray_path.DRIVER_ROLE:
         env[start_variables.CHECKSUMS_VARIABLE] = start_variables.make_checksums(env)

@@ -142,7 +142,7 @@ def _is_off_the_import_path(module: ModuleType) -> bool:
         if file is None or not os.path.isfile(files_on_path[-1]):
             return False
         return os.path.realpath(files_on_path[-1]) != os.path.realpath(file)
-    # A package may make submodules of its own when it is imported.
+    # Workers also get a submodule without a file, if its package creates it at import.
     is_made_by_package = bool(files_on_path) and file is None
     # Workers can also import from a folder that was on this process's path at its start, and has
     # been removed since.

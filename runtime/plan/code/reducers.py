@@ -18,8 +18,8 @@ from runtime.wire.sharded import Reducer
 _SINGLEDISPATCH_WRAPPER_CODE = functools.singledispatch(repr).__code__  # type: ignore[attr-defined]
 _SINGLEDISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 
-# A bare `object()` cannot be weakly referenced, so these tables never release one. Only a few are
-# ever sent.
+# These tables never release a sentinel, since a bare `object()` cannot be weakly referenced. That
+# costs little, because only a few are ever sent.
 _sentinels_by_token: dict[bytes, object] = {}
 _tokens_by_sentinel: dict[object, bytes] = {}
 

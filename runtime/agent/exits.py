@@ -162,7 +162,7 @@ def read_unsaved_steps(address: str) -> list[UnsavedStep]:
     try:
         with open(locate_unsaved_steps(address), "rb") as file:
             rows = json.load(file)
-    except (OSError, ValueError):  # It has none, or was killed while it wrote the file.
+    except (OSError, ValueError):  # The worker has written none, or was killed while it wrote it.
         return []
     return [UnsavedStep(path, step, shorten_text(error)) for path, step, error in rows]
 
@@ -172,7 +172,7 @@ def add_exit_note(death: Death, address: str) -> Death:
     try:
         with open(locate_exit_note(address), "rb") as file:
             note = json.load(file)
-    except (OSError, ValueError):  # It has left none, or was killed while it wrote it.
+    except (OSError, ValueError):  # The worker has left no note, or was killed while it wrote one.
         return death
     death = replace(death, exit_trace=put_real_error_first(shorten_texts(note["trace"])))
     if note["code"] != death.exit_code:

@@ -111,7 +111,9 @@ class LauncherConnection:
 
     async def _ignore_commands(self) -> None:
         """Answer pings until the launcher is gone."""
-        with suppress(WireError):  # The last receiver may have been cancelled within a frame.
+        # An earlier `receive_command` may have been cancelled in the middle of a frame, so that the
+        # rest cannot be parsed.
+        with suppress(WireError):
             while await self.receive_command(are_pings_vital=True) is not None:
                 pass
 
@@ -293,7 +295,7 @@ def _format_event_for_log(event: AgentEvent) -> str:
     """Return the line that an event gets in the agent's log, or "" for none."""
     match event:
         case LogEvent():
-            return event.text  # It has its time already.
+            return event.text  # A log line already begins with its time.
         case MessageEvent():
             text = event.text
         case VerdictEvent():

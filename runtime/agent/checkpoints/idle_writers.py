@@ -48,7 +48,7 @@ class IdleWriters(aio.Service):
         """Keep a writer process that has finished a save, for its trainer's next save."""
         self._kill_writer_of_trainer(writer.trainer)
         # Kill the writer when its trainer exits. A restore waits for all writers of dead trainers
-        # (`has_orphan`), so an idle one would block it.
+        # (`has_orphaned_writer`), so an idle one would block it.
         kill_writer = partial(self._kill_writer_of_trainer, writer.trainer)
         try:
             watcher = ExitWatcher(writer.trainer, kill_writer)

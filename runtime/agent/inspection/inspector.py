@@ -179,8 +179,9 @@ class HostInspector(aio.Service):
             work = partial(look_at_worker, worker, activity, self._stack_reader)
             look = await self._run_once("look", [worker], work)
         if look is not None:
-            # Count the I/O bytes after the look. A watcher reads source files for its first answer,
-            # which must not show up as I/O of the worker between two looks.
+            # Count the I/O bytes after fetching the stacks. The worker's watcher thread reads
+            # source files for its first answer, which must not show up as I/O of the worker between
+            # two samples.
             return replace(look, io_bytes=proctable.count_io_bytes(worker.pid))
         process_state, _ = read_process_state(worker.pid)
         return WorkerLook(activity, process_state, stack_problem="its agent has had an error")

@@ -47,7 +47,8 @@ class LongWaitLister:
         return [
             replace(wait, seconds=wait.seconds + look_age_s)
             for name, wait in self._waits.items()
-            # A worker that has made progress since the look has ended that wait.
+            # Leave out a worker that has made progress since its wait was sampled, since that wait
+            # is over.
             if idle_s_by_name.get(name, 0.0) > look_age_s
         ]
 

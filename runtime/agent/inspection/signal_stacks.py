@@ -71,8 +71,8 @@ async def signal_threads(
 def parse_frames(text: str) -> tuple[StackFrame, ...]:
     """Return the frames in `faulthandler`'s output for one thread, with the innermost first."""
     if text.count(_STACK_HEADING) != 1:
-        # The text is not exactly one stack. Another thread may have written too, in late response
-        # to the signal of an earlier look.
+        # Discard the text unless it is exactly one stack. Another thread may have written too, in
+        # late response to a signal of an earlier sample.
         return ()
     frames = []
     for file, line, function in _FRAME_PATTERN.findall(text):

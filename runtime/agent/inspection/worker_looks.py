@@ -64,7 +64,8 @@ async def look_at_worker(
 ) -> WorkerLook:
     """Return a look at a worker without its children, within about `LOOK_TIMEOUT_S`."""
     deadline = asyncio.get_running_loop().time() + LOOK_TIMEOUT_S
-    # The state is read first, because a question wakes the process up.
+    # Read the process's state before asking its watcher thread, since the question wakes the
+    # process up.
     process_state, kernel_function = read_process_state(worker.pid)
     should_answer = process_state != "stopped" and not is_pulse_stale(activity.pulse_age_s)
 
@@ -92,8 +93,9 @@ async def _find_stacks_from_outside(
     """Try py-spy, and then the signal if that is safe."""
     process_state, _ = read_process_state(worker.pid)
     is_stale = is_pulse_stale(activity.pulse_age_s)
-    # A stale pulse suggests that a thread keeps the GIL, unless the process is stopped. Do not
-    # signal a stopped process: it would get the signal much later, when it is healthy again.
+    # If the watcher thread has stopped writing its counters (the pulse), another thread probably
+    # keeps the GIL, unless the whole process is stopped. Do not signal a stopped process: it would
+    # get the signal much later, when it is healthy again.
     is_gil_kept = is_stale and process_state != "stopped"
     py_spy_deadline = deadline - _TIME_FOR_SIGNALS_S if is_gil_kept else deadline
     stacks, problem = await reader.read_with_py_spy(worker, worker.pid, py_spy_deadline)

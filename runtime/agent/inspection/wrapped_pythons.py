@@ -80,5 +80,5 @@ def _is_locked(path: str) -> bool:
     except (PermissionError, BlockingIOError):
         return True
     except FileNotFoundError:
-        pass  # Its Python has ended just now.
+        pass  # The Python process that had the file has just ended.
     return False

@@ -58,8 +58,8 @@ class SharedGpuCheck:
         """Check workers of one role that have just started beside the `running` ones."""
         if not self._is_needed:
             return
-        # Forget ended workers only if their role was added later. The roles of the launch are meant
-        # to run together, even if one of them ends quickly.
+        # Forget a worker that has ended only if its role was added to the running job. The roles of
+        # the launch are meant to run together, so count them all even if one ends quickly.
         self._request_by_worker = {
             name: request
             for name, request in self._request_by_worker.items()
@@ -93,11 +93,13 @@ def _find_ignored_request(spec: WorkerSpec, desired: DesiredRole) -> _IgnoredReq
     if not is_ignored or role.resource.implied:
         return None
 
-    # Workers with different masks are meant to use different GPUs.
+    # Count workers with different values of CUDA_VISIBLE_DEVICES as separate users, since they are
+    # meant to use different GPUs.
     mask = spec.env.get(MASK_VARIABLE, "")
     if not amount:
-        # Ray's actors and virtual local ranks get a mask without a requested GPU count. Count all
-        # such workers with the same mask as one user of that GPU.
+        # Ray's actors, and workers with a virtual local rank, get CUDA_VISIBLE_DEVICES without
+        # asking for a number of GPUs. Count all such workers that have the same value as one user
+        # of that GPU.
         user = ("", mask)
     elif role.kind == "elastic" or role.rank_based_gpu_selection:
         user = (role.name, mask)

@@ -98,7 +98,7 @@ class Orphans:
 
 def _reap_tree_members(members: Sequence[proctable.ProcessInfo]) -> None:
     for info in members:
-        with suppress(ChildProcessError):  # Its parent has not exited yet.
+        with suppress(ChildProcessError):  # It is not our child until its own parent has exited.
             spawn.reap(info.pid, os.WNOHANG)
 
 

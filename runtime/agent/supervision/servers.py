@@ -64,8 +64,8 @@ class ServerPorts:
         """Return the port for a server's next process. Raise `ResourceInsufficientError`."""
         last = self._ports.get(name)
         # Reuse the last port if it is free. Closed connections block a port for a minute, unless
-        # the server sets `SO_REUSEADDR`, as nearly all do. Rely on that only if the server became
-        # ready last time: one that has failed to start may be the exception.
+        # the server sets `SO_REUSEADDR`, as nearly all do. Assume that option only if the server
+        # became ready last time, since one that has failed to start may be one that lacks it.
         if last is not None and is_free(last.number, reuse=last.was_ready):
             number = last.number
         else:

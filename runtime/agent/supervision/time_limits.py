@@ -25,8 +25,9 @@ _STACK_TIMEOUT_S = 1.0
 
 async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
     """Watch the limited calls of this host's workers, until this is cancelled."""
-    # Do not count the time in which a scheduler has suspended the job. Allow for the stack timeout
-    # between two ticks, since a round of the loop may wait that long for stacks.
+    # Measure with a clock that leaves out the time in which a scheduler has suspended the job. The
+    # clock detects that by a gap between two ticks, so tell it that a round of the loop may take as
+    # long as the wait for stacks.
     clock = AwakeClock(max(_CHECK_INTERVAL_S, _STACK_TIMEOUT_S))
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)

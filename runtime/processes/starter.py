@@ -49,8 +49,8 @@ _ENV_VARS_APPLIED_BY_WORKER = frozenset(
     (
         "PYTHONUNBUFFERED",
         "PYTHONFAULTHANDLER",
-        # torch reads this when it makes a process group, and not at import. Only elastic roles set
-        # it by default.
+        # torch reads the next variable when it makes a process group, and not at import. Only
+        # elastic roles set it by default.
         "TORCH_NCCL_ASYNC_ERROR_HANDLING",
     )
 )
@@ -235,7 +235,8 @@ class _ZygoteClient:
             answer = await self._ask_zygote(
                 request, fds, zygote.ForkAnswer, _FORK_TIMEOUT_S, "forking"
             )
-            # Each worker waits for one byte before it begins.
+            # Let the workers begin, now that we have their pids. Each of them waits for one byte on
+            # this pipe.
             os.write(begin_write, bytes(len(answer.pids)))
         finally:
             for fd in (*spec_fds, null, begin_read, begin_write):

@@ -21,7 +21,7 @@ class ProbeLineFilter:
 
     def expect_probe(self, ip: str, port: int, path: str) -> None:
         """Note that a GET of `path` is about to be sent from this address and port."""
-        # uvicorn logs the client's port, and most other servers do not.
+        # Make the client's port optional, since uvicorn logs it and most other servers do not.
         client = rf"(?<![\d.]){re.escape(ip)}(?::{port})? "
         request = rf"GET {re.escape(path)} HTTP/1\.1"
         line = rf"(?m)^.*{client}.*{request}{_QUOTES_AND_COLOURS}(?P<status>\d\d\d)\b.*\n"

@@ -226,8 +226,8 @@ class Screen:
         # Keep a frame open while the hidden cursor is in a row with text. That is where rich leaves
         # the cursor between two frames.
         rests_in_frame = self._is_cursor_hidden and bool(row.text)
-        # Keep the rows open after a recent move up too. On a busy host, tqdm may be delayed while
-        # its cursor is in a nested bar.
+        # Also keep the rows open if the cursor has recently moved up. On a busy host, tqdm may be
+        # delayed while its cursor is in a nested bar.
         is_in_nested_bar = self.has_moved_up_lately and not row.is_blank()
         if not (rests_in_frame or is_in_nested_bar or self._has_returned_to_finished_row):
             self._finish_rows(self._top_visited_row)

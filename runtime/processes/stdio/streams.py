@@ -199,14 +199,14 @@ class StreamCopier:
                 shown_lines = self._probe_lines.filter(lines)
                 self._tail.feed(shown_lines)
                 await self._write_to_file(lines)
-                # Do not repeat text that the console has already got as a sample of an open row,
-                # which can happen at the stream's end.
+                # Do not repeat text that the console has already shown while the line was
+                # unfinished, which can happen at the stream's end.
                 if lines != self._text_on_console:
                     self._write_to_console(shown_lines, is_last=is_last)
                 self._text_on_console = b""
         if self._rows_on_terminal and (lines or is_last):
-            # Redraw the open rows now, or the terminal would briefly show these lines twice: as
-            # finished lines and as open rows.
+            # Redraw the unfinished rows, such as progress bars, now. Otherwise the terminal would
+            # briefly show these lines twice, both as finished and as unfinished.
             self._update_terminal()
 
     async def _write_to_file(self, text: bytes, *, is_open: bool = False) -> None:

@@ -117,8 +117,9 @@ class HostedObject:
             handler = self._call_sync_method
         handler = functools.partial(handler, name)
 
-        # Add the time limit here and not at the export, so that it covers only the handler itself.
-        # A group's worker may hold a call back before it begins the handler.
+        # Add the time limit here, and not when the handler is exported, so that it counts only the
+        # time in the handler itself. A worker of a group may delay a call before it begins the
+        # handler.
         options = get_rpc_options(method)
         if options is not None and options.kill_after is not None:
             handler = limit_time(name, handler, options.kill_after)
@@ -158,7 +159,8 @@ class HostedObject:
         if name in self._added_methods:
             return types.MethodType(self._added_methods[name], self._instance)
         method = getattr(self._instance, name)
-        if callable(method) and not inspect.isroutine(method):  # It is a model, for example.
+        # It is a callable object, such as a model.
+        if callable(method) and not inspect.isroutine(method):
             return method.__call__
         return method
 

@@ -136,7 +136,8 @@ class NodeThread:
                 raise
             raise Closed(_NOT_RUNNING_MESSAGE) from None
         finally:
-            del future  # Otherwise its error would refer to itself, through its traceback.
+            # Avoid a reference cycle: the future holds the error, whose traceback holds this frame.
+            del future
 
     def call_soon(self, function: Callable[..., object], *args: Any) -> None:
         """Run `function(*args)` on the peer loop. Raises `Closed` if the node does not run."""
@@ -170,7 +171,8 @@ class NodeThread:
 
     def _submit_to_loop(self, work: Coroutine[Any, Any, T]) -> futures.SafeFuture[T]:
         """Start `work` on the loop. Raises `Closed` if the loop has ended."""
-        with self._lock:  # The loop cannot end between the check and the submission.
+        # Hold the lock, so that the loop cannot end between the check and the submission.
+        with self._lock:
             if self._loop is not None and self._is_thread_alive():
                 return futures.submit(work, self._loop)
         work.close()

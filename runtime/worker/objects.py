@@ -45,7 +45,7 @@ def load_object(entry: Entry) -> LoadedObject:
     scripts.install_empty_main()
 
     if entry.code:
-        from runtime.plan import by_value  # Few workers need cloudpickle.
+        from runtime.plan import by_value  # Imported late, since few workers need cloudpickle.
 
         by_value.enable()
         # Return an empty module, so that no `@rpc` functions are exported from it. The program that
@@ -157,7 +157,8 @@ def has_stage(class_or_instance: Any, name: str) -> bool:
     if name not in method.find_rpc_methods(cls):
         return getattr(class_or_instance, name, None) is not None
 
-    # Looked up on the class, an ordinary method still lacks its `self`.
+    # Pass a stand-in for `self`, since an ordinary method is unbound when it is looked up on the
+    # class.
     needs_self = inspect.isfunction(inspect.getattr_static(cls, name))
     arguments = [class_or_instance] if needs_self else []
     try:

@@ -55,8 +55,8 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
         yield
         return
     _set_up_gpu_and_group(spec)
-    # The group is destroyed only after a good end. When this rank fails, others may be inside a
-    # collective, and waiting for them would hide the failure.
+    # Destroy the group only if the program has succeeded. When this rank fails, others may be
+    # inside a collective, and waiting for them would hide the failure.
     try:
         yield
     except SystemExit as exit_request:
@@ -92,8 +92,9 @@ class HandlerGpu:
         self._spec = spec
         role = spec.job.roles[spec.info.role]
         shares_mask = role.kind == "elastic" or role.rank_based_gpu_selection
-        # Choose a GPU only if the worker shares its visible GPUs and is not local rank 0, since
-        # choosing starts CUDA. Any other worker's GPU is device 0, where each thread begins.
+        # Choosing a GPU starts CUDA, so do it only where it is needed: in a worker that sees the
+        # same GPUs as its neighbours, and is not local rank 0. Any other worker's GPU is device 0,
+        # on which every thread begins.
         self._must_choose_gpu = shares_mask and spec.info.local_rank > 0
         self._main_thread_id = threading.main_thread().ident
 
@@ -115,7 +116,8 @@ def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
     mask = spec.env.get(MASK_VARIABLE)
     if not mask:
         return
-    # The ranks of an elastic role have one mask on a host, so one warning is enough.
+    # Warn only in local rank 0 of an elastic role, whose ranks on one host all have the same
+    # CUDA_VISIBLE_DEVICES.
     if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
         return
     installed = gpu.count_installed()
@@ -158,7 +160,8 @@ def select_gpu(spec: WorkerSpec) -> str:
 
     if spec.job.device_type == "CPU" or not torch.cuda.is_available():
         return "cpu"
-    # With fewer visible devices than ranks, each rank may have been given its own, as number 0.
+    # Wrap around if there are fewer visible GPUs than ranks. Each rank may then have been given a
+    # GPU of its own, which it sees as number 0.
     index = spec.info.local_rank % torch.cuda.device_count()
     gpu.select(index)
     return f"cuda:{index}"

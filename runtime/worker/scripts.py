@@ -210,8 +210,9 @@ def _put_first_on_sys_path(folder: str, *, always: bool = False) -> None:
 
     own_folder = os.path.join(folder, "runtime")
     if find_other_runtime_package():
-        # `import runtime` must now find the user's package, so our modules cannot be imported
-        # later. Load what the watcher needs first, and then remove ours from `sys.modules`.
+        # The user has a package called `runtime` too, which `import runtime` must find from now on.
+        # Our modules cannot be imported after that, so first load those that the watcher thread
+        # needs, and then remove ours from `sys.modules`.
         import_answer_builder()
         our_modules = [name for name in sys.modules if name.partition(".")[0] == "runtime"]
         for name in our_modules:

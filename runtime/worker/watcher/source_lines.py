@@ -29,7 +29,7 @@ class SourceLines:
         new_paths = [path for path in paths if path not in self._lines_by_path]
         if not new_paths:
             return
-        # While a read hangs, no other is begun.
+        # Begin no new read while an earlier one hangs.
         if self._reader is None or not self._reader.is_alive:
             with suppress(RuntimeError):  # The process may start no more threads.
                 self._reader = HiddenThread(partial(self._read_files, new_paths))

@@ -376,8 +376,8 @@ class JobBuilder:
         """List the roles of each `with_collocation_all`, now that all roles are known."""
         collocations = []
         for excluded in self._exclusions:
-            # The symmetric difference keeps an excluded name that is not a role, so that validation
-            # later refuses it.
+            # Use the symmetric difference. It keeps an excluded name that is not a role, so that
+            # validation later refuses that name.
             names = sorted(self._roles.keys() ^ set(excluded))
             has_unknown_name = any(name not in self._roles for name in names)
             if len(names) > 1 or has_unknown_name:
@@ -423,7 +423,8 @@ def _copy_config(config: Any, problems: list[str]) -> Any:
 def _convert_entry(entry: object) -> Entry | str:
     """Turn a path, a function or a class into an `Entry`. Other text is parsed later."""
     if isinstance(entry, str):
-        # Workers cannot import this program by the name `__main__`, so its object is sent instead.
+        # Replace "__main__:name" with the object itself, which is then pickled. Workers cannot
+        # import this program by the name `__main__`.
         name_in_main = re.fullmatch(r"__main__[:.](\w+)", entry)
         if name_in_main:
             entry = getattr(sys.modules["__main__"], name_in_main[1], None)

@@ -77,8 +77,8 @@ def end_if_unused(error: BaseException | None = None) -> None:
     global _started_run
     if _started_run is None or clusters or _open_use_blocks:
         return
-    # End the job here only while the main thread is alive. After that, the job's own exit handler
-    # ends it.
+    # End the job here only while the main thread is alive. Once that thread has ended, the job's
+    # own exit handler ends the job.
     if threading.main_thread().is_alive():
         ending_run = _started_run
         _started_run = None

@@ -95,7 +95,8 @@ def _list_launch_candidates(earlier_words: Sequence[str], wants_option: bool) ->
             flag_without_value = flag
 
     if flag_without_value is not None:
-        # In a placeholder such as "N|gpu|cpu|auto", the words in lower case stand for themselves.
+        # Offer the lower-case words of a placeholder such as "N|gpu|cpu|auto", which are literal
+        # values.
         alternatives = flag_without_value.metavar.split("|")
         return [word for word in alternatives if re.fullmatch("[a-z]+", word)]
     return list(FLAGS_BY_NAME) if wants_option else []

@@ -47,7 +47,8 @@ def build_events(events: Sequence[JobEvent]) -> dict[str, Any]:
         else:
             rows += [_build_event_row(event, event.text) for event in equal_events]
     priorities = [_LOW_PRIORITY_BY_KIND.get(row["kind"], 0) for row in rows]
-    # The sort is stable, so among rows of one priority the oldest give way first.
+    # Keep the rows with the highest priority. The sort is stable, so among rows of one priority the
+    # oldest are dropped first.
     indexes = sorted(range(len(rows)), key=lambda index: priorities[index])
     shown_rows = [rows[index] for index in sorted(indexes[-_MAX_EVENT_ROWS:])]
     return {"events": shown_rows, "omitted": len(rows) - len(shown_rows)}
@@ -93,8 +94,8 @@ def rebuild_roles(
     job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent]
 ) -> dict[str, list[WorkerStatus]]:
     """Return the last status of each worker of a job that is over, by role."""
-    # Start from the job's record, and apply the outcome below. Unlike the events, these two also
-    # cover the hosts whose files cannot be read.
+    # Start from the job's record, and apply the job's outcome after the events. Unlike the events,
+    # the record and the outcome also cover the hosts whose files cannot be read.
     workers = {
         format_actor_name(role, rank): _make_ended_worker(role, rank, host.name)
         for host in job.hosts

@@ -115,7 +115,8 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
         if snapshot.has_ended and verdict.verdict != "failed":
             title = f"Ended: {verdict.verdict}"
     elif status.stage == "failed":
-        # A failed job with the verdict "none" is one that somebody has stopped.
+        # A job that counts as failed, although the diagnosis has found nothing wrong, has been
+        # stopped by somebody.
         title, tone = "Stopped", "plain"
 
     first_culprits = verdict.culprits[:1]

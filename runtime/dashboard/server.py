@@ -165,8 +165,8 @@ class _PageRequestHandler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(response.body)
 
-    # `BaseHTTPRequestHandler` looks up a `do_` method for each request, and refuses all other HTTP
-    # methods by itself.
+    # Route the usual HTTP methods to one handler. `BaseHTTPRequestHandler` itself refuses any
+    # method that has no `do_` attribute.
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = _respond
 
     def log_message(self, format: str, *args: Any) -> None:

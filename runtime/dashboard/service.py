@@ -109,8 +109,8 @@ class Dashboard:
                 return encode_answer(CachedAnswer(has_ended))
             case "/events.json":
                 events = await reader.events.read()
-                # The events are the last thing that the page asks for after it has learned of the
-                # job's end.
+                # Note that the page has read the job's outcome. Once it has learned of the job's
+                # end, the events are the last thing that it asks for.
                 if self._is_end_shown:
                     self._outcome_read.set()
                 return encode_answer(events, history.build_events)

@@ -41,8 +41,8 @@ class UsageDescriber:
         ]
         groups = [workers for workers in roles if workers]
         if len(groups) > _MAX_ROWS:
-            # Each actor is a role, so there can be hundreds of roles. Give the largest a row each,
-            # and merge the rest into the last row.
+            # A job can have hundreds of roles, since each actor of a Ray program is one. Give the
+            # largest roles a row each, and merge the rest into the last row.
             groups.sort(key=len, reverse=True)
             groups[_MAX_ROWS - 1 :] = [list(chain.from_iterable(groups[_MAX_ROWS - 1 :]))]
         rows = [self._build_row(workers) for workers in groups]

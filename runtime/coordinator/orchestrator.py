@@ -52,11 +52,12 @@ class TrainingOrchestrator:
         self._link = _create_link(coordinator_url)
         self._is_registered = False
 
-        # What nobody has set stays None until the coordinator decides it.
+        # A rank or world size that nobody has set stays None until the coordinator decides it.
         self.rank: int | None = None
         self.world_size: int | None = None
-        # If the user gives another `world_size`, ignore the rank in a process group that the
-        # program has formed itself. A run may span several such groups, each with its own rank 0.
+        # If the program has formed its own process group, and passes a different `world_size`,
+        # ignore the rank in that group. A run may span several such groups, each with its own rank
+        # 0.
         has_other_size = world_size is not None and world_size != self._link.world_size
         is_other_world = has_other_size and identify_rank().is_own_group
         if self._link.knows_rank and not is_other_world:

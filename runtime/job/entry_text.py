@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from runtime.errors import ConfigError
 from runtime.job import Entry
 
-# Keep these patterns as strings, which `re` compiles at their first use. Launching a script needs
-# none of them.
+# Keep these patterns as strings, which `re` compiles at their first use. Launching a script from
+# the command line needs none of them.
 _DOTTED_NAME_PATTERN = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
 _OBJECT_PATH_PATTERN = f"{_DOTTED_NAME_PATTERN}:{_DOTTED_NAME_PATTERN}"
 _QUOTED_OR_ESCAPED_PATTERN = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""

@@ -21,11 +21,12 @@ def resolve_restart(job: JobSpec, role: RoleSpec) -> Restart:
     limit = role.restart.max
     if role.restart.has_default_max and limits:
         limit = max(limits)
-    # With `has_default_max`, each answered call resets a service's restart count. Turn that off if
-    # a partner is a driver, or the service could restart the driver from its beginning for ever.
+    # Turn `has_default_max` off if any of these roles is a driver (a role whose end the job waits
+    # for). With that flag, each answered call resets a service's restart count, so the service
+    # could restart the driver from its beginning for ever.
     has_driver = any(member.driver for member in members)
-    # Leave `only_killed` off, so that errors cause a restart too. The death of one partner often
-    # shows as an error in another.
+    # Leave `only_killed` off, so that errors cause a restart too. When one of these roles dies,
+    # that often shows as an error in another.
     return Restart(
         "gang",
         limit,

@@ -162,7 +162,7 @@ def read_unsaved_steps(address: str) -> list[UnsavedStep]:
     try:
         with open(locate_unsaved_steps(address), "rb") as file:
             rows = json.load(file)
-    except (OSError, ValueError):  # The worker has written none, or was killed while it wrote it.
+    except (OSError, ValueError):  # The worker has left no file, or was killed while it wrote one.
         return []
     return [UnsavedStep(path, step, shorten_text(error)) for path, step, error in rows]
 

@@ -24,7 +24,7 @@ def sees_gpus() -> bool:
     """Return whether this process is shown a GPU, whether or not its driver works."""
     torch = get_imported("torch")
     if torch is not None:
-        return bool(torch.cuda.device_count() > 0)  # Unlike `is_available`, this only asks NVML.
+        return bool(torch.cuda.device_count() > 0)  # Unlike `is_available`, this asks NVML.
     from runtime.plan.hostinfo import count_gpus
 
     return count_gpus() > 0

@@ -159,7 +159,7 @@ class HostedObject:
         if name in self._added_methods:
             return types.MethodType(self._added_methods[name], self._instance)
         method = getattr(self._instance, name)
-        # It is a callable object, such as a model.
+        # For a callable object, such as a model, return its `__call__` method.
         if callable(method) and not inspect.isroutine(method):
             return method.__call__
         return method

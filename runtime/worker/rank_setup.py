@@ -116,7 +116,7 @@ def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
     mask = spec.env.get(MASK_VARIABLE)
     if not mask:
         return
-    # Warn only in local rank 0 of an elastic role, whose ranks on one host all have the same
+    # In an elastic role, warn only in local rank 0, since its ranks on one host all have the same
     # CUDA_VISIBLE_DEVICES.
     if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
         return

@@ -253,8 +253,8 @@ class Arrival:
         """
         transferred_definitions.add(definition)
         main = vars(sys.modules["__main__"])
-        # Never add to `__main__` in the program that has launched the job, or in a worker that runs
-        # a script. Their own globals must stay as they are.
+        # Never add to `__main__` in the program that drives the job, or in a worker that runs a
+        # script. Their own globals must stay as they are.
         if definition.__module__ != "__main__" or self.is_program or "__file__" in main:
             return
         name = definition.__qualname__
@@ -305,8 +305,8 @@ def _update_class_from_other_worker(
             # along, and so use its model, for example, in place of ours.
             _warn_of_kept_method(f"{cls.__qualname__}.{name}")
             continue
-        # Forget the attribute's digest, so that this forwarded copy is replaced when the launching
-        # program next sends the class.
+        # Forget the attribute's digest, so that this forwarded copy is replaced when the program
+        # that drives the job next sends the class.
         class_digests[cls].pop(name, None)
         if name in attributes:
             setattr(cls, name, attributes[name])

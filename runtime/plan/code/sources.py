@@ -35,7 +35,8 @@ def _read_notebook_source(file: str, code: CodeType) -> list[str]:
 def _make_code(arrival: Arrival, marshalled: bytes, source: list[str]) -> CodeType:
     """Rebuild a code object, and put its `source` where `linecache` finds it."""
     code: CodeType = marshal.loads(marshalled)
-    # Skip this in the launching program, which already has the source of its notebook cells.
+    # Skip this in the program that drives the job, which already has the source of its notebook
+    # cells.
     if source and not arrival.is_program:
         file = code.co_filename
         start = code.co_firstlineno - 1

@@ -137,9 +137,9 @@ class Launcher:
         try:
             outcome = await self._run_session(listener)
             session = self._session
-            # Try once more if the rendezvous accepted this host, but the job then turned it away,
-            # as a job does that has begun to stop. That job frees the rendezvous for the next one.
-            # Under `srun` there is no next job.
+            # Try once more if the rendezvous accepted this host but the job's master did not, as
+            # happens when the job is already stopping. The second try waits for the next job at
+            # that rendezvous. Under `srun` no next job follows, so do not retry.
             if session and session.was_turned_away and not self.options.slurm_step:
                 self._session = None
                 outcome = await self._run_session(listener)

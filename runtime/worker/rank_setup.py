@@ -116,8 +116,9 @@ def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
     mask = spec.env.get(MASK_VARIABLE)
     if not mask:
         return
-    # In an elastic role, warn only in local rank 0, since its ranks on one host all have the same
-    # CUDA_VISIBLE_DEVICES.
+    # In an elastic role, warn only in local rank 0, since its ranks on one host normally share one
+    # CUDA_VISIBLE_DEVICES. With --virtual-local-rank they do not, and only that rank's GPU is
+    # checked.
     if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
         return
     installed = gpu.count_installed()

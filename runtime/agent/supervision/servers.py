@@ -63,9 +63,9 @@ class ServerPorts:
     def assign(self, name: str) -> int:
         """Return the port for a server's next process. Raise `ResourceInsufficientError`."""
         last = self._ports.get(name)
-        # Reuse the last port if it is free. Closed connections block a port for a minute, unless
-        # the server sets `SO_REUSEADDR`, as nearly all do. Assume that option only if the server
-        # became ready last time, since one that has failed to start may be one that lacks it.
+        # Reuse the last port if it is free. Test that with `SO_REUSEADDR` only if the server became
+        # ready last time. A server that failed to start may not set that option, and closed
+        # connections then block its port for a minute.
         if last is not None and is_free(last.number, reuse=last.was_ready):
             number = last.number
         else:

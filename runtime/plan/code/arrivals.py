@@ -113,7 +113,8 @@ class Arrival:
         """
         code, namespace, *rest = arguments
         if header.origin[0] == self._receiving_process_name:
-            # This process's own function has come back. Make a plain copy, and merge nothing.
+            # This process sent the function itself, so copy it with the globals that it arrives
+            # with. Merging globals only serves to bring another process's changes into this one.
             return make(*arguments)
         if header.digest is not None:
             existing: Any = vars(sys.modules["__main__"]).get(header.qualname)

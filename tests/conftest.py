@@ -219,6 +219,8 @@ def _loop_is_clean(_nothing_left_behind: None, request: pytest.FixtureRequest) -
     # The kernel answers for a cgroup's files from memory, so reading them waits for no disk.
     cgroup_readers = {"count_cpus", "find_memory_limits"}
     guard.functions["io.TextIOWrapper.read"].can_block_in("processes/cgroups.py", cgroup_readers)
+    # A job's folder holds its unix sockets, so it is local, and listing it waits for no server.
+    guard.functions["os.listdir"].can_block_in("processes/jobdir.py", "remove_job_dir")
     # At its first large message, pyzmq starts a thread and waits until that runs.
     guard.functions["threading.Lock.acquire"].can_block_in("zmq/utils/garbage.py", "start")
     # The thread that frees memory for a loop is started in the same way.

@@ -25,7 +25,7 @@ def mark_parent(tmp_path, monkeypatch):
 def test_one_child_is_warned_at_once_and_may_join_but_a_second_is_refused(mark_parent, caplog):
     mark_parent(RANK)
     with check_for_parent_rank(RANK):
-        assert "started by rank 0" in caplog.text
+        assert "a child of rank 0" in caplog.text
         assert "__main__" in caplog.text
         with pytest.raises(MisuseError, match="__main__"), check_for_parent_rank(RANK):
             pass

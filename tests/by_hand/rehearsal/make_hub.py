@@ -20,18 +20,24 @@ ARCHITECTURES = {
 }
 
 
-def write_model(folder, architecture):
+def write_tokenizer(folder, chat_template):
+    """Write a tokenizer of single bytes, and return the size of its vocabulary."""
     # Without its kernels vLLM always samples token 0, which here ends the answer.
     symbols = ["<|im_end|>", "<|im_start|>", "<|endoftext|>", *sorted(ByteLevel.alphabet())]
     vocabulary = {symbol: index for index, symbol in enumerate(symbols)}
     tokenizer = Qwen2Tokenizer(vocabulary, [], eos_token="<|im_end|>")
     tokenizer.add_tokens(["<|im_start|>"], special_tokens=True)
-    tokenizer.chat_template = (files("trl") / "chat_templates/qwen2_5.jinja").read_text()
+    tokenizer.chat_template = chat_template
     tokenizer.save_pretrained(folder)
+    return len(symbols)
 
+
+def write_model(folder, architecture):
+    chat_template = (files("trl") / "chat_templates/qwen2_5.jinja").read_text()
+    vocab_size = write_tokenizer(folder, chat_template)
     config = AutoConfig.for_model(
         architecture,
-        vocab_size=len(symbols),
+        vocab_size=vocab_size,
         hidden_size=64,
         intermediate_size=64,
         num_hidden_layers=1,

@@ -214,6 +214,27 @@ def test_a_destructor_that_uses_ray_at_exit_gets_an_error_and_does_not_hang(
     assert "since Python is exiting" in job.out + job.err, job.describe()
 
 
+def test_a_scripts_program_exits_quietly_if_python_then_starts_no_thread(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "program.py",
+        """
+        import atexit, threading, ray
+
+        def refuse(thread):  # as Python 3.12.0 to 3.12.2 do
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        ray.init()
+        atexit.register(setattr, threading.Thread, "start", refuse)
+        """,
+    )
+    write("run.sh", f"{sys.executable} program.py")
+    job = launch("--as-ray", "bash", "run.sh")
+    assert job.wait(120) == 0, job.describe()
+    assert "Traceback" not in job.out + job.err, job.describe()
+
+
 def test_only_the_path_gives_our_ray_and_several_workers_are_refused(
     shell: Callable[..., str],
 ) -> None:

@@ -12,7 +12,6 @@ from dataclasses import replace
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 
-from runtime.base.user_program.start_variables import ADDRESS_NAMES
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Plan
 
@@ -49,8 +48,7 @@ _LOCAL_NAMES = (
     # passed on.
     "CONDA_* LMOD_* MODULEPATH* MODULESHOME MODULES_* LOADEDMODULES",
     # The machine, its scratch folder and its devices.
-    ADDRESS_NAMES,
-    "HOST HOSTNAME NODE_NAME POD_* TMPDIR TMP TEMP",
+    "HOST HOSTNAME *HOST_IP *LOCAL_IP NODE_IP NODE_NAME POD_* TMPDIR TMP TEMP",
     "NVIDIA_VISIBLE_DEVICES HIP_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ASCEND*_VISIBLE_DEVICES",
     "HABANA_VISIBLE_* GPU_DEVICE_ORDINAL ZE_AFFINITY_MASK ONEAPI_DEVICE_SELECTOR",
     "MLU_VISIBLE_DEVICES MUSA_VISIBLE_DEVICES TPU_VISIBLE_* NEURON_RT_VISIBLE_CORES",

@@ -15,9 +15,6 @@ from typing import NamedTuple
 
 CHECKSUMS_VARIABLE = "RUNTIME_START_CHECKSUMS"
 
-ADDRESS_NAMES = "*HOST_IP *LOCAL_IP NODE_IP POD_IP"
-"""The shell patterns of the variables that tell a library the address of its own host."""
-
 VariableChanges = Mapping[str, str | None]
 """The new value of each variable that has changed, or None for one that was deleted."""
 

@@ -302,8 +302,8 @@ class Checks:
             may_end.set()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert events == ["load has ended"]
-            assert engine.receiver.version is None
+            assert set(events) == {"load has ended"}
+            assert engine.receiver.version is not None
 
             reopen_with_model(engine, verify=True)
             return await engine.receiver.update_async()

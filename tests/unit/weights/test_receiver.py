@@ -225,7 +225,8 @@ def test_values_that_overflow_in_the_model_are_named(job, sender, caplog):
     assert "large" in caplog.text
 
 
-def test_a_cancelled_update_ends_only_after_its_last_write(job, sender):
+@pytest.mark.parametrize("company", ["none", "another call", "another rank", "a stop"])
+def test_a_cancelled_update_finishes_its_transfer_unless_the_worker_stops(job, sender, company):
     has_begun = threading.Event()
     may_end = threading.Event()
 
@@ -238,17 +239,41 @@ def test_a_cancelled_update_ends_only_after_its_last_write(job, sender):
         await asyncio.to_thread(has_begun.wait, WAIT_S)
         with pytest.raises(MisuseError, match="would block a thread"):
             receiver.update()
+        if company == "another call":
+            other_call = asyncio.create_task(receiver.update_async())
+            await asyncio.sleep(0)
         for _ in range(2):
             task.cancel()
             await asyncio.sleep(0.005)
         assert not task.done()
+        if company == "a stop":
+            job["near-0"].stop_deadline = 1.0
         may_end.set()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert await receiver.update_async() == 1
+        assert receiver.version == (None if company == "a stop" else 1)
+        if company == "another call":
+            assert await other_call == 1
 
-    receiver = job.open_receiver("trainer-0", load=load)
-    asyncio.run(cancel_in_load())
+    replica = [0, 1] if company == "another rank" else [0]
+    receiver = job.open_receiver("near-0", load=load, replica=replica)
+    others = [Engine(job, f"near-{rank}", replica=replica).start_update() for rank in replica[1:]]
+    job["near-0"].run(asyncio.run, cancel_in_load())
+    assert all(other.result(WAIT_S) == 1 for other in others)
+
+
+@pytest.mark.parametrize("replica", [[0], [0, 1]])
+def test_a_cancelled_update_that_only_waits_ends_at_once(job, sender, replica):
+    async def give_up():
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(engines[0].receiver.update_async(min_version=2), 0.02)
+
+    engines = [Engine(job, f"near-{rank}", replica=replica) for rank in replica]
+    update_together(engines)
+    job["near-0"].run(asyncio.run, give_up())
+    assert engines[0].receiver.version == 1
+    sender.publish(2, tensors=make_weights(2))
+    assert set(update_together(engines)) == {2}
 
 
 def test_a_loader_that_needs_the_event_loop_is_not_paused(job, sender):

@@ -138,3 +138,70 @@ def test_nothing_is_kept_of_names_that_were_used() -> None:
         _arrive(machine, "t-1.0", number, f"step-{number}")
     state = machine.dump()
     assert (state["arrived"], state["completed"]) == ([], 100)
+
+
+def _meet(machine, *peers, name="x"):
+    for peer in peers:
+        effects = _arrive(machine, peer, 1, name)
+    assert len(effects) == len(peers)
+
+
+def _list_passed(machine, peer, name="x"):
+    """Ask a new master, which has only the dumped state."""
+    elected = PlainDataAdapter(Barrier())
+    elected.load(machine.dump())
+    [reply] = elected.handle({"op": "passed", "name": name}, CallId(peer, 9), 0)
+    return reply.value
+
+
+def test_a_restarted_member_learns_who_has_passed_without_it():
+    machine = _barrier(3)
+    for name in "wx":
+        _meet(machine, "t-0.0", "t-1.0", "t-2.0", name=name)
+    assert _list_passed(machine, "t-0.0") == []
+
+    _tell(machine, "t-0", 1)
+    assert _list_passed(machine, "t-0.1", "w") == ["t-1", "t-2"]
+    assert _list_passed(machine, "t-0.1", "new") == []
+    _arrive(machine, "t-0.1", 1)
+    _tell(machine, "t-1", 1)
+    assert _list_passed(machine, "t-1.1") == ["t-2"]
+
+
+def test_members_that_have_all_restarted_meet_anew():
+    machine = _barrier(2)
+    _meet(machine, "t-0.0", "t-1.0")
+    _tell(machine, "t-0", 1)
+    _tell(machine, "t-1", 1)
+    assert _list_passed(machine, "t-0.1") == []
+
+    _meet(machine, "t-0.1", "t-1.1")
+    _tell(machine, "t-0", 2)
+    assert _list_passed(machine, "t-0.2") == ["t-1"]
+
+
+def test_a_barrier_to_which_a_process_comes_twice_is_not_passed_for_good():
+    machine = _barrier(3)
+    _meet(machine, "t-0.0", "t-1.0", "t-2.0")
+    _tell(machine, "t-0", 1)
+    _arrive(machine, "t-1.0", 1)
+    assert _list_passed(machine, "t-0.1") == []
+
+    _arrive(machine, "t-0.1", 1)
+    _arrive(machine, "t-2.0", 1)
+    _tell(machine, "t-0", 2)
+    assert _list_passed(machine, "t-0.2") == []
+
+
+def test_what_is_remembered_grows_neither_with_steps_nor_with_restarts_or_roles():
+    machine = _barrier(2)
+    sizes = set()
+    for step in range(100, 200):
+        _tell(machine, "t-1", step)
+        _meet(machine, "t-0.0", f"t-1.{step}", name=f"step-{step}")
+        _tell(machine, f"e{step}-0", 0, role=f"e{step}")
+        _meet(machine, f"e{step}-0.0")
+        _tell(machine, f"e{step}-0", 0, role=f"e{step}", state="removed")
+        if step >= 160:
+            sizes.add(len(str(machine.dump())))
+    assert len(sizes) == 1

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from runtime.calls import context
+from runtime.control import public
+from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.public import (
     barrier,
     barrier_async,
@@ -20,6 +23,7 @@ from runtime.control.public import (
     members_async,
 )
 from runtime.errors import MisuseError, Timeout, VersionConflict
+from tests.unit.calls.support import until
 from tests.unit.control.cluster import Job, Worker, actors, running
 
 
@@ -165,3 +169,22 @@ async def test_a_timeout_below_zero_is_refused(worker: tuple[Job, Worker]) -> No
 def test_outside_of_a_job_it_says_how_to_start_one() -> None:
     with pytest.raises(MisuseError, match="not part of a job"):
         barrier("x")
+
+
+async def test_a_restarted_worker_warns_at_a_passed_barrier_and_still_waits(monkeypatch, caplog):
+    monkeypatch.setattr(public, "_BARRIER_PATIENCE_S", 0)
+    async with running(actors(("trainer", 2))) as (job, (one, two)):
+        await asyncio.gather(*(each.client.ask(ArriveAtBarrier("up")) for each in (one, two)))
+        await job.exited(one, "SIGKILL", -9, final=False)
+        job.plan = [replace(actor, restart_count=1) for actor in job.plan]
+        async with job.worker("trainer-0") as new:
+            loop = asyncio.get_running_loop()
+            context.install(context.Context(loop, new.endpoint, new.client, new.client))
+            try:
+                waiting = asyncio.create_task(barrier_async("up"))
+                await until(lambda: "barrier 'up', which trainer-1 passed" in caplog.text)
+                assert not waiting.done()
+                await two.client.ask(ArriveAtBarrier("up"))
+                await waiting
+            finally:
+                context.install(None)

@@ -201,3 +201,16 @@ async def test_of_ranks_that_look_at_once_one_leaves_its_note(join_gang):
     store = JobStore(identify_saver())
     looks = [asyncio.to_thread(store.compare_set, "note", "", note) for note in "abcdef"]
     assert len(set(await asyncio.gather(*looks))) == 1
+
+
+@pytest.mark.may_block
+async def test_a_role_that_is_added_again_ignores_the_old_note(join_gang, monkeypatch):
+    await compare(join_gang(0, "old"))
+    added_again = join_gang(0, "new", attempt=1)
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "0")
+    await compare(added_again)
+
+    other_rank = join_gang(1, "old", attempt=1)
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "0")
+    with pytest.raises(CheckpointError, match="rank 0 finds step 20, but rank 1 finds step 10"):
+        await compare(other_rank)

@@ -61,8 +61,12 @@ def find_mpirun_variables(env: Mapping[str, str]) -> MpirunVariables | None:
     # run in that shell is not a rank.
     if "SLURM_STEP_NUM_TASKS" in env:
         return None
-    if has_pmi_rank:
-        return _PALS if _PALS.local_rank in env else _PMI
+    # Require one of Cray's own variables. srun sets the rank and the size of PMI too, and its tasks
+    # may have deleted Slurm's variables in order to run alone.
+    if has_pmi_rank and _PALS.local_rank in env:
+        return _PALS
+    if has_pmi_rank and (_PMI.local_rank in env or "PALS_RANKID" in env):
+        return _PMI
     # Ignore PALS_RANKID in a worker of our launcher, which has RUNTIME_ACTOR. The worker merely
     # inherits the variable if mpiexec has started the launcher.
     if env.get("PALS_RANKID") and "RUNTIME_ACTOR" not in env:

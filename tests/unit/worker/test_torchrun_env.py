@@ -62,6 +62,11 @@ def test_empty_or_partial_variables_of_mpirun_make_no_rank() -> None:
     assert find_external_rank({"PMI_RANK": "0", "MPI_LOCALRANKID": "0"}) is None
 
 
+def test_a_task_of_srun_that_has_deleted_slurms_variables_is_no_rank() -> None:
+    assert find_external_rank({"PMI_RANK": "1", "PMI_SIZE": "2", "PMI_FD": "9"}) is None
+    assert find_mpirun_variables({"PMI_RANK": "1", "PMI_SIZE": "2", "PMI_LOCAL_RANK": "0"})
+
+
 def test_the_shell_of_a_slurm_allocation_is_no_rank() -> None:
     assert (
         find_external_rank({"SLURM_JOB_ID": "77", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}) is None

@@ -77,6 +77,7 @@ def test_what_dead_jobs_left_long_ago_is_removed_and_nothing_else(tmp_path: Path
     for name in ("dead", "alive", "young"):
         make_job_dir(str(above / name))
     (above / "dead" / "other").write_text("")
+    (above / "dead" / "held.7.1").symlink_to("s3://bucket/steps")
     with socket.socket(socket.AF_UNIX) as gone, socket.socket(socket.AF_UNIX) as listening:
         gone.bind(str(above / "dead" / "agent"))
         listening.bind(str(above / "alive" / "agent"))

@@ -6,6 +6,7 @@ from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.diagnosis.worker_state import ThreadStack
+from runtime.weights.control.messages import describe_delivery_wait, describe_update_wait
 from tests.support.simulated_looks import in_library, in_user_code, make_trainers, take_looks
 
 C10D = "torch/distributed/distributed_c10d.py"
@@ -31,6 +32,15 @@ def test_a_save_that_waits_for_another_rank_says_that_all_must_save(awaited_rank
     [wait] = list_waits(take_looks(trainers)[-1])
     assert ("every rank must call save()" in wait.detail) == (awaited_rank == 1)
     assert ("alone=True" in wait.detail) == (awaited_rank == 1)
+    assert ("keep=" in wait.detail) == (awaited_rank == 1)
+
+
+@pytest.mark.parametrize("describe", [describe_delivery_wait, describe_update_wait])
+def test_a_publish_that_waits_says_that_the_receivers_must_update(describe):
+    trainers = make_trainers(2)
+    trainers[0].wait("weights", ["trainer-1"], what=describe("policy").what)
+    [wait] = list_waits(take_looks(trainers)[-1])
+    assert ("update()" in wait.detail) == (describe is describe_delivery_wait)
 
 
 def test_a_queue_without_an_owner_is_named_beside_those_that_exist():

@@ -254,6 +254,21 @@ def check_shifted_resume_of_trainer_is_told():
     assert "skipped or repeated" in train("Shorter", 4, 2, length=80, checkpoint=saved)
 
 
+def check_a_schedule_that_ends_early_is_told():
+    log = BufferingHandler(100)
+    logging.getLogger("runtime.datasets.accelerate.schedules").addHandler(log)
+    accelerator = Accelerator(cpu=True)
+    for factor, count in [(accelerator.num_processes, 0), (1, accelerator.is_main_process)]:
+        batches = loader(range(40), batch_size=2)
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1)
+        schedule = transformers.get_cosine_schedule_with_warmup(optimizer, 2, len(batches) * factor)
+        batches, optimizer, schedule = accelerator.prepare(batches, optimizer, schedule)
+        for _ in batches:
+            optimizer.step()
+            schedule.step()
+        assert len(log.buffer) == count
+
+
 def main():
     first = Accelerator(cpu=True)
     if first.is_main_process:
@@ -267,6 +282,7 @@ def main():
     check_each_sample_comes_once()
     check_settings_of_a_plain_loader()
     check_uneven_batches_are_gathered()
+    check_a_schedule_that_ends_early_is_told()
     check_resumes()
     check_a_stream_around_the_dataset()
     check_trainer()

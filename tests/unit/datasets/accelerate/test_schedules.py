@@ -1,0 +1,62 @@
+"""Warn of a schedule that has ended. `with_accelerate.py` does this with the real accelerate."""
+
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+
+from runtime.datasets.accelerate import schedules
+
+RANKS = 2
+STEPS = 20
+
+
+def decay_to_floor(step, num_training_steps):
+    return max(0.1, 1 - step / num_training_steps)
+
+
+def warm_up_then_cosine(optimizer, length):
+    warm_up = lr_scheduler.LinearLR(optimizer, total_iters=2)
+    cosine = lr_scheduler.CosineAnnealingLR(optimizer, length - 2)
+    return lr_scheduler.SequentialLR(optimizer, [warm_up, cosine], [2])
+
+
+SCHEDULES = {
+    "linear": lr_scheduler.PolynomialLR,
+    "cosine": partial(lr_scheduler.CosineAnnealingLR, eta_min=0.1),
+    "one cycle": lambda optimizer, length: lr_scheduler.OneCycleLR(optimizer, 1, length),
+    "sequential": warm_up_then_cosine,
+    "floor": lambda optimizer, length: lr_scheduler.LambdaLR(
+        optimizer, partial(decay_to_floor, num_training_steps=length)
+    ),
+}
+
+
+class Prepared(SimpleNamespace):
+    __hash__ = object.__hash__
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.parametrize(
+    ("length", "warns"), [(STEPS, True), (RANKS * STEPS, False), (RANKS * (STEPS - 1), False)]
+)
+def test_only_a_schedule_that_is_far_too_short_gets_a_warning(name, length, warns, monkeypatch):
+    warnings = set()
+    monkeypatch.setattr(schedules, "warn_once", lambda _log, text: warnings.add(text))
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1, momentum=0.9)
+    scheduler = SCHEDULES[name](optimizer, length)
+    prepared = Prepared(
+        scheduler=scheduler,
+        step_with_optimizer=True,
+        split_batches=False,
+        gradient_state=SimpleNamespace(sync_gradients=True),
+    )
+    for _ in range(STEPS):
+        optimizer.step()
+        for _ in range(RANKS):
+            if name != "one cycle" or scheduler.last_epoch < length:
+                scheduler.step()
+        schedules._count_step(prepared)
+    assert len(warnings) == warns

@@ -241,11 +241,13 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
     train(publish_every=100, saves=False)  # an evaluation
     train(publish_every=100)
     train(updates=False)
+    train(updates=False, saves=False)
+    train(publish_every=20, saves=False)
     """
     write("program.py", make_program(program))
     _, *outputs = shell("python program.py").split("LOOP")
     warning = "no worker has fetched a new version of the weights 'policy' during 16 batches"
-    assert [output.count(warning) for output in outputs] == [1, 0, 0, 0, 1, 1]
+    assert [output.count(warning) for output in outputs] == [1, 0, 0, 0, 1, 1, 1, 0]
 
 
 JOB = """

@@ -60,6 +60,7 @@ async def test_five_items_on_four_members() -> None:
         texts = RoleGroup("r").call_batch("double", 5, [1, 2, 3, 4, 5], "text", Whole([1]), scale=3)
         assert len(texts) == 5, "known at once"
         assert await texts == [3, 6, 9, 12, 15]
+        assert await asyncio.to_thread(texts.result, 5) == [3, 6, 9, 12, 15]
         assert texts[-1] == 15
         assert texts[1:4] == [6, 9, 12]
         assert [d.seen for d in doublers] == [

@@ -35,7 +35,7 @@ class JobBuilder:
     builder = runtime.JobBuilder().config({"lr": 1e-5})
     builder.role("trainer").train(train).total(8).resource(accelerator=1)
     builder.role("reward").run(Reward).total(2).not_driver()
-    exit_code = builder.build().submit()
+    sys.exit(builder.build().submit())
     ```
 
     `role` begins a role. `train` gives it ranks that form a process group, and `run` independent
@@ -90,6 +90,8 @@ class JobBuilder:
     def build(self) -> JobSpec:
         """Return the job, with its functions, classes and config as they are now.
 
+        So build the job again after you change one of those, as in a notebook.
+
         Raise one `ConfigError` with a line for each mistake. A job without roles is for
         `runtime.start`, whose program then calls `add_roles`.
 
@@ -141,7 +143,7 @@ class JobBuilder:
         return self._set_job_options(collocation=[*self._job["collocation"], list(roles)])
 
     def with_collocation_all(self, *exclude_roles: str) -> Self:
-        """Collocate all roles except the named ones."""
+        """Collocate all roles except the named ones. Unlike in DLRover, that includes "trainer"."""
         self._exclusions.append(tuple(map(str, exclude_roles)))
         return self
 
@@ -203,7 +205,7 @@ class JobBuilder:
         return self._add_simple_role("trainer", module_name, class_name)
 
     def actor(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "actor". The arguments are those of `trainer`."""
+        """Add the simple role "actor", without a process group. Arguments are as for `trainer`."""
         return self._add_simple_role("actor", module_name, class_name)
 
     def rollout(self, module_name: Runnable, class_name: str = "") -> Self:
@@ -219,7 +221,7 @@ class JobBuilder:
         return self._add_simple_role("reward", module_name, class_name)
 
     def critic(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "critic". The arguments are those of `trainer`."""
+        """Add the simple role "critic", without a process group. Arguments are as for `trainer`."""
         return self._add_simple_role("critic", module_name, class_name)
 
     # -- a role -------------------------------------------------------------------------------
@@ -254,6 +256,7 @@ class JobBuilder:
     def resource(self, amounts: Mapping[str, Any] | None = None, /, **more: Any) -> Self:
         """Say what each worker needs. `accelerator` counts GPUs, and may be a fraction.
 
+        Without `accelerator`, a role that is not collocated sees every GPU of its host.
         `cpu` (cores), `memory` and `disk` (MiB) are only recorded, with a warning.
         """
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})

@@ -70,7 +70,8 @@ class LocalEnvironment:
         """Add one object, `service(*args, **kwargs)`, that all operators can call.
 
         It serves `concurrency` calls at a time. It is opened before the first operator and closed
-        after the last, and it may call the other services.
+        after the last, and it may call the other services. Only its `open` and `close` are called
+        for that, and not SAGE's `setup`, `start` and `cleanup`.
 
         Its sync methods may run on another thread each time, so put `torch.no_grad()` and the like
         inside them. One whose call has timed out keeps running beside the next call. `signal.alarm`
@@ -97,7 +98,7 @@ class LocalEnvironment:
     def submit(self, blocking: bool = True) -> Any:
         """Run the pipeline, and return its `Result` or raise `DataflowError`.
 
-        With `blocking=False`, return the `Dispatcher` at once.
+        With `blocking=False`, return the `Dispatcher` at once. An endless source needs that.
         """
         if self._dispatcher is not None:
             self._check_can_run_again(self._dispatcher)

@@ -133,6 +133,12 @@ def test_code_that_needs_more_gpus_is_refused(page, write, shell):
         assert re.search(REFUSAL, output), output
 
 
+def test_the_readmes_program_fails_with_its_job(write, shell):
+    [program] = [code for _, code in list_blocks("README.md") if "runtime.start" in code]
+    write("hello.py", "raise ValueError('bad batch')")
+    assert "bad batch" in shell(f"python {write('main.py', program)}", code=1)
+
+
 def test_the_only_fragment_of_the_readme_is_the_loop_of_the_guide_to_rl():
     assert "README.md" in RUNNABLE
     [fragment] = [code for kind, code in list_blocks("README.md") if kind == "py"]

@@ -20,7 +20,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.handlers.handler_context import current_handler, get_current_call
 from runtime.calls.method import RESERVED_PREFIX
-from runtime.calls.outgoing import CallOptions, OutgoingCall
+from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.errors import Closed
 from runtime.wire.codec import encode_arguments
@@ -29,9 +29,6 @@ from runtime.wire.codec import encode_arguments
 # user's code blocks.
 _CANCEL_METHOD = RESERVED_PREFIX + "ray_cancel"
 _CANCEL_CHILDREN_METHOD = RESERVED_PREFIX + "ray_cancel_children"
-
-_REQUEST_OPTIONS = CallOptions(parent="a cancellation")
-"""With a parent, a request passes the send window, which calls to a busy callee may have filled."""
 
 killers: dict[Future[Any], Callable[[], None]] = {}
 """For each future of an unfinished task of this process, a function that kills its worker."""
@@ -113,7 +110,7 @@ def _send_request(target: Target, method: str, *args: Any) -> None:
     """Call a method of this module in another process. If that is dead, nothing is left to do."""
     with suppress(Closed):
         caller = context.get_current().endpoint.caller
-        caller.call(target, method, encode_arguments(args), lambda *answer: None, _REQUEST_OPTIONS)
+        caller.call(target, method, encode_arguments(args), lambda *answer: None)
 
 
 async def _serve_cancel(future_id: str, force: bool, recursive: bool) -> None:

@@ -27,7 +27,7 @@ from runtime.base.messages import decode
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.loops import peer_loop
-from runtime.calls.outgoing import CallOptions, OutgoingCall
+from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
 from runtime.cluster.collectives import CollectiveCounts
 from runtime.cluster.messages import PauseAnswer, StepReport
 from runtime.cluster.step_gate import METHOD_PREFIX, Ticket
@@ -43,10 +43,7 @@ AFTER_ERROR_S = 5.0
 _FIRST_POLL_INTERVAL_S = 0.005
 _MAX_POLL_INTERVAL_S = 0.25
 _CANCELLED_TEXT = "the call was cancelled"
-# Give the calls to the ranks' `StepGate`s a `parent`, which exempts them from the send window. They
-# then overtake the calls that wait for room in it.
-_GATE_CALL_OPTIONS = CallOptions(parent="a step")
-_STEP_REPORT_CALL_OPTIONS = CallOptions(timeout=2.0, parent="a step")
+_STEP_REPORT_CALL_OPTIONS = CallOptions(timeout=2.0)
 
 
 class _PauseRequest(NamedTuple):
@@ -343,7 +340,7 @@ class Lockstep:
         return bool(holding_ranks)
 
     def _call_gate(
-        self, rank: int, method: str, *args: Any, options: CallOptions = _GATE_CALL_OPTIONS
+        self, rank: int, method: str, *args: Any, options: CallOptions = DEFAULT_OPTIONS
     ) -> asyncio.Future[Any]:
         """Call a control method of a rank's `StepGate` now. An error, too, becomes the result."""
         outcome: asyncio.Future[Any] = self._endpoint.mailbox.loop.create_future()

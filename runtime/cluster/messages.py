@@ -9,12 +9,13 @@ from __future__ import annotations
 from msgspec import field
 
 from runtime.base.messages import Payload
+from runtime.calls.method import RESERVED_PREFIX
 
 LOAD_METHOD = "group.load"
 CREATE_METHOD = "group.create"
 JOIN_METHOD = "group.join"
-INSPECT_METHOD = "group.inspect"
-USAGE_METHOD = "group.usage"
+INSPECT_METHOD = RESERVED_PREFIX + "group.inspect"
+USAGE_METHOD = RESERVED_PREFIX + "group.usage"
 
 
 class GroupSettings(Payload):

@@ -19,7 +19,7 @@ from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
-from runtime.calls.method import rpc, runtime_rpc
+from runtime.calls.method import RESERVED_PREFIX, peer_loop_rpc, rpc
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
 from runtime.control.public import ask_sync
 from runtime.dataflow.contexts import Wiring
@@ -35,6 +35,8 @@ _STOP_GRACE_S = 5.0
 """How long a process gets to end by itself when its role is removed."""
 _QUERY_TIMEOUT_S = 5.0
 """The timeout for asking a service how long one of its calls has been waiting."""
+_MEASURE_WAIT_METHOD = RESERVED_PREFIX + "task.measure_wait"
+_STATUS_METHOD = RESERVED_PREFIX + "task.status"
 _NOT_OPENED = "its operator has not been opened yet"
 
 
@@ -63,12 +65,12 @@ class ReplicaEntryPoint:
         assert isinstance(self._task, BaseServiceTask)
         return await asyncio.wrap_future(self._task.submit(method, arguments))
 
-    @runtime_rpc("measure_wait")
-    async def measure_wait(self, call_id: str) -> float:
+    @peer_loop_rpc(_MEASURE_WAIT_METHOD)
+    def measure_wait(self, call_id: str) -> float:
         assert isinstance(self._task, BaseServiceTask)
         return self._task.measure_wait(call_id)
 
-    @runtime_rpc("get_status")
+    @peer_loop_rpc(_STATUS_METHOD)
     def get_status(self) -> str:
         return self._task.status
 
@@ -91,7 +93,7 @@ class ActorWrapper:
 
     @property
     def status(self) -> str:
-        return str(self._find_actor().call("get_status").result())
+        return str(self._find_actor().call(_STATUS_METHOD).result())
 
     def submit(self, method: str, arguments: ServiceRequest) -> Future[Any]:
         """Begin a call of a service. A restarted service gets its open calls again."""
@@ -102,7 +104,7 @@ class ActorWrapper:
         """Ask the service how long a call has waited. Return infinity if it does not answer."""
         try:
             service = self._find_actor().options(timeout=_QUERY_TIMEOUT_S)
-            return float(service.call("measure_wait", call_id).result())
+            return float(service.call(_MEASURE_WAIT_METHOD, call_id).result())
         except RuntimeFault:
             return math.inf
 

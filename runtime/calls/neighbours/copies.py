@@ -40,8 +40,7 @@ _WRITE_POLL_INTERVAL_S = 0.001
 _MAX_KEPT_BYTES = 256 * 1024**2
 """Beyond this total the oldest copies are dropped. The newest one stays, whatever its size."""
 
-_REQUEST_OPTIONS = CallOptions(raw=True, parent="a neighbour's copy")
-"""With a parent, requests pass the send window."""
+_REQUEST_OPTIONS = CallOptions(raw=True)
 
 
 class _PendingAnswer(Awaitable[Any], Protocol):

@@ -326,3 +326,48 @@ async def test_an_item_that_cannot_be_read_ends_the_stream_and_closes_its_genera
     with pytest.raises(MisuseError, match=r"an item of w-0\.produce\(\) cannot be read here"):
         await anext(stream)
     await until(closed.is_set)
+
+
+@pytest.mark.looptime
+async def test_streams_that_fill_the_window_do_not_starve_the_one_that_runs(job: World) -> None:
+    async def generate(prompt: bytes) -> AsyncIterator[int]:
+        for number in range(40):
+            yield number
+
+    worker(job, 0).export("generate", generate, concurrency=1)
+    streams = [RoleGroup("w")[0].stream("generate", bytes(1024**2)) for _ in range(24)]
+    async with asyncio.timeout(60):
+        assert await asyncio.gather(*map(collect, streams)) == [list(range(40))] * 24
+
+
+@pytest.mark.looptime
+async def test_a_stream_that_its_callee_drops_at_the_deadline_raises_timeout(
+    job: World, counting: list[Counting]
+) -> None:
+    stream = RoleGroup("w")[0].options(timeout=1).stream("count", 1000)
+    await asyncio.sleep(2)
+    (source,) = stream._buffer.sources
+    lost = PeerLostError("the stream was lost with its connection")
+    source._on_answer(source.opening_call, None, lost)
+    with pytest.raises(Timeout) as caught:
+        await collect(stream)
+    assert caught.value.__context__ is None
+
+
+async def test_a_sync_generator_is_closed_if_its_deadline_passes_between_two_items(
+    job: World, counting: list[Counting], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    executor = worker(job, 0)._callee._executor
+    run_on_thread = executor._run_on_thread
+    calls = []
+
+    def run_late(limit: Any, call: Any) -> None:
+        calls.append(call)  # Keep the generator from being collected, which would close it too.
+        if counting[0].made:
+            call.deadline = 0.0
+        run_on_thread(limit, call)
+
+    monkeypatch.setattr(executor, "_run_on_thread", run_late)
+    stream = RoleGroup("w")[0].stream("plain_count", 1000)
+    await until(lambda: counting[0].ended == ["closed"])
+    stream.close()

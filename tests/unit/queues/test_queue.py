@@ -16,18 +16,18 @@ from runtime.base import waits, weight_versions
 from runtime.base.wait_records import QueueLevel
 from runtime.base.weight_versions import PublicationId
 from runtime.calls import context
-from runtime.errors import Closed, LeaseLost, MisuseError, RuntimeFault, Timeout
+from runtime.errors import Closed, Full, LeaseLost, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
 from tests.unit.control import cluster
 
 pytestmark = pytest.mark.looptime
 
 
-def _queue(worker: cluster.Worker, **settings: Any) -> DataQueue[Any]:
+def _queue(worker: cluster.Worker, name: str = "q", **settings: Any) -> DataQueue[Any]:
     loop = asyncio.get_running_loop()
     context.install(context.Context(loop, worker.endpoint, worker.client, worker.client))
     try:
-        return DataQueue("q", **settings)
+        return DataQueue(name, **settings)
     finally:
         context.install(None)
 
@@ -324,3 +324,36 @@ async def test_a_size_in_the_place_of_is_master_is_pointed_out(is_master, caplog
     async with cluster.running(cluster.actors(("a", 1))) as (_, (worker,)):
         await _queue(worker, is_master=is_master).put_async("item")
     assert ("not the size" in caplog.text) == (is_master == 64)
+
+
+@pytest.mark.parametrize("size", [40_000, 400_000])
+async def test_a_flood_of_puts_waits_in_its_producer_and_holds_up_nothing_else(size: int) -> None:
+    count = 24 * 1024**2 // size
+    async with cluster.running(cluster.actors(("a", 2))) as (_, (one, other)):
+        owner = _queue(one, is_master=True, size=1)
+        _queue(one, "scores", is_master=True)
+        puts = [_queue(other).put_async((number, bytes(size))) for number in range(count)]
+        await asyncio.sleep(1)
+        assert (await owner.statistics_async()).waiting_producers * size < 17 * 1024**2
+
+        async with asyncio.timeout(2):
+            await _queue(other, "scores").put_async(0.5)
+            with pytest.raises(Full):
+                await _queue(other).put_async("impatient", timeout=0)
+            with pytest.raises(Timeout) as caught:
+                await _queue(other).put_async("late", timeout=1)
+            assert caught.value.taken == 0
+
+        puts.pop(count - 1).cancel()
+        puts.pop(1).cancel()
+        await asyncio.sleep(1)
+        numbers = [(await owner.get_async())[0][0] for _ in puts]
+        assert numbers == [0, *range(2, count - 1)]
+        assert await owner.qsize_async() == 0
+
+
+async def test_a_put_that_may_not_wait_goes_in_behind_a_flood_for_which_there_is_room() -> None:
+    async with _pair() as (owner, other):
+        puts = [other.put_async(bytes(1024**2), timeout=0) for _ in range(40)]
+        await asyncio.gather(*puts)
+        assert await owner.qsize_async() == 40

@@ -281,3 +281,23 @@ async def test_the_calls_of_a_handler_keep_their_order_while_the_callee_starts()
         a.export("feed", feed)
         await a.call("a-0", "feed")
         assert slow.seen == list(range(7))
+
+
+@pytest.mark.looptime
+async def test_the_runtimes_own_requests_neither_wait_for_the_window_nor_fill_it() -> None:
+    async with world(a=1, b=1) as job:
+        a = await job.start("a-0")
+        b = await job.start("b-0", echo=echo)
+        slow = Slow()
+        b.export("hold", slow.hold, concurrency=1)
+        b.export("runtime.hold", slow.hold, concurrency=1)
+        own_calls = [a.call("b-0", "runtime.hold", (0, bytes(MIB))) for _ in range(20)]
+        assert await a.call("b-0", "echo", (1,), timeout=1) == 1
+
+        calls = [a.call("b-0", "hold", (0, bytes(MIB))) for _ in range(20)]
+        await asyncio.sleep(1)
+        assert a.caller.routes.list_full(["b-0"])
+        await a.call("b-0", "runtime.ping", timeout=1)
+        a.caller.cast("b-0", "runtime.ping", codec.encode_arguments(()))
+        slow.gate.set()
+        await asyncio.gather(*own_calls, *calls)

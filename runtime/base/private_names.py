@@ -14,6 +14,8 @@ import logging
 import sys
 from collections.abc import Callable
 from operator import attrgetter
+from traceback import walk_stack
+from typing import Any
 
 from runtime.errors import RuntimeFault
 
@@ -81,6 +83,18 @@ def passes(probe: Callable[[], bool]) -> bool:
     except Exception:
         logger.debug("a probe has failed", exc_info=True)
         return False
+
+
+def find_caller(kind: type) -> Any:
+    """Return the innermost object of this class whose method has led here, or None.
+
+    The libraries do not tell all of their plug-ins which object they belong to.
+    """
+    for frame, _ in walk_stack(sys._getframe()):
+        is_method = frame.f_code.co_varnames[:1] == ("self",)
+        if is_method and isinstance(frame.f_locals.get("self"), kind):
+            return frame.f_locals["self"]
+    return None
 
 
 def _find_missing(owner: object, names: tuple[str, ...]) -> str | None:

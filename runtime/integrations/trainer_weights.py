@@ -27,8 +27,9 @@ from transformers import (
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
+from runtime.base.private_names import find_caller
 from runtime.errors import MisuseError
-from runtime.integrations.training import find_caller, find_callers_argument
+from runtime.integrations.training import find_callers_argument
 
 log = logging.getLogger(__name__)
 

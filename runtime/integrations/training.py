@@ -94,18 +94,6 @@ def report_checkpoint(step: int, path: str) -> None:
         log.warning("%s is saved, but the job could not be told so: %s", path, error)
 
 
-def find_caller(kind: type) -> Any:
-    """Return the innermost object of this class whose method has led here, or None.
-
-    The libraries do not tell all of their plug-ins which object they belong to.
-    """
-    for frame, _ in walk_stack(inspect.currentframe()):
-        is_method = frame.f_code.co_varnames[:1] == ("self",)
-        if is_method and isinstance(frame.f_locals.get("self"), kind):
-            return frame.f_locals["self"]
-    return None
-
-
 def find_callers_argument(function: Any, name: str) -> Any:
     """Return the argument `name` in the innermost call of `function` that has led here, or None."""
     code = inspect.unwrap(function).__code__

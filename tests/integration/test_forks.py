@@ -108,9 +108,35 @@ def test_ctrl_c_during_a_fork_leaves_no_signal_blocked():
 
 def test_a_child_can_keep_a_signal_blocked():
     run_program("""
-        from runtime.worker import forks
+        from runtime.worker.children import forks
         forks.prepare_children_with(lambda: forks.keep_blocked(signal.SIGTERM))
         StopRequest(1).install()
         childs_mask = read_mask() | {signal.SIGTERM}
         assert run_in_child(lambda: read_mask() != childs_mask) == 0
+    """)
+
+
+def test_a_worker_outlives_sighup_and_its_children_do_not():
+    run_program("""
+        request = StopRequest(1)
+        request.install()
+        request.ignore_sighup()
+        request.mark_watched()
+        signal.raise_signal(signal.SIGHUP)
+        assert not request.is_requested
+        assert run_in_child(lambda: signal.raise_signal(signal.SIGHUP) or 0) == -signal.SIGHUP
+        assert subprocess.run("kill -HUP $$", shell=True).returncode == -signal.SIGHUP
+    """)
+
+
+def test_under_another_launcher_sighup_is_a_request_once_the_program_checks():
+    run_program("""
+        request = StopRequest(1)
+        request.install()
+        assert signal.getsignal(signal.SIGHUP) is signal.SIG_DFL
+        request.mark_watched()
+        signal.raise_signal(signal.SIGHUP)
+        assert request.is_requested
+        request.uninstall()
+        assert signal.getsignal(signal.SIGHUP) is signal.SIG_DFL
     """)

@@ -295,7 +295,7 @@ def test_a_worker_inherits_nothing_of_the_launchers(write: Write, launch: Launch
         )
         print("stdin", sys.stdin.read() == "")
         print("session", os.getsid(0) == os.getpid())
-        print("hup", signal.getsignal(signal.SIGHUP) == signal.SIG_DFL)
+        print("hup", signal.getsignal(signal.SIGHUP) != signal.SIG_IGN)
         print("cwd", os.getcwd() == os.environ["PWD_WANTED"])
         print("argv", sys.argv[1:])
         """,

@@ -20,9 +20,9 @@ from runtime.checkpoint.restore import optimizers
 from runtime.cluster import collectives
 from runtime.datasets.prefetch import offload
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.integrations import data_workers
 from runtime.weights import fsdp, modules
 from runtime.weights.process_groups.gloo_backend import GlooBackend
+from runtime.worker.children import data_workers
 from runtime.worker.watcher import flight_recorder
 from tests.support.changed_names import collect_off_warnings, expect_off
 from tests.unit.checkpoint.test_writer import save
@@ -104,7 +104,7 @@ def test_loaders_keep_torchs_own_workers(monkeypatch, owner, name):
 def test_data_workers_are_not_shielded(monkeypatch):
     monkeypatch.delattr(dataloader, "_BaseDataLoaderIter")
     with expect_off(f"torch {torch.__version__} has no", data_workers):
-        data_workers.shield_data_workers()
+        data_workers._shield_if_data_worker()
 
 
 def test_the_flight_recorder_says_once_that_it_is_off(group):

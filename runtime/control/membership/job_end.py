@@ -17,11 +17,13 @@ def stop_job(
     code: int | None = None,
     stage: Stage = "stopping",
     grace_s: float | None = None,
+    has_notice: bool = False,
 ) -> None:
     """Begin the job's end. Without `code` the job fails, with the code of its first failure."""
     # Normally the drivers are stopped first, so that they can finish their step. A job that has
     # failed or has lost its launcher cannot finish a step, so all its workers are stopped at once.
-    is_orderly = code not in (None, HOST_LOST)
+    # A host that shuts down gives notice, and is not lost yet.
+    is_orderly = has_notice or code not in (None, HOST_LOST)
 
     if job.stage not in ("stopping", "ended"):
         job.enter_stage(stage)
@@ -44,7 +46,8 @@ def stop_on_request(job: JobState, request: StopJob) -> None:
     is_first_request = job.stage == "running"
     if request.by_scheduler or request.is_launcher_signalled:
         job.is_stopped_by_scheduler = True
-    stop_job(job, request.reason, request.code, grace_s=request.grace_s)
+    has_notice = request.grace_s is not None
+    stop_job(job, request.reason, request.code, grace_s=request.grace_s, has_notice=has_notice)
     if job.draining is None:
         return
     # If a scheduler has begun the stop, wait for the program that keeps the job alive. It has got

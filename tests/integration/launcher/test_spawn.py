@@ -68,6 +68,11 @@ async def test_the_end_of_a_process_is_told_once_with_its_status(
     assert told == [exit]
 
 
+async def test_what_is_tied_to_us_outlives_the_signals_of_a_shutdown() -> None:
+    pid = spawn.start(["sh", "-c", "kill -TERM $$; kill -HUP $$; exit 7"], tied=True)
+    assert await ended(ChildWatcher(pid, lambda *_: None)) == ExitStatus(code=7)
+
+
 async def test_what_is_tied_to_us_does_not_outlive_us() -> None:
     code = (
         "from runtime.processes import spawn; import time\n"

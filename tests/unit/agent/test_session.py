@@ -319,6 +319,7 @@ async def test_workers_that_end_as_their_host_shuts_down_are_lost_with_it(how) -
     job = Several(2)
     job.assignments[0].entry["roles"][0] |= {"nnodes": [1, 2], "max": 0}
     async with job.running(1):
+        job.followers[1].note_sigterm()
         ending = job.first.spawn(job.followers[1].handle_termination("SIGTERM", 0.2), "signal")
         job.first.spawn(job.exits(1, **how), "report")
         await asyncio.sleep(0.1)
@@ -347,6 +348,34 @@ async def test_without_a_launcher_the_first_agent_waits_for_no_host_that_is_sile
         await job.first.handle_launcher_gone("the launcher is gone", 3.0)
         assert job.supervisors[0].ops() == ["start", "stop", "kill"]
         assert job.supervisors[0].ended.result().reason == "the launcher is gone"
+
+
+@pytest.mark.parametrize("has_lost_link", [False, True])
+async def test_workers_keep_their_time_when_the_job_ends_with_its_host(has_lost_link) -> None:
+    job = Several(2)
+    job.assignments = [replace(each, detached=not has_lost_link) for each in job.assignments]
+    async with job.running(1):
+        for session in (job.followers[1], job.first):
+            session.note_sigterm()
+            session.spawn(session.handle_termination("SIGTERM", 0.2), "signal")
+            if has_lost_link:
+                session.spawn(session.handle_launcher_gone("gone", 3.0), "gone")
+        await asyncio.sleep(59)
+        assert job.supervisors[0].ops() == ["start", "stop"]
+        assert job.supervisors[0].told[-1].role.grace_s == 60
+        assert has_lost_link or job.supervisors[1].left == []
+        await asyncio.sleep(10)
+        assert job.supervisors[0].ended.result().code == 69
+
+
+async def test_a_host_that_leaves_a_job_which_goes_on_allows_two_seconds() -> None:
+    job = Several(2)
+    job.assignments[0].entry["roles"][0] |= {"nnodes": [1, 2]}
+    async with job.running(1):
+        job.followers[1].note_sigterm()
+        async with asyncio.timeout(1):
+            await job.followers[1].handle_termination("SIGTERM", 0.2)
+        assert job.supervisors[1].left[0] == 2
 
 
 async def test_an_agent_that_is_told_to_leave_waits_a_moment_for_the_end() -> None:

@@ -46,3 +46,14 @@ def test_an_out_of_memory_kill_names_the_copies_of_all_workers(tmp_path, monkeyp
     staging.note_copies(SimpleNamespace(address=f"{spec.address}2"))
     memory.release()
     assert f"took up to {format_size(2 * size)}" in process.describe_death(killed, 0).evidence
+
+
+def test_a_worker_is_asked_to_stop_when_sighup_has_ended_its_wrapper(tmp_path, monkeypatch):
+    sent = []
+    monkeypatch.setattr(spawn, "send_signal", lambda pid, number: sent.append((pid, number)))
+    worker = SimpleNamespace(pid=7)
+    monkeypatch.setattr(supervised.wrappers, "find_wrapped_worker", lambda address: worker)
+    spec = worker_spec(tmp_path, Entry("script", "train.py"))
+    process = supervised.SupervisedProcess(spec, None, None, None, 0)
+    process.pass_on_wrapper_exit(spawn.ExitStatus(signal=signal.SIGHUP))
+    assert sent == [(7, signal.SIGTERM)]

@@ -77,6 +77,11 @@ def test_a_driver_can_remove_a_role_during_the_stop():
     assert asked(rig.tell(op="remove", role="rollout")) == ["rollout-0"]
 
 
+def test_a_host_that_shuts_down_stops_the_drivers_first():
+    notice = SIGTERM | {"reason": "the agent of h1 got SIGTERM", "code": 69}
+    assert asked(make_rig().tell(**notice)) == ["trainer-0", "trainer-1"]
+
+
 def test_nobody_stays_after_a_kill_or_the_loss_of_the_launcher():
     rig = make_rig()
     rig.tell(**SIGTERM)

@@ -87,19 +87,19 @@ class _StderrReader(asyncio.Protocol):
     """Keeps the last bytes that a child process has written to its standard error."""
 
     def __init__(self) -> None:
-        self._last_bytes = bytearray()
+        self.last_bytes = bytearray()
         self.closed = asyncio.get_running_loop().create_future()
 
     def data_received(self, data: bytes) -> None:
-        self._last_bytes += data
-        del self._last_bytes[:-_STDERR_TAIL_BYTES]
+        self.last_bytes += data
+        del self.last_bytes[:-_STDERR_TAIL_BYTES]
 
     def connection_lost(self, error: Exception | None) -> None:
         self.closed.set_result(None)
 
     def get_lines(self) -> tuple[str, ...]:
         """Return the lines that are worth showing, without control sequences."""
-        text = re.sub(_SRUN_NOISE_PATTERN, "", self._last_bytes.decode(errors="replace"))
+        text = re.sub(_SRUN_NOISE_PATTERN, "", self.last_bytes.decode(errors="replace"))
         lines = [re.sub(_TERMINAL_CONTROL_PATTERN, " ", line).strip() for line in text.splitlines()]
         return tuple(filter(None, lines))
 
@@ -177,6 +177,11 @@ class AgentLink:
         if self._stderr_reader is None:
             return ()
         return self._stderr_reader.get_lines()
+
+    def forget_stderr(self) -> None:
+        """Drop what the login has printed, such as a banner, which explains no later failure."""
+        if self._stderr_reader is not None:
+            self._stderr_reader.last_bytes.clear()
 
     def get_last_stderr_line(self) -> str:
         """Return the last line of `stderr`, or "" if there is none."""

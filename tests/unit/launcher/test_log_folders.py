@@ -102,6 +102,7 @@ async def test_nothing_that_the_record_names_is_run_asked_or_read(folder, tmp_pa
     job = await find(folder)
     end = await job_client.fetch_verdict_or_end(job)
     assert "has no outcome" in end.reason
+    assert end.stage == "unknown", "the job may still run"
     assert await read_output(job) == [b"step 1\n"]
     assert [event.kind for event in await job_client.fetch_events(job)] == ["gap"]
     async with connect_admin(job.hosts[0]) as admin:

@@ -82,6 +82,8 @@ class FakeAgent:
 
     async def close(self, timeout: float = 1.0) -> None: ...
 
+    def forget_stderr(self) -> None: ...
+
     def get_last_stderr_line(self) -> str:
         return self.words
 
@@ -313,7 +315,7 @@ async def test_a_master_that_lost_its_quorum_is_named_after_the_hosts_that_faile
     assert job.outcome.quorum_lost
     words = " ".join(job.box.split())
     assert words.index("host h2") < words.index("host h1")
-    assert "in-memory checkpoint is lost" in words
+    assert "no further in-memory checkpoint can be written" in words
     assert "--witness HOST" in words
 
 

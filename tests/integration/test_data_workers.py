@@ -10,7 +10,7 @@ PRELUDE = """
     data_workers.log.addFilter(lambda record: warnings.append(record.getMessage()))
     request = StopRequest(1)
     request.install()
-    request.ignore_sighup()
+    signal.signal(signal.SIGHUP, ignore_signal)
 
     def signal_from_outside(pid):
         subprocess.run(f"kill -TERM {pid}; kill -HUP {pid}", shell=True)

@@ -8,7 +8,7 @@ import pytest
 
 PRELUDE = """
 import os, signal, subprocess, sys, threading
-from runtime.worker.signals import StopRequest
+from runtime.worker.signals import StopRequest, ignore_signal
 
 def read_mask():
     return signal.pthread_sigmask(signal.SIG_BLOCK, [])
@@ -120,7 +120,7 @@ def test_a_worker_outlives_sighup_and_its_children_do_not():
     run_program("""
         request = StopRequest(1)
         request.install()
-        request.ignore_sighup()
+        signal.signal(signal.SIGHUP, ignore_signal)
         request.mark_watched()
         signal.raise_signal(signal.SIGHUP)
         assert not request.is_requested

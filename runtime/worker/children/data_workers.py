@@ -3,8 +3,6 @@
 systemd, Slurm and torchrun signal them together with their rank. If they died, the rank would raise
 before it has finished its step and saved. They cannot simply ignore SIGTERM, since the rank ends
 them with that signal too, and then waits for them. So each of them looks at who has sent it.
-
-This module does not import torch, which a program may import later, or never.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from runtime.worker.children import forks
 
 log = logging.getLogger(__name__)
 
-_TORCH_MODULE = "torch.utils.data.dataloader"
+_TORCH_MODULE = "torch.utils.data.dataloader"  # A program may import it late, or never.
 _PROCESS_NAME = "pt_data_worker"
 """The name that torch gives to the processes of a loader."""
 _BLOCKED_SIGNALS = (signal.SIGTERM, signal.SIGHUP)

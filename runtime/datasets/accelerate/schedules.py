@@ -8,35 +8,23 @@ script's schedule is too short. Another length would break the scripts that allo
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
-from functools import cache, wraps
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from runtime.base.logs import advisory, warn_once
+from runtime.datasets.prepared import PreparedLoader
 
-log = logging.getLogger(__name__)
-
-
-@dataclass
-class _StepCounts:
-    """How many training steps have come before the end of a schedule, and how many since."""
-
-    before_end: int = 0
-    since_end: int = 0
+_steps_since_end = WeakKeyDictionary[Any, int]()
+"""The count of each prepared scheduler that has been seen before its end."""
 
 
-_counts_by_scheduler = WeakKeyDictionary[Any, _StepCounts]()
-
-
-@cache
+@advisory
 def watch_schedulers() -> None:
     """Wrap the `step` of accelerate's prepared schedulers."""
     from accelerate.scheduler import AcceleratedScheduler
 
     original = AcceleratedScheduler.step
 
-    @wraps(original)
     def step(prepared: Any, *args: Any, **kwargs: Any) -> None:
         original(prepared, *args, **kwargs)
         _count_step(prepared)
@@ -46,24 +34,25 @@ def watch_schedulers() -> None:
 
 @advisory
 def _count_step(prepared: Any) -> None:
-    steps_for_each_process = prepared.step_with_optimizer and not prepared.split_batches
-    if not steps_for_each_process or not prepared.gradient_state.sync_gradients:
+    loader = prepared.gradient_state.active_dataloader
+    if not isinstance(loader, PreparedLoader) or not prepared.gradient_state.sync_gradients:
         return
-    counts = _counts_by_scheduler.setdefault(prepared, _StepCounts())
+    cursor = loader._progress.cursor
+    steps_for_each_rank = prepared.step_with_optimizer and not prepared.split_batches
+    if not steps_for_each_rank or cursor.world == 1 or cursor.rank > 0:
+        return
     if not _has_ended(prepared.scheduler):
-        counts.before_end += 1
-        counts.since_end = 0
-        return
-
-    counts.since_end += 1
-    # Allow a few steps, since a right script may round the length of its schedule down.
-    if counts.before_end and counts.since_end > max(2, counts.before_end // 20):
-        warn_once(
-            log,
-            "the learning rate's schedule has ended, but the training goes on. accelerate steps a "
-            "prepared scheduler once for each process, and len(loader) counts the steps of one "
-            "rank. So give the scheduler len(loader) * accelerator.num_processes steps per epoch",
-        )
+        _steps_since_end[prepared] = 0
+    elif prepared in _steps_since_end:
+        _steps_since_end[prepared] += 1
+        # Allow a few steps, since a right script may round the length of its schedule down.
+        if _steps_since_end[prepared] > 2 + prepared.scheduler.last_epoch // (20 * cursor.world):
+            warn_once(
+                logging.getLogger(__name__),
+                "the learning rate's schedule has ended, but the training goes on. accelerate "
+                "steps a prepared scheduler once for each process, and len(loader) counts one "
+                "rank's steps. So give it len(loader) * accelerator.num_processes steps per epoch",
+            )
 
 
 def _has_ended(scheduler: Any) -> bool:

@@ -7,7 +7,10 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
+from runtime import ShardedDataset
 from runtime.datasets.accelerate import schedules
+from runtime.datasets.loading import BatchSize
+from runtime.datasets.prepared import PreparedLoader
 
 RANKS = 2
 STEPS = 20
@@ -47,11 +50,13 @@ def test_only_a_schedule_that_is_far_too_short_gets_a_warning(name, length, warn
     monkeypatch.setattr(schedules, "warn_once", lambda _log, text: warnings.add(text))
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1, momentum=0.9)
     scheduler = SCHEDULES[name](optimizer, length)
+    dataset = ShardedDataset(range(8), rank=0, world_size=RANKS)
+    batches = PreparedLoader(dataset, BatchSize(1), list, {})
     prepared = Prepared(
         scheduler=scheduler,
         step_with_optimizer=True,
         split_batches=False,
-        gradient_state=SimpleNamespace(sync_gradients=True),
+        gradient_state=SimpleNamespace(sync_gradients=True, active_dataloader=batches),
     )
     for _ in range(STEPS):
         optimizer.step()

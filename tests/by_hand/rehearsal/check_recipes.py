@@ -193,3 +193,13 @@ def test_grpo_trainer(job):
     job.kill("vllm-0")
     job.finish()
     assert re.search(r"starting from \S*out/checkpoint-", job.output)
+
+
+def test_ray_worker_is_reported_only_when_it_is_stuck(job, monkeypatch):
+    monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")  # The script sends a function.
+    script = Path(__file__).with_name("ray_scripts") / "idle_engine.py"
+    job.launch("example", 1, ["--as-ray", "--hang-timeout", "15", script, "Qwen/Qwen2.5-0.5B"])
+    job.finish()
+    _, idle, blocked = re.split("the engine is (?:idle|blocked)", job.output)
+    assert "no progress" not in idle
+    assert re.search(r"waited for +RayWorkerProc", blocked)

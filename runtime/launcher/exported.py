@@ -30,7 +30,9 @@ class VariableKind(Enum):
 
 
 _OVERRIDING_NAMES = (
-    "PATH LD_LIBRARY_PATH LIBRARY_PATH VIRTUAL_ENV CONDA_PREFIX SLURM_CPUS_PER_TASK",
+    "PATH LD_LIBRARY_PATH LIBRARY_PATH VIRTUAL_ENV CONDA_PREFIX",
+    # Programs size their pools by these, and our srun command removes them.
+    "SLURM_CPUS_PER_TASK SLURM_MEM_PER_* SLURM_THREADS_PER_CORE",
     "TERM COLORTERM NO_COLOR",
     "PYTHON* CUDA* TORCH* PYTORCH* NCCL* UCX* GLOO* OMP_* MKL_* RUNTIME_*",
     # These include secrets on purpose: every rank needs the tokens to download models and to report

@@ -152,7 +152,7 @@ def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:
     path = shlex.quote(_locate_local_file(options, facts))
     command = f"find {path} -type f -user {os.getuid()} -perm 600 -exec cat {{}} +"
     srun = subprocess.run(
-        slurm.build_srun_argv(Host(first_node), command),
+        slurm.build_srun_argv(Host(first_node), command, facts.env, _SRUN_TIMEOUT_S),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         timeout=_SRUN_TIMEOUT_S,

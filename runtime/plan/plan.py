@@ -90,3 +90,5 @@ class Facts:
     """The hosts that could not be reached."""
     slurm_job: str = ""
     """The line of `scontrol show job` about the allocation that we run in, or "" if unknown."""
+    slurm_version: str = ""
+    """The version of that Slurm, such as "24.11.5", or "" if unknown."""

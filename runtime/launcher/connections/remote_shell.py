@@ -11,7 +11,7 @@ from runtime.plan.plan import Host
 from runtime.status.records import JobHost, RemoteShell
 
 _ADMIN_CONNECT_TIMEOUT_S = 4.0
-"""The ConnectTimeout for later commands, such as `status`."""
+"""How long ssh tries to connect, or srun to get its step, for later commands such as `status`."""
 
 
 def build_remote_argv(
@@ -19,7 +19,8 @@ def build_remote_argv(
 ) -> list[str]:
     """Return the ssh or srun command that runs the shell command `command` on `host`."""
     if settings.carrier == "srun":
-        return slurm.build_srun_argv(host, command, settings.srun_gpu_options.get(host.name))
+        gpu_options = settings.srun_gpu_options.get(host.name)
+        return slurm.build_srun_argv(host, command, os.environ, connect_s, gpu_options)
     return ssh.build_ssh_argv(host, settings, command, connect_s)
 
 

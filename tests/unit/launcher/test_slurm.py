@@ -180,12 +180,13 @@ def test_a_job_that_srun_carries_cannot_be_left_alone() -> None:
 
 
 def test_an_agent_is_a_step_of_one_task_with_all_of_its_node() -> None:
-    argv = slurm.build_srun_argv(Host("gpu02", local=False), "exec sh -c 'x y'")
+    argv = slurm.build_srun_argv(Host("gpu02", local=False), "exec sh -c 'x y'", {}, 27.0)
     assert argv[-4:] == ["--nodelist=gpu02", "sh", "-c", "exec sh -c 'x y'"]
     command = argv[argv.index("srun") :]
     assert {"--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--export=ALL"} <= set(command)
     # A wish for the job's own tasks would leave the agent one GPU of eight.
-    assert argv[:3] == ["env", "-u", "SLURM_GPUS_PER_TASK"]
+    assert "SLURM_GPUS_PER_TASK" in argv[: argv.index("srun")]
+    assert "--immediate=27" in command
 
 
 def test_a_step_has_its_own_nodes_but_the_shell_of_salloc_is_none():

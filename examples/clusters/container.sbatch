@@ -28,14 +28,43 @@ srun --kill-on-bad-exit=1 "${container[@]}" peer-runtime launch --drain-timeout 
 step=$!
 
 # Slurm sends SIGUSR1 to this shell alone, 180 s before the limit. srun passes it on to all nodes.
-save_and_requeue() {
-    kill -USR1 $step
-    wait $step || scontrol requeue "$SLURM_JOB_ID"
-    exit $?
-}
-trap save_and_requeue USR1
+must_requeue=false
+trap 'must_requeue=true; kill -USR1 $step' USR1
 
-# `scancel` sends SIGTERM to all processes. If this shell died, Slurm would cut the save short.
-trap 'wait $step; exit $?' TERM
+# `scancel` sends SIGTERM to this shell too. If this shell died, srun and its output would be lost.
+is_ended_by_slurm=false
+trap 'is_ended_by_slurm=true' TERM
 
+# Each signal interrupts `wait`, so wait until the step is gone.
+while kill -0 $step 2> /dev/null; do
+    wait $step
+done
 wait $step
+code=$?
+
+# One task of an array has the id of the whole array, so name that task by its index.
+job=$SLURM_JOB_ID
+if [[ $job == "${SLURM_ARRAY_JOB_ID-}" ]]; then
+    job+=_$SLURM_ARRAY_TASK_ID
+fi
+
+# The exit code 69 means that a node was lost. Try again, but at most three times in a row.
+losses=slurm-$job.losses
+if ((code == 69)) && echo >> "$losses" && (($(wc -l < "$losses") <= 3)); then
+    must_requeue=true
+else
+    rm -f "$losses"
+fi
+
+# Slurm requeues a job that has ended within the grace time of a preemption only since 24.05.
+if scontrol show job "$job" | grep -q ' PreemptTime=[0-9]'; then
+    case $(scontrol --version) in
+        *" 2"[0-3].*) must_requeue=true ;;
+        *) must_requeue=false ;;
+    esac
+fi
+
+if ((code != 0)) && $must_requeue && ! $is_ended_by_slurm; then
+    scontrol requeue "$job"
+fi
+exit $code

@@ -1,29 +1,60 @@
 #!/bin/bash
-# Run one worker for each GPU. Before the time limit, save and go back into the queue.
+# Run one worker for each GPU. Before the time limit, save and go back into the queue. Also go back
+# after a preemption, and after the loss of a node.
 #
 #     sbatch train.sbatch train.py --lr 3e-4
 #
 #SBATCH --job-name=train
-#SBATCH --nodes=2
+#SBATCH --nodes=2 --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --exclusive --mem=0
 #SBATCH --time=4:00:00
 #SBATCH --signal=B:USR1@180
 #SBATCH --requeue --open-mode=append
 
-# A shell runs its traps only between commands or in `wait`, so the launcher is in the background.
-peer-runtime launch --drain-timeout 150 "$@" &
-launcher=$!
+# Start the launchers by srun, since Slurm announces `scancel` and preemptions to its steps.
+# A shell runs its traps only between commands or in `wait`, so srun is in the background.
+srun --kill-on-bad-exit=1 peer-runtime launch --drain-timeout 150 "$@" &
+step=$!
 
-# Slurm sends SIGUSR1 to this shell alone, 180 s before the limit.
-save_and_requeue() {
-    kill -USR1 $launcher
-    wait $launcher || scontrol requeue "$SLURM_JOB_ID"
-    exit $?
-}
-trap save_and_requeue USR1
+# Slurm sends SIGUSR1 to this shell alone, 180 s before the limit. srun passes it on to all nodes.
+must_requeue=false
+trap 'must_requeue=true; kill -USR1 $step' USR1
 
-# `scancel` sends SIGTERM to all processes. If this shell died, Slurm would cut the save short.
-trap 'wait $launcher; exit $?' TERM
+# `scancel` sends SIGTERM to this shell too. If this shell died, srun and its output would be lost.
+is_ended_by_slurm=false
+trap 'is_ended_by_slurm=true' TERM
 
-wait $launcher
+# Each signal interrupts `wait`, so wait until the step is gone.
+while kill -0 $step 2> /dev/null; do
+    wait $step
+done
+wait $step
+code=$?
+
+# One task of an array has the id of the whole array, so name that task by its index.
+job=$SLURM_JOB_ID
+if [[ $job == "${SLURM_ARRAY_JOB_ID-}" ]]; then
+    job+=_$SLURM_ARRAY_TASK_ID
+fi
+
+# The exit code 69 means that a node was lost. Try again, but at most three times in a row.
+losses=slurm-$job.losses
+if ((code == 69)) && echo >> "$losses" && (($(wc -l < "$losses") <= 3)); then
+    must_requeue=true
+else
+    rm -f "$losses"
+fi
+
+# Slurm requeues a job that has ended within the grace time of a preemption only since 24.05.
+if scontrol show job "$job" | grep -q ' PreemptTime=[0-9]'; then
+    case $(scontrol --version) in
+        *" 2"[0-3].*) must_requeue=true ;;
+        *) must_requeue=false ;;
+    esac
+fi
+
+if ((code != 0)) && $must_requeue && ! $is_ended_by_slurm; then
+    scontrol requeue "$job"
+fi
+exit $code

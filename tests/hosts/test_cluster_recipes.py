@@ -1,4 +1,4 @@
-"""Slurm's ways to ask for GPUs, and the files of examples/clusters, on test hosts."""
+"""The manifests of examples/clusters, with their pods imitated on test hosts."""
 
 from __future__ import annotations
 
@@ -16,59 +16,10 @@ import yaml
 
 from tests.support.hosts import Hosts
 from tests.support.job import ROOT
-from tests.support.testbed.slurm import run_slurm
+from tests.support.testbed.slurm_programs import SAVE_AND_RESUME
 from tests.support.testbed.waiting import wait_for
 
 RECIPES = ROOT / "examples" / "clusters"
-GPUS = {
-    "host1": ["a100", "a100"],
-    "host2": ["a100", "a100"],
-    "host3": ["a100"],
-    "host4": ["a100", "h100"],
-}
-
-SHOW_GPU = """
-    import os, socket
-    gpus = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
-    print(f"uses {socket.gethostname()}:{gpus[int(os.environ['LOCAL_RANK'])]}")
-"""
-
-# It trains until it is told to stop, and its save lasts until the test allows it to end.
-SAVE_AND_RESUME = """
-    import os, time
-    from pathlib import Path
-    from runtime import current_worker
-
-    print("runs in", *os.listdir("/mnt"))
-    checkpoint = Path(f"checkpoint-{os.environ['RANK']}")
-    if checkpoint.exists():
-        print("resumed")
-    else:
-        worker = current_worker()
-        assert not worker.should_stop
-        print("training")
-        while not worker.should_stop:
-            time.sleep(0.05)
-        print("saving")
-        while not Path("may-save").exists():
-            time.sleep(0.05)
-        checkpoint.touch()
-"""
-
-# A mount namespace stands in for a container. /mnt tells which image it is.
-APPTAINER = """\
-#!/bin/sh
-until [ "$1" = peer-runtime ]; do shift; done
-exec unshare --mount sh -ec 'mount -t tmpfs none /mnt; touch /mnt/image; exec "$@"' sh "$@"
-"""
-SRUN_WITH_PYXIS = """\
-#!/bin/bash
-while [ "$1" != peer-runtime ]; do
-    [[ $1 == --container-* ]] || options+=("$1")
-    shift
-done
-exec /usr/bin/srun "${options[@]}" apptainer "$@"
-"""
 
 # This is the first process of a pod: `sh -ec POD NAME COMMAND...`. The pod has two GPUs.
 POD = """
@@ -84,7 +35,7 @@ exec "$@"
 
 
 class Cluster:
-    """A user's shell on host1, in a folder that all hosts share."""
+    """The hosts of the pods, and a folder that they share."""
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         self.hosts = hosts
@@ -92,150 +43,24 @@ class Cluster:
         path = os.pathsep.join([str(folder), os.path.dirname(sys.executable), os.environ["PATH"]])
         self.env = {"HOME": str(folder), "PATH": path}
 
-    def run(self, line: str, check: bool = True) -> str:
-        """Run a command line, and return all that it prints."""
-        done = self.hosts.exec(
-            "host1", "sh", "-c", line, cwd=self.folder, env=self.env, check=check, timeout=120
-        )
-        return done.stdout + done.stderr
-
     def read_output(self) -> str:
         output = self.folder / "out"
         return output.read_text() if output.exists() else ""
 
     def wait_for_ranks(self, word: str) -> None:
-        """Wait until all four ranks of the submitted job have printed `word`."""
+        """Wait until all four ranks have printed `word`."""
         wait_for(lambda: self.read_output().count(f"] {word}") == 4, f"all ranks to say {word}", 90)
-
-    def wait_for_state(self, job: str, state: str) -> str:
-        """Wait until a job is in `state`, and return Slurm's description of it."""
-        show = f"scontrol show job {job}"
-        return self.run(f"until {show} | grep -q JobState={state}; do sleep 0.1; done; {show}")
 
     def count_checkpoints(self) -> int:
         return len(list(self.folder.glob("checkpoint-*")))
 
 
-@pytest.fixture(scope="module")
-def _slurm(testbed: Hosts) -> Iterator[None]:
-    with run_slurm(testbed, GPUS, kill_wait_s=30):
-        yield
-
-
 @pytest.fixture
-def cluster(
-    _slurm: None, hosts: Hosts, tmp_path: Path, write: Callable[[str, str], Path]
-) -> Iterator[Cluster]:
-    write("show_gpu.py", SHOW_GPU)
+def cluster(hosts: Hosts, tmp_path: Path, write: Callable[[str, str], Path]) -> Iterator[Cluster]:
     write("train.py", SAVE_AND_RESUME)
     cluster = Cluster(hosts, tmp_path)
     yield cluster
-    print(
-        cluster.read_output(), cluster.run("squeue")
-    )  # pytest shows these if the test has failed.
-    cluster.run("scancel --quiet --user=root")
-    wait_for(lambda: not cluster.run("squeue --noheader"), "Slurm's jobs to end")
-
-
-# Ways to ask for GPUs
-
-
-def list_used_gpus(output: str) -> list[str]:
-    return sorted(re.findall(r"\] uses (\S+)", output))
-
-
-@pytest.mark.parametrize(
-    ("request_", "expected"),
-    [
-        ("-N2 -w host1,host3 --gpus=a100:3", "host1:0 host1:1 host3:0"),
-        (
-            "-N2 -w host1,host4 -n4 --gpus-per-task=1 --gpu-bind=single:1",
-            "host1:0 host1:1 host4:0 host4:1",
-        ),
-    ],
-)
-def test_each_rank_of_a_batch_script_has_its_own_gpu(
-    cluster: Cluster, request_: str, expected: str
-) -> None:
-    # `sbatch --wait` would poll for the end only every few seconds.
-    job = cluster.run(
-        f"sbatch --parsable -o out {request_} --wrap 'peer-runtime launch show_gpu.py'"
-    )
-    cluster.wait_for_state(job.strip(), "COMPLETED")
-    assert list_used_gpus(cluster.read_output()) == expected.split()
-
-
-def test_the_ranks_under_salloc_leave_the_gpu_of_another_job_alone(cluster: Cluster) -> None:
-    other_job = cluster.run("sbatch --parsable -w host1 --gpus=1 --mem=1 --wrap 'sleep 600'")
-    cluster.wait_for_state(other_job.strip(), "RUNNING")
-    salloc = "salloc -N2 -w host1,host2 --gpus=3 --mem=1"
-    output = cluster.run(f"{salloc} peer-runtime launch show_gpu.py")
-    assert list_used_gpus(output) == ["host1:1", "host2:0", "host2:1"]
-
-
-def test_launchers_in_tasks_that_are_bound_to_one_gpu_use_all(cluster: Cluster) -> None:
-    srun = "srun -N2 -w host1,host2 --gpus=4 --ntasks-per-gpu=1"
-    output = cluster.run(f"{srun} peer-runtime launch show_gpu.py")
-    assert list_used_gpus(output) == ["host1:0", "host1:1", "host2:0", "host2:1"]
-
-
-# The batch scripts
-
-
-def install_program(path: Path, text: str) -> None:
-    path.write_text(text)
-    path.chmod(0o755)
-
-
-def submit_recipe(cluster: Cluster, recipe: str) -> str:
-    """Submit a recipe for two nodes of two GPUs, and return the job's number once it trains."""
-    install_program(cluster.folder / "apptainer", APPTAINER)
-    if recipe.endswith(".sqsh"):
-        install_program(cluster.folder / "srun", SRUN_WITH_PYXIS)
-    options = "--parsable --output=out --nodelist=host1,host2 --gpus-per-node=2"
-    job = cluster.run(f"sbatch {options} {RECIPES}/{recipe} train.py").strip()
-    cluster.wait_for_ranks("training")
-    if recipe.startswith("container"):
-        cluster.wait_for_ranks("runs in image")
-    return job
-
-
-@pytest.mark.parametrize("recipe", ["train.sbatch", "container.sbatch train.sif"])
-def test_a_job_saves_at_the_warning_and_goes_on_after_a_requeue(
-    cluster: Cluster, recipe: str
-) -> None:
-    (cluster.folder / "may-save").touch()
-    job = submit_recipe(cluster, recipe)
-    # This is what `--signal=B:USR1@…` sends. Slurm looks at time limits only every 30 s.
-    cluster.run(f"scancel --batch --signal=USR1 {job}")
-    cluster.wait_for_state(job, "PENDING")
-    assert cluster.count_checkpoints() == 4
-
-    # Slurm would wait for two minutes. Its nodes refuse a job in the second in which it has ended.
-    cluster.run(f"scontrol update job {job} StartTime=now+2")
-    assert "Restarts=1" in cluster.wait_for_state(job, "COMPLETED")
-    assert cluster.read_output().count("] resumed") == 4
-    assert cluster.read_output().count("] training") == 4
-
-
-@pytest.mark.parametrize("recipe", ["train.sbatch", "container.sbatch train.sqsh"])
-def test_a_job_that_is_cancelled_while_it_saves_finishes_the_save_and_stays_cancelled(
-    cluster: Cluster, recipe: str
-) -> None:
-    job = submit_recipe(cluster, recipe)
-    cluster.run(f"scancel --batch --signal=USR1 {job}")
-    cluster.wait_for_ranks("saving")
-    cluster.run(f"scancel {job}")
-    wait_for(lambda: "CANCELLED AT" in cluster.read_output(), "Slurm's SIGTERM")
-    (cluster.folder / "may-save").touch()
-
-    description = cluster.wait_for_state(job, "CANCELLED")
-    assert "Restarts=0" in description
-    assert "ExitCode=138:0" in description  # The script has outlived SIGTERM, and waited.
-    assert cluster.count_checkpoints() == 4
-
-
-# The JobSet
+    print(cluster.read_output())  # pytest shows this if the test has failed.
 
 
 def read_pod_spec() -> dict:

@@ -11,7 +11,6 @@ import pytest
 from tests.integration.test_embedding import PLAIN, TORCHRUN, Write
 from tests.support.hosts import Hosts
 from tests.support.needs import need
-from tests.support.testbed.slurm import run_slurm
 
 
 @pytest.mark.timeout(480)  # torch is imported eight times
@@ -76,23 +75,6 @@ def test_two_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Wri
     hosts.assert_empty()
     for host in ("host1", "host2"):
         assert not hosts.path(host, f"/tmp/runtime-{os.getuid()}").exists()
-
-
-@pytest.mark.parametrize(
-    "srun",
-    [
-        "srun -N2 -n2 --overlap",
-        "salloc -N1 -w host2 : -N1 -w host1 srun --het-group=0,1",
-    ],
-    ids=["plain", "heterogeneous"],
-)
-def test_srun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write, srun: str) -> None:
-    script = write("train.py", PLAIN)
-    with run_slurm(hosts):
-        step = (*srun.split(), sys.executable, script)
-        done = hosts.exec("host1", *step, env={"OMP_NUM_THREADS": "1"}, timeout=120)
-        assert "RESULT [0, 1] host1 host2" in done.stdout.splitlines(), done.stdout + done.stderr
-    hosts.assert_empty()
 
 
 def test_mpirun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write) -> None:

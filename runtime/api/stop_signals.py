@@ -19,7 +19,7 @@ from typing import Any
 
 from runtime.base.concurrency.futures import is_main_thread
 from runtime.processes import spawn
-from runtime.worker import forks
+from runtime.worker.children import forks
 
 _SIGNALS = (signal.SIGTERM, *spawn.WARNING_SIGNALS)
 

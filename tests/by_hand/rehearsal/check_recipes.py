@@ -195,10 +195,11 @@ def test_grpo_trainer(job):
     assert re.search(r"starting from \S*out/checkpoint-", job.output)
 
 
-def test_ray_worker_is_reported_only_when_it_is_stuck(job, monkeypatch):
-    monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")  # The script sends a function.
+def test_ray_worker_is_reported_only_when_it_is_stuck(job):
+    # The script sends a function to the worker, which vLLM refuses by default.
+    options = ["--as-ray", "--hang-timeout", "15", "-x", "VLLM_ALLOW_INSECURE_SERIALIZATION=1"]
     script = Path(__file__).with_name("ray_scripts") / "idle_engine.py"
-    job.launch("example", 1, ["--as-ray", "--hang-timeout", "15", script, "Qwen/Qwen2.5-0.5B"])
+    job.launch("example", 1, [*options, script, "Qwen/Qwen2.5-0.5B"])
     job.finish()
     _, idle, blocked = re.split("the engine is (?:idle|blocked)", job.output)
     assert "no progress" not in idle

@@ -22,6 +22,7 @@ class TestBarrier(MachineContract):
             ask(1, "t-0.0", 2, "arrive", name="x"),
             ask(2, "t-1.0", 1, "arrive", name="y", role="*"),
             ask(3, "t-1.0", 2, "arrive", name="x"),
+            ask(3, "t-1.0", 3, "passed", name="x"),
             ask(4, "t-0.0", 3, "arrive", name="z"),
             _member(5, "t-1", 1, state="restarting"),
             _member(6, "t-1", 1, state="failed", gone=True, cause="SIGKILL"),

@@ -216,6 +216,7 @@ class ActivityTracker:
             items_moved=self._pulse.items_moved,
             held_bytes=self._pulse.held_bytes,
             queue_drops=self._pulse.queue_drops,
+            weights_backend=self._pulse.weights_backend,
             server_address=self._latest.server_address,
             unanswered_s=self._measure_age(self._latest.unanswered_since) or 0.0,
         )

@@ -83,6 +83,7 @@ class WorkerActivity(Payload):
     """For how long that server has left its health checks without an answer."""
     queue_drops: str = ""
     """How many items a queue of the worker has dropped, in words, or "" if none has."""
+    weights_backend: tuple[str, str] = ("", "")
 
 
 class ChildLook(Payload):

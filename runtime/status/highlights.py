@@ -6,6 +6,7 @@ Each subject gets only a few lines, however large the job is. Users' text is not
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
 from itertools import chain
 from math import inf
 
@@ -24,8 +25,11 @@ def list_highlights(status: JobStatus) -> dict[str, list[str]]:
     weights_lines = []
     for weights in status.weights[:_MAX_LINES]:
         weights_lines += _describe_weights(weights)
+    weights_lines += describe_omitted(len(status.weights) - _MAX_LINES)
+    workers = chain.from_iterable(status.roles.values())
+    backends = {each.name: (each.weights_backend, each.gloo_reason) for each in workers}
     return {
-        "weights": weights_lines + describe_omitted(len(status.weights) - _MAX_LINES),
+        "weights": weights_lines + describe_backends(backends),
         "checkpoint": _shorten([_describe_checkpoint(each) for each in newest_checkpoints]),
         "call": _describe_oldest_calls(status),
         "queue": _describe_queue_drops(status),
@@ -46,6 +50,18 @@ def describe_call(worker: WorkerStatus) -> str:
     if worker.call_s is None:
         return ""
     return f"{worker.call}() for {format_duration(worker.call_s)}"
+
+
+def describe_backends(backend_by_worker: Mapping[str, tuple[str, str]]) -> list[str]:
+    """Return a line for each backend in these `Pulse.weights_backend`s, with one of its reasons."""
+    lines = []
+    for backend in ("gloo", "NCCL"):
+        reasons = {name: why for name, (used, why) in backend_by_worker.items() if used == backend}
+        if reasons:
+            line = f"{fold_names(reasons, _MAX_NAME_RANGES)}: fetched by {backend}"
+            reason = next(filter(None, reasons.values()), "")
+            lines.append(f"{line}, since {reason}" if reason else line)
+    return lines
 
 
 def _describe_weights(weights: WeightsStatus) -> list[str]:

@@ -45,3 +45,11 @@ def test_values_are_exact_although_the_chunk_sizes_of_nccl_differ(write, launch,
     assert job.wait(300) == 0, job.describe()
     backend = "gloo" if are_gpus_real() else "NCCL"  # The stand-in ignores NCCL's settings.
     assert f"engine: weights by {backend}, tensors by {backend}" in job.out, job.describe()
+
+
+def test_an_engine_that_waits_holds_up_no_other(write, launch, env):
+    # Only real GPUs show whether a kernel of NCCL that waits holds up those on other streams.
+    write("job.toml", group_jobs.describe_waiting_engine(engine_count=3))
+    job = launch("--job", "job.toml", env=env)
+    assert job.wait(300) == 0, job.describe()
+    assert job.out.count("updated by NCCL") == 4, job.describe()

@@ -8,8 +8,8 @@ import subprocess
 
 import torch
 
-from runtime.base import torch_versions
 from runtime.base.version import VERSION
+from runtime.weights.process_groups import nccl_library
 
 LIBRARIES = ("transformers", "peft", "trl", "vllm")
 OTHER_PROGRAMS = (
@@ -27,7 +27,7 @@ def main():
         for installed in importlib.metadata.distributions(name=name):
             print(name, installed.version)
     print("CUDA", torch.version.cuda)
-    print("NCCL", ".".join(map(str, torch_versions.get_loaded_nccl_version())))
+    print("NCCL", nccl_library.find_release())
     print("CUDA_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", "is not set"))
     for device in range(torch.cuda.device_count()):
         properties = torch.cuda.get_device_properties(device)

@@ -55,7 +55,7 @@ def test_weights_go_by_gloo_with_one_warning_if_nccl_cannot_connect(write, launc
     job = launch("--job", "job.toml", env=env | {"NCCL_ALGO": "Unknown"})
     assert job.wait(300) == 0, job.describe()
     assert job.out.count("passed") == 2
-    assert job.err.count("come by gloo from now on") == 1
+    assert job.err.count("come by gloo for now") == 1
 
 
 def test_a_hang_behind_a_collective_names_the_late_rank_although_it_spins(launch, env):

@@ -13,7 +13,7 @@ PROGRAMS = Path(__file__).parent / "programs"
 
 @pytest.fixture
 def env():
-    # On a busy machine, the helper's import of torch alone can exceed the default limit.
+    # On a busy machine, connecting can exceed the default limit.
     return mock_cuda_env(4) | {"RUNTIME_WEIGHTS_STALL_TIMEOUT_S": "120"}
 
 
@@ -37,6 +37,19 @@ def test_values_are_exact_whatever_the_settings_and_nccl_stays_where_it_works(wr
     assert job.err.count("near has NCCL_CUMEM_ENABLE=0") == 1, job.describe()
     assert job.err.count(" warning ") == 3, job.describe()
     assert "Exception raised from" not in job.err, job.describe()
+
+
+def test_nccl_returns_after_a_passing_failure_and_serves_an_offloaded_model(write, launch, env):
+    program = PROGRAMS / "returning_nccl.py"
+    roles = [describe_role(name, program, host=name) for name in ("trainer", "engine")]
+    write("job.toml", "".join(roles))
+    env |= {"RUNTIME_WEIGHTS_BACKEND": "nccl"}
+    job = launch("--job", "job.toml", env=env, shm_size="256m")
+
+    assert job.wait(300) == 0, job.describe()
+    assert job.out.count("passed") == 2
+    assert job.err.count(" warning ") == 1, job.describe()
+    assert "No space left on device" in job.err
 
 
 def test_a_sender_raises_no_alarm_and_floods_no_log_when_its_receiver_dies(write, launch, env):

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+from tests.support.mock_cuda.jobs import describe_role
+
 PROGRAMS = Path(__file__).parent / "group_programs"
 
 
@@ -29,3 +31,17 @@ def assert_checks_pass(job, program):
     checks = re.findall(r"^def (check_\w+)", program.read_text(), re.MULTILINE)
     assert set(re.findall(r"passed (check_\w+)", job.out)) == set(checks), job.describe()
     assert "Traceback" not in job.err, job.describe()
+
+
+def describe_waiting_engine(engine_count, *, with_kill=False):
+    """Return job.toml for `waiting_engine.py`. All its engines share one GPU."""
+    env = {"ENGINE_COUNT": str(engine_count), "RUNTIME_WEIGHTS_STALL_TIMEOUT_S": "600"}
+    if with_kill:
+        env["KILL"] = "1"
+    program = PROGRAMS / "waiting_engine.py"
+    engine = {"env": env, "resource": {"accelerator": 0.03}, "restart": {"max": int(with_kill)}}
+    return (
+        describe_role("trainer", program, host="first", env=env)
+        + describe_role("slow", program, host="second", **engine)
+        + describe_role("engine", program, host="third", total=engine_count, **engine)
+    )

@@ -61,6 +61,7 @@ class ProcessTime(Payload):
     bottleneck: LoopBottleneck | None = None
     repeated_fetches: RepeatedFetches | None = None
     fetch_counts: dict[str, int] = field(default_factory=dict)
+    weights_backend: tuple[str, str] = ("", "")
 
 
 class RoleTime(Payload):

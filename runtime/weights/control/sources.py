@@ -74,7 +74,9 @@ class SourceSupply:
         neighbors = [holder for holder in peer_replicas if _is_on_hosts(holder, need.hosts)]
         if neighbors:
             return self._choose_peer_replica(neighbors, need)
-        if senders and self._groups_at_senders < MAX_GROUPS_AT_SENDERS:
+        # A replica whose retry of NCCL has failed keeps its place, since its requests are paused.
+        keeps_place = replica.last_failure is not None and replica.last_failure.report.is_nccl_retry
+        if senders and (keeps_place or self._groups_at_senders < MAX_GROUPS_AT_SENDERS):
             return self._choose_senders(need)
         if peer_replicas:
             return self._choose_peer_replica(peer_replicas, need)

@@ -3,20 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch.distributed import Store  # type: ignore[attr-defined]
-
-
-class WaitingStore(Store):
-    """The base of the stores through which a backend connects. Their `get` waits for its key."""
-
-    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """Wait until all `keys` are set. The group keeps the time, so `timeout` is not used."""
-        for key in keys:
-            self.get(key)
 
 
 class TensorMessage(NamedTuple):
@@ -31,13 +20,13 @@ class PostedWork(NamedTuple):
     """An operation that the backend has begun."""
 
     work: Any
-    """torch's `Work`."""
+    """What the backend needs to wait for it."""
     ranks: tuple[int, ...]
     """The members that have to do their part before it can end."""
 
 
 class SideGroupBackend(Protocol):
-    """One member's end of a process group. Its methods raise torch's errors.
+    """One member's end of a process group. Its methods raise `RuntimeError`.
 
     One thread connects and posts, another one waits, and a third one may abort at any time.
     """

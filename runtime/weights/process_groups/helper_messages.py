@@ -1,7 +1,6 @@
 """Declare what a sender and its helper say to each other, on the connection of one side group.
 
-The sender asks, and the helper answers with a `HelperAnswer`. While the helper connects, it also
-uses the sender's store.
+The sender asks, and the helper answers with a `HelperAnswer`.
 """
 
 from __future__ import annotations
@@ -24,6 +23,8 @@ class Connect(Message, tag="connect"):
     gpu: str
     """The UUID of the sender's GPU. Its number depends on a mask that the program may change."""
     worker_address: str
+    unique_id: bytes = b""
+    """NCCL's id of the group."""
 
 
 class UseMemory(Message, tag="memory"):
@@ -39,26 +40,13 @@ class SendRound(Message, tag="round"):
     sizes: list[int]
 
 
-class SetStoreKey(Message, tag="set"):
-    """Sets a key of the group's store. It is not answered."""
-
-    key: str
-    value: bytes
-
-
-class GetStoreKey(Message, tag="get"):
-    """Asks for a key of the group's store. It is answered with a `SetStoreKey`."""
-
-    key: str
-
-
 class HelperAnswer(Message, tag="outcome"):
     """Says that the helper has done what it was asked, or why not."""
 
     failure: str = ""
 
 
-HelperMessage = Connect | UseMemory | SendRound | SetStoreKey | GetStoreKey | HelperAnswer
+HelperMessage = Connect | UseMemory | SendRound | HelperAnswer
 
 
 class HelperConnection:

@@ -6,6 +6,7 @@ threads: one carries out the requests, and the other aborts NCCL when the connec
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import select
@@ -14,25 +15,24 @@ import socket
 from contextlib import suppress
 
 import torch
+from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from runtime.base.concurrency.threads import start_daemon
 from runtime.processes.spawn import WARNING_SIGNALS
 from runtime.transport.staging import MemoryPin
-from runtime.weights.process_groups.group_backend import TensorMessage, WaitingStore
+from runtime.weights.process_groups.group_backend import TensorMessage
 from runtime.weights.process_groups.helper_messages import (
     Connect,
-    GetStoreKey,
     HelperAnswer,
     HelperConnection,
     SendRound,
-    SetStoreKey,
     UseMemory,
     receive_descriptor,
 )
-from runtime.weights.process_groups.nccl_backend import NcclBackend
+from runtime.weights.process_groups.nccl_backend import UNIQUE_ID_KEY, NcclBackend
 
 
-def main(lifeline_descriptor: int) -> None:
+def main(lifeline_descriptor: int, gpu: str) -> None:
     """Serve the connections that the sender hands over, until the sender has ended."""
     # Ignore the stop signals, since a sender that is asked to stop may still serve its last version
     # through this process.
@@ -43,12 +43,31 @@ def main(lifeline_descriptor: int) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
     lifeline = socket.socket(fileno=lifeline_descriptor)
+    start_daemon("runtime-nccl-helper-start", _start_nccl, gpu, lifeline)
     with suppress(OSError):
         while True:
             end = socket.socket(fileno=receive_descriptor(lifeline))
             start_daemon("runtime-nccl-helper-group", _HelperGroup(HelperConnection(end)).run)
     # Skip Python's normal exit, which would crash or hang while other threads are inside NCCL.
     os._exit(0)
+
+
+def _start_nccl(gpu: str, lifeline: socket.socket) -> None:
+    """Have CUDA and NCCL start in a group of one, and then tell the sender.
+
+    That can take a minute, which must not count against the time limit of the first real group.
+    """
+    # Ignore a failure, since the first real group will meet it too, and will report it.
+    with suppress(RuntimeError):
+        device = _find_gpu(gpu)
+        torch.cuda.set_device(device)
+        backend = NcclBackend(HashStore(), 0, 1, math.inf, device)
+        try:
+            backend.connect()
+        finally:
+            backend.destroy()
+    with suppress(OSError):
+        lifeline.send(b"started")
 
 
 def _find_gpu(uuid: str) -> torch.device:
@@ -58,29 +77,11 @@ def _find_gpu(uuid: str) -> torch.device:
     raise RuntimeError("the sender's CUDA_VISIBLE_DEVICES no longer has its GPU")
 
 
-class _SendersStore(WaitingStore):
-    """The part of torch's `Store` that NCCL uses while it connects. The sender does the work."""
-
-    def __init__(self, connection: HelperConnection) -> None:
-        super().__init__()
-        self._connection = connection
-
-    def set(self, key: str, value: bytes) -> None:  # type: ignore[override]
-        self._connection.send(SetStoreKey(key, value))
-
-    def get(self, key: str) -> bytes:
-        self._connection.send(GetStoreKey(key))
-        answer = self._connection.receive()
-        assert isinstance(answer, SetStoreKey)
-        return answer.value
-
-
 class _HelperGroup:
     """The sender's end of one side group."""
 
     def __init__(self, connection: HelperConnection) -> None:
         self._connection = connection
-        self._store = _SendersStore(connection)
         self._backend: NcclBackend | None = None
         self._device = torch.device("cuda")
         self._pin = MemoryPin("side groups")
@@ -119,8 +120,10 @@ class _HelperGroup:
     def _connect(self, request: Connect) -> None:
         self._device = _find_gpu(request.gpu)
         torch.cuda.set_device(self._device)
+        store = HashStore()
+        store.set(UNIQUE_ID_KEY, request.unique_id)  # type: ignore[arg-type]
         self._backend = NcclBackend(
-            self._store,
+            store,
             request.rank,
             request.size,
             request.timeout_s,

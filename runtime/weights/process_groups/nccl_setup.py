@@ -11,44 +11,19 @@ name a likely cause.
 from __future__ import annotations
 
 import functools
-import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import torch.distributed as dist
-
-from runtime.base import torch_versions
-from runtime.base.logs import warn_once
 from runtime.base.text.phrases import fold_names
 from runtime.calls.discovery.directory import get_actor_name
+from runtime.job.role_names import generalize_role
 from runtime.weights.control.messages import Participant
-
-logger = logging.getLogger(__name__)
 
 _OLDEST_NCCL = (2, 27)
 """Before 2.25 an abort may hang, and in 2.26 a non-blocking communicator (pytorch#153960)."""
-
-
-def is_nccl_usable() -> bool:
-    """Return whether torch has an NCCL whose operations can be aborted."""
-    if not dist.is_nccl_available():
-        return False
-    if torch_versions.get_loaded_nccl_version() < _OLDEST_NCCL:
-        warn_once(
-            logger,
-            "any weights that leave this host go by gloo, through host memory, since this torch "
-            f"has NCCL {get_nccl_release()}. Sending them by NCCL needs "
-            f"{'.'.join(map(str, _OLDEST_NCCL))} or newer, which torch has from 2.8 on",
-        )
-        return False
-    return True
-
-
-def get_nccl_release() -> str:
-    """Return the release of the NCCL that is loaded, such as "2.30.7"."""
-    return ".".join(map(str, torch_versions.get_loaded_nccl_version()))
+_PACKAGE = "nvidia-nccl-cu13 (or nvidia-nccl-cu12, for CUDA 12)"
 
 
 @functools.cache
@@ -73,16 +48,39 @@ def read_nccl_settings() -> tuple[tuple[str, str], ...]:
     )
 
 
+def explain_gloo(members: Sequence[Participant]) -> str:
+    """Return why `members` cannot use NCCL although each has a GPU, or else ""."""
+    gpus = {member.gpu for member in members}
+    if "" in gpus:
+        return ""
+    if len(gpus) < len(members):
+        return "two of the workers share a GPU, which NCCL does not allow"
+    conflict = find_nccl_conflict(members)
+    # Receivers are the first members, so their reasons come first.
+    for member in members:
+        if member.why_no_nccl:
+            reason = f"{generalize_role(member.role)} {member.why_no_nccl}"
+            return f"{reason}. Besides, {conflict}" if conflict else reason
+    return conflict
+
+
 def find_nccl_conflict(members: Sequence[Participant]) -> str:
     """Return why NCCL must not be tried between `members`, with the remedy, or else ""."""
-    first = members[0]
-    for member in members:
-        if member.nccl_release != first.nccl_release:
-            return (
-                f"{first.role} has NCCL {first.nccl_release} and {member.role} has NCCL "
-                f"{member.nccl_release}, and only equal releases can connect. Install the same "
-                "release for both"
-            )
+    oldest = min(members, key=_parse_release)
+    newest = max(members, key=_parse_release)
+    if not oldest.nccl_release:
+        return f"the torch of {oldest.role} comes with no libnccl.so. Install {_PACKAGE} there"
+    if _parse_release(oldest) < _OLDEST_NCCL:
+        return (
+            f"{oldest.role} has NCCL {oldest.nccl_release}, and 2.27 or newer is needed. Install "
+            "torch 2.8 or newer there"
+        )
+    if oldest.nccl_release != newest.nccl_release:
+        return (
+            f"{oldest.role} has NCCL {oldest.nccl_release} and {newest.role} has NCCL "
+            f"{newest.nccl_release}, and only equal releases can connect. Install the same torch "
+            f"for both, or else release {newest.nccl_release} of {_PACKAGE} for {oldest.role}"
+        )
 
     # Check here that the members of one host agree on the use of CUDA's cuMem functions, instead of
     # leaving that to a test message. They share GPU memory through handles whose kind depends on
@@ -103,12 +101,16 @@ def find_nccl_conflict(members: Sequence[Participant]) -> str:
     return ""
 
 
+def _parse_release(member: Participant) -> tuple[int, ...]:
+    return tuple(int(number) for number in member.nccl_release.split(".") if number)
+
+
 def advise_on_nccl_failure(members: Sequence[Participant]) -> str:
     """Return the sentences that tell a user what to do when NCCL has failed between `members`."""
     advice = "If NCCL cannot connect, name the hosts' network with --iface. "
     differences = _describe_differences(members)
     if differences:
-        advice += f"Some of NCCL's settings must be equal, and these differ: {differences}. "
+        advice = f"Give all roles the same settings of NCCL. These differ: {differences}. {advice}"
     return advice + (
         "Launch with -x NCCL_DEBUG=INFO to see more. Raise RUNTIME_WEIGHTS_STALL_TIMEOUT_S if NCCL "
         "is only slow, or set RUNTIME_WEIGHTS_BACKEND=gloo to go without it"

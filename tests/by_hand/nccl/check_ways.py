@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.group_jobs import describe_waiting_engine
 from tests.support.hosts_job import HostsJob
 from tests.support.mock_cuda import mock_cuda_env
-from tests.support.mock_cuda.jobs import describe_role
+from tests.support.mock_cuda.jobs import IsolatedJob, describe_role
 
 PROGRAM = Path(__file__).with_name("ways.py")
 TIMEOUT_S = 900
@@ -37,7 +38,7 @@ def describe_job(engine_counts, *, trainer_count, versions, kills, has_test_host
         "TRAINER_COUNT": str(trainer_count),
         "VERSIONS": str(versions),
         "KILLS": kills,
-        # A sender's helper imports torch while its first group connects, which may take long.
+        # On a busy machine, connecting can exceed the default limit.
         "RUNTIME_WEIGHTS_STALL_TIMEOUT_S": "120",
     }
 
@@ -115,6 +116,16 @@ def test_usage_stays_level_for_200_versions(hosts, tmp_path):
         if values[-1] - values[0] > choose_max_growth(quantity):
             grown[worker, quantity] = values
     assert not grown
+
+
+def test_32_engines_update_beside_one_that_waits_and_one_that_is_killed(tmp_path):
+    (tmp_path / "job.toml").write_text(describe_waiting_engine(31, with_kill=True))
+    with closing(IsolatedJob(["--job", "job.toml"], cwd=tmp_path, env=mock_cuda_env(2))) as job:
+        assert job.wait(TIMEOUT_S) == 0, job.describe()
+        assert job.out.count("updated by NCCL") == 32, job.describe()
+        assert "SIGKILL" in job.err
+        for noise in NOISE:
+            assert noise not in job.err, job.describe()
 
 
 def choose_max_growth(quantity):

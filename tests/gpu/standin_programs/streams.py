@@ -1,12 +1,14 @@
 """Check the rules of streams on two GPUs. Each `check_race_*` must end in an abort."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 
 import standin
 import torch
-import torch.distributed as dist
 from forking import run_checks
+from standin import communicator
+
+from runtime.weights.process_groups.group_backend import TensorMessage
 
 
 def make_ones(device="cuda"):
@@ -178,15 +180,16 @@ def check_a_stream_reads_back_its_queued_copy():
 
 
 def post_to_itself(sent, received):
-    """Return a new non-blocking communicator, and its batch that moves `sent` to `received`."""
-    options = dist.ProcessGroupNCCL.Options()
-    options.config.blocking = 0
-    group = dist.ProcessGroupNCCL(dist.HashStore(), 0, 1, options)
-    group.eager_connect_single_device(sent.device)
-    group._start_coalescing()
-    group.send([sent], 0, 0)
-    group.recv([received], 0, 0)
-    return group, group._end_coalescing()
+    """Return a new communicator, and the event after its batch that moves `sent` to `received`."""
+    group = communicator.NcclCommunicator(communicator.make_unique_id(), 0, 1, max_channels=1)
+    while not group.is_idle():
+        time.sleep(0.001)
+    stream = communicator.create_stream(sent.device)
+    stream.wait_stream(torch.cuda.current_stream())
+    group.post([TensorMessage(0, sent, True), TensorMessage(0, received, False)], stream)
+    end = torch.cuda.Event()
+    end.record(stream)
+    return group, end
 
 
 def check_race_of_a_write_with_an_open_batch():
@@ -197,8 +200,8 @@ def check_race_of_a_write_with_an_open_batch():
 
 def check_a_wait_ends_a_batch():
     received = make_ones()
-    _, batch = post_to_itself(make_ones(), received)
-    batch.wait(timedelta(seconds=60))
+    _, end = post_to_itself(make_ones(), received)
+    end.synchronize()
     received.zero_()
 
 

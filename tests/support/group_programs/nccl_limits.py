@@ -3,7 +3,6 @@
 Each `check_` function runs on both ranks, and prints its name when it has passed.
 """
 
-import ctypes
 import os
 import threading
 import time
@@ -17,10 +16,9 @@ import torch
 import runtime
 from runtime.base.concurrency.futures import wait_for_all
 from runtime.weights.control.messages import SideGroupSpec
-from runtime.weights.process_groups.group_store import GroupStore
 from runtime.weights.process_groups.side_group import (
     SideGroup,
-    _is_nccl_allowed,
+    _read_backend_setting,
     describe_participant,
 )
 from tests.support.gpus import are_gpus_real
@@ -53,10 +51,10 @@ def check_ranks_on_one_gpu_use_gloo():
 
 
 def check_the_setting_of_one_member_forces_gloo():
-    _is_nccl_allowed.cache_clear()
+    _read_backend_setting.cache_clear()
     with mock.patch.dict(os.environ, RUNTIME_WEIGHTS_BACKEND="gloo" if RANK == 0 else "auto"):
         group, other = join("forced", OWN_GPU)
-    _is_nccl_allowed.cache_clear()
+    _read_backend_setting.cache_clear()
     assert group.device == torch.device("cpu")
     future, received = swap(group, other)
     future.result()
@@ -81,17 +79,12 @@ def check_a_round_follows_the_gpu():
     assert thread == threading.get_ident() or gpu == standin.physical(RANK)
     with pytest.raises(runtime.MisuseError, match=f"on cuda:{RANK}"):
         group.exchange([(other, torch.zeros(1))], [])
-    assert not ctypes.CDLL(None).getenv(b"TORCH_NCCL_BLOCKING_WAIT")
 
 
 def check_a_refusal_of_nccl_is_reported():
     group, other = join("duplicate", SHARED_GPU, gpu=f"a text of rank {RANK}")
-    # The stand-in compares the GPUs through the store, where real NCCL has connections of its own.
-    # So the rank that fails first must leave its keys to the other.
-    with mock.patch.object(GroupStore, "delete_own_keys"):
-        with pytest.raises(runtime.PeerLostError, match=r"(?s)NCCL group .*Duplicate GPU"):
-            swap(group, other)[0].result()
-        runtime.barrier("both are refused")
+    with pytest.raises(runtime.PeerLostError, match=r"(?s)NCCL group .*Duplicate GPU"):
+        swap(group, other)[0].result()
 
 
 def check_a_connect_that_hangs_is_left_behind():

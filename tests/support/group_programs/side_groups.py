@@ -124,7 +124,7 @@ def check_a_late_link_that_fails_is_noticed():
 
 def has_key(group_id):
     """Return whether the first key of rank 0 is there, under gloo's name or under NCCL's."""
-    keys = [f"@side-group/{group_id}/{key}" for key in ("0/0", "0")]
+    keys = [f"@side-group/{group_id}/{key}" for key in ("0/0", "nccl")]
     return any(ask_sync(GetKey(key)).version for key in keys)
 
 

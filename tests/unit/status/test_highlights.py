@@ -83,3 +83,15 @@ def test_loops_over_rollouts_get_lines_of_their_own_and_leave_the_users_metrics_
     screen = screens.format_status(status, 0.0)
     assert "rollouts/reward=0.5" in screen
     assert "in_flight" not in screen
+
+
+def test_status_names_each_backend_once_and_gloo_first():
+    backends = [("NCCL", ""), ("gloo", ""), ("gloo", "it failed"), ("gloo", "so did it"), ("", "")]
+    engines = [
+        make_worker("engine", rank, weights_backend=backend, gloo_reason=reason)
+        for rank, (backend, reason) in enumerate(backends)
+    ]
+    assert list_highlights(JobStatus("running", None, 0, {"engine": engines}))["weights"] == [
+        "engine-[1-3]: fetched by gloo, since it failed",
+        "engine-0: fetched by NCCL",
+    ]

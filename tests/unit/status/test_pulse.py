@@ -31,6 +31,8 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     training = LoopBottleneck("oldest", 900.0, 0.5, 0.5, "x" * 500)
     loops = {"play": training, "evaluate": LoopBottleneck("prefetch", 60.0, 1.0, 1.0, "")}
     monkeypatch.setattr("runtime.status.pulse.bottlenecks_by_loop", loops)
+    backends = {"critic": ("NCCL", ""), "policy": ("gloo", long_text), "reward": ("gloo", "")}
+    monkeypatch.setattr("runtime.status.pulse.weights_backends", backends)
     file.write_counters(PulseCounters(1, 2, 3, True, long_text, 4.0, 2**62, long_text), sums)
 
     pulse = read_pulse(spec)
@@ -42,6 +44,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path, monkeypa
     assert pulse.phase == name + "?"
     assert pulse.seconds_by_use == sums
     assert pulse.bottleneck == training
+    assert pulse.weights_backend == ("gloo", "?" + "\U0001f600" * 499)
     assert pulse.thread_death == "?" + "\U0001f600" * 299
     assert pulse.queue_drops.startswith("2 of 9 items dropped from '")
 

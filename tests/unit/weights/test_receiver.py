@@ -413,29 +413,6 @@ def test_a_delegate_receives_for_its_worker(job, sender):
     assert not delivery.result(WAIT_S).failed
 
 
-def test_nccl_is_given_up_after_two_failed_connects_in_a_row(job, caplog):
-    state = job.open_receiver("trainer-0", load=len)._state
-    state.note_death("dead", "SIGKILL")
-
-    def use_group(backend="NCCL", has_reached=False, peer="living"):
-        spec = SimpleNamespace(members=[SimpleNamespace(peer=peer, nccl_settings=())])
-        group = SimpleNamespace(backend_name=backend, has_reached_members=has_reached, spec=spec)
-        state.note_use_of_group(group, "no route.")
-
-    use_group()
-    use_group(has_reached=True)
-    use_group(backend="gloo")
-    use_group(peer="dead")
-    use_group(peer="exiting")
-    state.note_death("exiting", "exit 1")
-    use_group()
-    assert not caplog.messages
-    use_group()
-    assert (
-        "failed 2 times: no route. If NCCL cannot connect, name the hosts' network" in caplog.text
-    )
-
-
 def test_no_sender_waits_for_a_program_that_has_returned(job, sender):
     for name in ("near-0", "near-1"):
         Engine(job, name).update()

@@ -5,7 +5,7 @@ import torch
 
 from runtime import PeerLostError
 from runtime.weights import tensor_group, tensor_matcher
-from runtime.weights.process_groups import side_group
+from runtime.weights.process_groups import nccl_failures, side_group
 from runtime.weights.process_groups.gloo_backend import GlooBackend
 from tests.unit.control.threaded_job import WAIT_S
 from tests.unit.weights.test_tensor_group import FIRST, SECOND, TEACHER, WORKERS, job
@@ -59,7 +59,10 @@ def test_only_new_groups_have_a_trial(job, nccl):
 
 
 @pytest.mark.parametrize(("fault", "cause"), [(fail, "wrong values"), (stall, "within 2 s")])
-def test_gloo_takes_over_for_one_receiver_with_one_warning(job, nccl, caplog, fault, cause):
+def test_gloo_takes_over_for_one_receiver_with_one_warning(
+    job, nccl, caplog, monkeypatch, fault, cause
+):
+    monkeypatch.setattr(nccl_failures.NcclPause, "is_over", lambda _: False)
     if fault is stall:
         job.groups[TEACHER]._stall_timeout_s = 2
     nccl[SECOND] = fault
@@ -72,6 +75,19 @@ def test_gloo_takes_over_for_one_receiver_with_one_warning(job, nccl, caplog, fa
     (warning,) = caplog.messages
     assert f"tensors go to {SECOND} by gloo" in warning
     assert cause in warning
+
+
+def test_nccl_is_tried_again_after_its_pause(job, nccl, caplog, monkeypatch):
+    monkeypatch.setattr(nccl_failures.NcclPause, "is_over", lambda _: True)
+    nccl[SECOND] = fail
+    for _ in range(2):
+        job.check_broadcast()
+        assert list_backends(job) == {FIRST: "NCCL", SECOND: "gloo"}
+    del nccl[SECOND]
+    job.check_broadcast()
+    assert list_backends(job) == {FIRST: "NCCL", SECOND: "NCCL"}
+    assert not job.groups[TEACHER]._matcher._nccl_pauses
+    assert len(caplog.messages) == 1
 
 
 def test_a_receiver_that_never_reports_its_trial_is_named(job, nccl, monkeypatch):

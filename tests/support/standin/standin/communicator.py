@@ -1,18 +1,21 @@
-"""Stand for a `ProcessGroupNCCL` that is used directly, with a non-blocking communicator.
+"""Stand for NCCL's non-blocking communicator, in place of the runtime's `nccl_library`.
 
-It follows torch's ProcessGroupNCCL.cpp and NCCLUtils.cpp. A thread plays the GPU: it runs the
-posted batches in their order, over gloo. For the order of streams, a batch reads and writes its
-tensors on the communicator's own stream, from when it is posted until somebody has waited for it.
+A thread plays the GPU: it runs the posted batches in their order, over gloo. For the order of
+streams, a batch reads and writes its tensors on the stream that it was given.
 """
 
 import _thread
 import contextlib
-import ctypes
+import itertools
 import os
 import queue
+import shutil
+import sys
 import threading
 import time
+import uuid
 from datetime import timedelta
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -21,165 +24,133 @@ from standin import cuda, gpu_identity
 from standin.library import library
 
 POLL_INTERVAL_S = 0.001
+LONGEST_TIMEOUT_S = 3600
 DATA_TAG, HANDSHAKE_TAG, UNUSED_TAG = range(3)
+# Beside the compiled library, since all test hosts see that folder.
+GROUPS_FOLDER = Path(library._name).with_name("groups")
 
-libc = ctypes.CDLL(None)
-libc.getenv.restype = ctypes.c_char_p
+# These lie beyond the ids of torch's pool.
+stream_ids = itertools.count(1000)
+
+
+def create_stream(device):
+    _, device_index, device_type = cuda.identify_current_stream(device.index)
+    return torch.cuda.Stream(
+        stream_id=next(stream_ids), device_index=device_index, device_type=device_type
+    )
+
+
+def make_unique_id():
+    name = uuid.uuid4().hex
+    (GROUPS_FOLDER / name).mkdir(parents=True)
+    return name.encode()
+
+
+class FolderStore(dist.Store):
+    """Stand for NCCL's bootstrap. Unlike in torch's `FileStore`, an abort ends the waits."""
+
+    def __init__(self, folder, aborted):
+        super().__init__()
+        self._folder = folder
+        self._aborted = aborted
+
+    def set(self, key, value):
+        unfinished = self._folder / uuid.uuid4().hex
+        unfinished.write_bytes(value)
+        unfinished.rename(self._folder / key.encode().hex())
+
+    def get(self, key):
+        while not self._aborted.is_set():
+            with contextlib.suppress(FileNotFoundError):
+                return (self._folder / key.encode().hex()).read_bytes()
+            time.sleep(5 * POLL_INTERVAL_S)
+        raise RuntimeError("the communicator was aborted")
+
+    def wait(self, keys, timeout=None):
+        for key in keys:
+            self.get(key)
 
 
 class Batch:
-    """Stand for the `Work` of coalesced sends and receives."""
+    """The messages of one kernel."""
 
-    def __init__(self, communicator, operations, device):
+    def __init__(self, communicator, messages, device):
         self.communicator = communicator
-        self.operations = operations
-        self.created_at = time.monotonic()
-        self.starts_at = self.created_at + library.standin_get_busy(device.index)
-        self.end = torch.cuda.Event()
+        self.messages = [message for message in messages if message.rank != communicator.rank]
+        self.links = {(rank, is_send) for rank, _, is_send in self.messages}
+        self.starts_at = time.monotonic() + library.standin_get_busy(device)
         self.is_finished = False
 
     @property
     def has_ended(self):
-        return self.is_finished or self.communicator.is_aborted
-
-    def block_current_stream(self):
-        stream = torch.cuda.current_stream()
-        cuda.awaited_batches[stream.device_index, stream.stream_id] = self
-
-    def wait(self, timeout=None):
-        """Wait for the GPU, but as in torch only with a timeout or without a watchdog.
-
-        A batch that an abort has ended raises nothing, although its tensors have not moved.
-        """
-        communicator = self.communicator
-        if timeout is None and communicator.has_watchdog:
-            return True
-        limit_s = (timeout or communicator.timeout).total_seconds()
-        while not self.has_ended:
-            error = communicator.error
-            if error is None and time.monotonic() - self.created_at > limit_s:
-                error = f"Work ran for {limit_s} seconds before timing out."
-            if error is not None:
-                communicator.abort()
-                raise dist.DistBackendError(error)
-            time.sleep(POLL_INTERVAL_S)
-        if self.is_finished:
-            self.end.synchronize()
-        return True
+        """An abort also ends a kernel, although its tensors have not moved."""
+        return self.is_finished or self.communicator.aborted.is_set()
 
 
-class NonblockingGroup:
-    """The methods of `ProcessGroupNCCL` for batches of sends and receives."""
-
-    def __init__(self, store, rank, size, options):
-        self.timeout = options._timeout
-        # torch reads the C library's environment, and only here.
-        self.has_watchdog = libc.getenv(b"TORCH_NCCL_BLOCKING_WAIT") != b"1"
-        self.error = None
-        self.is_aborted = False
-        self._store = store
-        self._rank = rank
+class NcclCommunicator:
+    def __init__(self, unique_id, rank, size, max_channels):
+        self.rank = rank
+        self.aborted = threading.Event()
         self._size = size
-        self._device = None
-        self._stream = None
+        self._device = torch.cuda.current_device()
+        self._folder = GROUPS_FOLDER / unique_id.decode()
+        self._store = FolderStore(self._folder, self.aborted)
+        # NCCL has no time limit. But only a limit ends gloo's wait for a message that had half
+        # arrived at an abort, so derive one from that of the calling backend.
+        backend = sys._getframe(1).f_locals.get("self")
+        timeout_s = min(getattr(backend, "_timeout_s", LONGEST_TIMEOUT_S), LONGEST_TIMEOUT_S)
+        self._gloo_timeout = timedelta(seconds=2 * timeout_s)
         self._gloo = None
         self._carrier = None
-        self._lock = threading.Lock()
+        self._error = None
         self._is_connected = False
-        self._open_batch = None
-        self._connections = set()
+        self._needed_links = set()
+        self._links = set()
+        self._streams = {}
         self._batches = queue.SimpleQueue()
         self._gpu_has_stopped = threading.Event()
-
-    def eager_connect_single_device(self, device):
-        """Pass the unique id through the store, and go on connecting in the background."""
-        self._device = device
-        self._stream = torch.cuda.Stream(device)
-        if self._rank == 0:
-            self._store.set("0", os.urandom(128))
-        else:
-            self._store.get("0")
         _thread.start_new_thread(self._run_gpu, ())
 
-    def _comm_ptr(self):
-        self._raise_if_broken()
-        return id(self)
+    def is_idle(self):
+        """As in NCCL, a link's first message is launched only when both ends have posted it."""
+        assert not self.aborted.is_set(), "NCCL has freed this communicator"
+        if self._error is not None:
+            raise RuntimeError(self._error)
+        return self._is_connected and self._needed_links <= self._links
 
-    def _start_coalescing(self):
-        self._open_batch = []
+    def post(self, messages, stream):
+        assert self.is_idle(), "NCCL refuses a call while the one before is in progress"
+        own_tensors = {True: [], False: []}
+        with torch.cuda.stream(stream):
+            for rank, tensor, is_send in messages:
+                assert tensor.device == torch.device("cuda", self._device)
+                library.standin_note_access(tensor._cdata, not is_send)
+                if rank == self.rank:
+                    own_tensors[is_send].append(tensor)
+            for sent, received in zip(own_tensors[True], own_tensors[False], strict=True):
+                received.copy_(sent)
 
-    def send(self, tensors, peer, tag):
-        self._add_operation("send", tensors, peer)
-
-    def recv(self, tensors, peer, tag):
-        self._add_operation("recv", tensors, peer)
-
-    def _end_coalescing(self):
-        """Queue the batch. As in NCCL, a first message waits here until its peer posts it too."""
-        batch = Batch(self, self._open_batch, self._device)
-        self._open_batch = None
-        with self._lock:
-            if not self.is_aborted:
-                self._queue_on_stream(batch)
+        batch = Batch(self, messages, self._device)
+        cuda.awaited_batches[stream.device_index, stream.stream_id] = batch
+        self._streams[stream.stream_id] = stream
+        self._needed_links |= batch.links
         self._batches.put(batch)
-        while self._list_missing_connections(batch):
-            self._raise_if_broken()
-            time.sleep(POLL_INTERVAL_S)
-        return batch
 
     def abort(self):
-        """End all batches. This waits for an operation that waits for the connection."""
-        with self._lock:
-            gloo = self._gloo
-            if gloo is not None:
-                for peer in set(range(self._size)) - {self._rank}:
-                    with contextlib.suppress(RuntimeError):
-                        unused = gloo.recv([torch.empty(1)], peer, UNUSED_TAG)
-                        unused.wait(timedelta(milliseconds=1))
-            if self._stream is not None:
-                library.standin_finish_stream(self._device.index, self._stream.stream_id)
-            self.is_aborted = True
+        gloo = self._gloo
+        if gloo is not None:
+            for peer in set(range(self._size)) - {self.rank}:
+                with contextlib.suppress(RuntimeError):
+                    unused = gloo.recv([torch.empty(1)], peer, UNUSED_TAG)
+                    unused.wait(timedelta(milliseconds=1))
+        for stream_id in self._streams:
+            library.standin_finish_stream(self._device, stream_id)
+        self.aborted.set()
         self._batches.put(None)
         self._gpu_has_stopped.wait(0.1)
-
-    def _add_operation(self, kind, tensors, peer):
-        (tensor,) = tensors
-        if not tensor.is_cuda:
-            raise ValueError("Tensors must be CUDA and dense")
-        if tensor.device != self._device:
-            raise RuntimeError("Parent communicator missing in eager initialization mode.")
-        if self._open_batch is None:
-            raise NotImplementedError("the stand-in has only coalesced sends and receives")
-        with self._lock:
-            while not self._is_connected:
-                self._raise_if_broken()
-                time.sleep(POLL_INTERVAL_S)
-            self._raise_if_broken()
-        self._open_batch.append((kind, tensor, peer))
-
-    def _queue_on_stream(self, batch):
-        """Note the batch's accesses after the current stream's work, and copy what stays here."""
-        self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        own_tensors = {"send": [], "recv": []}
-        with torch.cuda.stream(self._stream):
-            for kind, tensor, peer in batch.operations:
-                library.standin_note_access(tensor._cdata, kind == "recv")
-                tensor.record_stream(self._stream)
-                if peer == self._rank:
-                    own_tensors[kind].append(tensor)
-            for sent, received in zip(own_tensors["send"], own_tensors["recv"], strict=True):
-                received.copy_(sent)
-        batch.end.record(self._stream)
-
-    def _raise_if_broken(self):
-        if self.is_aborted:
-            raise dist.DistBackendError(f"NCCL communicator was aborted on rank {self._rank}.")
-        if self.error is not None:
-            raise dist.DistBackendError(self.error)
-
-    def _list_missing_connections(self, batch):
-        needed = {(kind, peer) for kind, _, peer in batch.operations if peer != self._rank}
-        return needed - self._connections
+        # After a failure, the others may still need the keys to come to the same error.
+        if self.rank == 0 and self._is_connected:
+            shutil.rmtree(self._folder, ignore_errors=True)
 
     # -- the thread that plays NCCL's own threads and the GPU -------------------------------------
 
@@ -189,10 +160,7 @@ class NonblockingGroup:
             while self._run_batch(self._batches.get()):
                 pass
         except Exception as error:
-            self.error = f"NCCL error: {error}"
-            if self.has_watchdog and self._is_connected:
-                os.write(2, b"To avoid data inconsistency, we are taking the process down.\n")
-                os.abort()
+            self._error = f"NCCL error: {error}"
         finally:
             while not self._batches.empty():
                 self._batches.get()
@@ -201,16 +169,16 @@ class NonblockingGroup:
             self._gpu_has_stopped.set()
 
     def _connect(self):
-        if os.environ.get("NCCL_STANDIN_HANG") == "1":
+        # A single rank needs no network.
+        if os.environ.get("NCCL_STANDIN_HANG") == "1" and self._size > 1:
             library.standin_hang()
         store = dist.PrefixStore("standin", self._store)
-        gpu_identity.publish(store, self._rank, self._device.index)
+        gpu_identity.publish(store, self.rank, self._device)
         gpu_identity.refuse_duplicates(store, range(self._size))
 
-        # NCCL has no time limit. This one only lets the thread end when it is left behind.
-        self._gloo = dist.ProcessGroupGloo(store, self._rank, self._size, 2 * self.timeout)
+        self._gloo = dist.ProcessGroupGloo(store, self.rank, self._size, self._gloo_timeout)
         # The library gives gloo CPU aliases of CUDA tensors only on the way through a group.
-        self._carrier = dist.ProcessGroup(store, self._rank, self._size)
+        self._carrier = dist.ProcessGroup(store, self.rank, self._size)
         self._carrier._register_backend(
             torch.device("cuda"), dist.ProcessGroup.BackendType.GLOO, self._gloo
         )
@@ -218,25 +186,32 @@ class NonblockingGroup:
 
     def _run_batch(self, batch):
         """Move the tensors of `batch`. Return False when the communicator is aborted."""
-        if self.is_aborted:
+        if self.aborted.is_set():
             return False
-        missing = self._list_missing_connections(batch)
-        handshakes = [
-            getattr(self._gloo, kind)([torch.zeros(1)], peer, HANDSHAKE_TAG)
-            for kind, peer in missing
-        ]
+        new_links = batch.links - self._links
+        handshakes = []
+        for rank, is_send in new_links:
+            begin = self._gloo.send if is_send else self._gloo.recv
+            handshakes.append(begin([torch.zeros(1)], rank, HANDSHAKE_TAG))
         for handshake in handshakes:
             handshake.wait()
-        self._connections |= missing
+        self._links = self._links | new_links
 
         # A wait for an event would count as one of the host, and so hide races.
         time.sleep(max(0, batch.starts_at - time.monotonic()))
-        works = [
-            getattr(self._carrier, kind)([tensor], peer, DATA_TAG)
-            for kind, tensor, peer in batch.operations
-            if peer != self._rank
-        ]
+        works = []
+        for rank, tensor, is_send in batch.messages:
+            begin = self._carrier.send if is_send else self._carrier.recv
+            works.append(begin([tensor], rank, DATA_TAG))
         for work in works:
             work.wait()
+        batch.messages = []
         batch.is_finished = True
         return True
+
+
+def install(nccl_library):
+    nccl_library.find_release = lambda: "2.29.0"
+    nccl_library.make_unique_id = make_unique_id
+    nccl_library.create_stream = create_stream
+    nccl_library.NcclCommunicator = NcclCommunicator

@@ -1,7 +1,6 @@
 """Register gloo under the name of NCCL, and add the ways in which NCCL fails to connect."""
 
 import ctypes
-import dataclasses
 import inspect
 import os
 import weakref
@@ -10,7 +9,6 @@ import torch
 import torch.distributed.distributed_c10d as c10d
 
 from standin import gpu_identity
-from standin.communicator import NonblockingGroup
 from standin.library import library
 
 # These two are also in native/collectives.h.
@@ -21,16 +19,6 @@ create_plain_group = c10d._new_process_group_helper
 connected_devices = weakref.WeakKeyDictionary()  # by process group
 
 
-@dataclasses.dataclass(slots=True)
-class NcclConfig:
-    """The fields of `ncclConfig_t`. None stands for a field that is not set."""
-
-    blocking: int | None = None
-    cga_cluster_size: int | None = None
-    min_ctas: int | None = None
-    max_ctas: int | None = None
-
-
 class ProcessGroupNCCL(c10d.ProcessGroupGloo):
     """torch registers this for "cuda" only, so a CPU tensor meets torch's own refusal."""
 
@@ -38,12 +26,6 @@ class ProcessGroupNCCL(c10d.ProcessGroupGloo):
         def __init__(self, is_high_priority_stream=False):
             self.is_high_priority_stream = is_high_priority_stream
             self._timeout = c10d.default_pg_nccl_timeout
-            self.config = NcclConfig()
-
-    def __new__(cls, store, rank, size, options):
-        if options.config.blocking == 0:
-            return NonblockingGroup(store, rank, size, options)
-        return super().__new__(cls)
 
     def __init__(self, store, rank, size, options):
         super().__init__(store, rank, size, options._timeout)

@@ -308,6 +308,21 @@ def test_fetching_once_for_each_host_is_advised_where_repeats_hold_the_job_up(
     assert list(build_time_document(times)["repeated_fetches"]) == ["engine"] * bool(words)
 
 
+def test_why_names_the_backend_of_each_workers_last_process():
+    tracker = TimeTracker()
+    failed = ("gloo", "it failed")
+    for rank, incarnation, backend in [(0, 0, failed), (0, 1, ("NCCL", "")), (1, 0, failed)]:
+        engine = FakeProcess(tracker, make_spec("engine", rank, incarnation))
+        engine.spend(WORK, 21, calls_served=1, weights_backend=backend)
+        engine.exit()
+    times = read(tracker)
+    assert describe_times(times, min_lost_share=0)[1:] == [
+        ("weights", "engine-1: fetched by gloo, since it failed"),
+        ("weights", "engine-0: fetched by NCCL"),
+    ]
+    assert build_time_document(times)["weights_backends"]["engine-1"] == failed
+
+
 def test_why_counts_the_versions_that_came_whole_in_spite_of_fetching_changes():
     tracker = TimeTracker()
     all_counts = [{"changes": 50, "new_copy": 1}, {"changes": 47, "dense": 2}, {}]

@@ -236,3 +236,13 @@ def test_a_rank_learns_that_its_host_has_fetched_the_same_bytes(rig: Rig) -> Non
     assert not is_repeated("rollout-3", "whole")
     rig.publish(1)
     assert not is_repeated("rollout-1", "whole")
+
+
+def test_a_replica_whose_retry_of_nccl_has_failed_keeps_its_place(rig: Rig) -> None:
+    rig.hosts = {"rollout-0": "second host"}
+    attempt = rig.begin("rollout-0").answer.attempt
+    occupy_senders(rig)
+    rig.fail("rollout-0", attempt, is_nccl_retry=True)
+    attempt = rig.begin("rollout-0").answer.attempt
+    rig.fail("rollout-0", attempt)
+    assert rig.begin("rollout-0").answer == WAITING

@@ -1,5 +1,6 @@
 """Send rounds through the NCCL helper's protocol. The helper is a thread, and NCCL a recorder."""
 
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -9,6 +10,7 @@ from runtime.base.concurrency.threads import run_on_thread
 from runtime.weights.process_groups import helper_backend, nccl_helper
 from runtime.weights.process_groups.group_backend import TensorMessage
 from runtime.weights.process_groups.helper_messages import HelperConnection
+from runtime.weights.process_groups.nccl_backend import UNIQUE_ID_KEY
 
 
 @pytest.fixture
@@ -22,11 +24,11 @@ def backend(monkeypatch, events):
 
     class RecordingNccl:
         def __init__(self, store, rank, size, timeout_s, device, worker_address):
-            assert (rank, size, timeout_s, worker_address) == (0, 3, 9.0, "ipc://worker")
+            assert (rank, size, timeout_s, worker_address) == (1, 3, 9.0, "ipc://worker")
             self._store = store
 
         def connect(self):
-            self._store.set("echo", self._store.get("id"))
+            assert self._store.get(UNIQUE_ID_KEY) == b"group"
 
         def post(self, messages, ready):
             if any(message.rank > 2 or not message.is_send for message in messages):
@@ -42,28 +44,26 @@ def backend(monkeypatch, events):
         def destroy(self):
             events.append("destroy")
 
-    def hand_over(end):
+    def hand_over(end, gpu):
         group = nccl_helper._HelperGroup(HelperConnection(end.dup()))
         helpers.append(run_on_thread("helper", group.run))
 
     helpers = []
     stream = SimpleNamespace(record_event=lambda: None)
-    monkeypatch.setattr(helper_backend._helper, "hand_over", hand_over)
+    monkeypatch.setattr(helper_backend.helper, "hand_over", hand_over)
     monkeypatch.setattr(nccl_helper, "NcclBackend", RecordingNccl)
     monkeypatch.setattr(nccl_helper, "_find_gpu", torch.device)
     monkeypatch.setattr(nccl_helper.MemoryPin, "try_once", lambda *_: None)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: stream)
 
-    values = {"id": b"group"}
-    store = SimpleNamespace(get=values.get, set=values.__setitem__)
-    backend = helper_backend.HelperBackend(store, 0, 3, 9.0, "cpu", "ipc://worker")
+    store = {UNIQUE_ID_KEY: b"group"}
+    backend = helper_backend.HelperBackend(store, 1, 3, 9.0, "cpu", "ipc://worker")
     backend.connect()
     yield backend
     backend.abort()
     helpers[0].result(30)
     backend.destroy()
-    assert values["echo"] == b"group"
     assert events[-2:] == ["abort", "destroy"]
 
 
@@ -85,3 +85,29 @@ def test_a_failure_of_the_helper_is_raised_and_an_aborted_group_sends_nothing(ba
     backend.abort()
     with pytest.raises(RuntimeError, match="was aborted"):
         backend.post([make_message(1, [1])], None)
+
+
+@pytest.mark.parametrize(
+    ("grows_until_s", "started_at_s", "waits_until_s"),
+    [(95, 100, 100), (45, 200, 80), (999, 999, 310)],
+)
+def test_a_start_is_awaited_while_it_makes_progress_but_not_for_ever(
+    monkeypatch, grows_until_s, started_at_s, waits_until_s
+):
+    now = 0
+    process = SimpleNamespace(
+        cpu_times=lambda: SimpleNamespace(user=0.0),
+        memory_info=lambda: SimpleNamespace(rss=min(now, grows_until_s)),
+    )
+    monkeypatch.setattr(helper_backend, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(helper_backend.psutil, "Process", lambda pid: process)
+    helper = helper_backend._NcclHelperProcess()
+    helper._process = SimpleNamespace(pid=1, poll=lambda: None)
+    helper._lifeline, helpers_end = socket.socketpair()
+
+    with helper._lifeline, helpers_end:
+        while helper.is_starting("gpu", stall_timeout_s=30, wait_s=0):
+            now += 10
+            if now == started_at_s:
+                helpers_end.send(b"started")
+    assert now == waits_until_s

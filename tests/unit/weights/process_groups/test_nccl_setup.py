@@ -1,11 +1,8 @@
 """Which differences between members rule NCCL out, and what a warning says of the others."""
 
-from types import SimpleNamespace
-
 import pytest
-import torch
+from msgspec.structs import replace
 
-from runtime.base.logs import warn_once
 from runtime.weights.control.messages import Participant
 from runtime.weights.process_groups import nccl_setup
 
@@ -14,31 +11,32 @@ def make_member(role, host="a", release="2.30.7", **settings):
     return Participant(f"{role}-0", "", host, role, role, release, tuple(settings.items()))
 
 
-@pytest.fixture
-def load_nccl(monkeypatch):
-    """Provide a function that makes torch, which was built for NCCL 2.30.7, load another one."""
+@pytest.mark.parametrize(
+    ("engine", "reason"),
+    [
+        ({}, ""),
+        ({"gpu": ""}, ""),
+        ({"gpu": "trainer", "why_no_nccl": "declines"}, "two of the workers share a GPU"),
+        ({"why_no_nccl": "declines"}, "engine declines"),
+        ({"why_no_nccl": "declines", "nccl_release": "2.30.4"}, "engine declines. Besides, engine"),
+    ],
+)
+def test_gloo_has_a_reason_only_between_gpus(engine, reason):
+    members = [replace(make_member("engine"), **engine), make_member("trainer")]
+    found = nccl_setup.explain_gloo(members)
+    assert found.startswith(reason) if reason else not found
 
-    def load_nccl(*version):
-        group_class = SimpleNamespace(get_runtime_nccl_version=lambda: version)
-        monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group_class, raising=False)
 
-    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
-    monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 30, 7))
-    return load_nccl
+def test_the_receivers_reason_comes_before_the_senders():
+    members = [replace(make_member(role), why_no_nccl="declines") for role in ("engine", "trainer")]
+    assert nccl_setup.explain_gloo(members) == "engine declines"
 
 
-def test_the_loaded_nccl_counts_and_an_old_one_is_refused_with_one_warning(load_nccl, caplog):
-    load_nccl(2, 27, 3)
-    assert nccl_setup.is_nccl_usable()
-    assert nccl_setup.get_nccl_release() == "2.27.3"
-
-    warn_once.cache_clear()
-    load_nccl(2, 26, 2)
-    assert not nccl_setup.is_nccl_usable()
-    assert not nccl_setup.is_nccl_usable()
-    (message,) = caplog.messages
-    assert "by gloo" in message
-    assert "NCCL 2.26.2" in message
+def test_the_role_with_the_older_nccl_is_told_to_install_the_newer_one():
+    members = [make_member("trainer", release="2.30.10"), make_member("engine")]
+    conflict = nccl_setup.find_nccl_conflict(members)
+    assert "or else release 2.30.10 of nvidia-nccl-cu13" in conflict
+    assert conflict.endswith("for engine")
 
 
 def test_variables_come_before_the_users_file_and_those_of_the_log_are_left_out(
@@ -60,7 +58,9 @@ def test_variables_come_before_the_users_file_and_those_of_the_log_are_left_out(
 @pytest.mark.parametrize(
     ("engine", "conflict"),
     [
-        ({"host": "b", "release": "2.30.4"}, "trainer has NCCL 2.30.7 and engine has NCCL 2.30.4"),
+        ({"host": "b", "release": "2.30.4"}, "engine has NCCL 2.30.4 and trainer has NCCL 2.30.7"),
+        ({"release": "2.26.2"}, "engine has NCCL 2.26.2, and 2.27 or newer is needed"),
+        ({"release": ""}, "the torch of engine comes with no libnccl.so. Install nvidia-nccl-cu13"),
         ({"NCCL_CUMEM_ENABLE": "0"}, "engine has NCCL_CUMEM_ENABLE=0 and trainer on the same host"),
         ({"NCCL_CUMEM_ENABLE": "1"}, ""),
         ({"NCCL_CUMEM_ENABLE": "0", "host": "b"}, ""),
@@ -73,11 +73,11 @@ def test_only_releases_and_cumem_within_a_host_rule_nccl_out(engine, conflict):
     assert found.startswith(conflict) if conflict else not found
 
 
-def test_the_advice_begins_with_the_interface_and_names_only_settings_that_differ():
+def test_the_advice_begins_with_the_settings_that_differ_or_else_with_the_interface():
     trainer = make_member("trainer", NCCL_ALGO="Ring", NCCL_HOSTID="a", NCCL_BUFFSIZE="1")
     engine = make_member("engine", NCCL_ALGO="Ring", NCCL_HOSTID="b")
 
-    first, second, *_ = nccl_setup.advise_on_nccl_failure([trainer, engine]).split(". ")
-    assert "--iface" in first
+    _, second, third, *_ = nccl_setup.advise_on_nccl_failure([trainer, engine]).split(". ")
     assert second.endswith("differ: NCCL_BUFFSIZE=1 only in trainer-0")
-    assert "differ" not in nccl_setup.advise_on_nccl_failure([engine, engine])
+    assert "--iface" in third
+    assert nccl_setup.advise_on_nccl_failure([engine, engine]).startswith("If NCCL cannot connect")

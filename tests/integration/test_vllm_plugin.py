@@ -60,6 +60,22 @@ class Rank:
         return answer, self.llm.events
 
 
+class BlockingEngine:
+    def __init__(self):
+        self.policy = VllmWeightReceiver("policy", InProcessLlm(Worker(0, 1)))
+
+    @runtime.rpc
+    def generate(self, step):
+        runtime.kv.put(f"asked for {step}", True)
+        return self.policy.update(min_version=step)
+
+    @runtime.rpc
+    def ask_other_engine_and_die(self, step):
+        self.call = runtime.RoleGroup("blocking")[0].call("generate", step)
+        next(runtime.kv.watch(f"asked for {step}"))
+        runtime.current_worker().exit_as_broken("it plays a trainer that dies")
+
+
 class Engine:
     def __init__(self):
         self.llm = AsyncLlm(InProcessLlm(Worker(0, 1)), rank_count=1)
@@ -254,6 +270,12 @@ def check_engine_with_a_worker_for_each_rank(publish):
     assert ranks.call("generate").result() == [(28, ["reset", "reset"])] * 2
 
 
+def check_wait_of_a_dead_caller():
+    engine, trainer = runtime.RoleGroup("blocking")
+    assert isinstance(trainer.call("ask_other_engine_and_die", 99).exception(), PeerLostError)
+    assert engine.call("generate", 3).result() == 3
+
+
 def check_server(llm, publish):
     url = serve_http(llm)
     publish(3, 30).result()
@@ -305,6 +327,7 @@ if __name__ == "__main__":
     check_async_engine(llm, publish)
     check_engines_of_a_role(publish)
     check_engine_with_a_worker_for_each_rank(publish)
+    check_wait_of_a_dead_caller()
     check_server(llm, publish)
     check_other_engines(llm)
 """
@@ -327,6 +350,10 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
         driver = false
         [roles.rank]
         entry = "engine:Rank"
+        total = 2
+        driver = false
+        [roles.blocking]
+        entry = "engine:BlockingEngine"
         total = 2
         driver = false
         [roles.rollout]

@@ -258,3 +258,21 @@ def test_an_exported_file_is_on_the_disk_before_it_gets_its_name(tmp_path, monke
     del synced[0]  # This is the export's lock.
     assert [has_name for has_name, _ in synced] == [False, True]
     assert synced[0][1].st_size == 4
+
+
+def test_a_copy_that_a_writer_may_have_got_is_not_overwritten_after_a_signal(tmp_path, monkeypatch):
+    handed_over = []
+
+    def interrupt(order, saver, memory, resources):
+        handed_over.append((memory, bytes(memory.view)))
+        raise KeyboardInterrupt
+
+    checkpoints = CheckpointManager(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(staging, "_hand_over_to_writer", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            checkpoints.save({"w": torch.full([3], 1.0)}, 1)
+    checkpoints.save({"w": torch.full([3], 2.0)}, 2)
+    assert checkpoints.restore()["w"].equal(torch.full([3], 2.0))
+    ((memory, content),) = handed_over
+    assert bytes(memory.view) == content

@@ -10,6 +10,7 @@ from typing import Any
 
 from runtime.base.messages import AnswerT, Payload, decode, encode
 from runtime.base.wait_records import OpenWait
+from runtime.control.membership.events import ActorsRestarting
 from runtime.control.state_machine import (
     CallId,
     Changed,
@@ -28,6 +29,8 @@ class NameRecord(Payload):
     owner: str
     """The owning process. It is empty if the owner has left a last value and given the name up."""
     value: Any
+    last_owner: str = ""
+    """The process that has given the name up."""
 
 
 class _DirectoryRequest(ControlRequest[AnswerT]):
@@ -43,7 +46,7 @@ class RegisterName(_DirectoryRequest[None], tag="register"):
     value: Any = None
     last: bool = False
     """If true, the caller gives the name up, and its value stays until the name is registered
-    again.
+    again, or the caller restarts.
     """
 
 
@@ -74,6 +77,7 @@ class NameDirectory(StateMachine):
     """The state machine that maps names to their owners and values."""
 
     accepts = DirectoryRequest
+    listens_to = (ActorsRestarting,)
 
     def __init__(self) -> None:
         self._records: dict[str, NameRecord] = {}
@@ -97,6 +101,14 @@ class NameDirectory(StateMachine):
                 ]
                 return [Reply(call, sorted(names))]
 
+    def handle_event(self, event: ActorsRestarting, now: float) -> list[Effect]:
+        """Forget the last values of restarting actors, so that look-ups wait for the new ones."""
+        actors = set(event.names)
+        for name, record in list(self._records.items()):
+            if record.last_owner.rpartition(".")[0] in actors:
+                del self._records[name]
+        return []
+
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Free the names of a lost process."""
         self._records = {
@@ -117,8 +129,10 @@ class NameDirectory(StateMachine):
         existing = self._records.get(name)
         if existing is not None and existing.owner not in ("", call.client):
             raise MisuseError(f"the name {name!r} is owned by {existing.owner}, which is alive")
-        owner = "" if request.last else call.client
-        self._records[name] = NameRecord(owner, request.value)
+        if request.last:
+            self._records[name] = NameRecord("", request.value, last_owner=call.client)
+        else:
+            self._records[name] = NameRecord(call.client, request.value)
         return [Reply(call, None), Changed(_make_name_topic(name))]
 
 

@@ -49,7 +49,8 @@ class ShardIterator:
     acknowledged theirs. `options` are those of `ShardedDataset`.
 
     In dynamic mode all readers of a dataset share its shards. If two roles must each see all
-    samples, register the files under a second id.
+    samples, register the files under a second id. Give each task or thread an iterator of its own,
+    since one that is shared fails or reads further epochs.
     """
 
     def __init__(

@@ -41,6 +41,10 @@ class PutWindow(Generic[PutT]):
         self._admitted_bytes += size
         return put
 
+    def list_all(self) -> list[PutT]:
+        """Return the admitted puts and the held ones."""
+        return [*self._admitted, *self.held]
+
     def release(self, put: PutT) -> None:
         """Forget a put that has ended, whether it was held or admitted."""
         self.held.pop(put, None)

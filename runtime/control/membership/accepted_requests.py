@@ -42,6 +42,7 @@ MembershipChange = (
     | messages.AttachProgram
     | messages.JoinJob
     | messages.LeaveJob
+    | messages.ReportFinished
     | messages.ReportReturned
     | messages.ReportServing
     | messages.AddRoles

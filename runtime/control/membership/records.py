@@ -155,8 +155,8 @@ class Actor(Payload):
     """
     returned: bool = False
     """Whether the actor's program has returned, while its process stays to serve others."""
-    has_met_closed: bool = False
-    """The `LeaveJob.has_met_closed` of the actor's process."""
+    closed_by: tuple[str, ...] = ()
+    """The `ReportFinished.closed_by` of the actor's process."""
     restarts: int = 0
     """How many of the restarts that its role allows the actor has used. A gang counts them at rank
     0.

@@ -64,6 +64,9 @@ def build_error_if_over(weights: Weights, roster: Roster) -> RuntimeFault | None
         senders = fold_names(publications.ended)
         error = Closed(f"{subject}, since {senders} stopped publishing; {last}")
         error.ends_service = True
+        # One sender is enough, since all have to publish again.
+        name = next(iter(publications.ended))
+        error.closed_by = [roster.workers[name].peer if name in roster.workers else name]
         return error
     gone = find_gone_sender(weights, roster)
     if gone is None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from runtime.control.directory import NameDirectory
+from runtime.control.directory import ListNames, NameDirectory, RegisterName
+from runtime.control.membership.events import ActorsRestarting
 from runtime.control.state_machine import CallId, Changed, Reply, StateMachine
 from runtime.errors import MisuseError
 from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask
@@ -74,3 +75,11 @@ def test_the_names_of_one_owner_can_be_listed() -> None:
     for owner, names in ("o.0", ["q"]), ("p.0", []):
         (answer,) = machine.handle({"op": "names", "owner": owner}, CallId("c.0", 1), 0)
         assert answer == Reply(CallId("c.0", 1), names)
+
+
+def test_a_last_value_goes_when_the_actor_that_has_left_it_restarts() -> None:
+    directory = NameDirectory()
+    for owner in ("a-0", "a-1"):
+        directory.handle(RegisterName(owner, last=True), CallId(f"{owner}.0", 1), 0)
+    directory.handle_event(ActorsRestarting("a", ["a-0"], [], 1, 3, None), 0)
+    assert directory.handle(ListNames(), CallId("b-0.0", 1), 0)[0].value == ["a-1"]

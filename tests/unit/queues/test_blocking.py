@@ -4,11 +4,13 @@ import asyncio
 import inspect
 import pickle
 import typing
+from itertools import islice
 
 import numpy as np
 import pytest
 
 from runtime.base import waits, weight_versions
+from runtime.calls import dropped, unread
 from runtime.errors import Closed, Empty, Full, LeaseLost, MisuseError, Timeout
 from runtime.queues import client
 from runtime.queues.queue import DataQueue
@@ -223,7 +225,7 @@ def test_an_owner_that_has_returned_stays_until_its_queue_is_drained(job, queue)
     assert not draining.done()
     assert list(queue) == ["a"]
     draining.result(WAIT_S)
-    job.kill("owner-0")
+    job.kill("owner-0", for_good=True)
     with pytest.raises(Empty, match="its owner has returned"):
         DataQueue("q").get_nowait()
 
@@ -315,3 +317,93 @@ def test_a_queue_has_a_level_until_it_is_both_closed_and_empty(job, monkeypatch)
 def test_get_nowait_does_not_let_the_owner_wait(queue, monkeypatch):
     monkeypatch.setattr(queue, "_run_get", lambda request: request.timeout)
     assert queue.get_nowait() == 0
+
+
+def test_a_loop_that_stops_inside_a_group_leaves_the_rest_to_any_get(job, caplog):
+    queue = DataQueue("groups", is_master=True)
+    queue.put("a", "b", Unreadable(), "c", "d", group=0)
+    queue.put("e", "f", group=1)
+    assert list(islice(queue, 2)) == ["a", "b"]
+    assert next(iter(queue)) == "c"
+    assert job["user-1"].run(DataQueue, "groups").get(9) == ["d", "e", "f"]
+
+
+def test_an_iterator_goes_on_after_a_timeout(queue):
+    async def read():
+        items = aiter(queue)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(items), 0.01)
+        await queue.put_async("a", "b", group=0)
+        await queue.close_async()
+        return [item async for item in items]
+
+    assert asyncio.run(read()) == ["a", "b"]
+
+
+def warn_at_end(job, name="user-0"):
+    job.loop.submit(dropped.warn_of_dropped_work(job[name].context.endpoint)).result(WAIT_S)
+
+
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_the_items_of_an_interrupted_get_outlive_their_owners_return(
+    job, monkeypatch, caplog, has_exited
+):
+    def interrupt_after_owners_end(*_):
+        draining.result(WAIT_S)
+        if has_exited:
+            job.kill("owner-0", for_good=True)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(dropped, "_GRACE_S", 0)
+    owner = job["owner-0"].run(DataQueue, "q", is_master=True)
+    for version, item in enumerate("abcde"):
+        owner.put(item, version=version)
+    (draining,) = job.end_program("owner-0")
+    interrupted = DataQueue("q")
+    monkeypatch.setattr(interrupted, "_decode_items", interrupt_after_owners_end)
+    with pytest.raises(KeyboardInterrupt):
+        interrupted.get(5)
+
+    queue = DataQueue("q")
+    assert queue.get(1, min_version=1) == ["b"]
+    kept, refused = queue.get(2, lease=True)
+    kept.ack()
+    refused.nack()
+    with pytest.raises(LeaseLost):
+        refused.ack()
+    warn_at_end(job)
+    assert "dropped 2 of the items of queue 'q'" in caplog.text
+    assert list(queue) == ["d", "e"]
+
+
+@pytest.mark.parametrize("end", ["close", "return"])
+def test_puts_that_nobody_awaits_get_one_warning(job, queue, monkeypatch, caplog, end):
+    monkeypatch.setattr(dropped, "_GRACE_S", 0)
+    unread.report_at_end()
+    caplog.clear()
+    queue.put(1, 2, 3)
+    puts = [queue.put_async(number) for number in range(10)]
+    puts.pop().cancel()
+    job.settle()
+    if end == "close":
+        queue.close()
+        wait_until(lambda: all(put.done() for put in puts))
+        del puts[:4]
+    warn_at_end(job)
+    (warning,) = caplog.messages
+    assert warning.startswith("dropped 9 of the puts into queue 'q': await put_async()")
+
+
+@pytest.mark.parametrize("closer", ["producer", "consumer"])
+def test_a_producer_that_closes_the_queue_of_others_is_named_once(job, queue, caplog, closer):
+    other = job["user-1"].run(DataQueue, "q")
+    queue.put("a")
+    if closer == "consumer":
+        queue.get()
+    waiting = other.put_async(*"bcde")
+    wait_until(lambda: queue.statistics().waiting_producers)
+    queue.close()
+    for put in (waiting, other.put_async("f")):
+        assert isinstance(put.exception(WAIT_S), Closed)
+    warnings = [text for text in caplog.messages if "user-0 has closed queue 'q'" in text]
+    assert len(warnings) == (closer == "producer")

@@ -127,14 +127,17 @@ async def test_a_request_that_is_cancelled_between_two_owners_is_not_sent_again(
     assert len(owner.calls) == 1
 
 
-async def test_items_that_were_confirmed_in_vain_are_returned_at_most_once(owner):
+async def test_a_get_waits_until_the_items_of_a_cancelled_one_are_back(owner):
     request = await owner.ask(make_get())
     result = messages.GetResult([messages.GroupHeader(0, 1, None)], None)
     answer = join_payloads(result, [Encoded(b"item", [])])
     assert await owner.end_last_call(value=answer) == ["ConfirmDelivery"]
     assert request.future.cancel()
+    await owner.ask(make_get())
     assert await owner.end_last_call() == ["ReturnItems"]
-    assert await owner.end_last_call(BROKEN) == []
+    assert await owner.end_last_call(BROKEN) == ["ReturnItems"]
+    assert owner.calls[-1].message.call_id == owner.calls[-2].message.call_id == 0
+    assert await owner.end_last_call(value=join_payloads(None)) == ["GetItems"]
 
 
 async def test_a_call_that_cannot_begin_fails_its_request(owner):

@@ -15,7 +15,7 @@ import pytest
 from runtime.base.weight_versions import PublicationId
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues import owner as owner_module
-from runtime.queues.messages import GetItems, GetResult, PutItems, PutResult
+from runtime.queues.messages import GetItems, GetResult, PutItems, PutResult, ReturnItems
 from runtime.queues.owner import QueueOwner
 from runtime.wire.codec import Encoded, split_payloads
 
@@ -332,7 +332,7 @@ async def test_what_a_resume_has_undone_is_dropped_also_after_a_consumer_sent_it
     answer = await queue.owner.get(GetItems(1, 9, None, lease=False), "c", 98)
     result, unused = split_payloads(answer, GetResult)
     queue.owner.confirm_delivery("c", 98)
-    queue.owner.return_items(result.groups, unused)
+    queue.owner.return_items(ReturnItems(result.groups, 98), "c", unused)
 
     request = GetItems(1, 9, 9, lease=False, resumes=(PublicationId("policy", 21, 10),))
     _, found = split_payloads(await queue.owner.get(request, "c", 99))
@@ -436,3 +436,14 @@ async def test_a_rate_counts_from_the_oldest_sample_of_the_last_ten_seconds() ->
     await asyncio.sleep(8)
     statistics = queue.owner.compute_statistics()
     assert (statistics.put_rate, statistics.get_rate) == (1, 1)
+
+
+async def test_items_that_are_sent_back_twice_come_back_once() -> None:
+    queue = Queue()
+    await queue.put(1)
+    answer = await queue.owner.get(GetItems(1, 9, None, lease=False), "c", 98)
+    result, unused = split_payloads(answer, GetResult)
+    queue.owner.confirm_delivery("c", 98)
+    for _ in range(2):
+        queue.owner.return_items(ReturnItems(result.groups, 98), "c", unused)
+    assert queue.owner.compute_statistics().depth == 1

@@ -119,7 +119,7 @@ def test_a_cancelled_wait_leaves_the_version_published(sender, receiver):
 
 
 def test_the_last_version_outlives_its_closed_sender(sender, receiver, monkeypatch):
-    monkeypatch.setattr(waits.progress, "has_met_closed", False)
+    monkeypatch.setattr(waits.progress, "closed_by", ())
     with sender:
         sender.publish(7)
     sender.close()
@@ -127,11 +127,11 @@ def test_the_last_version_outlives_its_closed_sender(sender, receiver, monkeypat
         sender.publish(8)
     assert not own_mistake.value.ends_service
     assert receiver.update() == 7
-    assert not waits.progress.has_met_closed
+    assert not waits.progress.closed_by
     with pytest.raises(Closed, match="trainer-0 stopped publishing") as end:
         receiver.update(min_version=8)
     assert end.value.ends_service
-    assert waits.progress.has_met_closed
+    assert waits.progress.closed_by[0].startswith("trainer-0.")
 
 
 def test_a_closed_sender_cannot_free_the_copy_of_its_successor(job, sender, receiver):

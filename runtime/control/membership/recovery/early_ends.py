@@ -17,7 +17,7 @@ _MAX_NAME_RANGES = 4
 
 def record_early_end(job: JobState, actor: Actor) -> None:
     """Note that a worker which is no driver has exited with code 0 while the job runs."""
-    if actor.has_met_closed:
+    if actor.closed_by:
         # The worker has found its queue or its source of weights closed, so its end is expected.
         return
     if not job.early_ends:

@@ -70,7 +70,9 @@ def _include_in_restart(job: JobState, partner: Role, origin: Role) -> None:
     has_finished = all(
         actor.gone or (partner.driver and actor.returned) for actor in partner.actors
     )
-    if has_finished and not partner.restarting:
+    # A service that has finished at a closed queue is needed again, since the restart undoes that.
+    is_needed = not partner.driver and any(actor.closed_by for actor in partner.actors)
+    if has_finished and not is_needed and not partner.restarting:
         return
     if not partner.restarting:
         restart.restart_role_without_failure(job, partner, f"{origin.name} restarts")

@@ -31,7 +31,7 @@ def test_nothing_is_said_if_the_job_finishes_right_after(rig):
 
 
 def test_one_that_has_met_a_closed_queue_is_not_named(rig):
-    rig.tell(rig.peers["helper-1"], op="leave", has_met_closed=True)
+    rig.tell(rig.peers["helper-1"], op="leave", closed_by=[rig.peers["trainer-0"]])
     rig.exits("helper-1", **WELL)
     rig.waits()
     (notice,) = rig.said

@@ -250,6 +250,27 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
     assert [output.count(warning) for output in outputs] == [1, 0, 0, 0, 1, 1, 1, 0]
 
 
+def test_ranks_loop_in_a_sync_handler_and_warn_only_after_call_any(write, shell):
+    program = """
+    class Evaluator:
+        @rpc
+        def evaluate(self):
+            return list(rollouts(range(4), RoleGroup("agent"), "echo", global_batch_size=2))
+
+    job = runtime.JobBuilder().role("agent").run(Agent).role("evaluator").run(Evaluator).total(2)
+    with runtime.start(job.build(), preload="torch,pytest") as run:
+        evaluators = run.group("evaluator")
+        assert evaluators.call("evaluate").result() == [[[0, 1], [2, 3]]] * 2
+        assert not any("call_any" in line for line in run.logs("evaluator"))
+        for _ in range(2):
+            calls = [evaluators.call_any("evaluate") for _ in evaluators]
+            assert [call.result() for call in calls] == [[[0, 1], [2, 3]]] * 2
+    """
+    write("program.py", make_program(program))
+    output = shell("python program.py")
+    assert output.count("call_any has sent evaluate() to this worker alone") == 2
+
+
 JOB = """
 if __name__ == "__main__":
     job = runtime.JobBuilder().role("trainer").run(train).total(int(sys.argv[1]))

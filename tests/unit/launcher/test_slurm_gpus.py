@@ -133,7 +133,7 @@ def test_a_step_keeps_the_other_resources_of_its_job(request_: str) -> None:
     facts = make_facts(BATCH, f"{UNEQUAL} TresPerNode={request_} ")
     assert list_gpu_options(facts, "n2") == ["--gres=gpu:2,nic:1"]
     old_facts = replace(facts, slurm_version="22.05.8")
-    assert list_gpu_options(old_facts, "n2") == ["--gpus=2", "--gres=nic:1"]
+    assert list_gpu_options(old_facts, "n3") == ["--gpus=4", "--gres=nic:1", "--exclude=n[1-2]"]
 
 
 def test_a_job_without_gpus_leaves_its_steps_as_slurm_makes_them() -> None:

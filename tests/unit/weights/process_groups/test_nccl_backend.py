@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from runtime.base.concurrency.threads import run_on_thread
 from runtime.weights.process_groups import link_checks, nccl_backend, nccl_library
 from runtime.weights.process_groups.group_backend import TensorMessage
 
@@ -102,6 +103,17 @@ def test_an_abort_is_put_off_while_a_link_connects_and_no_tensor_is_posted_after
 
     backend.destroy()
     assert nccl.calls == [[2], "abort"]
+
+
+def test_a_slow_abort_keeps_no_poster_in_the_launch_lock(nccl):
+    def post_meanwhile():
+        posting = run_on_thread("poster", backend.post, MESSAGES, None)
+        assert "was aborted" in str(posting.exception(30))
+
+    backend = connect()
+    backend.post(MESSAGES, None)
+    nccl.abort = post_meanwhile
+    backend.abort()
 
 
 def test_no_link_connects_while_a_batch_uses_the_callers_tensors(nccl):

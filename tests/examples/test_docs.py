@@ -152,7 +152,7 @@ def test_the_page_on_upgrading_names_the_current_version():
 def test_commands_for_other_hosts_have_options_that_exist():
     commands = re.findall(
         r"(?m)^(?:\$ |exec ).*?(?:peer-runtime launch|-m runtime\.launch) (.*)",
-        "".join(PAGES.values()),
+        "".join(PAGES.values()).replace("\\\n", ""),
     )
     assert len(commands) > 8
     for command in commands:

@@ -5,7 +5,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from runtime.calls import context
-from runtime.integrations.vllm import plugin
+from runtime.integrations.vllm import plugin, ray_workers
 from runtime.worker import identity
 from runtime.worker.watcher.phases import OpenPhases, PhaseBlock
 
@@ -26,7 +26,7 @@ def test_a_worker_is_in_a_phase_only_while_it_waits_for_a_request(monkeypatch):
     monkeypatch.setattr(context, "get_installed", object)
     worker = SimpleNamespace(phase=partial(PhaseBlock, phases))
     monkeypatch.setattr(identity, "current_worker", lambda: worker)
-    plugin._mark_idle_time_of_ray_workers.cache_clear()
+    ray_workers.mark_idle_time.cache_clear()
 
     plugin.register()
     assert RayWorkerProc().worker_busy_loop() == ("idle in vLLM", "")

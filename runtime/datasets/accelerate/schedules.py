@@ -8,14 +8,17 @@ script's schedule is too short. Another length would break the scripts that allo
 from __future__ import annotations
 
 import logging
+from functools import wraps
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from runtime.base.logs import advisory, warn_once
 from runtime.datasets.prepared import PreparedLoader
 
+log = logging.getLogger(__name__)
+
 _steps_since_end = WeakKeyDictionary[Any, int]()
-"""The count of each prepared scheduler that has been seen before its end."""
+"""For each prepared scheduler that was seen before its end, the training steps since that end."""
 
 
 @advisory
@@ -25,6 +28,7 @@ def watch_schedulers() -> None:
 
     original = AcceleratedScheduler.step
 
+    @wraps(original)
     def step(prepared: Any, *args: Any, **kwargs: Any) -> None:
         original(prepared, *args, **kwargs)
         _count_step(prepared)
@@ -43,16 +47,22 @@ def _count_step(prepared: Any) -> None:
         return
     if not _has_ended(prepared.scheduler):
         _steps_since_end[prepared] = 0
-    elif prepared in _steps_since_end:
-        _steps_since_end[prepared] += 1
-        # Allow a few steps, since a right script may round the length of its schedule down.
-        if _steps_since_end[prepared] > 2 + prepared.scheduler.last_epoch // (20 * cursor.world):
-            warn_once(
-                logging.getLogger(__name__),
-                "the learning rate's schedule has ended, but the training goes on. accelerate "
-                "steps a prepared scheduler once for each process, and len(loader) counts one "
-                "rank's steps. So give it len(loader) * accelerator.num_processes steps per epoch",
-            )
+        return
+    if prepared not in _steps_since_end:
+        return  # Its rate may be 0 on purpose, or its warm-up may not have begun.
+
+    _steps_since_end[prepared] += 1
+    # Allow two steps and 5% of the training, since a right script may round the length of its
+    # schedule down.
+    training_steps = prepared.scheduler.last_epoch // cursor.world
+    allowed_steps = 2 + training_steps // 20
+    if _steps_since_end[prepared] > allowed_steps:
+        warn_once(
+            log,
+            "the learning rate's schedule has ended, but the training goes on. accelerate steps a "
+            "prepared scheduler once for each process, and len(loader) counts one rank's steps. So "
+            "give the scheduler len(loader) * accelerator.num_processes steps per epoch",
+        )
 
 
 def _has_ended(scheduler: Any) -> bool:

@@ -49,14 +49,20 @@ if [[ $job == "${SLURM_ARRAY_JOB_ID-}" ]]; then
 fi
 
 # The exit code 69 means that a node was lost. Try again, but at most three times in a row.
+# This file has one line for each loss.
 losses=slurm-$job.losses
-if ((code == 69)) && echo >> "$losses" && (($(wc -l < "$losses") <= 3)); then
+loss_count=0
+if ((code == 69)) && echo >> "$losses"; then
+    loss_count=$(wc -l < "$losses")
+fi
+if ((loss_count >= 1 && loss_count <= 3)); then
     must_requeue=true
 else
     rm -f "$losses"
 fi
 
-# Slurm requeues a job that has ended within the grace time of a preemption only since 24.05.
+# Since 24.05, Slurm itself requeues a job that ends within the grace time of a preemption. Versions
+# 20 to 23 do not, so this script does it for them.
 if scontrol show job "$job" | grep -q ' PreemptTime=[0-9]'; then
     case $(scontrol --version) in
         *" 2"[0-3].*) must_requeue=true ;;

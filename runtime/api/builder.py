@@ -205,7 +205,10 @@ class JobBuilder:
         return self._add_simple_role("trainer", module_name, class_name)
 
     def actor(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "actor", without a process group. Arguments are as for `trainer`."""
+        """Add the simple role "actor", which has no process group.
+
+        The arguments are those of `trainer`.
+        """
         return self._add_simple_role("actor", module_name, class_name)
 
     def rollout(self, module_name: Runnable, class_name: str = "") -> Self:
@@ -221,7 +224,10 @@ class JobBuilder:
         return self._add_simple_role("reward", module_name, class_name)
 
     def critic(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "critic", without a process group. Arguments are as for `trainer`."""
+        """Add the simple role "critic", which has no process group.
+
+        The arguments are those of `trainer`.
+        """
         return self._add_simple_role("critic", module_name, class_name)
 
     # -- a role -------------------------------------------------------------------------------

@@ -70,8 +70,8 @@ class LocalEnvironment:
         """Add one object, `service(*args, **kwargs)`, that all operators can call.
 
         It serves `concurrency` calls at a time. It is opened before the first operator and closed
-        after the last, and it may call the other services. Only its `open` and `close` are called
-        for that, and not SAGE's `setup`, `start` and `cleanup`.
+        after the last, and it may call the other services. Name these hooks `open` and `close`:
+        methods with SAGE's names `setup`, `start` and `cleanup` are not called.
 
         Its sync methods may run on another thread each time, so put `torch.no_grad()` and the like
         inside them. One whose call has timed out keeps running beside the next call. `signal.alarm`

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from runtime.calls.handlers.incoming import ConcurrencyLimit, IncomingCall
+from runtime.calls.handlers.incoming import CLOSED, ConcurrencyLimit, IncomingCall
 
 
 def incoming(id: int = 1) -> IncomingCall:
@@ -35,3 +35,12 @@ def test_a_call_is_claimed_by_one_only() -> None:
     assert not limit.claim(call)
     assert limit.holder is None
     assert limit.find_startable() is None
+
+
+def test_a_call_that_is_closed_just_before_a_thread_starts_it_stays_closed() -> None:
+    limit = ConcurrencyLimit(1)
+    call = incoming()
+    limit.enqueue(call)
+    call.state = CLOSED
+    assert limit.start(call)
+    assert call.state == CLOSED

@@ -31,12 +31,20 @@ async def warn_of_dropped_work(endpoint: Endpoint, *, is_stopped: bool = False) 
         # A stop is meant to end what runs. Only the casts that have never begun are lost by it.
         unfinished = _list_casts(endpoint, only_queued=True)
     else:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _GRACE_S
-        while (unfinished := _list_unfinished_work(endpoint)) and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_INTERVAL_S)
+        unfinished = await let_work_finish(endpoint)
     unread.dropped_counts.update(unfinished)
     unread.report_at_end()
+
+
+async def let_work_finish(endpoint: Endpoint) -> list[DroppedWork]:
+    """Wait briefly for the work that nobody awaits, and return what is still unfinished then."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + _GRACE_S
+    while True:
+        unfinished = _list_unfinished_work(endpoint)
+        if not unfinished or loop.time() >= deadline:
+            return unfinished
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def _list_unfinished_work(endpoint: Endpoint) -> list[DroppedWork]:

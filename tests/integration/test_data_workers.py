@@ -100,3 +100,26 @@ def test_only_a_loader_that_runs_unshielded_gets_the_warning():
     (warning,) = warnings
     assert 'multiprocessing_context="fork"' in warning
     """)
+
+
+def test_the_death_of_an_unshielded_worker_interrupts_no_program_that_is_stopping():
+    run_program(f"""{PRELUDE}
+    def is_interrupted_by_death_in(batches):
+        (process,) = batches._workers
+        try:
+            signal_from_outside(process.pid)
+            os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+            signal.raise_signal(signal.SIGCHLD)
+        except RuntimeError:
+            return True
+        return False
+
+    assert is_interrupted_by_death_in(start_loader())
+
+    batches = start_loader()
+    try:
+        signal.raise_signal(signal.SIGTERM)
+    except SystemExit:
+        assert not is_interrupted_by_death_in(batches)
+    assert request.is_requested
+    """)

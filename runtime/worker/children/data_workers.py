@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from runtime.base.concurrency.threads import start_daemon
@@ -47,6 +48,18 @@ def shield_data_workers() -> None:
         forks.prepare_children_with(_shield_if_data_worker)
 
 
+def tolerate_deaths() -> None:
+    """Keep torch from raising in the main thread when a loader's process dies. Call this at a stop.
+
+    The signal may have killed unshielded workers too. torch's handler for SIGCHLD would then raise
+    at any line, as in a save or an exit handler. A wait for the next batch still fails.
+    """
+    handler = signal.getsignal(signal.SIGCHLD)
+    module = getattr(handler, "__module__", None) or ""
+    if callable(handler) and module.startswith("torch.utils.data."):
+        signal.signal(signal.SIGCHLD, functools.partial(_call_without_raising, handler))
+
+
 @advisory
 def warn_of_unshielded_workers() -> None:
     """Warn once if a `DataLoader` runs whose workers were forked too early, or were not forked."""
@@ -61,10 +74,15 @@ def warn_of_unshielded_workers() -> None:
         _has_warned = True
         log.warning(
             "a DataLoader's workers will die if systemd, Slurm or torchrun sends SIGTERM to all "
-            "processes, and the training then fails before it has saved. To prevent that, read "
+            "processes, and the training may then fail before it has saved. To prevent that, read "
             "current_worker().should_stop once before a loop of your own, and let the loader "
             'start its workers with multiprocessing_context="fork"'
         )
+
+
+def _call_without_raising(handler: Callable[..., object], /, *args: Any) -> None:
+    with suppress(RuntimeError):
+        handler(*args)
 
 
 def _is_unshielded_worker(pid: int) -> bool:

@@ -86,3 +86,49 @@ class QueueIterator(Generic[T]):
         self.close()
 
     __del__ = close
+
+
+class SubclassIterator(Generic[T]):
+    """One loop over a queue whose class has its own `get` or `get_async`.
+
+    That method may change or filter the items. So nothing tells which of them are unused, and the
+    rest of a group cannot go back.
+    """
+
+    def __init__(self, queue: Any) -> None:
+        self._queue = queue
+        self._values = deque[T]()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        try:
+            while not self._values:
+                self._values.extend(self._queue.get())
+        except Closed as error:
+            if error.drained:
+                raise StopIteration from None
+            raise
+        return self._values.popleft()
+
+    async def __anext__(self) -> T:
+        try:
+            while not self._values:
+                self._values.extend(await self._queue.get_async())
+        except Closed as error:
+            if error.drained:
+                raise StopAsyncIteration from None
+            raise
+        return self._values.popleft()
+
+    def close(self) -> None:
+        """Drop the rest of a group."""
+        self._values.clear()
+
+    async def aclose(self) -> None:
+        """Do `close`, for `contextlib.aclosing`."""
+        self.close()

@@ -340,6 +340,26 @@ def test_an_iterator_goes_on_after_a_timeout(queue):
     assert asyncio.run(read()) == ["a", "b"]
 
 
+class DoubledOddNumbers(DataQueue):
+    def get(self):
+        return [2 * number for number in super().get() if number % 2]
+
+    async def get_async(self):
+        return [2 * number for number in await super().get_async() if number % 2]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_loop_reads_through_the_get_of_a_subclass(job, is_async):
+    async def read():
+        return [item async for item in queue]
+
+    queue = DoubledOddNumbers("numbers", is_master=True)
+    queue.put(1, 2)
+    queue.put(3, 4, 5, group=0)
+    queue.close()
+    assert (asyncio.run(read()) if is_async else list(queue)) == [2, 6, 10]
+
+
 def warn_at_end(job, name="user-0"):
     job.loop.submit(dropped.warn_of_dropped_work(job[name].context.endpoint)).result(WAIT_S)
 

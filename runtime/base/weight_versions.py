@@ -22,6 +22,8 @@ class PublicationId(NamedTuple):
         return is_later and self.version < other.version
 
 
+receiver_names: set[str] = set()
+"""The weights for which this process has created a receiver, even one that has never updated."""
 received: dict[str, PublicationId] = {}
 """What this process's receivers have fetched last."""
 received_in_flight: dict[str, PublicationId] = {}

@@ -215,7 +215,12 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
         def generate(self, updates):
             return self.weights.update() if updates else -1
 
+    class Teacher:
+        def generate(self, _):
+            return -1
+
     group = runtime.WorkerGroup(runtime.VirtualCluster([1]), Engine)
+    teacher = runtime.WorkerGroup(runtime.VirtualCluster([1]), Teacher)
     model = torch.nn.Linear(1, 1)
     sender = runtime.WeightSender("policy", model)
     versions = iter(range(1000))
@@ -225,7 +230,7 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
         torch.nn.init.constant_(model.weight, version)
         sender.publish(version)
 
-    def train(publish_every=1, updates=True, saves=True):
+    def train(publish_every=1, updates=True, saves=True, group=group):
         print("LOOP", flush=True)
         publish()
         batches = rollouts([updates] * 40, group.workers, "generate", global_batch_size=1)
@@ -235,6 +240,8 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
             if saves:
                 batches.state_dict()
 
+    train(saves=False, group=teacher)
+    train(updates=False, saves=False)
     train(updates=False)
     train()
     train(publish_every=8)  # gradient accumulation
@@ -243,11 +250,12 @@ def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shel
     train(updates=False)
     train(updates=False, saves=False)
     train(publish_every=20, saves=False)
+    train(saves=False, group=teacher)
     """
     write("program.py", make_program(program))
     _, *outputs = shell("python program.py").split("LOOP")
     warning = "no worker has fetched a new version of the weights 'policy' during 16 batches"
-    assert [output.count(warning) for output in outputs] == [1, 0, 0, 0, 1, 1, 1, 0]
+    assert [output.count(warning) for output in outputs] == [0, 1, 1, 0, 0, 0, 1, 1, 1, 0, 0]
 
 
 def test_ranks_loop_in_a_sync_handler_and_warn_only_after_call_any(write, shell):

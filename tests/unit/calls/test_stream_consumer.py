@@ -168,6 +168,23 @@ async def test_a_deadline_holds_for_the_whole_stream(job: World, counting: list[
     await until(lambda: bool(counting[0].ended))
 
 
+@pytest.mark.looptime
+@pytest.mark.parametrize("own_error", [None, Timeout("the generator's own")])
+async def test_a_timeout_between_items_names_its_cause(job, own_error):
+    async def generate():
+        for number in range(3):
+            yield number
+            await asyncio.sleep(1)
+        if own_error is not None:
+            raise own_error
+        await asyncio.sleep(60)
+
+    worker(job, 0).export("generate", generate)
+    expected = "the generator's own" if own_error else r"^w-0\.generate\(\) timed out after 5 s"
+    with pytest.raises(Timeout, match=expected):
+        await collect(RoleGroup("w").options(timeout=5)[0].stream("generate"))
+
+
 async def test_a_lost_member_ends_its_stream_with_the_cause(
     job: World, counting: list[Counting]
 ) -> None:

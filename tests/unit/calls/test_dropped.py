@@ -33,6 +33,18 @@ async def test_open_calls_get_a_second_and_then_one_warning(job, caplog):
     assert warning.startswith("dropped 19 of the calls of w.hang(): wait for their results")
 
 
+async def test_open_calls_to_a_whole_role_get_no_further_warnings(job, caplog):
+    calls = [RoleGroup("w").call("hang") for _ in range(2)]
+    endpoint = context.get_current().endpoint
+    await warn_of_dropped_work(endpoint)
+    endpoint.caller.close()
+    await asyncio.sleep(1)
+    assert all(call.done() for call in calls)
+    unread.report_at_end()
+    (warning,) = caplog.messages
+    assert warning.startswith("dropped 6 of the calls of w.hang()")
+
+
 async def test_a_call_that_somebody_waits_for_neither_delays_nor_warns(job, caplog):
     waiting = asyncio.ensure_future(RoleGroup("w")[0].call("hang"))
     await asyncio.sleep(1)

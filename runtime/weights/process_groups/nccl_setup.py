@@ -108,13 +108,21 @@ def _parse_release(member: Participant) -> tuple[int, ...]:
 def advise_on_nccl_failure(members: Sequence[Participant]) -> str:
     """Return the sentences that tell a user what to do when NCCL has failed between `members`."""
     advice = "If NCCL cannot connect, name the hosts' network with --iface. "
-    differences = _describe_differences(members)
-    if differences:
-        advice = f"Give all roles the same settings of NCCL. These differ: {differences}. {advice}"
+    settings_advice = advise_on_settings(members)
+    if settings_advice:
+        advice = f"{settings_advice}. {advice}"
     return advice + (
         "Launch with -x NCCL_DEBUG=INFO to see more. Raise RUNTIME_WEIGHTS_STALL_TIMEOUT_S if NCCL "
         "is only slow, or set RUNTIME_WEIGHTS_BACKEND=gloo to go without it"
     )
+
+
+def advise_on_settings(members: Sequence[Participant]) -> str:
+    """Return the advice to align the settings of NCCL if `members` differ in them, or else ""."""
+    differences = _describe_differences(members)
+    if not differences:
+        return ""
+    return f"Give all roles the same settings of NCCL. These differ: {differences}"
 
 
 def _describe_differences(members: Sequence[Participant]) -> str:

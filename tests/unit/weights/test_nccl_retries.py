@@ -74,6 +74,20 @@ def test_the_job_warns_once_with_the_receivers_reason(job, nccl, fetch, caplog):
     assert reason.startswith("far could not use NCCL")
 
 
+def test_the_reason_for_gloo_names_the_settings_that_differ(job, nccl, fetch, monkeypatch):
+    describe = receiver_state.describe_participant
+
+    def describe_tuned(*args):
+        member = describe(*args)
+        return replace(member, nccl_settings=(*member.nccl_settings, ("NCCL_BUFFSIZE", "1024")))
+
+    monkeypatch.setattr(receiver_state, "describe_participant", describe_tuned)
+    nccl.is_broken = True
+    assert fetch(Engine(job, "far-0")) == {"gloo"}
+    _, reason = pulse.weights_backends["policy"]
+    assert reason.endswith("These differ: NCCL_BUFFSIZE=1024 only in far-0")
+
+
 @pytest.mark.parametrize("ranks", [[0], [0, 1]])
 def test_nccl_gets_one_attempt_after_each_pause_until_it_works(job, nccl, fetch, caplog, ranks):
     engines = [Engine(job, f"far-{rank}", replica=ranks) for rank in ranks]

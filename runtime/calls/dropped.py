@@ -31,12 +31,22 @@ async def warn_of_dropped_work(endpoint: Endpoint, *, is_stopped: bool = False) 
         # A stop is meant to end what runs. Only the casts that have never begun are lost by it.
         unfinished = _list_casts(endpoint, only_queued=True)
     else:
-        unfinished = await let_work_finish(endpoint)
+        unfinished = await _let_work_finish(endpoint)
     unread.dropped_counts.update(unfinished)
     unread.report_at_end()
 
 
-async def let_work_finish(endpoint: Endpoint) -> list[DroppedWork]:
+async def prepare_for_return(endpoint: Endpoint) -> None:
+    """Let open work finish before a driver that stays for others reports its return.
+
+    The job stops its services once the last driver has reported. The calls that are open then fail,
+    so count those as dropped, and do not log an error for each.
+    """
+    await _let_work_finish(endpoint)
+    unread.calls_open_at_return.update(_find_calls(endpoint, awaited=set()))
+
+
+async def _let_work_finish(endpoint: Endpoint) -> list[DroppedWork]:
     """Wait briefly for the work that nobody awaits, and return what is still unfinished then."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _GRACE_S
@@ -49,21 +59,23 @@ async def let_work_finish(endpoint: Endpoint) -> list[DroppedWork]:
 
 def _list_unfinished_work(endpoint: Endpoint) -> list[DroppedWork]:
     awaited = {wait.what for wait in waits.list_open_waits()}
-    unfinished = _list_calls(endpoint, awaited) + _list_casts(endpoint, only_queued=False)
+    calls = _find_calls(endpoint, awaited)
+    unfinished = [*calls.values(), *_list_casts(endpoint, only_queued=False)]
     for list_work in sources:
         unfinished += list_work(endpoint, awaited)
     return unfinished
 
 
-def _list_calls(endpoint: Endpoint, awaited: set[str]) -> list[DroppedWork]:
+def _find_calls(endpoint: Endpoint, awaited: set[str]) -> dict[int, DroppedWork]:
+    """Return the user's open calls by their ids, apart from those of the `awaited` methods."""
     remedy = "wait for their results before the program ends, or cancel them"
-    unfinished = []
+    unfinished = {}
     for call in endpoint.caller.list_open_calls():
         # Leave out the calls that do not block. Those of `rollouts` and of Ray may be left behind.
         is_plain = call.options.kind == messages.UNARY and call.options.blocks
         name = f"{parse_actor_name(call.target).role}.{call.method}()"
         if is_plain and not is_internal(call.method) and name not in awaited:
-            unfinished.append(DroppedWork(f"the calls of {name}", remedy))
+            unfinished[call.id] = DroppedWork(f"the calls of {name}", remedy)
     return unfinished
 
 

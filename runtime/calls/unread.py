@@ -26,6 +26,8 @@ class DroppedWork(NamedTuple):
 
 
 dropped_counts = Counter[DroppedWork]()
+calls_open_at_return: dict[int, DroppedWork] = {}
+"""By id, the calls that the program has left open, and what they count as if their callee ends."""
 
 
 class UnreadError:

@@ -29,11 +29,29 @@ driver = false
 LONG_GRACE = "from runtime.calls import dropped\ndropped._GRACE_S = 50  # For a busy machine.\n"
 
 
-def test_the_services_run_until_the_last_calls_of_a_queues_owner_have_ended(tmp_path):
-    (tmp_path / "program.py").write_text(LONG_GRACE + PROGRAM)
-    (tmp_path / "job.toml").write_text(JOB)
+def run_job(folder, program):
+    (folder / "program.py").write_text(program)
+    (folder / "job.toml").write_text(JOB)
     command = [sys.executable, "-m", "runtime", "launch", "--timeout", "50", "--job", "job.toml"]
-    env = os.environ | {"HOME": str(tmp_path)}
-    ended = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+    env = os.environ | {"HOME": str(folder)}
+    ended = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
-    assert "error: None" in ended.stdout
+    return ended
+
+
+def test_the_services_run_until_the_last_calls_of_a_queues_owner_have_ended(tmp_path):
+    assert "error: None" in run_job(tmp_path, LONG_GRACE + PROGRAM).stdout
+
+
+SLOW_CALLS = """
+    for _ in range(4):
+        log.call("write", 500)
+    runtime.RoleGroup("log").call("write", 500)
+"""
+
+
+def test_its_calls_that_take_longer_get_one_warning(tmp_path):
+    beginning, _, _ = PROGRAM.rpartition("    log.call")
+    warnings = run_job(tmp_path, beginning + SLOW_CALLS).stderr
+    assert warnings.count("dropped 5 of the calls of log.write()") == 1, warnings
+    assert "never retrieved" not in warnings

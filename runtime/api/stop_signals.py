@@ -38,6 +38,20 @@ def install_handler() -> None:
             signal.signal(number, _handle_signal)
 
 
+def uninstall_handler_if_unused() -> None:
+    """Give the signals their default action back if all jobs of this program have ended.
+
+    A handler that stayed would wait for each long native call. It would also keep out those of
+    `runtime.init` and of Lightning, which take only a signal that has no handler.
+    """
+    if not is_main_thread():
+        return
+    # Copy the keys, since the thread of a job that has ended removes its own.
+    job_ends = list(_stop_by_job_end)
+    if all(ended.done() for ended in job_ends):
+        _restore_default_actions()
+
+
 def stop_at_signal(ended: Future[Any], stop: Callable[[signal.Signals], None]) -> None:
     """Call `stop` at a signal, until the job has `ended`."""
     install_handler()
@@ -70,9 +84,13 @@ def _exit_after_last_job(ended: Future[Any]) -> None:
 
 
 def _uninstall_handler() -> None:
-    """Give the signals their default action back, in a process that has no job."""
+    """Forget all jobs and signals, and remove the handler, in a process that has no job."""
     _stop_by_job_end.clear()
     _received_signals.clear()
+    _restore_default_actions()
+
+
+def _restore_default_actions() -> None:
     for number in _SIGNALS:
         if signal.getsignal(number) is _handle_signal:
             signal.signal(number, signal.SIG_DFL)

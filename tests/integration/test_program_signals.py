@@ -94,3 +94,32 @@ def test_own_handlers_children_and_a_program_without_a_job_are_left_alone(run):
     output = run(UNDER_SLURM, OTHER_OWNERS_OF_SIGNALS, 128 + signal.SIGTERM)
     for line in ("earlier handler", "later handler", "child -15 job running", "has left the job"):
         assert line in output
+
+
+JOBS_THAT_END = """
+def show(moment):
+    numbers = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+    print(moment, sum(signal.getsignal(number) is not signal.SIG_DFL for number in numbers))
+
+async def main():
+    async with await runtime.start_async(job):
+        show("in the async block")
+    show("after the async block")
+
+open("may-save", "w").close()
+first = job.submit(blocking=False)
+second = job.submit(blocking=False)
+first.stop()
+show("with one job left")
+second.stop()
+show("with no job left")
+asyncio.run(main())
+"""
+
+
+def test_the_handler_is_removed_with_the_last_job(run):
+    output = run(UNDER_SLURM, JOBS_THAT_END, 0)
+    assert "with one job left 3" in output
+    assert "with no job left 0" in output
+    assert "in the async block 3" in output
+    assert "after the async block 0" in output

@@ -40,7 +40,8 @@ def wait_until_training(job, options):
 def shut_down(job):
     """Signal all processes of a job as systemd does when it stops a session, and wait for them."""
     processes = job.processes()
-    for number in (signal.SIGTERM, signal.SIGCONT, signal.SIGHUP):
+    # Stop all first. On a busy machine, the job could end before the last process gets its signal.
+    for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT, signal.SIGHUP):
         for process in processes:
             with suppress(ProcessLookupError):
                 os.kill(process.pid, number)

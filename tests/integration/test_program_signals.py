@@ -55,7 +55,7 @@ def run(write, shell):
     def run(python, text, code):
         write("train.py", TRAIN)
         write("program.py", PRELUDE + text)
-        return shell(f"{python} program.py || exit", code)
+        return shell(f"{python} -u program.py || exit", code)
 
     return run
 

@@ -186,9 +186,9 @@ def check_only_a_first_message_is_posted_without_the_lock_of_all_groups():
     post_batch = backend._post_batch
     was_locked = []
 
-    def record_lock(messages):
+    def record_lock(messages, ready):
         was_locked.append(nccl_backend._launch_lock.locked())
-        return post_batch(messages)
+        return post_batch(messages, ready)
 
     backend._post_batch = record_lock
     sent, received = torch.zeros(2, 1, device=GPU)

@@ -15,23 +15,26 @@ from runtime.plan.worker_env import UNINHERITED_VARIABLES
 
 _VARIABLES_NOT_PASSED_ON = UNINHERITED_VARIABLES | {MASK_VARIABLE}
 """These describe the process that adds a role, and would be wrong in the role's workers."""
-_OWN_ADDRESS_VARIABLE = "VLLM_HOST_IP"
-"""vLLM listens on this address. Similar names, such as HEAD_HOST_IP, may be meant for all hosts."""
+_OWN_ADDRESS_VARIABLES = ("VLLM_HOST_IP", "SGLANG_HOST_IP")
+"""An engine listens on this address. Similar names, such as HEAD_HOST_IP, may be for all hosts."""
 
 
 def keep_addresses_on_host(changes: PassedChanges, host: str) -> PassedChanges:
-    """Return `changes`, with vLLM's address limited to `host` if it is this machine's own.
+    """Return `changes`, with each engine's address limited to `host` if it is this machine's own.
 
     A worker on another host could not listen on that address. Other values, such as 0.0.0.0 or the
     address of a server, mean the same on every host and still reach all of them.
     """
-    value = changes.get(_OWN_ADDRESS_VARIABLE)
-    if not isinstance(value, str):
-        return changes
-    own_addresses = {socket.gethostname(), *(address for _, address in list_interfaces())}
-    if value not in own_addresses:
-        return changes
-    return {**changes, _OWN_ADDRESS_VARIABLE: HostAddress(value, host)}
+    limited_changes = dict(changes)
+    for name in _OWN_ADDRESS_VARIABLES:
+        value = changes.get(name)
+        if isinstance(value, str) and _is_own_address(value):
+            limited_changes[name] = HostAddress(value, host)
+    return limited_changes
+
+
+def _is_own_address(value: str) -> bool:
+    return value == socket.gethostname() or any(value == own for _, own in list_interfaces())
 
 
 def select_for_host(changes: PassedChanges, host: str) -> dict[str, str | None]:

@@ -1,4 +1,4 @@
-"""Generation with SGLang, for `engine = "sglang"`. Install SGLang 1.0 for it."""
+"""Generation with SGLang, for `engine = "sglang"`. It needs `pip install 'sglang~=1.0.1'`."""
 
 import asyncio
 from types import SimpleNamespace

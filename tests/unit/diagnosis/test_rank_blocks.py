@@ -17,7 +17,8 @@ def test_every_group_of_a_device_mesh_is_one_block(dimension_count):
         group = mesh.transpose(*others, *flattened)[(-1,) * len(others)]
         ranks = tuple(group.flatten().tolist())
         blocks = fold_ranks(ranks)
-        assert len(blocks) == 1 and len(blocks[0][1]) <= dimension_count
+        assert len(blocks) == 1
+        assert len(blocks[0][1]) <= dimension_count
         assert unfold_ranks(blocks) == ranks
 
 

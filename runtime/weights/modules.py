@@ -65,12 +65,12 @@ def list_weights(weights: object, *, writable: bool) -> NamedWeights:
     else:
         raise MisuseError(
             f"the weights must be a module or a dict of tensors, not a {type(weights).__name__}: "
-            "pass the model, or its state_dict()"
+            "pass the model itself"
         )
 
     if writable:
         if not listed.values:
-            raise MisuseError("the receiver has no tensors: pass the model, or its state_dict()")
+            raise MisuseError("the receiver has no tensors: pass the model itself")
         # Clear the caches of `torch.autocast` and `parametrize.cached`. Otherwise the next forward
         # would reuse tensors that were computed from the old weights.
         torch.clear_autocast_cache()

@@ -39,7 +39,7 @@ def ask(job):
         ({"name": "a\n"}, "the name of weights"),
         ({"name": "x" * 201}, "1 to 200"),
         ({"name": 5}, "the name of weights"),
-        ({"tensors": []}, "a module or a dict"),
+        ({"tensors": []}, "a module or a dict of tensors, not a list: pass the model itself"),
         ({"dtype": "bfloat16"}, "choose from torch.bfloat16"),
         ({"dtype": torch.int8}, "choose from torch.bfloat16"),
         ({"ranks": 0}, "a list of ranks"),

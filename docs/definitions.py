@@ -27,16 +27,21 @@ class Definition:
     is_instance: bool = False
     """True if the name that was looked up is an instance of this class."""
 
+    def find_bases(self) -> list["Definition"]:
+        """Return the base classes of a class that belong to the package."""
+        if not isinstance(self.node, ast.ClassDef):
+            return []
+        names = [ast.unparse(base).partition("[")[0] for base in self.node.bases]
+        bases = [look_up(self.file, name) for name in names]
+        return [base for base in bases if base is not None]
+
     def find_members(self) -> dict[str, "Definition"]:
         """Return the members of a class, with those that it inherits within the package."""
         if not isinstance(self.node, ast.ClassDef):
             return {}
         inherited = {}
-        for base in reversed(self.node.bases):
-            base_name = ast.unparse(base).partition("[")[0]
-            base_class = look_up(self.file, base_name)
-            if base_class is not None:
-                inherited |= base_class.find_members()
+        for base in reversed(self.find_bases()):
+            inherited |= base.find_members()
 
         own = {member.name: member for member in list_definitions(self.file, self.node.body)}
         for name in own.keys() & inherited.keys():

@@ -10,6 +10,7 @@ import dataclasses
 import json
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from docs.definitions import ROOT, Definition, Function, find_definition
@@ -67,6 +68,8 @@ METHODS_FOR_BYTES = (
     "load_latest_sync",
     "load_checkpoint",
 )
+# These settings act only if the user sets them, so the value in the source is no default.
+UNSET_BY_DEFAULT = ("interval_steps",)
 
 
 def generate_page(page: Path) -> str:
@@ -115,14 +118,38 @@ def format_entry(path: str) -> Iterator[str]:
     if definition.name == name:
         yield from format_signature(definition)
     yield format_docstring(describe_name(name, definition))
-    yield f"[Source](../../{definition.file.relative_to(ROOT)})"
+    source_link = f"[Source](../../{definition.file.relative_to(ROOT)})"
     if is_alias:
+        yield source_link
         return
 
-    for member in list_shown_members(definition):
+    # Link to a base class that has its own entry, so that each member is printed only once.
+    members = list_shown_members(definition)
+    for base in definition.find_bases():
+        base_link = collect_entry_links().get(base.node)
+        base_members = {(each.name, each.docstring) for each in list_shown_members(base)}
+        own_members = [each for each in members if (each.name, each.docstring) not in base_members]
+        if base_link and len(own_members) < len(members):
+            yield f"It inherits the methods and attributes of {base_link}."
+            members = own_members
+    yield source_link
+
+    for member in members:
         is_for_bytes = name == "CheckpointManager" and member.name in METHODS_FOR_BYTES
         if not is_for_bytes:
             yield from format_member(path, member)
+
+
+@cache
+def collect_entry_links() -> dict[ast.stmt, str]:
+    """Return a Markdown link to each definition that has an entry under its own name."""
+    links = {}
+    for page in PAGES:
+        for path in ROW.findall(page.read_text()):
+            definition = find_definition(path)
+            if definition.name == path.rpartition(".")[2]:
+                links[definition.node] = f"[`{definition.name}`]({page.name}#{path})"
+    return links
 
 
 def format_member(class_path: str, member: Definition) -> Iterator[str]:
@@ -290,12 +317,18 @@ def format_settings() -> Iterator[str]:
         rows = ["| key and default | meaning |", "| --- | --- |"]
         for field in dataclasses.fields(defaults):
             if field.repr:
-                default = json.dumps(getattr(defaults, field.name))
+                key = format_key_and_default(field.name, getattr(defaults, field.name))
                 meaning = join_lines(members[field.name].docstring)
-                rows.append(f"| `{field.name} = {default}` | {meaning} |")
+                rows.append(f"| {key} | {meaning} |")
         yield f"## `[{section.name}]`"
         yield definition.docstring
         yield "\n".join(rows)
+
+
+def format_key_and_default(key: str, default: object) -> str:
+    if key in UNSET_BY_DEFAULT:
+        return f"`{key}`, unset"
+    return f"`{key} = {json.dumps(default)}`"
 
 
 def format_commands() -> Iterator[str]:

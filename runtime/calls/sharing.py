@@ -36,8 +36,7 @@ def put(value: T) -> EncodedFuture[T]:
     A value of 1 MiB or more crosses the network once for each host that reads it. The host keeps it
     for five seconds, and a later reader fetches it again. The workers of a host share the memory of
     its tensors of 128 KiB or more until they write to them, and copy the smaller ones. An argument
-    that one call passes to several workers is shared in the same way. `RoleGroup` says how much
-    memory a tensor holds if you keep it.
+    that one call passes to several workers is shared in the same way.
 
     The column `held` of `peer-runtime status` shows how much memory each worker uses for the values
     that it has put.

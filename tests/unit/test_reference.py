@@ -64,6 +64,12 @@ def test_a_printed_signature_has_the_parameters_of_the_real_object(path):
     assert printed == set(real) - {"self"}
 
 
+def test_a_class_links_to_its_base_and_prints_only_its_own_members():
+    entry = "\n".join(reference.format_entry("runtime.integrations.sglang.SglangWeightReceiver"))
+    assert "(weights.md#runtime.WeightReceiver)" in entry
+    assert re.findall(r"### `\w+\.(\w+)`", entry) == ["update", "update_async"]
+
+
 def test_the_manual_names_every_key_of_a_job_file():
     manual = read_pages(DOCS) + (DOCS / "api/job-file.md").read_text()
     keys = (

@@ -9,5 +9,6 @@ are within their own limit. A *strand* is one line of work in a worker: a call t
 its main work. A *culprit* is a worker that a verdict names.
 
 A *world* is the ranks of one default process group of `torch.distributed`. An *arrival* is the time
-at which a rank has entered a collective. Slow ranks are found from these.
+at which a rank has entered a collective. Slow ranks are found from these, in the way that
+`arrival_times.py` describes.
 """

@@ -11,7 +11,7 @@ from msgspec import field
 
 from runtime.base.messages import Payload
 from runtime.diagnosis.role_state import RoleState
-from runtime.diagnosis.worker_state import Arrivals, ThreadStack, WorkerState
+from runtime.diagnosis.worker_state import ThreadStack, WorkerState
 
 ProcessState = Literal["running", "asleep", "stopped", "in the kernel", "gone"]
 StackSource = Literal["watcher", "py-spy", "signal", "none"]
@@ -134,14 +134,3 @@ class JobLook(Payload):
     """The names of the workers that have ended, and are not being started again."""
     roles: dict[str, RoleState] = field(default_factory=dict)
     """The state of each role, or nothing if the master has not told it."""
-
-
-class HostArrivals(Payload):
-    """When the workers of one host have entered their recent collectives, by that host's clock."""
-
-    workers: dict[str, list[Arrivals]]
-    """The answer of each worker, by its name. A worker that has not answered is missing."""
-    clock_ahead_s: float = 0.0
-    """How far the host's clock is ahead of that of the agent that has asked."""
-    clock_error_s: float = 0.0
-    """By how much `clock_ahead_s` can be wrong, in either direction."""

@@ -3,27 +3,34 @@
 All ranks of a job have the same step time, however slow one of them is. But the slow one waits less
 than the others. So a rank's *delay* in a step is how much less it has waited than the other members
 of its groups. A rank that is late in one group because it has waited in another has no delay.
+
+This is the master's part of the measurement, and `host_waits.py` is the hosts'.
 """
 
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median_high
 from typing import NamedTuple
 
-from runtime.diagnosis.looks import HostArrivals
-from runtime.diagnosis.step_boundaries import (
-    CollectiveShape,
-    find_step_boundaries,
-    select_large_shapes,
+from runtime.diagnosis.arrival_times import (
+    GroupTimes,
+    Host,
+    RankWait,
+    StepWaits,
+    WorldSummary,
+    WorldTimes,
+    merge_times,
 )
-from runtime.diagnosis.worker_state import Arrivals
+from runtime.diagnosis.rank_blocks import unfold_ranks
 from runtime.job import parse_actor_name
+
+_MAX_RANK_STEPS = 128_000
+"""How many ranks times steps one reading measures at most. They take the master about a second."""
 
 
 class WorkerOnHost(NamedTuple):
@@ -50,251 +57,153 @@ class MeasuredStep:
     """How long the median rank has waited, at least."""
     rank_count: int
     uses_nccl: bool
+    clock_error: float = 0.0
+    """The largest delay that the error of the clocks can explain."""
 
 
-class _RankArrivals(NamedTuple):
-    """The arrivals of one rank in all its groups, with what is known of its host's clock."""
+class JobReading:
+    """One reading of the flight recorders of all hosts, made from their summaries.
 
-    name: WorkerOnHost
-    groups: list[Arrivals]
-    clock_ahead_s: float
-    clock_error_s: float
-
-
-class _RecordedGroup(NamedTuple):
-    name: str
-    members: tuple[int, ...]
-    clock_error_s: float
-    """By how much the difference between the times of two members can be wrong."""
-
-
-@dataclass(slots=True)
-class _Meeting:
-    """One collective, with the times at which the members of its group have entered it."""
-
-    group: _RecordedGroup
-    shape: CollectiveShape
-    entered_at: dict[int, float] = field(default_factory=dict)
-    moved_on_at: dict[int, float] = field(default_factory=dict)
-    """When each rank has entered its next collective, in any group."""
-
-
-class _SecondsByRank:
-    """Totals a time over the collectives of one step.
-
-    Times at collectives that block add up. A rank that does not block carries its lead from one
-    collective to the next, so only the longest of those times counts.
+    `measured_until` has, for each default group, the end of the last step that the caller has
+    already. A group of several roles has no steps: its members do different work, so some are
+    always late.
     """
 
-    def __init__(self) -> None:
-        self._sums: dict[int, float] = defaultdict(float)
-        self._maxima: dict[int, float] = defaultdict(float)
+    def __init__(
+        self, hosts: Mapping[Host, Mapping[str, WorldSummary]], measured_until: Mapping[str, float]
+    ) -> None:
+        summaries_by_world: dict[str, dict[Host, WorldSummary]] = defaultdict(dict)
+        for host, worlds in hosts.items():
+            for world, summary in worlds.items():
+                summaries_by_world[world][host] = summary
+        self._hosts = hosts
+        self._worlds = {
+            world: _World(summaries, measured_until.get(world, -math.inf))
+            for world, summaries in summaries_by_world.items()
+            if _has_all_members(list(summaries.values()))
+        }
 
-    def add(self, rank: int, seconds: float, blocks: bool) -> None:
-        if blocks:
-            self._sums[rank] += seconds
-        elif seconds > self._maxima[rank]:
-            self._maxima[rank] = seconds
+    def list_workers(self) -> set[str]:
+        """Return the names of the workers whose recorders hold any collective."""
+        summaries = [summary for worlds in self._hosts.values() for summary in worlds.values()]
+        return {worker for summary in summaries for worker in summary.workers}
 
-    def __getitem__(self, rank: int) -> float:
-        return self._sums[rank] + self._maxima[rank]
+    def list_roles_without_steps(self) -> list[str]:
+        """Return the roles whose ranks have all answered, but have recorded no whole step."""
+        return sorted({world.role for world in self._worlds.values() if not world.has_steps})
 
+    def select_times(self) -> dict[Host, dict[str, WorldTimes]]:
+        """Return what each host needs to measure the new steps."""
+        times: dict[Host, dict[str, WorldTimes]] = {host: {} for host in self._hosts}
+        for name, world in self._worlds.items():
+            for host in world.summaries:
+                times[host][name] = world.select_times(host)
+        return times
 
-def select_newest(groups: list[Arrivals], max_count: int) -> list[Arrivals]:
-    """Return one worker's arrivals with only its newest `max_count` collectives."""
-    times = sorted(at for arrivals in groups for _, at in arrivals.entered_at)
-    if len(times) <= max_count:
-        return groups
-    selected = []
-    for arrivals in groups:
-        count = sum(at >= times[-max_count] for _, at in arrivals.entered_at)
-        if count:
-            entered_at = arrivals.entered_at[-count:]
-            operations = arrivals.operations[-count:]
-            selected.append(replace(arrivals, entered_at=entered_at, operations=operations))
-    return selected
-
-
-def measure_steps(
-    hosts: Mapping[str, HostArrivals], measured_until: Mapping[str, float]
-) -> dict[str, list[MeasuredStep]]:
-    """Return the whole steps that all recorders hold, by a name for each default group.
-
-    `measured_until` has, for each of those, the end of the last step that the caller has already.
-    A group of several roles has no steps: its members do different work, so some are always late.
-    """
-    ranks_by_world: dict[str, dict[int, _RankArrivals]] = defaultdict(dict)
-    for host_name, host in hosts.items():
-        for worker, groups in host.workers.items():
-            name = WorkerOnHost(worker, host_name)
-            for arrivals in groups:
-                ranks = ranks_by_world[f"{name.role} at {arrivals.group.world}"]
-                rank = _RankArrivals(name, [], host.clock_ahead_s, host.clock_error_s)
-                ranks.setdefault(arrivals.group.own_rank, rank).groups.append(arrivals)
-    return {
-        world: _measure_world(ranks, measured_until.get(world, -math.inf))
-        for world, ranks in ranks_by_world.items()
-    }
+    def measure_steps(
+        self, hosts: Mapping[Host, Mapping[str, Sequence[StepWaits]]]
+    ) -> dict[str, list[MeasuredStep]]:
+        """Return the new steps of each default group whose hosts have all sent their waits."""
+        return {
+            name: world.measure_steps({host: hosts[host][name] for host in world.summaries})
+            for name, world in self._worlds.items()
+            if world.summaries.keys() <= hosts.keys()
+        }
 
 
-def _measure_world(ranks: Mapping[int, _RankArrivals], measured_until: float) -> list[MeasuredStep]:
-    """Return the new steps of the ranks of one default group."""
-    groups = _index_groups(ranks)
-    if not groups:
-        return []
-    meetings, recorded_since = _match_collectives(ranks, groups)
+class _World:
+    """The ranks of one default group, with the times at which all members have met."""
 
-    first_rank = min(ranks)
-    sequence = [meeting for meeting in meetings if first_rank in meeting.entered_at]
-    sequence.sort(key=lambda meeting: meeting.entered_at[first_rank])
-    shapes = [meeting.shape for meeting in sequence]
-    boundaries = sorted(_get_last_entry(sequence[index]) for index in find_step_boundaries(shapes))
-    bucket_sizes = _find_bucket_sizes(shapes)
+    def __init__(self, summaries: Mapping[Host, WorldSummary], measured_until: float) -> None:
+        self.summaries = summaries
+        self._names = {
+            rank: WorkerOnHost(worker, host.name)
+            for host, summary in summaries.items()
+            for worker, rank in summary.workers.items()
+        }
+        self.role = self._names[min(self._names)].role
+        self._first_summary = min(summaries.values(), key=lambda each: min(each.workers.values()))
+        self._groups = _merge_groups(list(summaries.values()))
 
-    meetings_by_step: dict[int, list[_Meeting]] = defaultdict(list)
-    for meeting in meetings:
-        if not _awaits_sender(meeting):
-            meetings_by_step[bisect_left(boundaries, _get_last_entry(meeting)) - 1].append(meeting)
-
-    steps = []
-    for index, (begin, end) in enumerate(pairwise(boundaries)):
+        boundaries = self._find_boundaries()
+        self.has_steps = len(boundaries) >= 2
         # Compare the middle of the step, and not its edge, with `measured_until`. The times shift a
         # little with each new estimate of the clocks' offsets.
-        is_new = (begin + end) / 2 > measured_until
-        if is_new and recorded_since <= begin < end:
-            steps.append(_measure_step(ranks, meetings_by_step[index], bucket_sizes, begin, end))
-    return steps
+        new_count = sum((begin + end) / 2 > measured_until for begin, end in pairwise(boundaries))
+        step_count = min(new_count, _MAX_RANK_STEPS // len(self._names))
+        self._boundaries = boundaries[-step_count - 1 :]
+
+    def _find_boundaries(self) -> list[float]:
+        """Return the times between which the steps lie that all recorders hold."""
+        step_ends = self._first_summary.step_ends
+        groups = {group for group, _ in step_ends}
+        entries = {group: self._groups[group].index_entries() for group in groups}
+        ends = {
+            entries[group][number][1] for group, number in step_ends if number in entries[group]
+        }
+        recorded_since = max(summary.recorded_since for summary in self.summaries.values())
+        return sorted(end for end in ends if end >= recorded_since)
+
+    def select_times(self, host: Host) -> WorldTimes:
+        groups = {name: self._groups[name] for name in self.summaries[host].groups}
+        return WorldTimes(groups, self._boundaries, self._first_summary.bucket_sizes)
+
+    def measure_steps(self, hosts: Mapping[Host, Sequence[StepWaits]]) -> list[MeasuredStep]:
+        return [
+            self._measure_step({host: steps[index] for host, steps in hosts.items()}, begin, end)
+            for index, (begin, end) in enumerate(pairwise(self._boundaries))
+        ]
+
+    def _measure_step(
+        self, hosts: Mapping[Host, StepWaits], begin: float, end: float
+    ) -> MeasuredStep:
+        """Work out the delay of each rank from the waits of one step."""
+        waits: dict[int, RankWait] = {}
+        for host, step in hosts.items():
+            waits.update(zip(self.summaries[host].workers.values(), step.waits, strict=True))
+
+        waits_of_others: dict[int, float] = defaultdict(float)
+        for group in {group for step in hosts.values() for group in step.groups}:
+            members = unfold_ranks(self._groups[group].member_blocks)
+            usual_wait_s = median_high(waits[rank].wait_s for rank in members)
+            for rank in members:
+                waits_of_others[rank] = max(waits_of_others[rank], usual_wait_s)
+
+        step_s = end - begin
+        delays = {}
+        for rank, usual_wait_s in waits_of_others.items():
+            own = waits[rank]
+            # Cap the delay at how late the rank has entered its collectives. A rank that was never
+            # late may have waited little, but has kept nobody waiting.
+            delay_s = min(usual_wait_s - own.wait_s, own.lateness_s)
+            if delay_s > own.error_s:
+                delays[self._names[rank]] = min(1.0, delay_s / step_s)
+        usual_wait_s = median_high(max(0.0, own.wait_s - own.error_s) for own in waits.values())
+        uses_nccl = any(step.uses_nccl for step in hosts.values())
+        clock_error = max(own.error_s for own in waits.values()) / step_s
+        return MeasuredStep(end, delays, usual_wait_s / step_s, len(waits), uses_nccl, clock_error)
 
 
-def _index_groups(ranks: Mapping[int, _RankArrivals]) -> dict[tuple[str, int], _RecordedGroup]:
-    """Return the groups by their name and their first member, or none if a member is missing.
+def _has_all_members(summaries: Sequence[WorldSummary]) -> bool:
+    """Return whether there are groups, and all their members have answered.
 
     Without all ranks, one that has waited for a missing rank would seem to be slow itself.
     """
+    ranks = {rank for summary in summaries for rank in summary.workers.values()}
+    groups = {times.member_blocks for summary in summaries for times in summary.groups.values()}
+    return bool(groups) and all(ranks.issuperset(unfold_ranks(blocks)) for blocks in groups)
+
+
+def _merge_groups(summaries: Sequence[WorldSummary]) -> dict[str, GroupTimes]:
+    """Return the times of each group among all its members."""
+    summaries_by_group = defaultdict(list)
+    for summary in summaries:
+        for group in summary.groups:
+            summaries_by_group[group].append(summary)
+
     groups = {}
-    for rank in ranks.values():
-        for arrivals in rank.groups:
-            name = arrivals.group.name
-            members = arrivals.group.members
-            if len(members) < 2 or (name, members[0]) in groups:
-                continue
-            if not ranks.keys() >= set(members):
-                return {}
-            errors = {ranks[member].name.host: ranks[member].clock_error_s for member in members}
-            clock_error_s = sum(sorted(errors.values())[-2:]) if len(errors) > 1 else 0.0
-            groups[name, members[0]] = _RecordedGroup(name, members, clock_error_s)
+    for group, hosts in summaries_by_group.items():
+        groups[group] = merge_times([host.groups[group] for host in hosts])
+        if len(hosts) > 1:
+            groups[group].clock_error_s = sum(sorted(host.clock_error_s for host in hosts)[-2:])
     return groups
-
-
-def _match_collectives(
-    ranks: Mapping[int, _RankArrivals], groups: Mapping[tuple[str, int], _RecordedGroup]
-) -> tuple[list[_Meeting], float]:
-    """Return the collectives that all members have recorded, and since when all ranks have."""
-    meetings: dict[tuple[str, int, int], _Meeting] = {}
-    recorded_since = -math.inf
-    for rank_number, rank in ranks.items():
-        entries: list[tuple[float, _Meeting]] = []
-        for arrivals in rank.groups:
-            if len(arrivals.group.members) < 2:
-                continue
-            group = groups[arrivals.group.name, arrivals.group.members[0]]
-            recorded = zip(arrivals.entered_at, arrivals.operations, strict=True)
-            for (number, entered_at), (operation, elements) in recorded:
-                key = (group.name, group.members[0], number)
-                if key not in meetings:
-                    shape = CollectiveShape(group.name, len(group.members), operation, elements)
-                    meetings[key] = _Meeting(group, shape)
-                entries.append((entered_at - rank.clock_ahead_s, meetings[key]))
-        if not entries:
-            continue
-
-        entries.sort(key=lambda entry: entry[0])
-        recorded_since = max(recorded_since, entries[0][0])
-        next_entry = math.inf
-        for entered_at, meeting in reversed(entries):
-            meeting.entered_at[rank_number] = entered_at
-            meeting.moved_on_at[rank_number] = next_entry
-            next_entry = entered_at
-
-    complete = [
-        meeting
-        for meeting in meetings.values()
-        if len(meeting.entered_at) == len(meeting.group.members)
-    ]
-    return complete, recorded_since
-
-
-def _get_last_entry(meeting: _Meeting) -> float:
-    return max(meeting.entered_at.values())
-
-
-def _awaits_sender(meeting: _Meeting) -> bool:
-    """Return whether the ranks have waited for their first member to hand something out.
-
-    That member has work of its own, such as fetching samples for all, and is not slow.
-    """
-    is_handout = meeting.shape.operation.endswith((":broadcast", ":scatter"))
-    return is_handout and meeting.entered_at[meeting.group.members[0]] == _get_last_entry(meeting)
-
-
-def _find_bucket_sizes(shapes: Sequence[CollectiveShape]) -> set[int]:
-    """Return the sizes of DDP's buckets, whose all-reduces do not block the backward pass.
-
-    The recorder does not say which collectives block. DDP's are those of a group that reduces
-    tensors of several sizes and, unlike FSDP's group, gathers no weights.
-    """
-    sizes_by_group: dict[str, set[int]] = defaultdict(set)
-    large_shapes = select_large_shapes(shapes)
-    gathering_groups = {shape.group_name for shape in large_shapes if shape.is_gather}
-    for shape, count in Counter(shapes).items():
-        if shape.is_reduction and count > 1 and shape.group_name not in gathering_groups:
-            sizes_by_group[shape.group_name].add(shape.elements)
-    return {size for sizes in sizes_by_group.values() if len(sizes) > 1 for size in sizes}
-
-
-def _measure_step(
-    ranks: Mapping[int, _RankArrivals],
-    meetings: Sequence[_Meeting],
-    bucket_sizes: set[int],
-    begin: float,
-    end: float,
-) -> MeasuredStep:
-    """Work out the delay of each rank from the collectives of one step."""
-    waits = _SecondsByRank()
-    lateness = _SecondsByRank()
-    errors = _SecondsByRank()
-    uses_nccl = False
-    for meeting in meetings:
-        shape = meeting.shape
-        # Do not count an NCCL collective as blocking. It blocks the GPU's stream, whereas the
-        # recorded times are those of the CPU.
-        is_nccl = shape.operation.startswith("nccl")
-        uses_nccl |= is_nccl
-        blocks = not is_nccl and not (shape.is_reduction and shape.elements in bucket_sizes)
-        first_entry = min(meeting.entered_at.values())
-        last_entry = _get_last_entry(meeting)
-        error_s = meeting.group.clock_error_s
-        for rank, entered_at in meeting.entered_at.items():
-            has_moved_on = meeting.moved_on_at[rank] < last_entry - error_s
-            if not has_moved_on:
-                waits.add(rank, last_entry - entered_at, blocks)
-            lateness.add(rank, entered_at - first_entry, blocks)
-            errors.add(rank, error_s, blocks)
-
-    waits_of_others: dict[int, float] = defaultdict(float)
-    groups = {id(meeting.group): meeting.group for meeting in meetings}
-    for group in groups.values():
-        usual_wait_s = median_high(waits[rank] for rank in group.members)
-        for rank in group.members:
-            waits_of_others[rank] = max(waits_of_others[rank], usual_wait_s)
-
-    step_s = end - begin
-    delays = {}
-    for rank, usual_wait_s in waits_of_others.items():
-        # Cap the delay at how late the rank has entered its collectives. A rank that was never late
-        # may have waited little, but has kept nobody waiting.
-        delay_s = min(usual_wait_s - waits[rank], lateness[rank])
-        if delay_s > errors[rank]:
-            delays[ranks[rank].name] = min(1.0, delay_s / step_s)
-    usual_wait_s = median_high(max(0.0, waits[rank] - errors[rank]) for rank in ranks)
-    return MeasuredStep(end, delays, usual_wait_s / step_s, len(ranks), uses_nccl)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from runtime.diagnosis.rank_waits import MeasuredStep, WorkerOnHost
 from runtime.diagnosis.verdicts import SlowRank
+from runtime.errors import join_names
 
 StepWindow = Sequence[MeasuredStep]
 
@@ -61,8 +62,13 @@ class SlowRankHistory:
         """Return the end of the newest step of each default group."""
         return {world: windows[-1][-1].end for world, windows in self._windows_by_world.items()}
 
-    def add_window(self, steps_by_world: Mapping[str, StepWindow]) -> None:
-        """Take in the new steps of one reading of the recorders, and judge all groups again."""
+    def add_window(
+        self, steps_by_world: Mapping[str, StepWindow], obstacles: Sequence[str] = ()
+    ) -> None:
+        """Take in the new steps of one reading of the recorders, and judge all groups again.
+
+        `obstacles` are notes on what has kept that reading from measuring steps.
+        """
         self._ages_by_world.update(self._windows_by_world.keys())
         for world, steps in steps_by_world.items():
             if steps:
@@ -71,7 +77,7 @@ class SlowRankHistory:
                 self._ages_by_world[world] = 0
 
         slow_ranks = []
-        notes = []
+        notes = list(obstacles)
         for world, windows in list(self._windows_by_world.items()):
             if self._ages_by_world[world] <= _MAX_WINDOW_AGE:
                 slowness = find_slow_ranks(windows)
@@ -90,6 +96,19 @@ def describe_slow_rank(rank: SlowRank) -> str:
         f"{rank.worker} on {rank.host} came last in {100 * rank.last_share:.0f} % of the steps, "
         f"and cost {100 * rank.cost:.0f} %"
     )
+
+
+def describe_obstacles(unread: list[str], roles_without_steps: Sequence[str]) -> list[str]:
+    """Return the notes for hosts and workers that gave no record, and for roles with no step."""
+    notes = [
+        f"cannot tell whether a rank of {role} is slow: torch's flight recorder shows fewer than "
+        "three steps. If a step has over 600 collectives, raise TORCH_FR_BUFFER_SIZE from 2000"
+        for role in roles_without_steps
+    ]
+    if unread:
+        names = join_names(unread, limit=3)
+        notes.append(f"cannot tell whether a rank is slow: {names} gave no record of collectives")
+    return notes
 
 
 def find_slow_ranks(windows: Sequence[StepWindow]) -> Slowness:
@@ -112,7 +131,7 @@ def find_slow_ranks(windows: Sequence[StepWindow]) -> Slowness:
 
     if slow_ranks:
         return Slowness(slow_ranks, [_NCCL_NOTE] if steps[-1].uses_nccl else [])
-    return Slowness([], _describe_uneven_work(steps))
+    return Slowness([], _describe_uneven_work(steps) + _describe_clock_error(steps))
 
 
 def _select_recent_windows(windows: list[StepWindow]) -> list[StepWindow]:
@@ -160,4 +179,15 @@ def _describe_uneven_work(steps: Sequence[MeasuredStep]) -> list[str]:
     return [
         f"uneven work in {role}: the ranks wait for each other {100 * wait:.0f} % of "
         "the time, and the last one changes from step to step"
+    ]
+
+
+def _describe_clock_error(steps: Sequence[MeasuredStep]) -> list[str]:
+    """Return a note if the error of the clocks may hide a rank that would otherwise be named."""
+    error = median(step.clock_error for step in steps)
+    if error < _MIN_DELAY:
+        return []
+    return [
+        f"cannot tell whether a rank costs less than {100 * min(1.0, error):.0f} %: the hosts' "
+        "clocks could not be compared more exactly"
     ]

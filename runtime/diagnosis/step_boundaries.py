@@ -40,10 +40,15 @@ class CollectiveShape(NamedTuple):
         """Return whether this is a gather or an all-gather."""
         return "gather" in self.operation
 
+    @property
+    def is_handout(self) -> bool:
+        """Return whether this is a broadcast or a scatter."""
+        return self.operation.endswith((":broadcast", ":scatter"))
+
 
 def find_step_boundaries(shapes: Sequence[CollectiveShape]) -> list[int]:
     """Return the indexes of a collective that comes once in each step, or [] if none repeats."""
-    large_shapes = select_large_shapes(shapes)
+    large_shapes = _select_large_shapes(shapes)
     if not large_shapes:
         return _find_commonest_collective(shapes)
 
@@ -72,7 +77,22 @@ def find_step_boundaries(shapes: Sequence[CollectiveShape]) -> list[int]:
     return min(regular, key=len, default=[])
 
 
-def select_large_shapes(shapes: Sequence[CollectiveShape]) -> set[CollectiveShape]:
+def find_bucket_sizes(shapes: Sequence[CollectiveShape]) -> set[int]:
+    """Return the sizes of DDP's buckets, whose all-reduces do not block the backward pass.
+
+    The recorder does not say which collectives block. DDP's are those of a group that reduces
+    tensors of several sizes and, unlike FSDP's group, gathers no weights.
+    """
+    sizes_by_group: dict[str, set[int]] = defaultdict(set)
+    large_shapes = _select_large_shapes(shapes)
+    gathering_groups = {shape.group_name for shape in large_shapes if shape.is_gather}
+    for shape, count in Counter(shapes).items():
+        if shape.is_reduction and count > 1 and shape.group_name not in gathering_groups:
+            sizes_by_group[shape.group_name].add(shape.elements)
+    return {size for sizes in sizes_by_group.values() if len(sizes) > 1 for size in sizes}
+
+
+def _select_large_shapes(shapes: Sequence[CollectiveShape]) -> set[CollectiveShape]:
     """Return the reductions that carry gradients, and the gathers that carry FSDP's weights."""
     counts = Counter(shapes)
     reductions = [shape for shape in counts if shape.is_reduction and shape.elements > 1]

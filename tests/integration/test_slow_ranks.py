@@ -19,9 +19,8 @@ import torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.device_mesh import DeviceMesh
 import runtime
-from runtime.diagnosis.looks import HostArrivals
-from runtime.diagnosis.rank_waits import measure_steps
 from tests.support import watchers
+from tests.support.simulated_arrivals import HostArrivals, measure_steps
 
 NAMES = ("t-0", "t-1")
 

@@ -30,10 +30,10 @@ from runtime.base.messages import decode, encode
 from runtime.base.wall_clock import read_wall_clock
 from runtime.calls.endpoint import Endpoint
 from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, Sample
+from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
+from runtime.diagnosis.host_waits import HostRecord
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
-from runtime.diagnosis.rank_waits import select_newest
-from runtime.diagnosis.worker_state import Arrivals
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
 from runtime.status.progress import read_progress
@@ -70,6 +70,8 @@ class HostInspector(aio.Service):
         self._stack_reader = OutsideStackReader()
         self._work_under_way: dict[tuple[str, ...], asyncio.Task[Any]] = {}
         """By the kind of work and the addresses of its workers, the task that is doing it."""
+        self._record = HostRecord()
+        """The reading that was last summarized, until its waits have been measured."""
         endpoint.export(look_messages.METHOD, self._serve_request)
 
     async def _on_start(self) -> None:
@@ -211,16 +213,21 @@ class HostInspector(aio.Service):
         result: T | None = await asyncio.shield(self._work_under_way[key])
         return result
 
-    async def _collect_arrivals(self, max_count: int) -> dict[str, list[Arrivals]]:
+    async def _summarize_arrivals(self, clock: ClockOffset) -> dict[str, WorldSummary]:
         """Ask all watchers at once, and leave out the workers whose watchers do not answer."""
         specs = [worker.spec for worker in self._list_workers()]
         questions = [watcher_client.fetch_arrivals(spec, _ARRIVALS_TIMEOUT_S) for spec in specs]
         answers = await asyncio.gather(*questions)
-        return {
-            spec.info.name: select_newest(answer, max_count)
-            for spec, answer in zip(specs, answers, strict=True)
-            if answer is not None
+        workers = {
+            spec.info.name: answer for spec, answer in zip(specs, answers, strict=True) if answer
         }
+        self._record = HostRecord()
+        return await asyncio.to_thread(self._record.summarize, workers, clock)
+
+    async def _measure_waits(self, times: dict[str, WorldTimes]) -> dict[str, list[StepWaits]]:
+        record = self._record
+        self._record = HostRecord()
+        return await asyncio.to_thread(record.measure_waits, times)
 
     async def _serve_request(self, data: object) -> Any:
         """Carry out the request of an agent, and return the encoded answer."""
@@ -233,8 +240,10 @@ class HostInspector(aio.Service):
                     request.names, children=request.children, watchers_only=request.watchers_only
                 )
                 return encode(pack_look(JobLook(workers)))
-            case look_messages.ListArrivals():
-                return encode(await self._collect_arrivals(request.max_count))
+            case look_messages.SummarizeArrivals(clock):
+                return encode(await self._summarize_arrivals(clock))
+            case look_messages.MeasureWaits(times_by_world):
+                return encode(await self._measure_waits(times_by_world))
             case look_messages.ReadClock():
                 return read_wall_clock()
             case look_messages.KillWorker(name, incarnation, cause, evidence):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from runtime.base.messages import Request
+from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.worker_state import Arrivals
 
 METHOD = "agent.inspect"
 
@@ -22,11 +22,16 @@ class LookAtWorkers(Request[PackedLook], tag="look"):
     watchers_only: bool
 
 
-class ListArrivals(Request[dict[str, list[Arrivals]]], tag="arrivals"):
-    """Ask when each worker has entered its recent collectives."""
+class SummarizeArrivals(Request[dict[str, WorldSummary]], tag="arrivals"):
+    """Have the host read its workers' flight recorders, and ask for a summary."""
 
-    max_count: int
-    """How many of its newest collectives each worker contributes at most."""
+    clock: ClockOffset
+
+
+class MeasureWaits(Request[dict[str, list[StepWaits]]], tag="waits"):
+    """Ask how long the workers have waited in the collectives that the host has just summarized."""
+
+    times_by_world: dict[str, WorldTimes]
 
 
 class ReadClock(Request[float], tag="clock"):
@@ -42,4 +47,6 @@ class KillWorker(Request[bool], tag="kill"):
     evidence: str
 
 
-InspectorRequest = ListActivity | LookAtWorkers | ListArrivals | ReadClock | KillWorker
+InspectorRequest = (
+    ListActivity | LookAtWorkers | SummarizeArrivals | MeasureWaits | ReadClock | KillWorker
+)

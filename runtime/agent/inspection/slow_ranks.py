@@ -10,17 +10,20 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from runtime.agent.inspection.job_looks import JobInspector
 from runtime.base.concurrency import aio, threads
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.rank_waits import measure_steps
-from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
+from runtime.diagnosis.rank_waits import JobReading
+from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_obstacles, describe_slow_rank
 from runtime.diagnosis.verdicts import SlowRank
 from runtime.errors import RuntimeFault
 from runtime.status.history.event_log import JobEvent
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 WINDOW_S = 55.0
 """A rank that becomes slow early in one window is named two windows later, within 3 minutes."""
@@ -52,7 +55,7 @@ class SlowRankFinder(aio.Service):
 
     @property
     def notes(self) -> list[str]:
-        """Return sentences on uneven work."""
+        """Return sentences on uneven work, and on what the search cannot tell."""
         return self._history.slowness.notes
 
     async def _on_start(self) -> None:
@@ -83,17 +86,24 @@ class SlowRankFinder(aio.Service):
 
     async def _close_window(self) -> None:
         """Add the steps since the last window, and log the ranks that have become slow."""
-        hosts = await self._inspector.fetch_arrivals()
-        # Measure on a thread. With hundreds of ranks it takes seconds, during which the agent must
-        # go on serving.
-        measuring = threads.run_on_thread(
-            "runtime-slow-ranks", measure_steps, hosts, self._history.measured_until
-        )
-        steps_by_world = await asyncio.wrap_future(measuring)
+        answers = await self._inspector.summarize_arrivals()
+        summaries = {host: answer for host, answer in answers.items() if answer is not None}
+        reading = await _compute(JobReading, summaries, self._history.measured_until)
+        waits = await self._inspector.measure_waits(reading.select_times())
+        steps_by_world = await _compute(reading.measure_steps, waits)
+
+        unread = [host.name for host in answers if host not in waits]
+        unread += sorted({name for name, _ in self._ranks} - reading.list_workers())
+        obstacles = describe_obstacles(unread, reading.list_roles_without_steps())
         known_names = {rank.worker for rank in self.slow_ranks}
-        self._history.add_window(steps_by_world)
+        self._history.add_window(steps_by_world, obstacles)
         for rank in self.slow_ranks:
             if rank.worker not in known_names:
                 text = describe_slow_rank(rank)
                 event = JobEvent(kind="slow rank", text=text, worker=rank.worker, host=rank.host)
                 self._append_event(event)
+
+
+async def _compute(function: Callable[..., T], *args: object) -> T:
+    """Call `function` on a thread, since thousands of ranks would block the agent for a second."""
+    return await asyncio.wrap_future(threads.run_on_thread("runtime-slow-ranks", function, *args))

@@ -11,9 +11,8 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 import runtime
 from runtime.check import collectives, tensors, weight_transfer
-from runtime.diagnosis.looks import HostArrivals
-from runtime.diagnosis.rank_waits import measure_steps
 from tests.support import watchers
+from tests.support.simulated_arrivals import HostArrivals, measure_steps
 
 STEP_COUNT = 12
 SIZE_BYTES = 64 * 1024

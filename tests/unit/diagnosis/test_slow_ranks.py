@@ -2,12 +2,19 @@
 
 import weakref
 
+import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from runtime.diagnosis.looks import HostArrivals
-from runtime.diagnosis.rank_waits import MeasuredStep, select_newest
+from runtime.diagnosis.arrival_times import ClockOffset, merge_times, pack_times
+from runtime.diagnosis.host_waits import HostRecord
+from runtime.diagnosis.rank_blocks import fold_ranks
+from runtime.diagnosis.rank_waits import MeasuredStep
 from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
+from runtime.diagnosis.worker_state import Arrivals, ProcessGroupState
 from tests.support.simulated_arrivals import (
+    HostArrivals,
     SimulatedJob,
     barrier_step,
     ddp_step,
@@ -88,7 +95,10 @@ def test_nothing_is_named_below_the_error_of_the_clocks(step, slowdowns, error_s
         far = {"t-3": job.read_recorder(3, clock_ahead_s=3600 + error_s)}
         return {"h1": HostArrivals(near), "h2": HostArrivals(far, 3600, error_s)}
 
-    assert list(SimulatedJob(slowdowns=slowdowns).run(step, read_hosts=read_two_hosts)) == names
+    job = SimulatedJob(slowdowns=slowdowns)
+    assert list(job.run(step, read_hosts=read_two_hosts)) == names
+    if error_s != 0.003:
+        assert any("clocks" in note for note in job.history.slowness.notes) == (not names)
 
 
 def test_nobody_is_named_in_place_of_a_slow_rank_that_has_not_answered():
@@ -120,16 +130,67 @@ def test_a_group_of_several_roles_has_no_slow_rank():
     assert job.run(plain_step, read_hosts=read_two_roles) == {}
 
 
-@pytest.mark.parametrize(("max_count", "names"), [(100, ["t-1"]), (12, [])])
-def test_a_part_of_the_recorders_is_enough_if_it_holds_some_steps(max_count, names):
-    def read_newest(job):
-        workers = job.read_hosts()["h1"].workers
-        newest = {name: select_newest(groups, max_count) for name, groups in workers.items()}
-        assert sum(len(arrivals.entered_at) for arrivals in newest["t-0"]) == max_count
-        return {"h1": HostArrivals(newest)}
+def read_hosts_of(size):
+    """Return a function that reads a job whose hosts have `size` ranks each."""
 
-    job = SimulatedJob(slowdowns={1: 0.2})
-    assert list(job.run(tensor_and_data_parallel_step, read_hosts=read_newest)) == names
+    def read_hosts(job):
+        hosts = {}
+        for rank in job.everybody:
+            host = hosts.setdefault(f"h{rank // size}", HostArrivals({}))
+            host.workers[f"t-{rank}"] = job.read_recorder(rank)
+        return hosts
+
+    return read_hosts
+
+
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("host_size", [1, 2, 3])
+def test_the_delays_do_not_depend_on_how_the_ranks_are_divided_among_hosts(step, host_size):
+    def fetch_and_step(job):
+        job.clocks[0] += 2
+        job.meet("broadcast", 100)
+        step(job)
+
+    on_one_host = SimulatedJob(slowdowns={1: 0.5}).run(fetch_and_step)
+    job = SimulatedJob(slowdowns={1: 0.5})
+    assert job.run(fetch_and_step, read_hosts=read_hosts_of(host_size)) == on_one_host
+    assert list(on_one_host) == ["t-1"]
+
+
+def test_a_slow_loader_is_named_among_1024_ranks_whose_steps_have_many_collectives():
+    def load_and_step(job):
+        job.clocks[5] += 0.25
+        job.compute(1)
+        for operation in ["all_gather"] * 32 + ["all_gather", "reduce_scatter"] * 32:
+            job.meet(operation, 1000, blocks=False)
+        job.meet("all_reduce", 1)
+
+    job = SimulatedJob(1024, jitter=0.01, backend="nccl")
+    named = job.run(load_and_step, steps_per_window=3, read_hosts=read_hosts_of(8))
+    assert named == {"t-5": pytest.approx(0.2, abs=0.02)}
+
+
+def test_what_a_host_sends_does_not_grow_with_the_job():
+    def count_bytes(rank_count):
+        group = ProcessGroupState("0", "", fold_ranks(tuple(range(rank_count))), 0)
+        entered_at = tuple((number, number / 100) for number in range(2000))
+        arrivals = Arrivals(group, entered_at, (("nccl:all_reduce", 10),) * 2000)
+        summary = HostRecord().summarize({"t-0": [arrivals]}, ClockOffset())
+        return len(msgspec.msgpack.encode(summary))
+
+    assert count_bytes(8192) == count_bytes(256)
+
+
+@given(st.lists(st.sets(st.integers(0, 12)), min_size=1, max_size=4))
+def test_times_are_merged_for_the_collectives_that_all_members_have_recorded(recorded):
+    parts = []
+    for member, numbers in enumerate(map(sorted, recorded)):
+        entries = [number + member / 8 for number in numbers]
+        parts.append(pack_times((), numbers, entries, entries))
+
+    latest = (len(parts) - 1) / 8
+    expected = {number: (number, number + latest) for number in set.intersection(*recorded)}
+    assert merge_times(parts).index_entries() == expected
 
 
 def test_a_finding_is_dropped_when_the_steps_end():

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import inspect
 import os
 
 import omegaconf
@@ -45,6 +46,24 @@ class Worker:
 
     def read_config(self):
         return self.config.size, self.config.where
+
+
+def check_keyword_only_tensorclass():
+    """tensordict 0.16 records this option in the class, and 0.17 only in its fields."""
+
+    @tensorclass(kw_only=True)
+    class Named:
+        tokens: torch.Tensor
+
+    def takes_positional_argument():
+        try:
+            Named(torch.ones(2), batch_size=[2])
+        except TypeError:
+            return False
+        return True
+
+    assert type(do(lambda: Named(tokens=torch.ones(2), batch_size=[2]))) is Named
+    assert not do(takes_positional_argument)
 
 
 def check_tensorclasses():
@@ -96,4 +115,6 @@ with VirtualCluster([1]) as cluster:
     assert group.run_rank_0("read_config") == (4, "worker")
     check_torch()
     check_tensorclasses()
+    if "kw_only" in inspect.signature(tensorclass).parameters:
+        check_keyword_only_tensorclass()
     check_resolvers()

@@ -1,10 +1,10 @@
 """Check on real vLLM that every request runs with the adapter that the trainer has published.
 
-No test starts this. It takes the arguments of `vllm_weights.py`, whose engines it uses:
+`tox -e vllm` runs this. It takes the arguments of `vllm_weights.py`, whose engines it uses:
 
-    python tests/by_hand/vllm_adapter.py llm
-    python tests/by_hand/vllm_adapter.py async --tiny qwen2 --tensor-parallel-size 2
-    python tests/by_hand/vllm_adapter.py server --tiny qwen2
+    python -m tests.by_hand.vllm_adapter llm
+    python -m tests.by_hand.vllm_adapter async --tiny qwen2 --tensor-parallel-size 2
+    python -m tests.by_hand.vllm_adapter server --tiny qwen2
 """
 
 import asyncio
@@ -13,11 +13,11 @@ import time
 from pathlib import Path
 
 import psutil
-import vllm_weights
-from vllm_weights import Checks, get_engine_options
 
 import runtime
 from runtime.integrations.vllm import VllmWeightReceiver
+from tests.by_hand import vllm_weights
+from tests.by_hand.vllm_weights import Checks, get_engine_options
 
 VERSIONS = 10
 

@@ -1,9 +1,9 @@
 """Check in-flight updates of a real `vllm serve`, token by token.
 
-No test starts this, since vLLM is no dependency. Run it where vLLM and this package are installed:
+`tox -e vllm` runs this on a CPU. It also runs from the clone wherever vLLM is installed:
 
-    python tests/by_hand/make_tiny_player.py /tmp/tiny
-    python tests/by_hand/vllm_in_flight.py /tmp/tiny
+    python -m tests.by_hand.make_tiny_player /tmp/tiny
+    python -m tests.by_hand.vllm_in_flight /tmp/tiny
 
 The trainer scores each answer from scratch under the old and the new weights. A token that was
 computed from an old prefix with new weights would match neither.
@@ -15,11 +15,10 @@ import sys
 import urllib.request
 from itertools import takewhile
 
-import vllm_weights
-from vllm_weights import PROMPT, SAMPLING
-
 import runtime
 from runtime.integrations.vllm import VllmWeightReceiver
+from tests.by_hand import vllm_weights
+from tests.by_hand.vllm_weights import PROMPT, SAMPLING
 
 LONG_ANSWER_TOKENS = 1000
 TOLERANCE = 1e-4

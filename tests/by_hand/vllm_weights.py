@@ -1,11 +1,11 @@
 """Check on real vLLM that an engine's answers are the trainer's after each update.
 
-No test starts this, since vLLM is no dependency. Run it where vLLM and this package are installed:
+`tox -e vllm` runs this on a CPU. It also runs from the clone wherever vLLM is installed:
 
-    python tests/by_hand/vllm_weights.py llm
-    python tests/by_hand/vllm_weights.py async --tiny qwen2 --tensor-parallel-size 2
-    python tests/by_hand/vllm_weights.py llm --tiny mixtral
-    python tests/by_hand/vllm_weights.py server
+    python -m tests.by_hand.vllm_weights llm
+    python -m tests.by_hand.vllm_weights async --tiny qwen2 --tensor-parallel-size 2
+    python -m tests.by_hand.vllm_weights llm --tiny mixtral
+    python -m tests.by_hand.vllm_weights server
 
 It prints a line for each check, and exits with 0 if all hold.
 """
@@ -318,9 +318,11 @@ class Checks:
 
 def save_tiny_model(folder, model_type):
     """Save a random model with tied embeddings, and heads that two ranks can share."""
-    from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoConfig, AutoModelForCausalLM
 
-    tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    from tests.by_hand.make_tiny_player import make_tokenizer
+
+    tokenizer = make_tokenizer()
     config = AutoConfig.for_model(
         model_type,
         vocab_size=len(tokenizer) + 1,  # vLLM pads this.

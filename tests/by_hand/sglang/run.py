@@ -7,6 +7,7 @@ import os
 import sys
 from pathlib import Path
 
+from tests.by_hand.loopback import exec_on_loopback
 from tests.support import venvs
 
 HERE = Path(__file__).resolve().parent
@@ -37,9 +38,7 @@ def main() -> None:
         "HF_HUB_OFFLINE": "1",
         "USE_HUB_KERNELS": "0",
     }
-    unshare = ["unshare", "--net"] if os.getuid() == 0 else ["unshare", "--net", "--map-root-user"]
-    with_loopback = ["sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    os.execvpe("unshare", [*unshare, *with_loopback, *sys.argv[1:]], env)
+    exec_on_loopback(sys.argv[1:], env)
 
 
 if __name__ == "__main__":

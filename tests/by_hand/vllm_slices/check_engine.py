@@ -3,8 +3,8 @@
     peer-runtime launch --nproc-per-node 2 tests/by_hand/vllm_slices/check_engine.py [ARCHITECTURE]
 
 The engine starts from the files of some weights, gets others, and then the first ones as slices.
-It must then have its first parameters again. On GPUs it must also generate as it did at first,
-with its CUDA graphs, and after a deep sleep. That part has never run.
+It must then have its first parameters again, and generate as it did at first. On GPUs it must also
+do so with its CUDA graphs, and after a deep sleep. That part has never run.
 """
 
 import os
@@ -23,10 +23,8 @@ HAS_GPUS = torch.cuda.device_count() > 0
 
 
 def observe(llm):
-    """Return this rank's parameters, and on GPUs also the tokens that the engine generates."""
+    """Return this rank's parameters, and the tokens that the engine generates."""
     [bits] = llm.apply_model(read_bits)
-    if not HAS_GPUS:
-        return bits, []
     greedy = SamplingParams(temperature=0, max_tokens=16, ignore_eos=True, detokenize=False)
     [output] = llm.generate({"prompt_token_ids": list(range(5, 25))}, greedy)
     return bits, list(output.outputs[0].token_ids)
@@ -65,6 +63,8 @@ def main(folder):
     receiver.update(min_version=1)
     whole_bytes = transfer.weights._receiver.received_bytes
     assert transfer._sample_weights() != first_samples
+    _, other_tokens = observe(llm)
+    assert other_tokens != first_tokens
 
     sender.publish(2, tensors=original)
     receiver.update(min_version=2)

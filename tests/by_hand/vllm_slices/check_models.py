@@ -1,8 +1,8 @@
 """Compare sharded updates of vLLM's real models with a load from files, bit for bit.
 
-    build/vllm-slices/bin/python tests/by_hand/vllm_slices/check_models.py [CHECK...]
+    python -m tests.by_hand.vllm_cpu.run python tests/by_hand/vllm_slices/check_models.py [CHECK...]
 
-Two FSDP2 ranks send to four tensor-parallel ranks, on the CPU. `install.py` makes the environment.
+Two FSDP2 ranks send to four tensor-parallel ranks, on the CPU.
 """
 
 import os

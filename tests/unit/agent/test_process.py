@@ -1,7 +1,9 @@
 """What an agent does by itself, without processes."""
 
 import asyncio
+import gc
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -34,3 +36,15 @@ async def test_the_lease_is_renewed_when_no_thread_can_be_started(tmp_path, monk
             await process._keep_renewing_lease(OneHeartbeat(42.0), str(tmp_path))
 
     assert renewals == [(lease.locate(str(tmp_path)), 42.0)]
+
+
+@pytest.mark.parametrize(("worker_count", "threshold"), [(8, 700), (8192, 81_920)])
+def test_only_a_large_job_collects_garbage_less_often(worker_count, threshold):
+    roles = {"a": SimpleNamespace(total=worker_count - 1), "b": SimpleNamespace(total=1)}
+    before = gc.get_threshold()
+    gc.set_threshold(700)
+    try:
+        process._raise_gc_threshold(SimpleNamespace(job=SimpleNamespace(roles=roles)))
+        assert gc.get_threshold() == (threshold, *before[1:])
+    finally:
+        gc.set_threshold(*before)

@@ -18,7 +18,8 @@ from runtime.calls.handlers.handler_context import get_current_call
 from runtime.calls.serving.cycles import FIRST_PROBE_DELAY_S
 from runtime.errors import Closed, MisuseError, RemoteError, Timeout
 from tests.support.endpoints import count_calls
-from tests.unit.calls.support import World, echo, settle, until, world
+from tests.support.line_counter import LineCounter
+from tests.unit.calls.support import Handlers, World, echo, settle, until, world
 
 FEW_S = 10.0
 
@@ -418,6 +419,25 @@ async def test_closing_while_a_plain_handler_runs_does_not_wait_for_it() -> None
             await call
         gate.set()
         assert await asyncio.to_thread(ended.wait, FEW_S)
+
+
+async def test_the_death_of_all_callers_costs_linear_work() -> None:
+    async def count_lines(size: int) -> int:
+        async with world(me=1, w=size) as job:
+            me = await job.start("me-0", hang=Handlers().hang)
+            callers = [await job.start(f"w-{rank}") for rank in range(size)]
+            calls = [caller.call("me-0", "hang") for caller in callers]
+            await until(lambda: count_calls(me).running == size)
+            with LineCounter() as lines:
+                for caller in callers:
+                    me.mark_dead(caller.peer, "SIGKILL")
+            assert count_calls(me).running == 0
+            assert not me._callee._links_by_peer
+            for call in calls:
+                call.cancel()
+            return lines.count
+
+    assert await count_lines(64) < 8.2 * await count_lines(8)
 
 
 def test_the_context_slot_is_empty_between_tests() -> None:

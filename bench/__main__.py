@@ -38,6 +38,7 @@ PARTS = {
     "corpus": "bench.corpus",
     "cache": "bench.cache",
     "size": "bench.scale",
+    "tensors": "bench.scale_tensors",
     "history": "bench.history",
 }
 """The module of each part. Its `measure_rows(turns)` has the usual runs as its default."""

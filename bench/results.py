@@ -7,7 +7,7 @@ import platform
 import re
 import subprocess
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -62,14 +62,27 @@ class Row:
         return f"**{ratio:.2f}**" if ratio < 1 else format_number(ratio)
 
 
+@dataclass(frozen=True)
+class WideRow:
+    """A row with several figures of the runtime. `cells` has their texts by their headings."""
+
+    what: str
+    figures: Figures
+    cells: Mapping[str, str]
+
+
 def format_cells(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the lines of a Markdown table."""
     table = [headings, ["---"] * len(headings), *rows]
     return [f"| {' | '.join(cells)} |" for cells in table]
 
 
-def format_table(part: str, rows: Sequence[Row]) -> str:
+def format_table(part: str, rows: Sequence[Row] | Sequence[WideRow]) -> str:
     """Return the rows of a part as a Markdown table."""
+    if isinstance(rows[0], WideRow):
+        table = [[row.what, *row.cells.values()] for row in rows]
+        return "\n".join(format_cells([f"`{part}`", *rows[0].cells], table))
+
     has_peers = any(row.peers for row in rows)
     headings = [f"`{part}`", "runtime"]
     if has_peers:
@@ -84,7 +97,7 @@ def format_table(part: str, rows: Sequence[Row]) -> str:
     return "\n".join(format_cells(headings, table))
 
 
-def list_problems(rows: Sequence[Row]) -> list[str]:
+def list_problems(rows: Sequence[Row | WideRow]) -> list[str]:
     """Return a sentence for each system whose runs failed, and one on runs that were disturbed."""
     problems = []
     comparisons = {row.figures.title: row.figures for row in rows}.values()

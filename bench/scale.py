@@ -1,7 +1,6 @@
-"""Measure what a job of a thousand hosts costs its single processes, in CPU time.
+"""Measure what each step of a job's life costs its master, at 1,024 and at 8,192 ranks.
 
-Each `scale_*.py` plays such a job against the real code of one process. Run alone, it prints all of
-its figures as JSON. With `--scale` below 1 the sizes are tiny, and only show that this works.
+`scale_life.py` plays each job. With `--scale` below 1 the jobs are smaller.
 """
 
 from __future__ import annotations
@@ -9,50 +8,47 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from typing import Any
+from functools import partial
 
 from bench import common, timing
-from bench.common import Side
-from bench.results import Row
+from bench.common import Side, format_number
+from bench.results import WideRow
+from bench.scale_job import RANKS_PER_HOST
+from bench.scale_life import STEPS
+
+_HEADINGS = {"cpu_s": "CPU time", "block_s": "longest block", "heartbeat_s": "heartbeat's wait"}
 
 
-def play(module: str, *size: int) -> Any:
-    """Run a module in a new process, and return the JSON that it prints."""
-    argv = [sys.executable, "-m", module, *map(str, size)]
-    return json.loads(subprocess.check_output(argv, env=common.make_environment()))
+def measure_life(hosts: int) -> common.Metrics:
+    """Play a job in a new process, and return its figures under names such as "start cpu_s"."""
+    argv = [sys.executable, "-m", "bench.scale_life", str(hosts)]
+    output = subprocess.check_output(argv, env=common.make_environment())
+    costs = map(json.loads, output.splitlines())
+    return {f"{cost['step']} {figure}": cost[figure] for cost in costs for figure in _HEADINGS}
 
 
-def measure_master(hosts: int) -> common.Metrics:
-    phases = play("bench.scale_master", hosts)
-    return {name: cost["cpu_s"] for name, cost in phases.items()}
+def format_step(step: str, figures: common.Figures, small: str, large: str) -> dict[str, str]:
+    """Return the cells of one step, each of which leads from the small job to the large one."""
+    cells = {}
+    for figure, heading in _HEADINGS.items():
+        small_s = figures.median(small, f"{step} {figure}")
+        large_s = figures.median(large, f"{step} {figure}")
+        if small_s is None or large_s is None:
+            return {"result": "failed"}
+        cells[heading] = f"{small_s:.2f} → {large_s:.2f} s"
+        if figure == "cpu_s":
+            cells["growth"] = f"{format_number(round(large_s / small_s, 1))} ×"
+    return cells
 
 
-def measure_cpu_s(module: str, *size: int) -> common.Metrics:
-    return {name: cost["CPU, s"] for name, cost in play(module, *size).items()}
-
-
-def measure_rows(turns: int = 1) -> list[Row]:
-    is_tiny = timing.scale_count(100) < 100
-    hosts = 6 if is_tiny else 1000
-    ranks, saved_tensors = (32, 10) if is_tiny else (1024, 1000)
-    senders, sent_tensors = (8, 48) if is_tiny else (512, 30_000)
-
-    def repeat(title: str, measure: Any) -> common.Figures:
-        return common.take_turns(title, [Side("runtime", measure)], turns)
-
-    master = repeat("the master", lambda: measure_master(hosts))
-    checkpoint = repeat(
-        "a checkpoint", lambda: measure_cpu_s("bench.scale_checkpoint", ranks, saved_tensors)
+def measure_rows(turns: int = 1) -> list[WideRow]:
+    host_counts = (timing.scale_count(128, least=3), timing.scale_count(1024, least=6))
+    small, large = (
+        Side(f"{hosts * RANKS_PER_HOST:,} ranks", partial(measure_life, hosts))
+        for hosts in host_counts
     )
-    plan = repeat("a plan", lambda: measure_cpu_s("bench.scale_weights", senders, sent_tensors))
-
-    job_size = f"{hosts:,} hosts × 8 ranks"
-    saved_size = f"{ranks:,} ranks × {saved_tensors:,} tensors"
-    sent_size = f"{senders} FSDP2 ranks × {sent_tensors:,} tensors"
+    figures = common.take_turns("a job's life", [small, large], turns)
     return [
-        Row(f"the master starts {job_size}", master, "start", "s"),
-        Row("the master restarts them", master, "a restart of the gang", "s"),
-        Row(f"a checkpoint of {saved_size} is committed", checkpoint, "commit", "s"),
-        Row("one rank restores it, on 8 ranks fewer", checkpoint, "restore on 8 ranks fewer", "s"),
-        Row(f"a receiver plans for the weights of {sent_size}", plan, "FSDP2 to a rank of 8", "s"),
+        WideRow(step.title, figures, format_step(name, figures, small.name, large.name))
+        for name, step in STEPS.items()
     ]

@@ -19,6 +19,7 @@ from bench import (
     recovery,
     rollouts,
     samples,
+    scale,
     watching,
 )
 
@@ -75,6 +76,14 @@ def test_a_long_run_with_failures_is_played_in_virtual_time():
     figures = long_run.measure_run("single", steps=100, seed=0)
     assert 0 < figures["last"] <= 100
     assert figures["tries"] >= 7
+
+
+@pytest.mark.timeout(180)
+def test_the_whole_life_of_a_small_job_is_played_against_a_real_agent(monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    rows = scale.measure_rows()
+    assert not rows[0].figures.errors
+    assert all("growth" in row.cells for row in rows)
 
 
 def test_a_corpus_that_fits_the_simulated_cache_is_unpacked_once():

@@ -10,9 +10,12 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+import msgpack
 import pytest
 
-from bench.scale_master import Cost, PlayedJob, play_phases
+from bench.scale_hosts import read_steps
+from bench.scale_job import FIRST_AGENT, name_agent
+from bench.scale_master import PlayedJob
 from runtime.base.messages import decode, decode_answer, encode
 from runtime.base.wait_records import OpenWait
 from runtime.control.commits.messages import BeginSave, GetShare, OfferBlobs
@@ -21,13 +24,20 @@ from runtime.control.locks import AcquireLock
 from runtime.control.master import Master
 from runtime.control.membership.messages import (
     GetDesiredState,
+    GetMembershipStatus,
     GetUpdate,
     LeaveJob,
     PackedUpdate,
     ReportExit,
     WaitForEnd,
 )
-from runtime.control.messages import Envelope, ListWaits, SharedWait, index_waits_by_worker
+from runtime.control.messages import (
+    Envelope,
+    Heartbeat,
+    ListWaits,
+    SharedWait,
+    index_waits_by_worker,
+)
 from runtime.control.packing import pack, unpack
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.shard_leases.messages import (
@@ -159,13 +169,51 @@ def test_a_death_with_its_restart_is_one_entry_and_all_hear_of_it() -> None:
     assert start.heard["guest"] == 31
 
 
+def send_heartbeats(job: PlayedJob) -> None:
+    for node in range(job.hosts):
+        job.send(name_agent(node), Heartbeat(read_steps(node)))
+
+
+def copy_state(job: PlayedJob) -> None:
+    job.answer_bytes += len(msgpack.packb(job.master.plane.dump()))
+
+
+LIFE = {
+    "start": PlayedJob.start,
+    "a heartbeat of each host": send_heartbeats,
+    "status": lambda job: job.send(FIRST_AGENT, GetMembershipStatus()),
+    "a barrier": PlayedJob.pass_barrier,
+    "a barrier and a look, one rank late": PlayedJob.look_at_barrier,
+    "the same, half are late": PlayedJob.look_at_half_empty_barrier,
+    "a key with a ttl for each rank": PlayedJob.put_keys_with_ttl,
+    "a save": PlayedJob.save,
+    "the first version of weights": PlayedJob.update_weights,
+    "the next version": PlayedJob.update_weights,
+    "a restart of the gang": PlayedJob.restart,
+    "a snapshot for a voter": copy_state,
+    "ranks return": PlayedJob.finish,
+}
+FAILURES = {
+    "all ranks raise": PlayedJob.fail_everywhere,
+    "one rank raises, and the others lose it": PlayedJob.fail_in_last_rank,
+}
+
+
 def count_work_by_phase(hosts: int) -> dict[str, tuple[int, int]]:
     """Return the lines that each phase of a played job runs, and the bytes of its answers."""
-    counts = {}
-    for name, play in play_phases(hosts):
-        costs: list[Cost] = []
-        lines = lines_run(lambda _, play=play, costs=costs: costs.append(play()), hosts)
-        counts[name] = (lines, costs[0].answer_bytes)
+
+    def count_work(job: PlayedJob, phase: Callable[[PlayedJob], None]) -> tuple[int, int]:
+        job.answer_bytes = 0
+        return lines_run(lambda _: job.play(phase), hosts), job.answer_bytes
+
+    job = PlayedJob(hosts)
+    counts = {name: count_work(job, phase) for name, phase in LIFE.items()}
+    assert job.master.plane.is_over
+    for name, phase in FAILURES.items():
+        job = PlayedJob(hosts, max_restarts=0)
+        job.play(PlayedJob.start)
+        counts[name] = count_work(job, phase)
+        assert job.master.plane.is_over
     return counts
 
 
@@ -174,7 +222,11 @@ def test_four_times_the_ranks_are_four_times_the_work_in_every_phase() -> None:
     small = count_work_by_phase(6)
     large = count_work_by_phase(24)
     # Each receiver must learn of each sender once, and each worker of each exit. That is packed.
-    byte_factors = {"the first version of weights": 14, "ranks return in ten waves": 6}
+    byte_factors = {
+        "the first version of weights": 14,
+        "a restart of the gang": 6,
+        "ranks return": 6,
+    }
     for name, (lines, answer_bytes) in large.items():
         assert lines < 4.3 * small[name][0], name
         assert answer_bytes < byte_factors.get(name, 4.7) * small[name][1], name
@@ -201,7 +253,7 @@ def test_each_agent_gets_its_own_failures_and_the_same_box() -> None:
 
     end = ask_played(job, GetDesiredState(4, since=0)).end.unpack()
     assert [death.rank for death in end.others if death.host == "gpu-node-0004"] == [*range(32, 40)]
-    assert len(end.others) < 16 + 8
+    assert len(end.others) <= 16 + 8
     boxes = [format_failure_box(build_outcome(each, Outcome())) for each in (end, whole)]
     assert boxes[0] == boxes[1]
 

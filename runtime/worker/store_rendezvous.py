@@ -21,6 +21,7 @@ import json
 import secrets
 import socket
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -37,6 +38,10 @@ T = TypeVar("T")
 _THREAD_NAME = "runtime-store"
 _FIRST_POLL_INTERVAL_S = 0.02
 _MAX_POLL_INTERVAL_S = 0.25
+_RANKS_AT_FULL_POLL_RATE = 1024
+"""More ranks poll less often, or rank 0's requests would queue behind theirs at the store."""
+_MAX_POLL_SLOWDOWN = 8
+"""This keeps the time between two polls below `_WAIT_PAST_DEADLINE_S`."""
 _CLOCK_INTERVAL_S = 1.0
 """Every wait reads the clock this often: polls, and calls of `run_with_timeout`."""
 _PROBE_TIMEOUT_S = 1.0
@@ -70,6 +75,7 @@ class StoreRendezvous:
         self._marker_key = self._key_prefix + me.launcher
         """A key that only a store of this very job has."""
         self._round_token = ""
+        self.poll_slowdown = min(1 + me.world_size // _RANKS_AT_FULL_POLL_RATE, _MAX_POLL_SLOWDOWN)
 
         self.own_address = me.store.hosts[0]
         """This host's address on its route to the store. The rank that serves it has no route."""
@@ -87,23 +93,22 @@ class StoreRendezvous:
     def gather(self, own_record: dict[str, Any]) -> list[dict[str, Any]]:
         """Publish this rank's record, and return the records of all ranks, in their order."""
         token = secrets.token_hex(8)
-        own_record = {**own_record, "token": token}
-        self._write_key(f"rank/{self._own_rank.rank}", json.dumps(own_record))
+        self._write_key(f"rank/{self._own_rank.rank}", json.dumps({**own_record, "token": token}))
         if self._own_rank.rank == 0:
             self._round_token = token
             self._collect_rank_records(own_record)
         else:
             problem = "rank 0 has not called runtime.init()"
-            self._round_token = _poll_until_result(
-                lambda: self._read_key(f"called/{token}", problem)
-            )
+            answer = self._poll_until_result(lambda: self._read_key(f"called/{token}", problem))
+            self._round_token = answer.decode()
             self.put(f"here/{token}", "1")
         records: list[dict[str, Any]] = self.get("records", "rank 0 has not gathered all ranks")
         return records
 
     def put(self, name: str, value: Any) -> None:
         """Publish a JSON value to the other ranks of this round."""
-        self._write_key(f"{self._round_token}/{name}", json.dumps(value))
+        # Compress the value, since every rank reads the records of all, which are much alike.
+        self._write_key(f"{self._round_token}/{name}", zlib.compress(json.dumps(value).encode()))
 
     def put_error(self, name: str, text: str, missing: Sequence[str] = ()) -> None:
         """Make the ranks that `get` this name raise `RendezvousError(text, missing)`."""
@@ -111,14 +116,14 @@ class StoreRendezvous:
 
     def get(self, name: str, problem: str) -> Any:
         """Wait for a value and return it. `problem` says what is wrong if nobody puts one."""
-        return _poll_until_result(lambda: self.get_nowait(name, problem))
+        return self._poll_until_result(lambda: self.get_nowait(name, problem))
 
     def get_nowait(self, name: str, problem: str) -> Any:
         """Return a value as `get` does, or None if it is not there yet."""
-        text = self._read_key(f"{self._round_token}/{name}", problem)
-        if text is None:
+        compressed = self._read_key(f"{self._round_token}/{name}", problem)
+        if compressed is None:
             return None
-        value = json.loads(text)
+        value = json.loads(zlib.decompress(compressed))
         if isinstance(value, dict) and "error" in value:
             raise RendezvousError(value["error"], value["missing"])
         return value
@@ -160,7 +165,7 @@ class StoreRendezvous:
                 return True
             return None
 
-        _poll_until_result(check_once)
+        self._poll_until_result(check_once)
         missing = [rank for rank in all_ranks if rank not in records]
         if missing:
             names = [f"rank {rank}" for rank in missing]
@@ -179,7 +184,7 @@ class StoreRendezvous:
             if rank in records or not self._store.check([key]):
                 continue
             record = json.loads(self._store.get(key))
-            token = record["token"]
+            token = record.pop("token")
             if token not in answered_tokens:
                 answered_tokens.add(token)
                 self._store.set(f"{self._key_prefix}called/{token}", self._round_token)
@@ -214,15 +219,26 @@ class StoreRendezvous:
         """Run `function` on a thread. The clock ticks meanwhile, so that the wait is no pause."""
         return run_with_timeout(_THREAD_NAME, timeout, function, *args, read_time=self._read_clock)
 
-    def _write_key(self, name: str, text: str) -> None:
-        self._call_store(self._store.set, self._key_prefix + name, text)
+    def _poll_until_result(self, check: Callable[[], T | None]) -> T:
+        """Call `check` until it returns something other than None, and return that.
 
-    def _read_key(self, name: str, problem: str) -> str | None:
-        """Return the text of a key, or None. If it is missing after the deadline, raise."""
+        torch's own waits would handle no signals, and would write to stderr at each timeout.
+        """
+        pause_s = _FIRST_POLL_INTERVAL_S
+        while (result := check()) is None:
+            time.sleep(pause_s * self.poll_slowdown)
+            pause_s = min(_MAX_POLL_INTERVAL_S, pause_s * 1.2)
+        return result
+
+    def _write_key(self, name: str, value: str | bytes) -> None:
+        self._call_store(self._store.set, self._key_prefix + name, value)
+
+    def _read_key(self, name: str, problem: str) -> bytes | None:
+        """Return the value of a key, or None. If it is missing after the deadline, raise."""
         was_late = self._is_past_deadline()
         value = self._call_store(self._get_if_present, self._key_prefix + name)
         if value is not None:
-            return str(value, "utf-8")
+            return bytes(value)
         if was_late:
             raise RendezvousError(f"{problem} within {self._timeout:g} s")
         return None
@@ -294,18 +310,6 @@ class StoreRendezvous:
 def _import_distributed() -> Any:
     """Import `torch.distributed`, without types: torch does not declare its stores."""
     return importlib.import_module("torch.distributed")
-
-
-def _poll_until_result(check: Callable[[], T | None]) -> T:
-    """Call `check` until it returns something other than None, and return that.
-
-    torch's own waits would handle no signals, and would write to stderr at each timeout.
-    """
-    pause_s = _FIRST_POLL_INTERVAL_S
-    while (result := check()) is None:
-        time.sleep(pause_s)
-        pause_s = min(_MAX_POLL_INTERVAL_S, pause_s * 1.2)
-    return result
 
 
 def _iterate_store_addresses(location: StoreLocation) -> Iterator[tuple[str, int]]:

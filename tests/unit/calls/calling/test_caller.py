@@ -21,6 +21,7 @@ from runtime.wire.frames import FrameLimits, check_record
 from tests.sim import network
 from tests.sim.network import NetworkSettings
 from tests.support.endpoints import count_calls, send_cast
+from tests.support.line_counter import LineCounter
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
 pytestmark = pytest.mark.looptime(noop_cycles=0)
@@ -250,3 +251,30 @@ async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(
             await bad
         call: OutgoingCall = good.call  # type: ignore[attr-defined]
         assert call.payload is None, "what was answered holds on to nothing"
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+async def test_the_death_of_all_callees_costs_linear_work(is_announced):
+    """The caller hears of each death from the job, or else by the end of its link."""
+
+    async def count_lines(size):
+        async with world(me=1, w=size) as job:
+            me = await job.start("me-0")
+            hang = Handlers().hang
+            callees = [await job.start(f"w-{rank}", hang=hang, echo=echo) for rank in range(size)]
+            calls = [me.call(f"w-{rank}", "hang") for rank in range(size)]
+            await asyncio.gather(*(me.call(f"w-{rank}", "echo", (1,)) for rank in range(size)))
+            routes = me.caller.routes.list_all()
+            assert [len(route.sent_calls) for route in routes] == [1] * size
+            with LineCounter() as lines:
+                for callee, route in zip(callees, routes, strict=True):
+                    if is_announced:
+                        me.mark_dead(callee.peer, "SIGKILL")
+                    else:
+                        me.on_link_lost(route.link, "connection lost")
+                errors = await asyncio.gather(*calls, return_exceptions=True)
+            assert all(isinstance(error, PeerLostError) for error in errors)
+            assert not me.caller.routes._open_routes_by_peer
+            return lines.count
+
+    assert await count_lines(128) < 8.2 * await count_lines(16)

@@ -77,21 +77,14 @@ class _Lock:
     def __init__(self) -> None:
         self.holders: dict[CallId, _LockClaim] = {}
         self.waiters: OrderedDict[CallId, _LockClaim] = OrderedDict()
-        self.calls_by_token: dict[tuple[str, str], list[CallId]] = {}
-        """The calls that a release ends, by client and token. A client may have asked twice."""
 
     def add(self, claim: _LockClaim) -> None:
         claims = self.holders if claim.is_granted else self.waiters
         claims[claim.call] = claim
-        self.calls_by_token.setdefault((claim.call.client, claim.token), []).append(claim.call)
 
     def remove(self, claim: _LockClaim) -> None:
         claims = self.holders if claim.is_granted else self.waiters
         del claims[claim.call]
-        key = (claim.call.client, claim.token)
-        self.calls_by_token[key].remove(claim.call)
-        if not self.calls_by_token[key]:
-            del self.calls_by_token[key]
 
     def select_fitting(self, waiters: Iterable[_LockClaim]) -> list[_LockClaim]:
         """Return those of `waiters` that fit beside the holders. The earlier ones come first."""
@@ -118,13 +111,15 @@ class Locks(StateMachine):
     def __init__(self) -> None:
         self._claims: dict[CallId, _LockClaim] = {}
         self._locks: dict[str, _Lock] = {}
+        self._calls_by_client: dict[str, dict[tuple[str, str], list[CallId]]] = {}
+        """Each client's claims, by the lock's name and the token. A client may have asked twice."""
         self._grant_count = 0
 
     def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
         """Acquire or release a lock."""
         if isinstance(request, ReleaseLock):
-            lock = self._locks.get(request.name) or _Lock()
-            released = lock.calls_by_token.get((call.client, request.claim), [])
+            own_calls = self._calls_by_client.get(call.client, {})
+            released = own_calls.get((request.name, request.claim), [])
             return [*self._remove_claims(list(released)), Reply(call, None)]
 
         claim = _LockClaim(call, request.name, request.claim)
@@ -144,7 +139,9 @@ class Locks(StateMachine):
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """End all claims of a lost process."""
-        return self._remove_claims([call for call in self._claims if call.client == peer])
+        own_calls = self._calls_by_client.get(peer, {})
+        # Sort the calls, since their order here may differ in a replica that has loaded a snapshot.
+        return self._remove_claims(sorted(call for calls in own_calls.values() for call in calls))
 
     def explain_wait(self, call: CallId) -> WaitReason | None:
         """Name the holder of the lock that a caller waits for."""
@@ -165,18 +162,31 @@ class Locks(StateMachine):
         self._grant_count = state["grant_count"]
         self._claims = {}
         self._locks = {}
+        self._calls_by_client = {}
         for claim in decode(state["claims"], list[_LockClaim]):
             self._add_claim(claim)
 
     def _add_claim(self, claim: _LockClaim) -> None:
         self._claims[claim.call] = claim
         self._locks.setdefault(claim.name, _Lock()).add(claim)
+        own_calls = self._calls_by_client.setdefault(claim.call.client, {})
+        own_calls.setdefault((claim.name, claim.token), []).append(claim.call)
+
+    def _pop_claim(self, call: CallId) -> _LockClaim:
+        claim = self._claims.pop(call)
+        own_calls = self._calls_by_client[call.client]
+        own_calls[claim.name, claim.token].remove(call)
+        if not own_calls[claim.name, claim.token]:
+            del own_calls[claim.name, claim.token]
+        if not own_calls:
+            del self._calls_by_client[call.client]
+        return claim
 
     def _remove_claims(self, calls: list[CallId]) -> list[Effect]:
         """Remove the claims of `calls`, and grant what they held to the next."""
         freed_locks: dict[str, _Lock] = {}
         for call in calls:
-            claim = self._claims.pop(call)
+            claim = self._pop_claim(call)
             lock = self._locks[claim.name]
             lock.remove(claim)
             if claim.is_granted:

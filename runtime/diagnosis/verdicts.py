@@ -6,9 +6,11 @@ of the event log, so their names must stay.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
+from msgspec.structs import replace
 
 from runtime.base.messages import Payload
 from runtime.base.wait_records import QueueLevel
@@ -62,7 +64,7 @@ class WorkerWait(Payload, omit_defaults=False):
     kind: str
     what: str
     on: list[str]
-    """The workers that it waits for."""
+    """The workers that it waits for. Thousands of equal waits may share this one list."""
     seconds: float
     frame: StackFrame | None = None
     """The innermost frame of the user's own code at which it waits."""
@@ -72,6 +74,33 @@ class WorkerWait(Payload, omit_defaults=False):
     """How many equal waits this stands for. `seconds` is then that of the oldest."""
     inside: str = ""
     """The functions of libraries that `frame` has led to, in words."""
+    shares_on_with: int | UnsetType = UNSET
+    """The index of the earlier wait that has this one's `on`. Only `pack_waits` sets it."""
+
+
+def pack_waits(waits: Sequence[WorkerWait]) -> list[WorkerWait]:
+    """Return waits in the form in which they are sent, where a shared list `on` appears once."""
+    first_indices: dict[int, int] = {}
+    packed = []
+    for index, wait in enumerate(waits):
+        first = first_indices.setdefault(id(wait.on), index)
+        packed.append(wait if first == index else replace(wait, on=[], shares_on_with=first))
+    return packed
+
+
+def unpack_waits(packed: Sequence[WorkerWait]) -> list[WorkerWait]:
+    """Return the waits that `pack_waits` was given."""
+    waits = []
+    for wait in packed:
+        first = wait if wait.shares_on_with is UNSET else packed[wait.shares_on_with]
+        waits.append(replace(wait, on=first.on, shares_on_with=UNSET))
+    return waits
+
+
+def collect_awaited(waits: Iterable[WorkerWait]) -> set[str]:
+    """Return the workers that `waits` are for. A list that several share is read only once."""
+    name_lists = {id(wait.on): wait.on for wait in waits}
+    return {name for names in name_lists.values() for name in names}
 
 
 class SlowRank(Payload, omit_defaults=False):

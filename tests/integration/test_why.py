@@ -140,7 +140,7 @@ for step in range(20):
 def test_a_hang_is_explained_while_it_lasts_and_after_the_job_was_stopped(
     launch: Callable[..., Job], write: Callable[[str, str], Path]
 ) -> None:
-    job = launch("--nproc-per-node", "2", "--hang-timeout", "1", write("t.py", WAITS_FOR_RANK_1))
+    job = launch("--nproc-per-node", "3", "--hang-timeout", "1", write("t.py", WAITS_FOR_RANK_1))
     terminal = Terminal(job)
 
     def list_kinds() -> list[str]:
@@ -159,8 +159,9 @@ def test_a_hang_is_explained_while_it_lasts_and_after_the_job_was_stopped(
     for document in (running, ended):
         [culprit] = document["culprits"]
         assert (document["verdict"], culprit["worker"], culprit["line"]) == ("hang", "default-1", 6)
-        [wait] = document["waits"]
-        assert (wait["worker"], wait["kind"], wait["on"]) == ("default-0", "barrier", ["default-1"])
+        waits = {wait["worker"]: (wait["kind"], wait["on"]) for wait in document["waits"]}
+        assert waits == dict.fromkeys(["default-0", "default-2"], ("barrier", ["default-1"]))
+        assert not any("shares_on_with" in wait for wait in document["waits"])
     _, out, _ = terminal.run("why")
     for words in ("t.py:6 in load_batch", "ended in this state: stopped by", "moving again after"):
         assert words in out

@@ -16,6 +16,21 @@ def list_gpus() -> list[str]:
     return mask.split(",")[:count]
 
 
+def provide_gpus(count: int) -> dict[str, str]:
+    """Return the variables that give torch's CUDA build emulated GPUs, if it has no real ones.
+
+    Some libraries start CUDA as they are imported, but only where they find a GPU. The fork server
+    cannot preload those, so a start without GPUs would seem faster than it is for a user.
+    """
+    import torch
+
+    from tests.support.mock_cuda import mock_cuda_env
+
+    if torch.version.cuda is None or list_gpus():
+        return {}
+    return mock_cuda_env(count)
+
+
 def wait_for_gpu() -> None:
     """Wait for all work on the current GPU. A process that uses none does not start CUDA."""
     import torch

@@ -22,8 +22,7 @@ _REQUIREMENTS = {
 
 def prepare_python(package: str) -> str:
     """Return the Python of the environment for `package`, which is installed at first use."""
-    peers = os.environ.get("BENCH_PEERS") or common.ROOT / ".cache" / "bench-peers"
-    folder = Path(peers, f"v-{package}")
+    folder = _locate_folder(package)
     python = str(folder / "bin" / "python")
     if not any(folder.glob(f"lib/*/site-packages/{package}-*.dist-info")):
         print(f"  installing {_REQUIREMENTS[package]} into {folder}", file=sys.stderr)
@@ -31,6 +30,21 @@ def prepare_python(package: str) -> str:
         install = [python, "-m", "pip", "install", "--quiet", _REQUIREMENTS[package], "numpy"]
         subprocess.run(install, check=True, stdout=sys.stderr)
     return python
+
+
+def prepare_torchao() -> str:
+    """Return a folder for the import path that has only torchao, which is installed at first use."""
+    folder = _locate_folder("torchao")
+    if not folder.exists():
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "torchao"]
+        options = ["--constraint", common.ROOT / "constraints.txt", "--target", folder]
+        subprocess.run([*install, *options], check=True, stdout=sys.stderr)
+    return str(folder)
+
+
+def _locate_folder(package: str) -> Path:
+    peers = os.environ.get("BENCH_PEERS") or common.ROOT / ".cache" / "bench-peers"
+    return Path(peers, f"v-{package}")
 
 
 def run_offline(

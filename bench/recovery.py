@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench import common, timing
+from bench import common, gpus, timing
 from bench.common import Side
 from bench.results import Row
 from tests.support.hosts import make_testbed
@@ -142,7 +142,7 @@ def train_on_one_host(training: Training, side: str, faults: Mapping[int, str]) 
     options = ["--standalone", "--local-addr=127.0.0.1"]
     if side == "runtime":
         options = [f"--hang-timeout={HANG_LIMIT_S}", "--on-hang=restart"]
-    env = common.make_environment(**ENV, GLOO_SOCKET_IFNAME="lo")
+    env = common.make_environment(**ENV, **gpus.provide_gpus(2), GLOO_SOCKET_IFNAME="lo")
     with common.make_workdir() as cwd:
         training.prepare(cwd, side, faults)
         argv = make_argv(side, cwd, ["--nproc-per-node=2", *options])
@@ -178,10 +178,11 @@ def measure_power_loss(training: Training, side: str) -> dict[str, float]:
     """Train on host1 and host2, take the power of host2, and let host3 take its place."""
     if os.geteuid() != 0:
         raise PermissionError("only root can build the test hosts")
+    env = ENV | gpus.provide_gpus(1)
     options = ["--nnodes=2", "--rdzv-backend=c10d", "--rdzv-endpoint=host1:29400", "--rdzv-id=job"]
     if side == "runtime":
         options = ["--hosts=host1,host2,host3", "--spares=1"]
-        for name in ENV:
+        for name in env:
             options += ["-x", name]
     fault_step = training.fault_steps[1]
     launchers: list[subprocess.Popen[bytes]] = []
@@ -195,7 +196,7 @@ def measure_power_loss(training: Training, side: str) -> dict[str, float]:
         def launch_on(host: str) -> None:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             argv = make_argv(side, cwd, options)
-            launchers.append(hosts.popen(host, *argv, cwd=cwd, env=ENV, **streams))
+            launchers.append(hosts.popen(host, *argv, cwd=cwd, env=env, **streams))
 
         training.prepare(cwd, side, {fault_step: "power"})
         launch_on("host1")

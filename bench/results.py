@@ -17,7 +17,7 @@ import psutil
 from bench.common import ROOT, Figures, format_number
 
 RESULTS = ROOT / "bench" / "RESULTS.md"
-LIBRARIES = ("torch", "transformers", "datasets", "torchdata")
+LIBRARIES = ("torch", "torchao", "transformers", "datasets", "torchdata")
 _PARTS_IN_README = ("cache",)
 """The parts whose tables are too long for the results, and stand beside their methods."""
 _ORIGINS = "origins"

@@ -1,7 +1,9 @@
 """Connect the pure control plane to the network: take commands by RPC, and perform the effects.
 
 One `StateMachineRunner` runs the `Master`, or in an agent the `Replica` around it. All input goes
-through the runner's inbox, in order.
+through the runner's inbox, in order. Only heartbeats and the messages of other replicas overtake.
+When thousands of workers end at once, these would otherwise wait for seconds, and healthy hosts and
+voters would seem to be silent.
 """
 
 from __future__ import annotations
@@ -129,7 +131,7 @@ class ControlService(Service):
         call = CallId(self._endpoint.peer, 0)
         while True:
             heartbeat = encode(Heartbeat(dict(self.steps())))
-            self._get_runner().handle(Envelope(MASTER, heartbeat), call)
+            self._get_runner().handle(Envelope(MASTER, heartbeat), call, has_priority=True)
             await asyncio.sleep(self._heartbeat_interval)
 
     def _get_runner(self) -> StateMachineRunner:
@@ -166,8 +168,9 @@ class ControlService(Service):
         future.add_done_callback(partial(self._forget_outcome_future, call))
         # Do not wake a replicated master for a heartbeat. It wakes several times a second anyway,
         # and then handles all queued heartbeats.
-        can_wait = self._has_other_voters() and is_heartbeat(command)
-        self._get_runner().handle(command, call, wake=not can_wait)
+        has_priority = is_heartbeat(command)
+        can_wait = has_priority and self._has_other_voters()
+        self._get_runner().handle(command, call, wake=not can_wait, has_priority=has_priority)
         return future
 
     def _forget_outcome_future(self, call: CallId, future: asyncio.Future[Outcome]) -> None:
@@ -203,7 +206,7 @@ class ControlService(Service):
         sender = get_current_call().peer
         agent = decode(sender_data, AgentJoined | None)
         self._known_agents[sender] = agent or self._find_agent(sender)
-        self._get_runner().post(partial(self._replica.receive, message))
+        self._get_runner().post(partial(self._replica.receive, message), has_priority=True)
 
     def _send_to_replica(self, peer: str, message: Message) -> None:
         """Send a message without waiting. Replication copes with its loss, so ignore errors."""

@@ -128,6 +128,22 @@ async def test_a_busy_inbox_leaves_room_for_other_tasks() -> None:
             await asyncio.sleep(0)  # Would not come back if the driver never yielded.
 
 
+async def test_other_tasks_run_between_two_slow_calls() -> None:
+    machine = _Alarm()
+
+    def clock() -> float:
+        return 0.5 * len(machine.heard)
+
+    async with StateMachineRunner(machine, lambda _: None, clock=clock) as driver:
+        for number in range(3):
+            driver.handle({"op": "slow"}, CallId("c", number))
+        counts = set()
+        for _ in range(10):
+            await asyncio.sleep(0)
+            counts.add(len(machine.heard))
+    assert counts >= {1, 2, 3}
+
+
 async def test_a_machine_that_is_always_due_still_gets_its_messages() -> None:
     class Restless(_Alarm):
         def get_deadline(self) -> float | None:

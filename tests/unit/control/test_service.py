@@ -16,7 +16,7 @@ from runtime.control.client import ControlClient
 from runtime.control.directory import LookUpName
 from runtime.control.events import ProcessLost
 from runtime.control.kv import GetKey, PutAnswer, PutKey, WatchKey
-from runtime.control.messages import Failed, decode_error
+from runtime.control.messages import Failed, Heartbeat, decode_error
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import BarrierBroken, Closed, MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
@@ -253,6 +253,15 @@ async def test_the_agent_asks_as_others_do() -> None:
             await ask_own(made.endpoint, _ToNobody())
         with pytest.raises(Timeout, match="waiting for key 'z' to appear"):
             await ask_own(made.endpoint, WatchKey("z"), timeout=1)
+
+
+async def test_a_heartbeat_overtakes_the_commands_that_are_queued() -> None:
+    async with job(actors(("a", 1))) as made:
+        puts = [asyncio.create_task(ask_own(made.endpoint, PutKey("k", n))) for n in range(1000)]
+        await asyncio.sleep(0)
+        await ask_own(made.endpoint, Heartbeat())
+        assert sum(put.done() for put in puts) < 500
+        assert await asyncio.gather(*puts) == [PutAnswer(n + 1) for n in range(1000)]
 
 
 async def test_a_malformed_command_fails_alone() -> None:

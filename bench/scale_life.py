@@ -163,13 +163,13 @@ class Life:
     # -- what the steps share ---------------------------------------------------------------------
 
     async def _diagnose_hang(self, sleeping_ranks: Collection[int]) -> None:
-        """Wait for the hang report, ask `why` and for the status, and then end the hang."""
+        """Wait for the hang report, ask `why` with an open dashboard, and end the hang."""
         report = await self._wait_for_verdict(lambda verdict: bool(verdict.culprits))
-        fresh_verdict = await self._ask_as_command(messages.VerdictRequest(fresh=True))
+        why = self._ask_as_command(messages.VerdictRequest(fresh=True))
+        fresh_verdict, _ = await asyncio.gather(why, self.show_dashboard())
         for verdict in (report, fresh_verdict):
             named = {culprit.worker for culprit in verdict.culprits}
             assert named == set(map(name_worker, sleeping_ranks)), verdict.summary
-        await self.show_status()
         self._cluster.training.wake_up()
         await self._wait_for_verdict(lambda verdict: not verdict.culprits)
 

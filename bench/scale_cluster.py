@@ -20,6 +20,7 @@ from runtime.base.messages import decode, encode, get_tag
 from runtime.control import messages
 from runtime.control.directory import LookUpName
 from runtime.control.membership.messages import GetDesiredState, GetUpdate
+from runtime.control.replica import ELECTION_S
 from runtime.control.replica_messages import (
     Append,
     AppendAck,
@@ -58,6 +59,7 @@ class Cluster(ScriptedJob):
         """The newest view that each agent knows."""
         self._log_positions = [LogPosition(-1, 0)] * hosts
         self._last_append: Append | None = None
+        self._voters_heard_at: dict[int, float] = {}
 
         self._inspectors = []
         self._inspector_handlers: list[Callable[..., Awaitable[Any]]] = []
@@ -169,14 +171,23 @@ class Cluster(ScriptedJob):
     def _receive_replica_message(self, node: int, message: ReplicaMessage) -> None:
         agent = name_agent(node)
         if isinstance(message, RequestVote):
+            self._voters_heard_at.clear()  # The agent was rightly silent, since it was deposed.
             vote = Vote(agent, message.view, message.is_pre_vote, is_granted=True)
             self._send_replica_message(vote)
         elif isinstance(message, Append):
             self._last_append = message
+            if agent in message.voters:
+                self._check_silence_of_master(node)
             self._acknowledge(node, message)
             if message.view > self._views[node]:
                 self._views[node] = message.view
                 self._reconnect_host(node)
+
+    def _check_silence_of_master(self, voter: int) -> None:
+        now = self._loop.time()
+        silence_s = now - self._voters_heard_at.get(voter, now)
+        self._voters_heard_at[voter] = now
+        assert silence_s < ELECTION_S, f"a voter would have called an election: {silence_s:.1f} s"
 
     def _acknowledge(self, node: int, append: Append) -> None:
         if append.snapshot is not None or append.entries:

@@ -171,9 +171,14 @@ class MadeUpNetwork:
             case messages.CallRecord():
                 task = self._loop.create_task(self._answer_call(link, record))
                 self._answering.add(task)
-                task.add_done_callback(self._answering.discard)
+                task.add_done_callback(self._end_answering)
             case messages.CancelRecord():
                 self._send_to_agent(link, messages.encode(messages.TakenRecord(record.id)))
+
+    def _end_answering(self, task: asyncio.Task[None]) -> None:
+        self._answering.remove(task)
+        if not task.cancelled():
+            task.result()  # Pass an error of a made-up peer on to the loop's handler.
 
     async def _answer_call(self, link: MadeUpLink, call: messages.CallRecord) -> None:
         args, _ = codec.decode_arguments(call.body, call.buffers)

@@ -13,6 +13,7 @@ from typing import Any
 from runtime.base.messages import AnswerT, Payload, decode, encode
 from runtime.base.wait_records import OpenWait
 from runtime.calls.discovery.directory import get_actor_name
+from runtime.calls.multimap import MultiMap
 from runtime.control.state_machine import (
     CallId,
     ControlRequest,
@@ -111,16 +112,16 @@ class Locks(StateMachine):
     def __init__(self) -> None:
         self._claims: dict[CallId, _LockClaim] = {}
         self._locks: dict[str, _Lock] = {}
-        self._calls_by_client: dict[str, dict[tuple[str, str], list[CallId]]] = {}
-        """Each client's claims, by the lock's name and the token. A client may have asked twice."""
+        self._calls_by_client: MultiMap[str, CallId] = MultiMap()
+        self._calls_by_token: MultiMap[tuple[str, str, str], CallId] = MultiMap()
+        """The calls that a release ends, by lock, client and token. A client may ask twice."""
         self._grant_count = 0
 
     def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
         """Acquire or release a lock."""
         if isinstance(request, ReleaseLock):
-            own_calls = self._calls_by_client.get(call.client, {})
-            released = own_calls.get((request.name, request.claim), [])
-            return [*self._remove_claims(list(released)), Reply(call, None)]
+            released = self._calls_by_token.list_values((request.name, call.client, request.claim))
+            return [*self._remove_claims(released), Reply(call, None)]
 
         claim = _LockClaim(call, request.name, request.claim)
         is_forced = False
@@ -139,9 +140,7 @@ class Locks(StateMachine):
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """End all claims of a lost process."""
-        own_calls = self._calls_by_client.get(peer, {})
-        # Sort the calls, since their order here may differ in a replica that has loaded a snapshot.
-        return self._remove_claims(sorted(call for calls in own_calls.values() for call in calls))
+        return self._remove_claims(self._calls_by_client.list_values(peer))
 
     def explain_wait(self, call: CallId) -> WaitReason | None:
         """Name the holder of the lock that a caller waits for."""
@@ -162,31 +161,24 @@ class Locks(StateMachine):
         self._grant_count = state["grant_count"]
         self._claims = {}
         self._locks = {}
-        self._calls_by_client = {}
+        self._calls_by_client.clear()
+        self._calls_by_token.clear()
         for claim in decode(state["claims"], list[_LockClaim]):
             self._add_claim(claim)
 
     def _add_claim(self, claim: _LockClaim) -> None:
         self._claims[claim.call] = claim
         self._locks.setdefault(claim.name, _Lock()).add(claim)
-        own_calls = self._calls_by_client.setdefault(claim.call.client, {})
-        own_calls.setdefault((claim.name, claim.token), []).append(claim.call)
-
-    def _pop_claim(self, call: CallId) -> _LockClaim:
-        claim = self._claims.pop(call)
-        own_calls = self._calls_by_client[call.client]
-        own_calls[claim.name, claim.token].remove(call)
-        if not own_calls[claim.name, claim.token]:
-            del own_calls[claim.name, claim.token]
-        if not own_calls:
-            del self._calls_by_client[call.client]
-        return claim
+        self._calls_by_client.add(claim.call.client, claim.call)
+        self._calls_by_token.add((claim.name, claim.call.client, claim.token), claim.call)
 
     def _remove_claims(self, calls: list[CallId]) -> list[Effect]:
         """Remove the claims of `calls`, and grant what they held to the next."""
         freed_locks: dict[str, _Lock] = {}
         for call in calls:
-            claim = self._pop_claim(call)
+            claim = self._claims.pop(call)
+            self._calls_by_client.discard(call.client, call)
+            self._calls_by_token.discard((claim.name, call.client, claim.token), call)
             lock = self._locks[claim.name]
             lock.remove(claim)
             if claim.is_granted:

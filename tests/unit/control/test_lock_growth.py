@@ -24,6 +24,7 @@ def test_handing_a_lock_through_all_ranks_is_linear(do_holders_die):
                     effects += locks.handle(ReleaseLock("one", "token"), CallId(peer, 2), 0.0)
         assert [effect.call.client for effect in effects if effect.call.id == 1] == peers
         assert not locks._calls_by_client
+        assert not locks._calls_by_token
         return lines.count
 
     assert count_lines(320) < 10.3 * count_lines(32)

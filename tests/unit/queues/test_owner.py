@@ -18,6 +18,7 @@ from runtime.queues import owner as owner_module
 from runtime.queues.messages import GetItems, GetResult, PutItems, PutResult, ReturnItems
 from runtime.queues.owner import QueueOwner
 from runtime.wire.codec import Encoded, split_payloads
+from tests.support.line_counter import LineCounter
 
 pytestmark = pytest.mark.looptime
 
@@ -425,6 +426,28 @@ async def test_only_the_latest_dead_consumers_are_remembered(monkeypatch) -> Non
     assert await queue.get(peer="a") == []
     with pytest.raises(Closed, match="b is dead"):
         await queue.get(peer="b")
+
+
+async def test_the_death_of_all_consumers_costs_linear_work() -> None:
+    async def count_lines(size: int) -> int:
+        queue = Queue(size)
+        peers = [f"w-{rank}" for rank in range(size)]
+        await queue.put(*range(size))
+        for peer in peers:
+            await queue.get(most=1, peer=peer, lease=True)
+        request = GetItems(1, 1, None, False, None)
+        answers = [queue.owner.get(request, peer, 0) for peer in peers]
+        with LineCounter() as lines:
+            for peer in peers:
+                queue.owner.handle_loss(peer, "SIGKILL")
+        assert all(answer.done() for answer in answers)
+        await asyncio.sleep(0)
+        assert len(await queue.get(most=size)) == size
+        assert not queue.owner._gets_by_peer
+        assert not queue.owner._delivery_ids_by_peer
+        return lines.count
+
+    assert await count_lines(160) < 11 * await count_lines(16)
 
 
 async def test_a_rate_counts_from_the_oldest_sample_of_the_last_ten_seconds() -> None:

@@ -18,6 +18,7 @@ from itertools import count
 from typing import NamedTuple
 
 from runtime.calls.discovery.directory import PeerAddress
+from runtime.calls.multimap import MultiMap
 
 LinkKey = object
 """Stands for a link. The counter only tells links apart."""
@@ -86,6 +87,8 @@ class ReferenceCounter:
         """How many reasons there are to keep each future."""
         self._holders: dict[str, set[Holder]] = {}
         """The borrowers of this process's own futures."""
+        self._loans_by_peer: MultiMap[str, tuple[str, Holder]] = MultiMap()
+        """Each future of `_holders` with its holder, so that a death needs no search."""
         self._hand_overs: dict[LinkKey, dict[int, Sequence[str]]] = {}
         """The futures of each hand-over that has no receipt yet, by link and number."""
         self._borrowed: dict[str, Register] = {}
@@ -106,6 +109,7 @@ class ReferenceCounter:
         """Record that `holder` has borrowed a future of this process. A repeat does nothing."""
         is_first = future_id not in self._holders
         self._holders.setdefault(future_id, set()).add(holder)
+        self._loans_by_peer.add(holder.peer, (future_id, holder))
         return self._keep([future_id]) if is_first else []
 
     def remove_holder(self, future_id: str, holder: Holder) -> list[Effect]:
@@ -114,6 +118,7 @@ class ReferenceCounter:
         if holders is None:
             return []
         holders.discard(holder)
+        self._loans_by_peer.discard(holder.peer, (future_id, holder))
         if holders:
             return []
         del self._holders[future_id]
@@ -122,10 +127,8 @@ class ReferenceCounter:
     def forget_peer(self, peer: str) -> list[Effect]:
         """Release all that the dead process `peer` has borrowed."""
         effects: list[Effect] = []
-        for future_id, holders in list(self._holders.items()):
-            for holder in list(holders):
-                if holder.peer == peer:
-                    effects += self.remove_holder(future_id, holder)
+        for future_id, holder in self._loans_by_peer.list_values(peer):
+            effects += self.remove_holder(future_id, holder)
         return effects
 
     # -- as a sender ----------------------------------------------------------------------------

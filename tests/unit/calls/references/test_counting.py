@@ -18,6 +18,7 @@ from runtime.calls.references.counting import (
     Release,
     SendReceipt,
 )
+from tests.support.line_counter import LineCounter
 
 OWNER = PeerAddress("owner", "somewhere")
 
@@ -47,6 +48,23 @@ def test_a_late_release_does_not_undo_a_newer_registration() -> None:
     assert counter.is_needed
     assert counter.remove_holder("x", Holder("other", 2)) == [LetGo("x")]
     assert not counter.is_needed
+
+
+def test_the_death_of_all_borrowers_costs_linear_work() -> None:
+    def count_lines(size: int) -> int:
+        counter = ReferenceCounter(OWNER.peer)
+        peers = [f"w-{rank}" for rank in range(size)]
+        for peer in peers:
+            counter.add_holder("shared", Holder(peer, 1))
+            counter.add_holder(f"only for {peer}", Holder(peer, 2))
+        with LineCounter() as lines:
+            for peer in peers:
+                counter.forget_peer(peer)
+        assert not counter.is_needed
+        assert not counter._loans_by_peer
+        return lines.count
+
+    assert count_lines(320) < 10.3 * count_lines(32)
 
 
 class Process:

@@ -47,13 +47,13 @@ def form_job(monkeypatch):
     monkeypatch.setattr(embedded, "_read_and_delete_spec", lambda path: path)
     real_start = embedded_agent.start_agent
 
-    def form(size, failing=None, missing=None, timeouts=None, is_served=True):
+    def form(size, failing=None, missing=None, timeouts=None, is_served=True, fault=RuntimeFault):
         """Return each rank's `RecordingStore`, or else its error."""
         all_have_started = threading.Barrier(size)
 
         async def start_or_fail(assignment, rendezvous):
             if assignment.node_rank == failing:
-                raise RuntimeFault("no port is free")
+                raise fault("no port is free")
 
         def start_agent(assignment, rendezvous):
             if assignment.node_rank != missing:
@@ -69,10 +69,9 @@ def form_job(monkeypatch):
             rendezvous._store = RecordingStore(rendezvous._store)
             try:
                 embedded._form_job(me, InitSettings(60.0, "auto", None, None), rendezvous)
-            except RuntimeFault as error:
-                rendezvous._store = (
-                    None  # This ends a store that the rank serves, as its exit does.
-                )
+            except (OSError, RuntimeFault) as error:
+                # End a store that the rank serves, as its exit does.
+                rendezvous._store = None
                 return str(error)
             return rendezvous._store
 
@@ -97,9 +96,11 @@ def test_a_rank_asks_for_no_more_keys_when_there_are_more_hosts(form_job):
 
 
 @pytest.mark.parametrize("is_served", [True, False], ids=["torchrun", "srun"])
-@pytest.mark.parametrize("failing", [0, 2, 3])
-def test_every_rank_hears_why_an_agent_has_not_started(form_job, failing, is_served):
-    errors = form_job(4, failing=failing, is_served=is_served)
+@pytest.mark.parametrize(
+    ("failing", "fault"), [(0, OSError), (0, RuntimeFault), (2, RuntimeFault), (3, OSError)]
+)
+def test_every_rank_hears_why_an_agent_has_not_started(form_job, failing, fault, is_served):
+    errors = form_job(4, failing=failing, is_served=is_served, fault=fault)
     assert errors.pop(failing) == "no port is free"
     assert errors == [f"the agent of h{failing} was not started: no port is free"] * 3
 

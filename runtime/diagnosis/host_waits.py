@@ -99,7 +99,7 @@ class HostRecord:
     """One reading of the flight recorders of a host's workers."""
 
     def __init__(self) -> None:
-        self._ranks_by_world: dict[str, dict[str, _Rank]] = defaultdict(dict)
+        self._ranks_by_world: dict[str, dict[str, _Rank]] = {}
 
     def summarize(
         self, workers: Mapping[str, Sequence[Arrivals]], clock: ClockOffset
@@ -108,7 +108,7 @@ class HostRecord:
         for worker, groups in workers.items():
             role = parse_actor_name(worker).role
             for arrivals in groups:
-                ranks = self._ranks_by_world[f"{role} at {arrivals.group.world}"]
+                ranks = self._ranks_by_world.setdefault(f"{role} at {arrivals.group.world}", {})
                 rank = ranks.setdefault(worker, _Rank(arrivals.group.own_rank))
                 rank.add_group(arrivals, clock.ahead_s)
         return {
@@ -117,7 +117,7 @@ class HostRecord:
         }
 
     def measure_waits(self, times_by_world: Mapping[str, WorldTimes]) -> dict[str, list[StepWaits]]:
-        """Return the waits in each step of these default groups."""
+        """Return the waits in each step of these default groups, which must be in this record."""
         return {
             world: _measure_world(self._ranks_by_world[world].values(), times)
             for world, times in times_by_world.items()

@@ -13,7 +13,7 @@ from runtime.diagnosis.arrival_times import ClockOffset
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.slow_ranks import SlowRankHistory
-from runtime.errors import PeerLostError
+from runtime.errors import PeerLostError, RuntimeFault
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerOptions
@@ -61,7 +61,10 @@ class SimulatedInspector(JobInspector):
         self.most_clock_questions = max(self.most_clock_questions, self._clock_questions)
         await asyncio.sleep(0)
         self._clock_questions -= is_clock_question
-        return await self._handlers[agent.host](*args)
+        try:
+            return await self._handlers[agent.host](*args)
+        except KeyError as error:
+            raise RuntimeFault("the handler has raised") from error
 
     async def _compare_clock(self, node):
         # Give the exact offset, since the measured error depends on the load of this machine.
@@ -158,6 +161,20 @@ async def test_a_silent_host_or_rank_is_noted_until_it_answers_again(monkeypatch
     inspector.silent_ranks = set()
     await finder._close_window()
     assert finder.notes == []
+
+
+async def test_a_host_whose_record_a_former_master_has_used_up_is_only_noted(monkeypatch):
+    inspector = SimulatedInspector(monkeypatch)
+    inspector.reading_count = 2
+    measure_waits = inspector.measure_waits
+
+    async def measure_after_former_master(times_by_host):
+        await measure_waits({host: {} for host in times_by_host if host.name == "h1"})
+        return await measure_waits(times_by_host)
+
+    monkeypatch.setattr(inspector, "measure_waits", measure_after_former_master)
+    finder = await read_once(inspector)
+    assert finder.notes == ["cannot tell whether a rank is slow: h1 gave no record of collectives"]
 
 
 async def test_steps_that_do_not_fit_into_the_recorder_are_noted(monkeypatch):

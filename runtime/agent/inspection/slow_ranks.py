@@ -10,10 +10,9 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from runtime.agent.inspection.job_looks import JobInspector
-from runtime.base.concurrency import aio, threads
+from runtime.base.concurrency import aio
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.rank_waits import JobReading
 from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_obstacles, describe_slow_rank
@@ -22,8 +21,6 @@ from runtime.errors import RuntimeFault
 from runtime.status.history.event_log import JobEvent
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 WINDOW_S = 55.0
 """A rank that becomes slow early in one window is named two windows later, within 3 minutes."""
@@ -88,9 +85,10 @@ class SlowRankFinder(aio.Service):
         """Add the steps since the last window, and log the ranks that have become slow."""
         answers = await self._inspector.summarize_arrivals()
         summaries = {host: answer for host, answer in answers.items() if answer is not None}
-        reading = await _compute(JobReading, summaries, self._history.measured_until)
+        # Compute on a thread, since thousands of ranks would block the agent for a second.
+        reading = await asyncio.to_thread(JobReading, summaries, self._history.measured_until)
         waits = await self._inspector.measure_waits(reading.select_times())
-        steps_by_world = await _compute(reading.measure_steps, waits)
+        steps_by_world = await asyncio.to_thread(reading.measure_steps, waits)
 
         unread = [host.name for host in answers if host not in waits]
         unread += sorted({name for name, _ in self._ranks} - reading.list_workers())
@@ -102,8 +100,3 @@ class SlowRankFinder(aio.Service):
                 text = describe_slow_rank(rank)
                 event = JobEvent(kind="slow rank", text=text, worker=rank.worker, host=rank.host)
                 self._append_event(event)
-
-
-async def _compute(function: Callable[..., T], *args: object) -> T:
-    """Call `function` on a thread, since thousands of ranks would block the agent for a second."""
-    return await asyncio.wrap_future(threads.run_on_thread("runtime-slow-ranks", function, *args))

@@ -102,7 +102,8 @@ def describe_obstacles(unread: list[str], roles_without_steps: Sequence[str]) ->
     """Return the notes for hosts and workers that gave no record, and for roles with no step."""
     notes = [
         f"cannot tell whether a rank of {role} is slow: torch's flight recorder shows fewer than "
-        "three steps. If a step has over 600 collectives, raise TORCH_FR_BUFFER_SIZE from 2000"
+        "three steps. It keeps TORCH_FR_BUFFER_SIZE collectives (default 2000), so raise that if "
+        "three steps have more"
         for role in roles_without_steps
     ]
     if unread:
@@ -188,6 +189,6 @@ def _describe_clock_error(steps: Sequence[MeasuredStep]) -> list[str]:
     if error < _MIN_DELAY:
         return []
     return [
-        f"cannot tell whether a rank costs less than {100 * min(1.0, error):.0f} %: the hosts' "
-        "clocks could not be compared more exactly"
+        f"a slow rank that costs less than {100 * min(1.0, error):.0f} % would not be seen: the "
+        "hosts' clocks could not be compared more exactly"
     ]

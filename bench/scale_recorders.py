@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from bench.scale_job import RANKS_PER_HOST, list_ranks, name_worker
 from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
-from runtime.diagnosis.host_waits import HostRecord
+from runtime.diagnosis.host_waits import HostReading
 from runtime.diagnosis.worker_state import Arrivals, ProcessGroupState
 
 STEP_S = 5.0
@@ -36,7 +36,7 @@ class Reading:
     """What the recorders of one host hold at the end of a step."""
 
     def __init__(self, group: ProcessGroupState, node: int, step: int) -> None:
-        self._record = HostRecord()
+        self._record = HostReading()
         self._summaries = asyncio.create_task(
             asyncio.to_thread(
                 self._record.summarize, _record_host(group, node, step), ClockOffset()

@@ -21,7 +21,7 @@ from runtime.base.messages import Payload
 from runtime.diagnosis.rank_blocks import RankBlock
 
 
-class Host(NamedTuple):
+class AgentOnHost(NamedTuple):
     """A host's name, with the peer name of its agent. Under torchrun, a host may have several."""
 
     name: str

@@ -31,7 +31,7 @@ from runtime.diagnosis.worker_state import Arrivals
 from runtime.job import parse_actor_name
 
 
-class _Entry(NamedTuple):
+class _CollectiveEntry(NamedTuple):
     """One rank's entry into one collective."""
 
     at: float
@@ -44,7 +44,7 @@ class _Rank:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.entries: list[_Entry] = []
+        self.entries: list[_CollectiveEntry] = []
         """Its collectives in all groups, in the order in which it has entered them."""
         self.times: dict[str, GroupTimes] = {}
 
@@ -60,7 +60,7 @@ class _Rank:
         }
         recorded = sorted(zip(arrivals.entered_at, arrivals.operations, strict=True))
         entries = [
-            _Entry(at - clock_ahead_s, number, shapes[operation])
+            _CollectiveEntry(at - clock_ahead_s, number, shapes[operation])
             for (number, at), operation in recorded
         ]
         self.entries = sorted(self.entries + entries, key=lambda entry: entry.at)
@@ -95,7 +95,7 @@ class _SecondsByStep:
         return self._sums[step] + self._maxima[step]
 
 
-class HostRecord:
+class HostReading:
     """One reading of the flight recorders of a host's workers."""
 
     def __init__(self) -> None:
@@ -117,7 +117,7 @@ class HostRecord:
         }
 
     def measure_waits(self, times_by_world: Mapping[str, WorldTimes]) -> dict[str, list[StepWaits]]:
-        """Return the waits in each step of these default groups, which must be in this record."""
+        """Return the waits in each step of these default groups, which must be in this reading."""
         return {
             world: _measure_world(self._ranks_by_world[world].values(), times)
             for world, times in times_by_world.items()

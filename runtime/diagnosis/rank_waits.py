@@ -18,8 +18,8 @@ from statistics import median_high
 from typing import NamedTuple
 
 from runtime.diagnosis.arrival_times import (
+    AgentOnHost,
     GroupTimes,
-    Host,
     RankWait,
     StepWaits,
     WorldSummary,
@@ -70,15 +70,17 @@ class JobReading:
     """
 
     def __init__(
-        self, hosts: Mapping[Host, Mapping[str, WorldSummary]], measured_until: Mapping[str, float]
+        self,
+        hosts: Mapping[AgentOnHost, Mapping[str, WorldSummary]],
+        measured_until: Mapping[str, float],
     ) -> None:
-        summaries_by_world: dict[str, dict[Host, WorldSummary]] = defaultdict(dict)
+        summaries_by_world: dict[str, dict[AgentOnHost, WorldSummary]] = defaultdict(dict)
         for host, worlds in hosts.items():
             for world, summary in worlds.items():
                 summaries_by_world[world][host] = summary
         self._hosts = hosts
         self._worlds = {
-            world: _World(summaries, measured_until.get(world, -math.inf))
+            world: _WorldReading(summaries, measured_until.get(world, -math.inf))
             for world, summaries in summaries_by_world.items()
             if _has_all_members(list(summaries.values()))
         }
@@ -92,16 +94,16 @@ class JobReading:
         """Return the roles whose ranks have all answered, but have recorded no whole step."""
         return sorted({world.role for world in self._worlds.values() if not world.has_steps})
 
-    def select_times(self) -> dict[Host, dict[str, WorldTimes]]:
+    def select_times(self) -> dict[AgentOnHost, dict[str, WorldTimes]]:
         """Return what each host needs to measure the new steps."""
-        times: dict[Host, dict[str, WorldTimes]] = {host: {} for host in self._hosts}
+        times: dict[AgentOnHost, dict[str, WorldTimes]] = {host: {} for host in self._hosts}
         for name, world in self._worlds.items():
             for host in world.summaries:
                 times[host][name] = world.select_times(host)
         return times
 
     def measure_steps(
-        self, hosts: Mapping[Host, Mapping[str, Sequence[StepWaits]]]
+        self, hosts: Mapping[AgentOnHost, Mapping[str, Sequence[StepWaits]]]
     ) -> dict[str, list[MeasuredStep]]:
         """Return the new steps of each default group whose hosts have all sent their waits."""
         return {
@@ -111,10 +113,12 @@ class JobReading:
         }
 
 
-class _World:
+class _WorldReading:
     """The ranks of one default group, with the times at which all members have met."""
 
-    def __init__(self, summaries: Mapping[Host, WorldSummary], measured_until: float) -> None:
+    def __init__(
+        self, summaries: Mapping[AgentOnHost, WorldSummary], measured_until: float
+    ) -> None:
         self.summaries = summaries
         self._names = {
             rank: WorkerOnHost(worker, host.name)
@@ -144,18 +148,18 @@ class _World:
         recorded_since = max(summary.recorded_since for summary in self.summaries.values())
         return sorted(end for end in ends if end >= recorded_since)
 
-    def select_times(self, host: Host) -> WorldTimes:
+    def select_times(self, host: AgentOnHost) -> WorldTimes:
         groups = {name: self._groups[name] for name in self.summaries[host].groups}
         return WorldTimes(groups, self._boundaries, self._first_summary.bucket_sizes)
 
-    def measure_steps(self, hosts: Mapping[Host, Sequence[StepWaits]]) -> list[MeasuredStep]:
+    def measure_steps(self, hosts: Mapping[AgentOnHost, Sequence[StepWaits]]) -> list[MeasuredStep]:
         return [
             self._measure_step({host: steps[index] for host, steps in hosts.items()}, begin, end)
             for index, (begin, end) in enumerate(pairwise(self._boundaries))
         ]
 
     def _measure_step(
-        self, hosts: Mapping[Host, StepWaits], begin: float, end: float
+        self, hosts: Mapping[AgentOnHost, StepWaits], begin: float, end: float
     ) -> MeasuredStep:
         """Work out the delay of each rank from the waits of one step."""
         waits: dict[int, RankWait] = {}

@@ -31,7 +31,7 @@ from runtime.base.wall_clock import read_wall_clock
 from runtime.calls.endpoint import Endpoint
 from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, Sample
 from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
-from runtime.diagnosis.host_waits import HostRecord
+from runtime.diagnosis.host_waits import HostReading
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
 from runtime.plan.worker_spec import WorkerSpec
@@ -70,7 +70,7 @@ class HostInspector(aio.Service):
         self._stack_reader = OutsideStackReader()
         self._work_under_way: dict[tuple[str, ...], asyncio.Task[Any]] = {}
         """By the kind of work and the addresses of its workers, the task that is doing it."""
-        self._record = HostRecord()
+        self._reading = HostReading()
         """The reading that was last summarized, until its waits have been measured."""
         endpoint.export(look_messages.METHOD, self._serve_request)
 
@@ -221,13 +221,13 @@ class HostInspector(aio.Service):
         workers = {
             spec.info.name: answer for spec, answer in zip(specs, answers, strict=True) if answer
         }
-        self._record = HostRecord()
-        return await asyncio.to_thread(self._record.summarize, workers, clock)
+        self._reading = HostReading()
+        return await asyncio.to_thread(self._reading.summarize, workers, clock)
 
     async def _measure_waits(self, times: dict[str, WorldTimes]) -> dict[str, list[StepWaits]]:
-        record = self._record
-        self._record = HostRecord()
-        return await asyncio.to_thread(record.measure_waits, times)
+        reading = self._reading
+        self._reading = HostReading()
+        return await asyncio.to_thread(reading.measure_waits, times)
 
     async def _serve_request(self, data: object) -> Any:
         """Carry out the request of an agent, and return the encoded answer."""

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.diagnosis.arrival_times import ClockOffset, merge_times, pack_times
-from runtime.diagnosis.host_waits import HostRecord
+from runtime.diagnosis.host_waits import HostReading
 from runtime.diagnosis.rank_blocks import fold_ranks
 from runtime.diagnosis.rank_waits import MeasuredStep
 from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
@@ -175,7 +175,7 @@ def test_what_a_host_sends_does_not_grow_with_the_job():
         group = ProcessGroupState("0", "", fold_ranks(tuple(range(rank_count))), 0)
         entered_at = tuple((number, number / 100) for number in range(2000))
         arrivals = Arrivals(group, entered_at, (("nccl:all_reduce", 10),) * 2000)
-        summary = HostRecord().summarize({"t-0": [arrivals]}, ClockOffset())
+        summary = HostReading().summarize({"t-0": [arrivals]}, ClockOffset())
         return len(msgspec.msgpack.encode(summary))
 
     assert count_bytes(8192) == count_bytes(256)

@@ -15,9 +15,14 @@ from bench.scale_job import ROLE, list_ranks, name_host, name_worker
 from bench.scale_recorders import STEP_S, FlightRecorders, Reading
 from runtime.agent.inspection.inspector import HostInspector
 from runtime.base.wait_records import OpenWait
-from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
 from runtime.diagnosis.looks import WorkerActivity, WorkerLook
 from runtime.diagnosis.rank_blocks import fold_ranks
+from runtime.diagnosis.slowness.arrival_times import (
+    ClockOffset,
+    StepWaits,
+    WorldSummary,
+    WorldTimes,
+)
 from runtime.diagnosis.worker_state import (
     DEFAULT_GROUP,
     SOME_COLLECTIVE,

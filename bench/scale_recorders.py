@@ -13,8 +13,13 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from bench.scale_job import RANKS_PER_HOST, list_ranks, name_worker
-from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
-from runtime.diagnosis.host_waits import HostReading
+from runtime.diagnosis.slowness.arrival_times import (
+    ClockOffset,
+    StepWaits,
+    WorldSummary,
+    WorldTimes,
+)
+from runtime.diagnosis.slowness.host_waits import HostReading
 from runtime.diagnosis.worker_state import Arrivals, ProcessGroupState
 
 STEP_S = 5.0

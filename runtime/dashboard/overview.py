@@ -11,7 +11,7 @@ from typing import Any
 from runtime.base.text.phrases import fold_names
 from runtime.base.wait_records import QueueLevel
 from runtime.dashboard.usage import UsageDescriber
-from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.slowness.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import describe_state
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.highlights import describe_call, describe_version, list_highlights

@@ -10,5 +10,5 @@ its main work. A *culprit* is a worker that a verdict names.
 
 A *world* is the ranks of one default process group of `torch.distributed`. An *arrival* is the time
 at which a rank has entered a collective. Slow ranks are found from these, in the way that
-`arrival_times.py` describes.
+`slowness/` describes.
 """

@@ -30,10 +30,15 @@ from runtime.base.messages import decode, encode
 from runtime.base.wall_clock import read_wall_clock
 from runtime.calls.endpoint import Endpoint
 from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, Sample
-from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
-from runtime.diagnosis.host_waits import HostReading
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
+from runtime.diagnosis.slowness.arrival_times import (
+    ClockOffset,
+    StepWaits,
+    WorldSummary,
+    WorldTimes,
+)
+from runtime.diagnosis.slowness.host_waits import HostReading
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
 from runtime.status.progress import read_progress

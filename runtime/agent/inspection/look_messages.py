@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from runtime.base.messages import Request
-from runtime.diagnosis.arrival_times import ClockOffset, StepWaits, WorldSummary, WorldTimes
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.slowness.arrival_times import (
+    ClockOffset,
+    StepWaits,
+    WorldSummary,
+    WorldTimes,
+)
 
 METHOD = "agent.inspect"
 

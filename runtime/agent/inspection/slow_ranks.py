@@ -14,8 +14,12 @@ from collections.abc import Callable, Sequence
 from runtime.agent.inspection.job_looks import JobInspector
 from runtime.base.concurrency import aio
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.rank_waits import JobReading
-from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_obstacles, describe_slow_rank
+from runtime.diagnosis.slowness.rank_waits import JobReading
+from runtime.diagnosis.slowness.slow_ranks import (
+    SlowRankHistory,
+    describe_obstacles,
+    describe_slow_rank,
+)
 from runtime.diagnosis.verdicts import SlowRank
 from runtime.errors import RuntimeFault
 from runtime.status.history.event_log import JobEvent

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.diagnosis.arrival_times import ClockOffset, merge_times, pack_times
-from runtime.diagnosis.host_waits import HostReading
 from runtime.diagnosis.rank_blocks import fold_ranks
-from runtime.diagnosis.rank_waits import MeasuredStep
-from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
+from runtime.diagnosis.slowness.arrival_times import ClockOffset, merge_times, pack_times
+from runtime.diagnosis.slowness.host_waits import HostReading
+from runtime.diagnosis.slowness.rank_waits import MeasuredStep
+from runtime.diagnosis.slowness.slow_ranks import SlowRankHistory, describe_slow_rank
 from runtime.diagnosis.worker_state import Arrivals, ProcessGroupState
 from tests.support.simulated_arrivals import (
     HostArrivals,

@@ -9,10 +9,10 @@ from runtime.agent.inspection import slow_ranks, watcher_client
 from runtime.agent.inspection.job_looks import JobInspector
 from runtime.agent.inspection.monitor import HangMonitor, MonitorOutlets
 from runtime.control.membership.records import JobNode
-from runtime.diagnosis.arrival_times import ClockOffset
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
-from runtime.diagnosis.slow_ranks import SlowRankHistory
+from runtime.diagnosis.slowness.arrival_times import ClockOffset
+from runtime.diagnosis.slowness.slow_ranks import SlowRankHistory
 from runtime.errors import PeerLostError, RuntimeFault
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment

@@ -17,7 +17,8 @@ from itertools import pairwise
 from statistics import median_high
 from typing import NamedTuple
 
-from runtime.diagnosis.arrival_times import (
+from runtime.diagnosis.rank_blocks import unfold_ranks
+from runtime.diagnosis.slowness.arrival_times import (
     AgentOnHost,
     GroupTimes,
     RankWait,
@@ -26,7 +27,6 @@ from runtime.diagnosis.arrival_times import (
     WorldTimes,
     merge_times,
 )
-from runtime.diagnosis.rank_blocks import unfold_ranks
 from runtime.job import parse_actor_name
 
 _MAX_RANK_STEPS = 128_000

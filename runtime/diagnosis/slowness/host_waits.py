@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from runtime.diagnosis.arrival_times import (
+from runtime.diagnosis.slowness.arrival_times import (
     ClockOffset,
     GroupTimes,
     RankWait,
@@ -22,7 +22,7 @@ from runtime.diagnosis.arrival_times import (
     merge_times,
     pack_times,
 )
-from runtime.diagnosis.step_boundaries import (
+from runtime.diagnosis.slowness.step_boundaries import (
     CollectiveShape,
     find_bucket_sizes,
     find_step_boundaries,

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from runtime.diagnosis.rank_waits import MeasuredStep, WorkerOnHost
+from runtime.diagnosis.slowness.rank_waits import MeasuredStep, WorkerOnHost
 from runtime.diagnosis.verdicts import SlowRank
 from runtime.errors import join_names
 

@@ -33,7 +33,7 @@ def prepare_python(package: str) -> str:
 
 
 def prepare_torchao() -> str:
-    """Return a folder for the import path that has only torchao, which is installed at first use."""
+    """Return a folder for the import path that has only torchao. Install that at first use."""
     folder = _locate_folder("torchao")
     if not folder.exists():
         install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "torchao"]

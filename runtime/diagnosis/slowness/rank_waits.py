@@ -91,8 +91,13 @@ class JobReading:
         return {worker for summary in summaries for worker in summary.workers}
 
     def list_roles_without_steps(self) -> list[str]:
-        """Return the roles whose ranks have all answered, but have recorded no whole step."""
-        return sorted({world.role for world in self._worlds.values() if not world.has_steps})
+        """Return the roles whose recorders are full, but hold no whole step.
+
+        If a recorder still has room, there were no steps to miss. The role is starting, or it makes
+        collectives only at its start, as many engines do.
+        """
+        worlds = [world for world in self._worlds.values() if not world.has_steps]
+        return sorted({world.role for world in worlds if world.has_dropped_collectives()})
 
     def select_times(self) -> dict[AgentOnHost, dict[str, WorldTimes]]:
         """Return what each host needs to measure the new steps."""
@@ -147,6 +152,10 @@ class _WorldReading:
         }
         recorded_since = max(summary.recorded_since for summary in self.summaries.values())
         return sorted(end for end in ends if end >= recorded_since)
+
+    def has_dropped_collectives(self) -> bool:
+        """Return whether some recorder no longer holds the first collective of a group."""
+        return any(next(times.iterate_numbers(), None) != 1 for times in self._groups.values())
 
     def select_times(self, host: AgentOnHost) -> WorldTimes:
         groups = {name: self._groups[name] for name in self.summaries[host].groups}

@@ -101,9 +101,9 @@ def describe_slow_rank(rank: SlowRank) -> str:
 def describe_obstacles(unread: list[str], roles_without_steps: Sequence[str]) -> list[str]:
     """Return the notes for hosts and workers that gave no record, and for roles with no step."""
     notes = [
-        f"cannot tell whether a rank of {role} is slow: torch's flight recorder shows fewer than "
-        "three steps. It keeps TORCH_FR_BUFFER_SIZE collectives (default 2000), so raise that if "
-        "three steps have more"
+        f"cannot tell whether a rank of {role} is slow: torch's flight recorder is full, but holds "
+        "fewer than three training steps. If this role trains, raise TORCH_FR_BUFFER_SIZE (default "
+        "2000) until the collectives of three steps fit"
         for role in roles_without_steps
     ]
     if unread:

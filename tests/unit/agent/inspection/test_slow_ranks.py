@@ -190,6 +190,13 @@ async def test_steps_that_do_not_fit_into_the_recorder_are_noted(monkeypatch):
     assert "TORCH_FR_BUFFER_SIZE" in note
 
 
+async def test_ranks_that_have_met_only_at_their_start_are_not_noted(monkeypatch):
+    inspector = SimulatedInspector(monkeypatch, step=lambda job: None)
+    inspector.job.meet("all_reduce", 1)
+    finder = await read_once(inspector)
+    assert finder.notes == []
+
+
 async def test_only_a_few_clocks_are_compared_at_a_time(monkeypatch):
     inspector = SimulatedInspector(monkeypatch, host_count=40)
     await read_once(inspector)

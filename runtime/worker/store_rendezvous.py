@@ -8,7 +8,8 @@ torchrun counts on each node by itself. Each *round* therefore finds out who is 
 2. Rank 0 answers each token that it finds by writing its own to `called/<token>`. The token of
    rank 0 is the name of the round.
 3. A rank that is alive reads that, and confirms at `<round>/here/<token>`.
-4. Rank 0 writes all confirmed records to `<round>/records`.
+4. Rank 0 writes all confirmed records to `<round>/records`. Until then, it lists the ranks that
+   have not confirmed at `<round>/missing`.
 
 All later keys begin with the name of the round. Only public keys and addresses go through the
 store, because it is as open as torch leaves it.
@@ -102,8 +103,21 @@ class StoreRendezvous:
             answer = self._poll_until_result(lambda: self._read_key(f"called/{token}", problem))
             self._round_token = answer.decode()
             self.put(f"here/{token}", "1")
-        records: list[dict[str, Any]] = self.get("records", "rank 0 has not gathered all ranks")
-        return records
+        return self._wait_for_records()
+
+    def _wait_for_records(self) -> list[dict[str, Any]]:
+        """Return the records of all ranks, or raise an error that names the missing ranks."""
+        problem = "rank 0 has not gathered all ranks"
+        try:
+            records: list[dict[str, Any]] = self.get("records", problem)
+            return records
+        except RendezvousError as error:
+            if error.missing or not self._is_past_deadline():
+                raise
+        # Name the ranks that rank 0 still waits for. It has begun to wait later than this rank, and
+        # the launcher may end it as soon as this one fails.
+        missing = self.get("missing", problem)
+        raise RendezvousError(self._describe_missing_ranks(missing), _name_ranks(missing))
 
     def put(self, name: str, value: Any) -> None:
         """Publish a JSON value to the other ranks of this round."""
@@ -158,18 +172,20 @@ class StoreRendezvous:
         records = {0: own_record}
         answered_tokens: set[str] = set()
 
-        def check_once() -> bool | None:
+        def check_once() -> list[int] | None:
             was_late = self._is_past_deadline()
+            count_before = len(records)
             self._call_store(self._poll_missing_ranks, records, answered_tokens)
-            if was_late or len(records) == len(all_ranks):
-                return True
+            missing = [rank for rank in all_ranks if rank not in records]
+            if was_late or not missing:
+                return missing
+            if len(records) > count_before:
+                self.put("missing", missing)
             return None
 
-        self._poll_until_result(check_once)
-        missing = [rank for rank in all_ranks if rank not in records]
+        missing = self._poll_until_result(check_once)
         if missing:
-            names = [f"rank {rank}" for rank in missing]
-            self.put_error("records", self._describe_missing_ranks(missing), names)
+            self.put_error("records", self._describe_missing_ranks(missing), _name_ranks(missing))
         else:
             self.put("records", [records[rank] for rank in all_ranks])
 
@@ -310,6 +326,10 @@ class StoreRendezvous:
 def _import_distributed() -> Any:
     """Import `torch.distributed`, without types: torch does not declare its stores."""
     return importlib.import_module("torch.distributed")
+
+
+def _name_ranks(ranks: Sequence[int]) -> list[str]:
+    return [f"rank {rank}" for rank in ranks]
 
 
 def _iterate_store_addresses(location: StoreLocation) -> Iterator[tuple[str, int]]:

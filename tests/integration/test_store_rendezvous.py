@@ -85,6 +85,16 @@ def test_ranks_that_rank_0_does_not_call_say_so(
     assert said == "rank 0 has not called runtime.init() within 0.3 s"
 
 
+def test_a_rank_whose_time_ends_before_that_of_rank_0_names_the_missing_rank(served):
+    place = StoreLocation((HOST,), (served.port,), is_served=True)
+    with ThreadPoolExecutor(1) as pool:
+        rank_0 = pool.submit(meet, place, {0: "a"}, size=3, timeout=60)
+        (said,) = meet(place, {1: "b"}, size=3, timeout=1)
+        meet(place, {2: "c"}, size=3)  # This lets rank 0 end.
+        assert rank_0.result() == [["a", "b", "c"]]
+    assert said.startswith("rank 2 has not called runtime.init() within 1 s")
+
+
 def test_the_store_is_found_at_whichever_address_leads_to_it(served: Served) -> None:
     place = StoreLocation((*["no..name"] * 10, HOST), (served.port,), is_served=True)
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2

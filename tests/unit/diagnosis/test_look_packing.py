@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgpack
 
 from runtime.base.messages import decode, encode
+from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.look_packing import PackedLook, pack_look, unpack_look
 from runtime.diagnosis.looks import ChildLook, JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack, WorkerState
@@ -24,4 +25,18 @@ def test_a_look_at_512_workers_with_deep_stacks_arrives_whole_in_under_a_megabyt
 
     data = msgpack.packb(encode(pack_look(look)))
     assert len(data) < 1_000_000
+    assert unpack_look(decode(msgpack.unpackb(data), PackedLook)) == look
+
+
+def test_a_list_of_awaited_workers_that_many_waits_share_travels_once() -> None:
+    late = tuple(f"late-{rank}" for rank in range(64))
+    workers = []
+    for rank in range(64):
+        waits = (OpenWait("lock", "a", (f"holder-{rank}",)), OpenWait("barrier", "b", late))
+        activity = WorkerActivity(f"trainer-{rank}", "trainer", rank, "h1", rank)
+        workers.append(WorkerLook(activity, "asleep", state=WorkerState(waits=waits)))
+    look = JobLook(workers)
+
+    data = msgpack.packb(encode(pack_look(look)))
+    assert data.count(b"late-63") == 1
     assert unpack_look(decode(msgpack.unpackb(data), PackedLook)) == look

@@ -67,7 +67,7 @@ class Life:
 
     def note_loop_error(self, loop: asyncio.AbstractEventLoop, error: dict[str, Any]) -> None:
         loop.default_exception_handler(error)
-        self.problems.append(error["message"])
+        self.problems.append(f"{error['message']}\n")
 
     def close(self) -> None:
         """Silence the made-up peers, before the agent's tasks are cancelled."""
@@ -112,7 +112,7 @@ class Life:
     async def show_status(self) -> None:
         status = await self._ask_as_command(messages.StatusRequest(with_details=True))
         silent_hosts = [host for host in status.hosts.values() if isinstance(host, str)]
-        assert not silent_hosts, silent_hosts
+        assert not silent_hosts, f"{len(silent_hosts)} hosts are called silent"
 
     async def show_dashboard(self) -> None:
         """Ask what an opened page asks: for the status, and all workers for their queues."""
@@ -240,7 +240,7 @@ async def play_life(hosts: int, names: Collection[str], folder: Path, loop: CpuT
                 cost = await life.measure(step.play)
                 figures = {key: round(seconds, 4) for key, seconds in cost._asdict().items()}
                 print(json.dumps({"step": name, **figures}), flush=True)
-    assert not life.problems, "".join(life.problems)
+                assert not life.problems, "".join(life.problems)
 
 
 def main() -> None:

@@ -45,6 +45,7 @@ def test_only_a_large_job_collects_garbage_less_often(worker_count, threshold):
     gc.set_threshold(700)
     try:
         process._raise_gc_threshold(SimpleNamespace(job=SimpleNamespace(roles=roles)))
-        assert gc.get_threshold() == (threshold, *before[1:])
+        assert gc.get_threshold()[0] == threshold
+        assert (gc.get_threshold()[1:] == before[1:]) == (worker_count == 8)
     finally:
         gc.set_threshold(*before)

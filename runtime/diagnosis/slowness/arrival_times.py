@@ -45,6 +45,8 @@ class GroupTimes(Payload):
     first_entries: bytes
     """An array of doubles. In a broadcast or a scatter, only the first member's entry counts."""
     last_entries: bytes
+    recorder_count: int = 1
+    """How many members these times are from."""
     clock_error_s: float = 0.0
     """By how much the difference between the times of two members can be wrong."""
 
@@ -135,4 +137,6 @@ def merge_times(parts: Sequence[GroupTimes]) -> GroupTimes:
     # Use comprehensions, and not `map`, which would hold the GIL for all of a large group.
     first_entries = [min(column) for column in zip(*first_rows, strict=True)]
     last_entries = [max(column) for column in zip(*last_rows, strict=True)]
-    return pack_times(parts[0].member_blocks, sorted(common), first_entries, last_entries)
+    merged = pack_times(parts[0].member_blocks, sorted(common), first_entries, last_entries)
+    merged.recorder_count = sum(part.recorder_count for part in parts)
+    return merged

@@ -26,6 +26,7 @@ from runtime.diagnosis.slowness.arrival_times import (
     WorldSummary,
     WorldTimes,
     merge_times,
+    pack_times,
 )
 from runtime.job import parse_actor_name
 
@@ -155,7 +156,7 @@ class _WorldReading:
 
     def has_dropped_collectives(self) -> bool:
         """Return whether some recorder no longer holds the first collective of a group."""
-        return any(next(times.iterate_numbers(), None) != 1 for times in self._groups.values())
+        return any(next(times.iterate_numbers(), 1) != 1 for times in self._groups.values())
 
     def select_times(self, host: AgentOnHost) -> WorldTimes:
         groups = {name: self._groups[name] for name in self.summaries[host].groups}
@@ -216,7 +217,11 @@ def _merge_groups(summaries: Sequence[WorldSummary]) -> dict[str, GroupTimes]:
 
     groups = {}
     for group, hosts in summaries_by_group.items():
-        groups[group] = merge_times([host.groups[group] for host in hosts])
+        times = merge_times([host.groups[group] for host in hosts])
+        if times.recorder_count < len(unfold_ranks(times.member_blocks)):
+            # Ignore the group's collectives. The member that has no record may have come last.
+            times = pack_times(times.member_blocks, [], [], [])
         if len(hosts) > 1:
-            groups[group].clock_error_s = sum(sorted(host.clock_error_s for host in hosts)[-2:])
+            times.clock_error_s = sum(sorted(host.clock_error_s for host in hosts)[-2:])
+        groups[group] = times
     return groups

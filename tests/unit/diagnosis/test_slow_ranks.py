@@ -157,6 +157,23 @@ def test_the_delays_do_not_depend_on_how_the_ranks_are_divided_among_hosts(step,
     assert list(on_one_host) == ["t-1"]
 
 
+@pytest.mark.parametrize("host_size", [1, 4])
+def test_a_group_of_which_one_member_has_no_record_is_ignored(host_size):
+    def step(job):
+        job.clocks[1] += 0.5
+        job.meet("all_reduce", 10, (0, 1, 2, 3))
+        job.clocks[4] += 0.5
+        plain_step(job)
+
+    def read_without_small_group_of_rank_2(job):
+        hosts = read_hosts_of(host_size)(job)
+        del hosts[f"h{2 // host_size}"].workers["t-2"][0]
+        return hosts
+
+    assert "t-1" in SimulatedJob(5).run(step)
+    assert SimulatedJob(5).run(step, read_hosts=read_without_small_group_of_rank_2) == {}
+
+
 def test_a_slow_loader_is_named_among_1024_ranks_whose_steps_have_many_collectives():
     def load_and_step(job):
         job.clocks[5] += 0.25

@@ -118,6 +118,7 @@ class Training:
             waiting_for="" if is_asleep else SOME_COLLECTIVE,
             progress_count=900,
             collectives_done=_COLLECTIVES_DONE if self.reports_collectives else 0,
+            has_process_group=True,
         )
 
     def describe_state(self, activity: WorkerActivity) -> WorkerState:

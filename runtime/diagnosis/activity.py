@@ -212,6 +212,7 @@ class ActivityTracker:
             memory_bytes=self._latest.memory_bytes,
             progress_count=self._progress_count,
             collectives_done=self._pulse.collectives_done,
+            has_process_group=self._pulse.has_process_group,
             calls_served=self._pulse.calls_served,
             items_moved=self._pulse.items_moved,
             held_bytes=self._pulse.held_bytes,

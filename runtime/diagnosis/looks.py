@@ -69,6 +69,7 @@ class WorkerActivity(Payload):
     not counted here.
     """
     collectives_done: int = 0
+    has_process_group: bool = False
     calls_served: int = 0
     items_moved: int = 0
     serving_s: float | None = None

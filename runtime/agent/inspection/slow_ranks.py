@@ -48,6 +48,8 @@ class SlowRankFinder(aio.Service):
         self._history = SlowRankHistory()
         self._ranks: set[tuple[str, int]] = set()
         """The name and incarnation of each worker that has completed a collective."""
+        self._workers_with_groups: set[str] = set()
+        """The ranks that should have a record. One that has destroyed its groups has none."""
 
     @property
     def slow_ranks(self) -> list[SlowRank]:
@@ -84,6 +86,9 @@ class SlowRankFinder(aio.Service):
         if not self._ranks <= ranks:
             self._history = SlowRankHistory()
         self._ranks = ranks
+        self._workers_with_groups = {
+            each.name for each in activities if each.collectives_done and each.has_process_group
+        }
 
     async def _close_window(self) -> None:
         """Add the steps since the last window, and log the ranks that have become slow."""
@@ -95,7 +100,7 @@ class SlowRankFinder(aio.Service):
         steps_by_world = await asyncio.to_thread(reading.measure_steps, waits)
 
         unread = [host.name for host in answers if host not in waits]
-        unread += sorted({name for name, _ in self._ranks} - reading.list_workers())
+        unread += sorted(self._workers_with_groups - reading.list_workers())
         obstacles = describe_obstacles(unread, reading.list_roles_without_steps())
         known_names = {rank.worker for rank in self.slow_ranks}
         self._history.add_window(steps_by_world, obstacles)

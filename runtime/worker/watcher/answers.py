@@ -75,6 +75,7 @@ class AnswerBuilder:
             items_moved=items_moved,
             update_steps=waits.progress.update_steps,
             collectives_done=collectives_done,
+            has_process_group=self._recorder.has_process_group(),
             is_waiting=oldest_wait is not None or is_in_collective,
             waiting_for=waiting_for,
             serving_s=None if oldest_call is None else oldest_call.seconds,

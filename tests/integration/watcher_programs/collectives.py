@@ -144,8 +144,10 @@ def check_group_that_the_recorder_has_forgotten():
 
 def check_group_made_anew():
     old_world = watchers.fetch_state(own_spec).groups[0].world
+    watchers.wait_for_pulse(own_spec, lambda pulse: pulse.has_process_group)
     dist.destroy_process_group()
     assert watchers.fetch_state(own_spec).groups == ()
+    watchers.wait_for_pulse(own_spec, lambda pulse: not pulse.has_process_group)
     dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=rank, world_size=3)
     with come_late("all_reduce") as seen:
         assert seen is None or (seen.last_entered == 1 and seen.world != old_world)

@@ -31,6 +31,7 @@ class SimulatedInspector(JobInspector):
         self.reading_count = 0
         self.silent_hosts = set()
         self.silent_ranks = set()
+        self.has_process_group = True
         self.most_clock_questions = 0
         self._clock_questions = 0
         self._step = step
@@ -75,8 +76,9 @@ class SimulatedInspector(JobInspector):
         return SimpleNamespace(nodes=nodes)
 
     async def fetch_activity(self):
+        counters = {"collectives_done": 1, "has_process_group": self.has_process_group}
         return [
-            WorkerActivity(f"t-{rank}", "t", rank, "h1", 7, self.incarnation, collectives_done=1)
+            WorkerActivity(f"t-{rank}", "t", rank, "h1", 7, self.incarnation, **counters)
             for rank in self.job.everybody
         ]
 
@@ -160,6 +162,14 @@ async def test_a_silent_host_or_rank_is_noted_until_it_answers_again(monkeypatch
 
     inspector.silent_ranks = set()
     await finder._close_window()
+    assert finder.notes == []
+
+
+async def test_ranks_that_have_destroyed_their_groups_are_not_noted(monkeypatch):
+    inspector = SimulatedInspector(monkeypatch)
+    inspector.silent_ranks = set(inspector.job.everybody)
+    inspector.has_process_group = False
+    finder = await read_once(inspector)
     assert finder.notes == []
 
 

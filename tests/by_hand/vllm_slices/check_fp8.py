@@ -1,9 +1,12 @@
 """Compare updates of models that vLLM quantizes to FP8 with a load from files, bit for bit.
 
-    peer-runtime launch --nproc-per-node 2 tests/by_hand/vllm_slices/check_fp8.py
+    peer-runtime launch -n 2 tests/by_hand/vllm_slices/check_fp8.py
 
-It also checks which modes run a collective while they load, since the manual advises against those.
-vLLM's own code quantizes and loads. The kernels of GPUs are replaced, so nothing is generated.
+`python -m tests.by_hand.vllm_cpu.run COMMAND` runs that command with vLLM on the CPU.
+
+This also checks which modes run a collective while they load, since the manual advises against
+those. vLLM's own code quantizes and loads. The kernels of GPUs are replaced, so nothing is
+generated.
 """
 
 import os

@@ -1,7 +1,8 @@
 """Compare updates and exports of many architectures with vLLM's load from files, bit for bit.
 
-    peer-runtime launch --nproc-per-node 1 tests/by_hand/vllm_slices/survey.py [MODEL...]
+    peer-runtime launch -n 1 tests/by_hand/vllm_slices/survey.py [MODEL...]
 
+`python -m tests.by_hand.vllm_cpu.run COMMAND` runs that command with vLLM on the CPU.
 Before each update, all parameters are overwritten, as a sleep at level 2 would discard them.
 """
 

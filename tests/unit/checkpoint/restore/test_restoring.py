@@ -308,4 +308,6 @@ def test_plain_data_costs_no_call_for_each_number(tmp_path, is_filled):
     finally:
         sys.setprofile(None)
     assert state["buffer"] == buffer
-    assert events.count("call") < 5000
+    # A call for each number would add at least 25,000. The limit leaves room for the other calls,
+    # which grow with the number of processes on the machine.
+    assert events.count("call") < 20_000

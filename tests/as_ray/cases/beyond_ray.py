@@ -1,5 +1,6 @@
 """Promises of our `ray` that Ray 2.60 does not keep."""
 
+import gc
 import os
 import re
 import sys
@@ -44,9 +45,11 @@ def test_no_call_reaches_a_killed_actor_although_its_death_is_not_awaited():
 def test_a_wait_runs_no_python_code_for_the_references_behind_a_ready_one():
     def count_calls(refs):
         events = []
+        gc.disable()  # The collector would run the destructors of other objects.
         sys.setprofile(lambda _frame, event, _argument: events.append(event))
         ray.wait(refs)
         sys.setprofile(None)
+        gc.enable()
         return events.count("call")
 
     refs = [ray.put(number) for number in range(200)]

@@ -4,7 +4,7 @@ import pytest
 
 from runtime.control.locks import AcquireLock, Locks, ReleaseLock
 from runtime.control.state_machine import CallId
-from tests.support.line_counter import LineCounter
+from tests.support.work_counters import LineCounter
 
 
 @pytest.mark.parametrize("do_holders_die", [False, True])

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -49,6 +48,7 @@ from runtime.control.shard_leases.messages import (
 from runtime.control.state_machine import CallId, Fail, Reply
 from runtime.status.outcome import build_outcome
 from runtime.status.report import Outcome, format_failure_box
+from tests.support.work_counters import LineCounter
 
 
 class Start:
@@ -110,20 +110,9 @@ class Start:
 
 def lines_run(work: Callable[[int], object], size: int) -> int:
     """A measure of work that does not depend on the machine's load."""
-    lines = 0
-
-    def count(*_: object) -> Any:
-        nonlocal lines
-        lines += 1
-        return count
-
-    before = sys.gettrace()
-    sys.settrace(count)
-    try:
+    with LineCounter() as lines:
         work(size)
-    finally:
-        sys.settrace(before)
-    return lines
+    return lines.count
 
 
 def test_the_users_waits_are_listed_without_a_log_entry_and_long_polls_are_not() -> None:

@@ -13,8 +13,8 @@ from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import Verdict, WorkerWait, pack_waits, unpack_waits
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.status.history import event_log
-from tests.support.line_counter import LineCounter
 from tests.support.simulated_looks import make_role, make_trainers, take_looks
+from tests.support.work_counters import LineCounter
 
 
 def wait_in_collective(half):

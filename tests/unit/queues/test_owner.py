@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import random
-import sys
 from collections.abc import Coroutine
 from types import SimpleNamespace
 from typing import Any
@@ -18,7 +16,7 @@ from runtime.queues import owner as owner_module
 from runtime.queues.messages import GetItems, GetResult, PutItems, PutResult, ReturnItems
 from runtime.queues.owner import QueueOwner
 from runtime.wire.codec import Encoded, split_payloads
-from tests.support.line_counter import LineCounter
+from tests.support.work_counters import LineCounter
 
 pytestmark = pytest.mark.looptime
 
@@ -385,25 +383,13 @@ async def count_lines_of_operations(depth: int) -> int:
     puts = [
         queue.owner.put(PutItems(version, False, None), items(0)) for version in range(2 * depth)
     ]
-    lines = itertools.count()
-
-    def trace(frame, event, arg):
-        if "runtime/queues" not in frame.f_code.co_filename:
-            return None
-        next(lines)
-        return trace
-
-    previous = sys.gettrace()
-    sys.settrace(trace)
-    try:
+    with LineCounter("runtime/queues") as lines:
         for version in range(20):
             await queue.get(2, version=3 * version, lease=True)
             queue.owner.settle_lease("c", queue.calls, 0, is_acknowledged=False)
             queue.owner.settle_lease("c", queue.calls, 1, is_acknowledged=True)
-    finally:
-        sys.settrace(previous)
     assert sum(put.done() for put in puts) > depth
-    return next(lines)
+    return lines.count
 
 
 async def test_the_work_of_an_operation_does_not_grow_with_the_depth() -> None:

@@ -1,6 +1,5 @@
 """No process pays for senders times tensors. These tests count steps and bytes, and not time."""
 
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +17,7 @@ from runtime.weights.receive.kept_plans import KeptPlans
 from runtime.weights.receive.receiving import IncomingTransfer
 from runtime.weights.send.published_copy import PublishedCopy
 from tests.support.played_transfers import CPU, do_nothing, index_offers, plan_for
+from tests.support.work_counters import LineCounter
 
 SHAPE_BY_NAME = {"q": (64, 8), "k": (21, 8), "o": (64, 8), "norm": (5,), "expert": (32, 4)}
 """Among 16 senders, the shards of `k` are uneven, and most of `norm` are empty."""
@@ -45,20 +45,9 @@ def describe_rank(scheme, rank, rank_count, layers):
 
 def count_lines(work):
     """Count the lines of Python that `work` runs."""
-    count = 0
-
-    def trace(frame, event, argument):
-        nonlocal count
-        count += event == "line"
-        return trace
-
-    previous = sys.gettrace()
-    sys.settrace(trace)
-    try:
+    with LineCounter() as lines:
         work()
-    finally:
-        sys.settrace(previous)
-    return count
+    return lines.count
 
 
 def assert_layers_cost_alike(measure):

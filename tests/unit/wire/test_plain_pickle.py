@@ -5,7 +5,6 @@ import dataclasses
 import pickle
 import pickletools
 import random
-import sys
 
 import msgpack
 import numpy
@@ -15,6 +14,7 @@ import torch
 from runtime.errors import MisuseError, WireError
 from runtime.wire import codec, tensors
 from runtime.wire.value_format import EXT_PLAIN_PICKLE, LARGE_BYTES
+from tests.support.work_counters import CallCounter
 
 
 @dataclasses.dataclass
@@ -26,23 +26,17 @@ def pose_as_plain(pickled):
     return msgpack.packb(msgpack.ExtType(EXT_PLAIN_PICKLE, msgpack.packb([pickled])))
 
 
-def count_python_calls(value):
-    events = []
-    sys.setprofile(lambda frame, event, _: events.append(event))
-    try:
-        arrived = codec.decode(*codec.encode(value))
-    finally:
-        sys.setprofile(None)
-    assert arrived == value
-    return events.count("call")
-
-
 @pytest.mark.parametrize(
     "make_item",
     [float, lambda n: (n, None), lambda n: [n], lambda n: {"id": n}, lambda n: {n}, Logprob],
 )
 def test_no_python_code_runs_for_each_item(make_item):
-    assert count_python_calls({"tokens": list(map(make_item, range(20_000)))}) < 1000
+    value = {"tokens": list(map(make_item, range(20_000)))}
+    codec.decode(*codec.encode(value))  # The first time may import modules.
+    with CallCounter() as calls:
+        arrived = codec.decode(*codec.encode(value))
+    assert arrived == value
+    assert 0 < calls.count < 100
 
 
 @pytest.mark.parametrize("allows_pickle", [True, False])

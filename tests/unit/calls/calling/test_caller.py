@@ -21,7 +21,7 @@ from runtime.wire.frames import FrameLimits, check_record
 from tests.sim import network
 from tests.sim.network import NetworkSettings
 from tests.support.endpoints import count_calls, send_cast
-from tests.support.line_counter import LineCounter
+from tests.support.work_counters import LineCounter
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
 pytestmark = pytest.mark.looptime(noop_cycles=0)

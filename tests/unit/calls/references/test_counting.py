@@ -18,7 +18,7 @@ from runtime.calls.references.counting import (
     Release,
     SendReceipt,
 )
-from tests.support.line_counter import LineCounter
+from tests.support.work_counters import LineCounter
 
 OWNER = PeerAddress("owner", "somewhere")
 

@@ -18,7 +18,7 @@ from runtime.calls.handlers.handler_context import get_current_call
 from runtime.calls.serving.cycles import FIRST_PROBE_DELAY_S
 from runtime.errors import Closed, MisuseError, RemoteError, Timeout
 from tests.support.endpoints import count_calls
-from tests.support.line_counter import LineCounter
+from tests.support.work_counters import LineCounter
 from tests.unit.calls.support import Handlers, World, echo, settle, until, world
 
 FEW_S = 10.0

@@ -1,13 +1,13 @@
 """A restore puts each value where it belongs, or raises before it changes anything."""
 
 import copy
-import sys
 
 import numpy as np
 import pytest
 import torch
 
 from runtime import CheckpointError, CheckpointManager
+from tests.support.work_counters import CallCounter
 from tests.unit.checkpoint.test_writer import bits, save
 
 
@@ -294,20 +294,18 @@ def test_a_module_that_loads_by_itself_may_resize_its_buffers(round_trip):
 
 
 @pytest.mark.parametrize("is_filled", [False, True])
-def test_plain_data_costs_no_call_for_each_number(tmp_path, is_filled):
+def test_plain_data_costs_no_call_for_each_number(tmp_path, monkeypatch, is_filled):
+    # Hide the machine's processes. A restore looks among them for a writer, which costs some calls
+    # for each, and a large host has thousands.
+    monkeypatch.setattr("runtime.processes.proctable.iter_processes", lambda: iter(()))
     buffer = [{"ids": list(range(5000)), "reward": 0.5} for _ in range(10)]
     save(tmp_path, {"buffer": buffer})
     state = {"buffer": copy.deepcopy(buffer[:5]) if is_filled else []}
     manager = CheckpointManager(tmp_path)
     manager.restore()  # for the imports
 
-    events = []
-    sys.setprofile(lambda _frame, event, _argument: events.append(event))
-    try:
+    with CallCounter() as calls:
         manager.restore(state)
-    finally:
-        sys.setprofile(None)
     assert state["buffer"] == buffer
-    # A call for each number would add at least 25,000. The limit leaves room for the other calls,
-    # which grow with the number of processes on the machine.
-    assert events.count("call") < 20_000
+    # A call for each number would add at least 25,000.
+    assert calls.count < 20_000

@@ -154,9 +154,9 @@ class ReferenceCounter:
             effects += self._let_go(future_ids)
         return effects
 
-    def list_links(self) -> list[LinkKey]:
-        """Return the links on which receipts are still to come."""
-        return list(self._hand_overs)
+    def awaits_receipts(self, link: LinkKey) -> bool:
+        """Return whether receipts are still to come on `link`."""
+        return link in self._hand_overs
 
     # -- as a receiver --------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from runtime.calls.calling.caller import Caller
 from runtime.calls.calling.routes import SpawnFunction
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.future import Future
+from runtime.calls.multimap import MultiMap
 from runtime.calls.neighbours.copies import HostCopies
 from runtime.calls.references import counting, enclosed
 from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
@@ -90,6 +91,8 @@ class FutureExchange:
         self._encoding_threads = ThreadRunner("runtime-encode", threads=_ENCODING_THREADS)
         self._kept: dict[str, Future[Any]] = {}
         """The futures that the counter wants kept, by id."""
+        self._links_by_receiver: MultiMap[str, Link] = MultiMap()
+        """The links on which receipts are still to come, so that a death needs no search."""
         self.table = FutureTable(endpoint.mailbox, self._on_collected)
         self.on_first_share: Callable[[], None] | None = None
         """Is called, on any thread, when this process first passes a future on."""
@@ -147,6 +150,7 @@ class FutureExchange:
         number = _NO_RECEIPT
         if future_ids:
             number, effects = self._counter.begin_hand_over(link, future_ids)
+            self._links_by_receiver.add(link.peer, link)
             self._apply(effects)
         body = msgspec.msgpack.encode(hand_over)
         try:
@@ -159,6 +163,8 @@ class FutureExchange:
     def on_receipt(self, link: Link, number: int) -> None:
         """Let go of the futures of a hand-over, since its receiver holds them now."""
         self._apply(self._counter.end_hand_over(link, number))
+        if not self._counter.awaits_receipts(link):
+            self._links_by_receiver.discard(link.peer, link)
 
     def _make_reference(self, future: Future[Any]) -> Reference:
         owner = future.owner if isinstance(future, BorrowedFuture) else self._endpoint.address
@@ -280,16 +286,17 @@ class FutureExchange:
         if not self._counter.is_needed:
             return
         self._loop.call_later(RELEASE_DELAY_S, lambda: self._apply(self._counter.forget_peer(peer)))
-        for link in cast("list[Link]", self._counter.list_links()):
-            if link.peer == peer:
-                self.on_link_lost(link)
+        for link in self._links_by_receiver.list_values(peer):
+            self.on_link_lost(link)
 
     def on_link_lost(self, link: Link) -> None:
         """Release, after a delay, what was handed over on a link that has ended."""
         if self._counter.is_needed:
-            self._loop.call_later(
-                RELEASE_DELAY_S, lambda: self._apply(self._counter.forget_link(link))
-            )
+            self._loop.call_later(RELEASE_DELAY_S, self._forget_link, link)
+
+    def _forget_link(self, link: Link) -> None:
+        self._links_by_receiver.discard(link.peer, link)
+        self._apply(self._counter.forget_link(link))
 
     # -- the effects of the counter --------------------------------------------------------------
 

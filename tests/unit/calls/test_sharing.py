@@ -19,11 +19,12 @@ from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.references import exchange
-from runtime.errors import MisuseError, RemoteError, Timeout, ValueLostError
+from runtime.errors import CallGroupError, MisuseError, RemoteError, Timeout, ValueLostError
 from runtime.transport.base import Record
 from runtime.wire import codec, messages
 from tests.support.endpoints import count_calls
-from tests.unit.calls.support import World, settle, until
+from tests.support.work_counters import LineCounter
+from tests.unit.calls.support import World, echo, settle, until, world
 from tests.unit.calls.workers import blocking, worker
 
 
@@ -255,6 +256,36 @@ async def test_a_value_is_released_with_its_last_holder_whether_that_drops_it_or
     await released.wait()
     with pytest.raises(ValueLostError, match="has been freed"):
         await sharing.borrow(reference)
+
+
+async def test_the_death_of_all_receivers_before_their_receipts_costs_linear_work(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(exchange, "RELEASE_DELAY_S", 0.01)
+
+    async def count_lines(size: int) -> int:
+        async with world(me=1, w=size) as job:
+            me = await job.start("me-0")
+            job.install(me)
+            receivers = [await job.start(f"w-{rank}", echo=echo) for rank in range(size)]
+            await RoleGroup("w").call("echo", "opens the links")
+            future = sharing.put(1)
+            answers = RoleGroup("w").call("echo", [future])
+            await asyncio.sleep(0)  # The calls leave, but no receipt comes back yet.
+            for rank, receiver in enumerate(receivers):
+                job.network.kill(receiver.peer)
+                job.directory.stopped(f"w-{rank}", "SIGKILL", for_good=True)
+
+            with LineCounter("runtime/calls/references") as lines:
+                for receiver in receivers:
+                    me.mark_dead(receiver.peer, "SIGKILL")
+            with pytest.raises(CallGroupError):
+                await answers
+            await until(lambda: not me.futures.is_needed)
+            assert not me.futures._links_by_receiver
+            return lines.count
+
+    assert await count_lines(64) < 8.2 * await count_lines(8)
 
 
 async def test_a_malformed_hand_over_ends_only_its_link(

@@ -2,6 +2,9 @@
 
 This module refuses nothing. It leaves a file with any other line to `JsonStream`, which is several
 times slower, but reads all layouts and words all errors.
+
+From Python 3.14 on, msgspec can follow deeper nesting than `json`. So a row with tens of thousands
+of levels may pass this scan, and then raises `RecursionError` when it is read.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ import enum
 import pickle as pickling
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgpack
@@ -173,9 +174,20 @@ def test_cycles_and_depth() -> None:
     assert got[0] is got
     deep = _nested(200)
     assert _through(deep) == deep
-    for value, pickle in ((_nested(200_000), False), (_nested(200_000), True)):
-        with pytest.raises(MisuseError, match="too deeply"):
-            codec.encode(value, pickle=pickle)
+
+
+@pytest.mark.parametrize("pickle", [False, True])
+def test_a_value_that_is_too_deep_is_refused(pickle: bool) -> None:
+    # Use a thread with a small stack. From Python 3.14 on, the stack's size limits the depth, and
+    # many clusters give the main thread an unlimited one.
+    usual_size = threading.stack_size(8 << 20)
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            encoding = thread.submit(codec.encode, _nested(200_000), pickle=pickle)
+    finally:
+        threading.stack_size(usual_size)
+    with pytest.raises(MisuseError, match="too deeply"):
+        encoding.result()
 
 
 def _nested(depth: int, wrap: Callable[[Any], Any] = lambda inner: [inner]) -> Any:

@@ -44,7 +44,9 @@ UNUSUAL_LINES = [
     b'{"a": "caf\xe9"}',
     b'{"\xed\xa0\xbd": 1}',
     b'{"a": %s}' % (b"7" * 4301),
-    b'{"a": %s}' % (b"[" * 200_000 + b"]" * 200_000),
+    # Leave the brackets open, so that both parsers refuse the line. From Python 3.14 on, the size
+    # of the stack decides how deep each of them gets.
+    b'{"a": %s}' % (b"[" * 500_000),
     b'\xef\xbb\xbf{"a": 1}',
     b'{"a": 1}\xc2\xa0',
     b"\x1a",

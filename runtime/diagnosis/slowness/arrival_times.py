@@ -18,7 +18,7 @@ from itertools import chain, compress, starmap
 from typing import NamedTuple
 
 from runtime.base.messages import Payload
-from runtime.diagnosis.rank_blocks import RankBlock
+from runtime.diagnosis.rank_blocks import RankBlock, unfold_ranks
 
 
 class AgentOnHost(NamedTuple):
@@ -49,6 +49,10 @@ class GroupTimes(Payload):
     """How many members these times are from."""
     clock_error_s: float = 0.0
     """By how much the difference between the times of two members can be wrong."""
+
+    def has_all_members(self) -> bool:
+        """Return whether these times are from all members of the group."""
+        return self.recorder_count >= len(unfold_ranks(self.member_blocks))
 
     def iterate_numbers(self) -> Iterator[int]:
         """Yield the numbers of the collectives in ascending order."""

@@ -156,7 +156,10 @@ class _WorldReading:
 
     def has_dropped_collectives(self) -> bool:
         """Return whether some recorder no longer holds the first collective of a group."""
-        return any(next(times.iterate_numbers(), 1) != 1 for times in self._groups.values())
+        groups = [times for times in self._groups.values() if times.has_all_members()]
+        # A group has no collectives here if its members' records do not overlap. One recorder has
+        # then dropped all that another holds.
+        return any(next(times.iterate_numbers(), None) != 1 for times in groups)
 
     def select_times(self, host: AgentOnHost) -> WorldTimes:
         groups = {name: self._groups[name] for name in self.summaries[host].groups}
@@ -218,7 +221,7 @@ def _merge_groups(summaries: Sequence[WorldSummary]) -> dict[str, GroupTimes]:
     groups = {}
     for group, hosts in summaries_by_group.items():
         times = merge_times([host.groups[group] for host in hosts])
-        if times.recorder_count < len(unfold_ranks(times.member_blocks)):
+        if not times.has_all_members():
             # Ignore the group's collectives. The member that has no record may have come last.
             times = pack_times(times.member_blocks, [], [], [])
         if len(hosts) > 1:

@@ -8,9 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.diagnosis.rank_blocks import fold_ranks
-from runtime.diagnosis.slowness.arrival_times import ClockOffset, merge_times, pack_times
+from runtime.diagnosis.slowness.arrival_times import (
+    AgentOnHost,
+    ClockOffset,
+    WorldSummary,
+    merge_times,
+    pack_times,
+)
 from runtime.diagnosis.slowness.host_waits import HostReading
-from runtime.diagnosis.slowness.rank_waits import MeasuredStep
+from runtime.diagnosis.slowness.rank_waits import JobReading, MeasuredStep
 from runtime.diagnosis.slowness.slow_ranks import SlowRankHistory, describe_slow_rank
 from runtime.diagnosis.worker_state import Arrivals, ProcessGroupState
 from tests.support.simulated_arrivals import (
@@ -172,6 +178,22 @@ def test_a_group_of_which_one_member_has_no_record_is_ignored(host_size):
 
     assert "t-1" in SimulatedJob(5).run(step)
     assert SimulatedJob(5).run(step, read_hosts=read_without_small_group_of_rank_2) == {}
+
+
+@pytest.mark.parametrize(
+    ("first_numbers", "roles"),
+    [((1, 1), []), ((1, None), []), ((500, 510), ["t"]), ((500, 900), ["t"])],
+)
+def test_recorders_that_are_too_small_are_noticed_also_if_they_do_not_overlap(first_numbers, roles):
+    hosts = {}
+    for rank, first in enumerate(first_numbers):
+        groups = {}
+        if first is not None:
+            numbers = range(first, first + 100)
+            groups["g"] = pack_times(fold_ranks((0, 1)), numbers, numbers, numbers)
+        summary = WorldSummary({f"t-{rank}": rank}, groups, 0.0, [], [], 0.0)
+        hosts[AgentOnHost(f"h{rank}", f"agent-{rank}")] = {"world": summary}
+    assert JobReading(hosts, {}).list_roles_without_steps() == roles
 
 
 def test_a_slow_loader_is_named_among_1024_ranks_whose_steps_have_many_collectives():

@@ -41,7 +41,7 @@ async def test_a_new_verdict_that_comes_in_time_is_the_answer():
     ("standing_verdict", "announcement", "kind", "summary"),
     [
         (Verdict("hang", summary="earlier"), "box", "hang", "earlier"),
-        (None, "facts", "stall", "t has made no progress for 1 min 10 s"),
+        (None, "facts", "stall", "t has made no progress for 1 min 10 s, which may be a pause"),
         (None, "nothing", "none", "nothing has stalled"),
     ],
 )

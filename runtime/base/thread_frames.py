@@ -60,6 +60,13 @@ def call_without_collector(function: Callable[[], T]) -> T:
     }
     collector_state = map(call, [gc.isenabled])
     steps = chain.from_iterable(map(steps_by_collector_state.__getitem__, collector_state))
-    # Do not store the result in a variable. It refers to this very frame, so that would form a
-    # reference cycle, which keeps all the frames alive.
-    return cast("T", tuple(map(call, steps))[1])
+    was_collecting = gc.isenabled()
+    try:
+        # Do not store the result in a variable. It refers to this very frame, so that would form a
+        # reference cycle, which keeps all the frames alive.
+        return cast("T", tuple(map(call, steps))[1])
+    except BaseException:
+        # An error of `function` skips the last step, so the collector would stay off for good.
+        if was_collecting:
+            gc.enable()
+        raise

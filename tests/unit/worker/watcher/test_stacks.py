@@ -9,6 +9,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 
 from runtime.base import thread_errors, waits
 from runtime.base.concurrency.threads import ThreadRunner
-from runtime.base.thread_frames import get_current_frames
+from runtime.base.thread_frames import call_without_collector, get_current_frames
 from runtime.calls.loops.prompt_loop import PromptLoop
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.worker_state import ThreadStack
@@ -152,6 +153,13 @@ def test_reading_frames_never_shows_another_thread_a_changed_collector() -> None
         sys.setprofile(None)
     assert threading.get_ident() in frames
     assert states == {gc.isenabled()}
+
+
+def test_the_collector_runs_again_after_a_call_without_it_has_failed() -> None:
+    assert gc.isenabled()
+    with pytest.raises(ValueError, match="invalid literal"):
+        call_without_collector(partial(int, "no number"))
+    assert gc.isenabled()
 
 
 def test_a_stack_names_the_exception_that_its_thread_is_handling() -> None:

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from runtime.base import waits
+
 
 def _count_page_faults_of_children():
     # Every child that has ended and was waited for adds to this. `tests/conftest.py` finds those
@@ -19,6 +21,13 @@ def _no_child_process():
     yield
     if _count_page_faults_of_children() != before:
         pytest.fail("this test starts a process, so it belongs in tests/integration")
+
+
+@pytest.fixture(autouse=True)
+def _no_records_of_earlier_tests():
+    # The endpoints and queues of earlier tests would be listed until they are collected.
+    waits.served_call_sources.clear()
+    waits.queue_level_sources.clear()
 
 
 @pytest.fixture

@@ -307,5 +307,4 @@ def test_plain_data_costs_no_call_for_each_number(tmp_path, monkeypatch, is_fill
     with CallCounter() as calls:
         manager.restore(state)
     assert state["buffer"] == buffer
-    # A call for each number would add at least 25,000.
-    assert calls.count < 20_000
+    assert calls.count < 5000

@@ -9,7 +9,6 @@ import enum
 import pickle as pickling
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgpack
@@ -19,6 +18,7 @@ from hypothesis import strategies as st
 
 from runtime.errors import MisuseError, WireError
 from runtime.wire import codec
+from tests.support.usual_stack import call_with_usual_stack
 
 
 class Colour(enum.IntEnum):
@@ -174,20 +174,9 @@ def test_cycles_and_depth() -> None:
     assert got[0] is got
     deep = _nested(200)
     assert _through(deep) == deep
-
-
-@pytest.mark.parametrize("pickle", [False, True])
-def test_a_value_that_is_too_deep_is_refused(pickle: bool) -> None:
-    # Use a thread with a small stack. From Python 3.14 on, the stack's size limits the depth, and
-    # many clusters give the main thread an unlimited one.
-    usual_size = threading.stack_size(8 << 20)
-    try:
-        with ThreadPoolExecutor(1) as thread:
-            encoding = thread.submit(codec.encode, _nested(200_000), pickle=pickle)
-    finally:
-        threading.stack_size(usual_size)
-    with pytest.raises(MisuseError, match="too deeply"):
-        encoding.result()
+    for value, pickle in ((_nested(200_000), False), (_nested(200_000), True)):
+        with pytest.raises(MisuseError, match="too deeply"):
+            call_with_usual_stack(codec.encode, value, pickle=pickle)
 
 
 def _nested(depth: int, wrap: Callable[[Any], Any] = lambda inner: [inner]) -> Any:

@@ -9,6 +9,7 @@ import pytest
 from runtime import DatasetError, MisuseError
 from runtime.datasets import formats
 from runtime.datasets.formats import json_lines, json_stream
+from tests.support.usual_stack import call_with_usual_stack
 
 ROWS = [{"a": 1, "b": "ü], {"}, {"a": 2.0, "b": "2024-01-01"}]
 UNEVEN = [*ROWS, {"a": [2**70, None]}, "text", 7]
@@ -73,8 +74,7 @@ def test_a_file_of_one_value_is_never_silent(read, caplog, value, is_one_sample,
         (b"[\n1]\n[2]", {}, "row 3: .*lines=True"),
         (b"{}\n{} {}", {}, "row 2: has text after"),
         (b'{}\n\n{"a": "\xfc"}', {}, "row 3: .*cp1252"),
-        # With a large stack, Python 3.14 and later get to the end of these brackets.
-        (b"{}\n" + b"[" * 100_000, {}, "row 2: .*(recursion|Stack overflow|cut off)"),
+        (b"{}\n" + b"[" * 100_000, {}, "row 2: .*(recursion|Stack overflow)"),
         (b'{"rows": []}', {"field": "data"}, "no field 'data', but 'rows'"),
         (b'{"data": 1}', {"field": "data"}, "no array"),
         (b'{"data": [], "data": []}', {"field": "data"}, "second time"),
@@ -87,7 +87,7 @@ def test_a_file_of_one_value_is_never_silent(read, caplog, value, is_one_sample,
 )
 def test_bad_json_is_refused_with_its_row(read, data, options, words):
     with pytest.raises(DatasetError, match=f"a.json.*{words}"):
-        read(data, "a.json", **options)
+        call_with_usual_stack(read, data, "a.json", **options)
 
 
 def test_options_that_cannot_hold_are_refused():

@@ -10,6 +10,7 @@ import pytest
 from runtime import DatasetError
 from runtime.datasets import formats
 from runtime.datasets.formats import json_lines, json_stream
+from tests.support.usual_stack import call_with_usual_stack
 
 CHAT = {"messages": [{"role": "user", "content": 'größer "als"\n\t\\ 模型 🙂'}]}
 ORDINARY_LINES = [
@@ -44,9 +45,8 @@ UNUSUAL_LINES = [
     b'{"a": "caf\xe9"}',
     b'{"\xed\xa0\xbd": 1}',
     b'{"a": %s}' % (b"7" * 4301),
-    # Leave the brackets open, so that both parsers refuse the line. From Python 3.14 on, the size
-    # of the stack decides how deep each of them gets.
-    b'{"a": %s}' % (b"[" * 500_000),
+    # This is too deep for both parsers. On Python 3.14, msgspec gets through 260,000 levels.
+    b'{"a": %s}' % (b"[" * 600_000 + b"]" * 600_000),
     b'\xef\xbb\xbf{"a": 1}',
     b'{"a": 1}\xc2\xa0',
     b"\x1a",
@@ -92,10 +92,10 @@ def test_both_scans_find_the_same(monkeypatch, seed):
         data = make_file(rng)
         options = rng.choice([{}, {"lines": True}, {"encoding": "latin-1"}])
         monkeypatch.setattr(json_lines, "_CHUNK_BYTES", rng.choice([1, 50, 1 << 18]))
-        quick = scan(data, options)
+        quick = call_with_usual_stack(scan, data, options)
         with monkeypatch.context() as patch:
             patch.setattr(formats.json, "scan_lines", lambda _, start, slow_scan: slow_scan)
-            assert quick == scan(data, options), data[:1000]
+            assert quick == call_with_usual_stack(scan, data, options), data[:1000]
         refusals += isinstance(quick[0], str)
     assert 50 < refusals < 250
 

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from runtime.base import waits
+from runtime.calls import method
 
 
 def _count_page_faults_of_children():
@@ -28,6 +29,12 @@ def _no_records_of_earlier_tests():
     # The endpoints and queues of earlier tests would be listed until they are collected.
     waits.served_call_sources.clear()
     waits.queue_level_sources.clear()
+
+
+@pytest.fixture(autouse=True)
+def _no_exports_of_earlier_tests():
+    # Every later node would export a function that a test has declared with `@rpc(export=True)`.
+    method._auto_exports.functions.clear()
 
 
 @pytest.fixture

@@ -121,18 +121,11 @@ async def test_functions_and_instances_are_exported_by_the_running_node(job: Wor
 
 
 async def test_declared_functions_are_exposed_by_the_node_that_is_installed(job: World) -> None:
-    from runtime.calls import method as methods
+    @rpc("declared", export=True)
+    async def declared() -> str:
+        return "found"
 
-    before = list(methods._auto_exports.functions)
-    try:
-
-        @rpc("declared", export=True)
-        async def declared() -> str:
-            return "found"
-
-        assert await job._open[1].call("me-0", "declared") == "found"
-    finally:
-        methods._auto_exports.functions[:] = before
+    assert await job._open[1].call("me-0", "declared") == "found"
 
 
 async def test_only_marked_functions_have_a_name_of_their_own(job: World) -> None:

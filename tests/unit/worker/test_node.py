@@ -149,11 +149,7 @@ async def test_a_second_node_in_one_process_is_refused(host: Host) -> None:
         assert context.get_current().endpoint is first.endpoint
 
 
-async def test_functions_declared_for_export_are_exported_by_a_node_of_ones_own(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Use a registry of this test alone, or the nodes of later tests would export these functions.
-    monkeypatch.setattr(method._auto_exports, "functions", [])
+async def test_functions_declared_for_export_are_exported_by_a_node_of_ones_own(host: Host) -> None:
     before = _declare()
     async with host.node(0) as node:
         after = _declare()

@@ -97,6 +97,6 @@ def _is_proven(hang: Verdict) -> bool:
 
 
 def _reduce_to_facts(hang: Verdict, stall: Stall) -> Verdict:
-    summary = f"{stall.describe()}, which may be a pause"
+    summary = stall.describe_as_unproven()
     notes = [note for note in hang.notes if note != GUESS_NOTE]
     return replace(hang, verdict="stall", summary=summary, notes=notes)

@@ -15,6 +15,12 @@ PRELUDE = """
     def signal_from_outside(pid):
         subprocess.run(f"kill -TERM {pid}; kill -HUP {pid}", shell=True)
 
+    def has_pending_sigterm(pid):
+        with open(f"/proc/{pid}/status") as status:
+            (line,) = [line for line in status if line.startswith("ShdPnd:")]
+        pending_mask = int(line.split()[1], 16)
+        return bool(pending_mask & (1 << (signal.SIGTERM - 1)))
+
     def start_loader(dataset=range(100), **options):
         from torch.utils.data import DataLoader
         batches = iter(DataLoader(dataset, batch_size=None, num_workers=1, **options))
@@ -54,6 +60,9 @@ def test_a_loader_that_starts_after_the_first_check_obeys_only_its_rank():
     batches = start_loader()
     (process,) = batches._workers
     signal_from_outside(process.pid)
+    # Wait until the worker has taken that signal. The kernel would merge the rank's own into it.
+    while has_pending_sigterm(process.pid):
+        time.sleep(0.001)
     assert [next(batches) for _ in range(10)] == list(range(1, 11))
     check_often()
     assert warnings == []

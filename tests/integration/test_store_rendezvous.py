@@ -80,6 +80,8 @@ def test_ranks_that_rank_0_does_not_call_say_so(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runtime.worker.store_rendezvous._WAIT_PAST_DEADLINE_S", 0.2)
+    # Let a slow connection finish. One that is given up keeps trying, also during later tests.
+    monkeypatch.setattr("runtime.worker.store_rendezvous._MIN_ATTEMPT_TIMEOUT_S", 30.0)
     place = StoreLocation((HOST,), (served.port,), is_served=True)
     (said,) = meet(place, {1: "b"}, timeout=0.3)
     assert said == "rank 0 has not called runtime.init() within 0.3 s"

@@ -17,7 +17,7 @@ from runtime.agent import peer_messages
 from runtime.api import run
 from runtime.base.logs import warn_once
 from runtime.base.messages import AnswerT, Request, decode_answer, encode
-from runtime.base.user_program import program
+from runtime.base.user_program import ending, program
 from runtime.calls import context
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.control.membership.records import JobNode
@@ -98,7 +98,7 @@ def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterat
         # If the main thread has already ended, the program has not waited for this block. So make
         # its exit code show the error.
         if not threading.main_thread().is_alive():
-            program.fail_at_exit(str(error))
+            ending.fail(str(error))
         raise
     finally:
         with lock:

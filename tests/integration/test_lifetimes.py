@@ -291,16 +291,17 @@ def test_a_failed_job_whose_exit_code_is_dropped_fails_the_program(run):
         ("import asyncio\nasync def main(): submit(3, 0)\nsys.exit(asyncio.run(main()))", 1),
         ("submit(3, 0); exec(compile('sys.exit(0)', '/site-packages/click.py', 'exec'))", 1),
         ("submit(3)\nwith suppress(SystemExit): sys.exit(0)", 1),
-        ("submit(3); program.fail_at_exit('a call was cut off'); sys.exit(0)", 1),
+        ("submit(3); ending.fail('a call was cut off'); sys.exit(0)", 1),
     ],
 )
 def test_only_an_exit_on_purpose_wins_over_a_dropped_exit_code(write, shell, ending, code):
     head = """
     import sys
     from contextlib import suppress
-    from runtime.base.user_program import program
+    from runtime.base.user_program import ending, program
 
     def submit(*codes):
+        ending.arrange()
         for code in codes:
             program.note_job_result("j1", code)
     """

@@ -9,10 +9,9 @@ A rank that fails does not wait: its launcher ends the other ranks only after it
 
 from __future__ import annotations
 
-import os
 import sys
 
-from runtime.base.user_program import background_saves, program
+from runtime.base.user_program import background_saves, ending, program
 from runtime.worker.identity import Worker
 
 _STOP_SPREAD_S = 5.0
@@ -27,9 +26,9 @@ def release_held_steps() -> None:
         background_saves.write_held_steps(None)
 
 
-def wait_for_held_steps(worker: Worker, pid: int) -> None:
-    """Wait for the write at the exit of the rank `pid`. If the write fails, exit with 1."""
-    if background_saves.write_held_steps is None or pid != os.getpid():
+def wait_for_held_steps(worker: Worker) -> None:
+    """Wait for the write at the exit of this rank. If the write fails, exit with 1."""
+    if background_saves.write_held_steps is None:
         return
     wait_s = _choose_wait_for_other_ranks(worker)
     if wait_s is None:
@@ -37,7 +36,7 @@ def wait_for_held_steps(worker: Worker, pid: int) -> None:
     worker._stop_request.redirect_to(lambda: None)  # Ignore stop requests: the rank is ending.
     loss = background_saves.write_held_steps(wait_s)
     if loss:
-        program.fail_in_exit_handler(loss)
+        ending.fail(loss)
 
 
 def _choose_wait_for_other_ranks(worker: Worker) -> float | None:

@@ -1,0 +1,283 @@
+"""End a program: run the steps of its end in their order, and decide its exit code.
+
+There is one rule for launched workers, embedded ranks, lone scripts, drivers and attached programs.
+What the program has handed over is waited for while any of it advances (`wait_for`). What is left
+then fails the program, by name (`fail`).
+
+`Step` lists the steps. The layers above `add` their actions to them, and register no exit handlers
+of their own. A launched worker calls `run` itself, and in any other program one exit handler does.
+"""
+
+from __future__ import annotations
+
+import atexit
+import enum
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from runtime.base.user_program import program
+from runtime.base.wait_records import OpenWait, WaitKind
+from runtime.base.waits import LONG_WAIT_S, Wait
+from runtime.errors import RuntimeFault, join_names
+
+logger = logging.getLogger(__name__)
+
+_FIRST_POLL_INTERVAL_S = 0.001
+_MAX_POLL_INTERVAL_S = 0.05
+_MAX_NAMES_IN_MESSAGE = 4
+
+Action = Callable[[], object]
+
+
+class Step(enum.Enum):
+    """The steps of a program's end, in their order. They also run after a failure."""
+
+    END_RAY_SESSION = enum.auto()
+    """Kill what a program of Ray has started, without waiting for its calls, as Ray does."""
+    CANCEL = enum.auto()
+    """Give up the work whose result nobody will use, such as what `rollouts` has asked for."""
+    FINISH_WORK = enum.auto()
+    """Wait for the program's calls, casts and puts."""
+    HAND_OVER_ITEMS = enum.auto()
+    """End this process's part in its queues, and wait for the readers that need it."""
+    END_GROUPS = enum.auto()
+    """Shut down the worker groups."""
+    STORE_CHECKPOINTS = enum.auto()
+    """Wait until the last step is stored."""
+    REPORT_ERRORS = enum.auto()
+    """Fail the program for the errors that nobody has read."""
+    SERVE_OTHERS = enum.auto()
+    """Tell the job that the program has returned, and stay while others fetch what it keeps."""
+    REPORT_STOP = enum.auto()
+    """Fail a program that a signal has cut short."""
+    LEAVE_JOB = enum.auto()
+    """Close this process's connection to its job."""
+    STOP_JOBS = enum.auto()
+    """Stop the jobs that the program has started, and wait for their end."""
+
+
+class Outstanding(NamedTuple):
+    """Work of one kind that the program has handed over, and that is not done yet."""
+
+    what: str
+    """The work in words, in the plural and without a number, such as "calls of reward.score()"."""
+    amount: int
+    remedy: str = ""
+    """What the user should write if this work is cut off."""
+    kind: WaitKind = "other"
+    on: tuple[str, ...] = ()
+    """The workers that have to do the work, if they are known."""
+    progress: object = None
+    """A value that changes when the work advances although its amount stays the same."""
+    is_owed: bool = True
+    """False for work that is waited for, but whose loss does not fail the program."""
+
+
+@dataclass
+class _EndState:
+    """What is to be done at this process's end, and what has gone wrong."""
+
+    actions: dict[Step, list[Action]] = field(default_factory=dict)
+    failures: dict[str, int] = field(default_factory=dict)
+    """The exit code for each reason that was given to `fail`."""
+    is_arranged: bool = False
+    """Whether an exit handler or a worker is going to call `run`."""
+    has_exit_handler_run: bool = False
+
+
+_state = _EndState()
+
+
+def _forget_parents_end() -> None:
+    global _state
+    _state = _EndState()
+
+
+# A forked child must neither end its parent's job, nor fail for its parent's failures.
+os.register_at_fork(after_in_child=_forget_parents_end)
+
+
+# -- the steps ---------------------------------------------------------------------------------
+
+
+def add(step: Step, action: Action) -> None:
+    """Have `action` called in `step`, on the main thread. Adding it again changes nothing.
+
+    The action must start no thread, since Python 3.12 refuses that in an exit handler. If it
+    raises, the program fails and the other actions still run.
+    """
+    arrange()
+    actions = _state.actions.setdefault(step, [])
+    if action not in actions:
+        actions.append(action)
+
+
+def remove(step: Step, action: Action) -> None:
+    """Undo `add`. Do nothing if the action is not there."""
+    with suppress(KeyError, ValueError):
+        _state.actions[step].remove(action)
+
+
+def arrange() -> None:
+    """Have the steps run when the interpreter exits, unless a worker has promised to run them."""
+    if not _state.is_arranged:
+        _state.is_arranged = True
+        program.watch_exit()
+        atexit.register(_run_at_exit, _state)
+
+
+def promise_to_run() -> None:
+    """Register no exit handler, since this process is a worker that calls `run` itself."""
+    _state.is_arranged = True
+
+
+def run() -> None:
+    """Run all steps. An error or a Ctrl-C in one of them fails the program."""
+    for step in Step:
+        for action in _state.actions.pop(step, []):
+            try:
+                action()
+            except KeyboardInterrupt:
+                fail("Ctrl-C has interrupted its end", 128 + signal.SIGINT)
+            except SystemExit as request:
+                code = program.convert_error_to_exit_code(request)
+                fail("a signal has interrupted its end", code or 1)
+            except Exception as error:
+                logger.exception("the step %s of the program's end has failed", step.name)
+                fail(f"its end has raised {error!r}")
+
+
+def finish_work() -> bool:
+    """Finish what the program has handed to a job that it leaves before its own end.
+
+    Return whether nothing was lost. The actions stay, and may be called again for the next job.
+    """
+    earlier_failure_count = len(_state.failures)
+    for step in (Step.CANCEL, Step.FINISH_WORK, Step.HAND_OVER_ITEMS):
+        for action in _state.actions.get(step, []).copy():
+            action()
+    return len(_state.failures) == earlier_failure_count
+
+
+# -- waiting for work --------------------------------------------------------------------------
+
+
+def wait_for(
+    list_outstanding: Callable[[], Sequence[Outstanding]], stall_limit_s: float
+) -> Sequence[Outstanding]:
+    """Wait until no work is outstanding, or none has advanced for so long. Return what is left.
+
+    Work advances when its total amount reaches a new low, or when a `progress` changes. So a
+    program whose threads replace each finished call with a new one still ends.
+    """
+    left = list_outstanding()
+    if not left:
+        return left
+    lowest_amount = _sum_amounts(left)
+    advanced_at = time.monotonic()
+    interval_s = _FIRST_POLL_INTERVAL_S
+    has_told_user = False
+
+    def list_awaited() -> list[OpenWait]:
+        return [
+            OpenWait(work.kind, f"{work.what}, at the program's end", work.on, count=work.amount)
+            for work in left
+        ]
+
+    with Wait(list_awaited):
+        while left and time.monotonic() - advanced_at < stall_limit_s:
+            time.sleep(interval_s)
+            interval_s = min(2 * interval_s, _MAX_POLL_INTERVAL_S)
+            earlier_progress = {work.what: work.progress for work in left}
+            left = list_outstanding()
+            amount = _sum_amounts(left)
+            has_new_progress = any(
+                work.progress != earlier_progress.get(work.what, work.progress) for work in left
+            )
+            if amount < lowest_amount or has_new_progress:
+                lowest_amount = min(amount, lowest_amount)
+                advanced_at = time.monotonic()
+            elif not has_told_user and time.monotonic() - advanced_at > LONG_WAIT_S:
+                has_told_user = True
+                logger.info("waiting up to %g s for %s", stall_limit_s, describe(left))
+    return left
+
+
+def finish(list_outstanding: Callable[[], Sequence[Outstanding]], stall_limit_s: float) -> None:
+    """Do `wait_for`, and fail the program for the work that is owed and left."""
+    lost = [work for work in wait_for(list_outstanding, stall_limit_s) if work.is_owed]
+    if lost:
+        problem = (
+            f"its end has cut off {describe(lost)} after {stall_limit_s:g} s without progress "
+            "(--drain-timeout)"
+        )
+        remedies = dict.fromkeys(work.remedy for work in lost if work.remedy)
+        fail(f"{problem}: {'; '.join(remedies)}" if remedies else problem)
+
+
+def describe(works: Sequence[Outstanding]) -> str:
+    """Name the first few kinds of work with their amounts, for a message."""
+    names = [f"{work.amount} of the {work.what}" for work in works]
+    return join_names(names, _MAX_NAMES_IN_MESSAGE)
+
+
+def _sum_amounts(works: Sequence[Outstanding]) -> int:
+    return sum(work.amount for work in works)
+
+
+# -- the exit code -----------------------------------------------------------------------------
+
+
+def fail(reason: str, exit_code: int = 1) -> None:
+    """Make the program exit with `exit_code` instead of 0, for a failure that no caller can get.
+
+    Any thread may call this, at any time. `reason` follows the words "this program exits with 1:".
+    The lowest code counts, so that a signal does not hide a loss.
+    """
+    _state.failures.setdefault(reason, exit_code)
+    arrange()
+    if _state.has_exit_handler_run:
+        _exit_if_failed()
+
+
+def find_exit_code() -> int | None:
+    """Return, during the steps, the code with which the process would exit now.
+
+    It is None if the program has raised a `SystemExit` whose code cannot be seen.
+    """
+    own_code = program.find_exit_code()
+    if own_code:
+        return own_code
+    return min(_collect_failures().values(), default=own_code)
+
+
+def get_failure() -> RuntimeFault | None:
+    """Return as one error why a program that has ended must not exit with 0, or None."""
+    failures = _collect_failures()
+    return RuntimeFault("; ".join(failures)) if failures else None
+
+
+def _collect_failures() -> dict[str, int]:
+    return dict.fromkeys(program.list_ignored_failures(), 1) | _state.failures
+
+
+def _run_at_exit(state: _EndState) -> None:
+    if state is not _state:
+        return  # A forked child has inherited this handler.
+    run()
+    state.has_exit_handler_run = True
+    _exit_if_failed()
+
+
+def _exit_if_failed() -> None:
+    """Change the exit code of a process that has failed, and would exit with 0."""
+    exit_code = find_exit_code()
+    if exit_code and not program.find_exit_code():
+        logger.error("this program exits with %d: %s", exit_code, get_failure())
+        program.override_exit_code(exit_code)

@@ -40,6 +40,14 @@ class JobEnded(Event, tag="ended"):
     """The job has ended."""
 
 
+class ItemsLost(Event, tag="items lost"):
+    """Items of a queue will never reach a reader, so the job must not succeed."""
+
+    reason: str
+    dead_owner: str = ""
+    """The worker whose end has taken the items with it, if that is the cause."""
+
+
 class MemberChanged(Event, tag="member"):
     """An actor has a new state or a new process. The state "removed" means that it is forgotten."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runtime.control.events import JobEnded
+from runtime.control.events import ItemsLost, JobEnded
 from runtime.control.failures import HOST_LOST, TIMED_OUT
 from runtime.control.membership import stop_order
 from runtime.control.membership.events import JobTimedOut
@@ -76,6 +76,20 @@ def stop_hung_job(job: JobState, reason: str) -> None:
         stop_job(job, reason, TIMED_OUT)
         # Stop all workers at once, since no driver of a hung job will finish its step.
         stop_order.stop_remaining_workers(job)
+
+
+def fail_for_lost_items(job: JobState, loss: ItemsLost) -> None:
+    """Fail a job whose queue has lost items, unless the queue's owner was meant to end."""
+    if loss.dead_owner:
+        owner = job.find_actor(loss.dead_owner)
+        if owner is None or job.stage != "running":
+            return
+        role = job.roles[owner.role]
+        if role.removing or job.is_attached(role):
+            return
+    # Let a failure that has not been recovered from decide the code, so that the report shows it.
+    has_failure = any(not death.recovered for death in job.failures)
+    stop_job(job, loss.reason, None if has_failure else 1)
 
 
 def kill_all_workers(job: JobState) -> None:

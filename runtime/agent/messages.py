@@ -201,6 +201,8 @@ class HostGoneCommand(AgentCommand, tag="gone"):
 
     node: int
     cause: str
+    is_link_only: bool = False
+    """Whether ssh has lost its connection, so that the host's agent may still run."""
 
 
 JobCommand = (

@@ -106,16 +106,6 @@ def test_ctrl_c_during_a_fork_leaves_no_signal_blocked():
     """)
 
 
-def test_a_child_can_keep_a_signal_blocked():
-    run_program("""
-        from runtime.worker.children import forks
-        forks.prepare_children_with(lambda: forks.keep_blocked(signal.SIGTERM))
-        StopRequest(1).install()
-        childs_mask = read_mask() | {signal.SIGTERM}
-        assert run_in_child(lambda: read_mask() != childs_mask) == 0
-    """)
-
-
 def test_a_worker_outlives_sighup_and_its_children_do_not():
     run_program("""
         request = StopRequest(1)

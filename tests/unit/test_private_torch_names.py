@@ -102,9 +102,9 @@ def test_loaders_keep_torchs_own_workers(monkeypatch, owner, name):
 
 
 def test_data_workers_are_not_shielded(monkeypatch):
-    monkeypatch.delattr(dataloader, "_BaseDataLoaderIter")
+    monkeypatch.delattr(dataloader._utils.worker, "_worker_loop")
     with expect_off(f"torch {torch.__version__} has no", data_workers):
-        data_workers._shield_if_data_worker()
+        assert not data_workers._is_data_worker(object())
 
 
 def test_the_flight_recorder_says_once_that_it_is_off(group):

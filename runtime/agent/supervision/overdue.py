@@ -7,14 +7,10 @@ from runtime.plan.worker_spec import WorkerOptions, WorkerSpec
 
 def describe_overdue_stop(spec: WorkerSpec, options: WorkerOptions, limit_s: float) -> str:
     """Say that a worker is killed after `limit_s`. Return "" if no option has set that limit."""
-    limits_s = {
-        "--drain-timeout": options.drain_timeout,
-        "--shutdown-timeout": options.shutdown_timeout,
-    }
-    flags = " or ".join(flag for flag in limits_s if limits_s[flag] == limit_s)
-    if not flags:
+    if limit_s != options.shutdown_timeout:
         return ""
-    warning = f"{spec.info.name} has not stopped within {limit_s:g} s ({flags}) and is killed"
+    name = spec.info.name
+    warning = f"{name} has not stopped within {limit_s:g} s (--shutdown-timeout) and is killed"
     if spec.info.world_size > 1 and spec.job.roles[spec.info.role].kind == "elastic":
         warning += (
             ". Raise that limit if a step and a save take longer. If the ranks read "

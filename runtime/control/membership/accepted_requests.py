@@ -24,6 +24,7 @@ MembershipQuery = (
     | reservation_messages.WaitForReservation
     | reservation_messages.ListHosts
     | messages.WaitForDrivers
+    | messages.WaitForStop
     | messages.WaitForEnd
 )
 """The requests that change nothing."""
@@ -53,6 +54,7 @@ MembershipChange = (
     | messages.RemoveRole
     | messages.RestartRoles
     | messages.HoldJob
+    | messages.ReportChecking
     | messages.StopJob
     | messages.KillJob
     | reservation_messages.AddReservation

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 from runtime.control.events import ItemsLost, JobEnded
 from runtime.control.failures import HOST_LOST, TIMED_OUT
 from runtime.control.membership import stop_order
@@ -21,8 +23,8 @@ def stop_job(
 ) -> None:
     """Begin the job's end. Without `code` the job fails, with the code of its first failure."""
     # Normally the drivers are stopped first, so that they can finish their step. A job that has
-    # failed or has lost its launcher cannot finish a step, so all its workers are stopped at once.
-    # A host that shuts down gives notice, and is not lost yet.
+    # failed cannot finish a step, so all its workers are stopped at once, and get less time. A job
+    # whose launcher is gone, or whose host shuts down, has notice and has not failed yet.
     is_orderly = has_notice or code not in (None, HOST_LOST)
 
     if job.stage not in ("stopping", "ended"):
@@ -34,7 +36,8 @@ def stop_job(
             role.edit_deadline = None
             job.set_start_pending(role.actors, False)
         default_reason = "the job has failed" if code is None else "the job is finished"
-        grace_s = grace_s or job.settings.shutdown_timeout_s
+        if not grace_s:
+            grace_s = job.settings.shutdown_timeout_s if is_orderly else job.failure_grace_s
         stop_order.stop_drivers(job, reason or default_reason, grace_s)
 
     if not is_orderly:
@@ -46,6 +49,8 @@ def stop_on_request(job: JobState, request: StopJob) -> None:
     is_first_request = job.stage == "running"
     if request.by_scheduler or request.is_launcher_signalled:
         job.is_stopped_by_scheduler = True
+    if request.by_owner:
+        job.is_owner_checking = False
     has_notice = request.grace_s is not None
     stop_job(job, request.reason, request.code, grace_s=request.grace_s, has_notice=has_notice)
     if job.draining is None:
@@ -57,6 +62,15 @@ def stop_on_request(job: JobState, request: StopJob) -> None:
         job.draining.awaits_program = False
     elif is_first_request:
         job.draining.awaits_program = True
+
+
+def stop_unfinished_job(job: JobState, name: str, number: int) -> None:
+    """Stop a job whose driver has returned early at a signal, so that it does not count as done."""
+    reason = f"stopped by {signal.Signals(number).name} to {name}"
+    stop_job(job, reason, 128 + number)
+    if job.code == 0:  # The job has heard of the driver's return before its exit.
+        job.code = 128 + number
+        job.reason = reason
 
 
 def stop_for_timeout(job: JobState) -> None:
@@ -73,7 +87,7 @@ def stop_hung_job(job: JobState, reason: str) -> None:
     """Stop a job that hangs, unless it has begun to end for another reason."""
     if job.stage == "running":
         job.has_hung = True
-        stop_job(job, reason, TIMED_OUT)
+        stop_job(job, reason, TIMED_OUT, grace_s=job.failure_grace_s)
         # Stop all workers at once, since no driver of a hung job will finish its step.
         stop_order.stop_remaining_workers(job)
 

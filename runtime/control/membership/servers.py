@@ -122,10 +122,10 @@ def _handle_changed_urls(job: JobState, client: Role, server: str, why: str) -> 
 
     job.notify_user(f"{why}, so {names} must start again")
     if client.policy == "gang":
-        restart.restart_role_without_failure(job, client, why)
+        restart.restart_role_without_failure(job, client, why, job.failure_grace_s)
     else:
         job.set_start_pending(outdated, True)
-        job.ask_to_stop(client, why, actors=outdated)
+        job.ask_to_stop(client, why, job.failure_grace_s, outdated)
 
 
 # -- queries ------------------------------------------------------------------------------------

@@ -59,7 +59,7 @@ def stop_remaining_workers(job: JobState) -> None:
 def _has_working_driver(job: JobState) -> bool:
     """Return whether a driver, or the program that holds the job, may still need other roles."""
     assert job.draining is not None
-    if job.held and job.draining.awaits_program:
+    if job.held and (job.draining.awaits_program or job.is_owner_checking):
         return True
     for role in job.roles.values():
         if role.drives and any(actor.desired and not actor.returned for actor in role.actors):

@@ -389,8 +389,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--shutdown-timeout",
-            "time between the request to stop and the kill "
-            f"(default: {WorkerOptions.shutdown_timeout:g})",
+            "time for workers to save and exit at any stop, before they are killed "
+            f"(default: {WorkerOptions.shutdown_timeout:g}, or --drain-timeout if that is longer)",
             "SECONDS",
             parse_seconds,
         ),
@@ -413,9 +413,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--drain-timeout",
-            "after SIGTERM or SIGUSR1, the time for workers to exit, and then again for a "
-            "checkpoint to be written; any other end waits for a write until it has made no "
-            "progress for twice this time; also the time for a killed worker to die "
+            "the end of a job waits for a checkpoint until its write has made no progress for "
+            "twice this time; also the time for a killed worker to die "
             f"(default: {WorkerOptions.drain_timeout:g})",
             "SECONDS",
             parse_seconds,

@@ -38,11 +38,6 @@ def prepare_children_with(prepare: Callable[[], None]) -> None:
         _child_preparations.append(prepare)
 
 
-def keep_blocked(*signal_numbers: int) -> None:
-    """Leave signals blocked in this child. Only a function that prepares it may call this."""
-    _forking_thread.signals_to_unblock -= set(signal_numbers)
-
-
 @functools.cache
 def _register_fork_hooks() -> None:
     os.register_at_fork(

@@ -332,11 +332,11 @@ async def test_workers_that_end_as_their_host_shuts_down_are_lost_with_it(how) -
 async def test_the_launcher_may_say_first_why_an_agent_lost_it() -> None:
     job = Several(2)
     async with job.running(1):
-        gone = job.followers[1].spawn(job.followers[1].handle_launcher_gone("gone", 3.0), "gone")
+        job.followers[1].spawn(job.followers[1].handle_launcher_gone("gone", 3.0), "gone")
         await asyncio.sleep(2)
         await job.first.handle_command(HostGoneCommand(1, "host5 was killed"))
         await asyncio.sleep(0.5)
-        assert gone.done(), "the rest is not waited for"
+        assert job.supervisors[1].left == [0.0]
         await job.exits(0, code=0, signal=15, cause="SIGTERM")
         assert job.supervisors[0].ended.result().first.cause == "host5 was killed"
 
@@ -368,14 +368,39 @@ async def test_workers_keep_their_time_when_the_job_ends_with_its_host(has_lost_
         assert job.supervisors[0].ended.result().code == 69
 
 
-async def test_a_host_that_leaves_a_job_which_goes_on_allows_two_seconds() -> None:
+async def test_a_host_that_leaves_a_job_which_goes_on_allows_the_whole_time() -> None:
     job = Several(2)
     job.assignments[0].entry["roles"][0] |= {"nnodes": [1, 2]}
     async with job.running(1):
         job.followers[1].note_sigterm()
         async with asyncio.timeout(1):
             await job.followers[1].handle_termination("SIGTERM", 0.2)
-        assert job.supervisors[1].left[0] == 2
+        assert job.supervisors[1].left[0] == 60
+
+
+@pytest.mark.parametrize("shuts_down", [False, True])
+async def test_the_end_of_an_ssh_session_loses_a_host_unless_that_shuts_down(shuts_down) -> None:
+    job = Several(2)
+    async with job.running(1):
+        job.supervisors[1].leave = asyncio.sleep  # Its workers use all their time.
+        await job.first.handle_command(HostGoneCommand(1, "ssh has ended", is_link_only=True))
+        if shuts_down:
+            job.followers[1].note_sigterm()
+            job.followers[1].spawn(job.followers[1].handle_termination("SIGTERM", 0.2), "signal")
+        await asyncio.sleep(50)
+        assert job.supervisors[1].ended.done() != shuts_down
+        assert job.supervisors[0].told[-1].role.grace_s == (60 if shuts_down else 10)
+
+
+async def test_all_hosts_keep_their_time_when_the_launcher_is_killed() -> None:
+    job = Several(2)
+    async with job.running(1):
+        for session in (job.followers[1], job.first):
+            session.spawn(session.handle_launcher_gone("gone", 3.0), "gone")
+        await asyncio.sleep(59)
+        for supervisor in job.supervisors:
+            assert (supervisor.ops(), supervisor.left) == (["start", "stop"], [])
+            assert supervisor.told[-1].role.grace_s == 60
 
 
 async def test_an_agent_that_is_told_to_leave_waits_a_moment_for_the_end() -> None:

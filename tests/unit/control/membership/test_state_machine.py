@@ -36,7 +36,7 @@ def test_a_role_shrinks_to_its_minimum_grows_again_and_uses_up_no_restart():
     assert rig.where() == "t-0@h0 t-1@h2"
     with pytest.raises(PeerLostError, match="t-2 is gone: its role has fewer hosts"):
         rig.ask("resolve", name="t-2")
-    assert rig.joins("h1")[0]["grace_s"] == 10, "time to save"
+    assert rig.joins("h1")[0]["grace_s"] == 60, "time to save"
     rig.exits("t-0", **WELL)
     assert rig.exits("t-1", **WELL)[0]["actors"] == {"t-0": 2, "t-1": 2, "t-2": 2}
     assert rig.joins("more") == []
@@ -167,7 +167,7 @@ def test_nodes_that_come_back_in_another_order_get_their_own_ranks():
 
 def test_a_host_that_leaves_gives_its_whole_gang_time_to_save():
     rig = Rig(spread("t", most=0, nnodes=(1, 2)))
-    assert rig.tell(op="leaving", node=1)[0]["grace_s"] == 10
+    assert rig.tell(op="leaving", node=1)[0]["grace_s"] == 60
     assert (rig.loses(1), ops(rig.exits("t-0", **WELL)), rig.where()) == ([], ["start"], "t-0@h0")
 
 

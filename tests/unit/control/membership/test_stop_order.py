@@ -10,7 +10,7 @@ from runtime.control.commits.events import (
     SaveFailed,
     SaveUnfinished,
 )
-from runtime.control.membership.messages import WaitForDrivers
+from runtime.control.membership.messages import WaitForDrivers, WaitForStop
 from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Later
@@ -69,6 +69,40 @@ def test_a_role_that_dies_while_it_stays_is_neither_restarted_nor_blamed():
     rig.exits("trainer-0", **WELL)
     end = end_of(rig.exits("trainer-1", **WELL))
     assert (end["code"], end["first"]) == (143, None)
+
+
+def test_a_failed_job_has_less_time_than_a_stopped_one():
+    rig = Rig(role("trainer", 2, "never"))
+    stops = rig.exits("trainer-0", code=1, signal=0, cause="exit 1")
+    assert {stop["grace_s"] for stop in stops if stop["op"] == "stop"} == {10.0}
+
+
+@pytest.mark.parametrize("has_seemed_finished", [False, True])
+def test_a_driver_that_a_signal_has_cut_short_stops_the_job(has_seemed_finished):
+    rig = Rig(role("trainer", 2))
+    if has_seemed_finished:
+        rig.tell(rig.peers["trainer-0"], op="returned")
+        rig.tell(rig.peers["trainer-1"], op="returned")
+    stops = rig.exits("trainer-1", **WELL, cut_short_by=15)
+    assert [stop["grace_s"] for stop in stops] == ([] if has_seemed_finished else [60.0])
+    end = end_of(rig.exits("trainer-0", **WELL))
+    assert (end["code"], end["reason"]) == (143, "stopped by SIGTERM to trainer-1")
+
+
+def test_a_service_that_a_signal_has_cut_short_leaves_the_job_running():
+    rig = make_rig()
+    assert asked(rig.exits("rollout-0", **WELL, cut_short_by=15)) == []
+
+
+def test_a_stop_keeps_the_workers_of_an_owner_that_checks_until_it_is_done():
+    rig = Rig(role("model", 1, "one", driver=False))
+    rig.tell(op="hold", held=True)
+    rig.tell(op="checking")
+    (answer,) = rig.machine.handle(WaitForStop(), CallId("c", 0), rig.now)
+    assert isinstance(answer, Later)
+    assert asked(rig.tell(**SIGTERM)) == []
+    assert rig.ask("stopping") == 143
+    assert asked(rig.tell(**SIGTERM, by_owner=True)) == ["model-0"]
 
 
 def test_a_driver_can_remove_a_role_during_the_stop():

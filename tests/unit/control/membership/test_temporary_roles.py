@@ -206,7 +206,7 @@ def test_a_final_death_removes_the_role_and_keeps_the_cause():
     assert (rig.ask("status")["stage"], rig.machine.dump()["programs"]) == ("running", {})
 
 
-@pytest.mark.parametrize(("asked_s", "given_s"), [(None, 10.0), (0.0, 0.0)])
+@pytest.mark.parametrize(("asked_s", "given_s"), [(None, 60.0), (0.0, 0.0)])
 def test_a_removal_gives_the_default_grace_only_if_it_names_none(asked_s, given_s):
     rig = job_on(0)
     name = add(rig)["name"]

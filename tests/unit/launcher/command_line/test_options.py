@@ -25,10 +25,22 @@ def problems(line: str | list[str], **env: str) -> list[str]:
     return str(raised.value).split("\n")
 
 
-def test_defaults_are_those_of_torchrun_with_a_grace_of_ten_seconds() -> None:
+def test_defaults_are_those_of_torchrun_with_a_grace_of_a_minute() -> None:
     assert options("train.py") == LaunchOptions(entry=Entry("script", "train.py"))
     plain = options("train.py")
-    assert (plain.max_restarts, plain.role, plain.shutdown_timeout) == (0, "default", 10.0)
+    assert (plain.max_restarts, plain.role, plain.shutdown_timeout) == (0, "default", 60.0)
+
+
+@pytest.mark.parametrize(
+    ("flags", "grace_s"),
+    [
+        ("--drain-timeout 150", 150),
+        ("--drain-timeout 5", 60),
+        ("--drain-timeout 150 --shutdown-timeout 5", 5),
+    ],
+)
+def test_a_long_drain_timeout_lengthens_only_the_default_grace(flags, grace_s) -> None:
+    assert options(f"{flags} train.py").shutdown_timeout == grace_s
 
 
 @pytest.mark.parametrize(
@@ -351,7 +363,7 @@ def test_the_short_help_fits_a_screen_and_its_examples_and_flags_exist() -> None
 
 def test_the_options_for_workers_are_one_value_without_the_launchers_own() -> None:
     parsed = options("--transport zmq --shutdown-timeout 3 --max-restarts 2 train.py")
-    assert parsed.worker_options == WorkerOptions(transport="zmq", shutdown_timeout=3, notice=3)
+    assert parsed.worker_options == WorkerOptions(transport="zmq", shutdown_timeout=3)
 
 
 def test_no_spelling_is_used_twice_and_every_field_exists() -> None:

@@ -6,14 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from runtime.base.concurrency import aio
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.display import terminal
 
 pytestmark = pytest.mark.looptime
 
 
-async def send_signals(monkeypatch, *signals_and_pauses, system_state="running"):
+async def send_signals(monkeypatch, *signals_and_pauses):
     """Return whether each signal that has counted has killed the job, and the printed lines."""
     forces = []
     lines = []
@@ -25,20 +24,10 @@ async def send_signals(monkeypatch, *signals_and_pauses, system_state="running")
     )
     console = SimpleNamespace(write=lambda stream, data: lines.append(data.decode()))
     monkeypatch.setattr(terminal, "Console", lambda: console)
-
-    async def ask_systemd(*_):
-        if system_state is None:
-            raise FileNotFoundError("systemctl")
-        return SimpleNamespace(stdout=f"{system_state}\n".encode())
-
-    monkeypatch.setattr(terminal.disks, "run_on_disk", ask_systemd)
     screen = terminal._Terminal(launcher, None)
     for item in signals_and_pauses:
         if isinstance(item, float):
             await asyncio.sleep(item)
-        elif item is SIGHUP:
-            screen._sighups.put_nowait(item)
-            await aio.wait_at_most(0.01, screen._handle_sighups())
         else:
             screen._handle_stop_signal(item)
     return forces, lines
@@ -48,6 +37,7 @@ async def send_signals(monkeypatch, *signals_and_pauses, system_state="running")
     ("signals_and_pauses", "kills"),
     [
         pytest.param([SIGHUP, SIGHUP, 60.0, SIGHUP], False, id="a closed terminal"),
+        pytest.param([SIGHUP, 9.0, SIGTERM], False, id="tmux at a shutdown"),
         pytest.param([SIGTERM, 0.1, SIGTERM], False, id="timeout"),
         pytest.param([SIGINT, 60.0, SIGHUP, 0.1, SIGTERM], False, id="a logout after Ctrl-C"),
         pytest.param([SIGUSR1, 60.0, SIGTERM, SIGUSR1], False, id="a scheduler"),
@@ -70,22 +60,8 @@ async def test_no_sigterm_of_slurm_kills(monkeypatch):
     assert forces == [False]
 
 
-@pytest.mark.parametrize(
-    ("number", "exit_time", "write_time"),
-    [(SIGHUP, "10 s to exit", "while it progresses"), (SIGTERM, "60 s to exit", "for up to 60 s")],
-)
-async def test_the_announcement_has_both_times(monkeypatch, number, exit_time, write_time):
+@pytest.mark.parametrize("number", [SIGHUP, SIGINT, SIGTERM, SIGUSR1])
+async def test_each_signal_announces_the_same_times(monkeypatch, number):
     _, (line,) = await send_signals(monkeypatch, number)
-    assert exit_time in line
-    assert write_time in line
-
-
-async def test_a_terminal_that_closes_at_a_shutdown_gives_the_time_of_sigterm(monkeypatch):
-    forces, (line,) = await send_signals(monkeypatch, SIGHUP, 9.0, SIGTERM, system_state="stopping")
     assert "60 s to exit" in line
-    assert forces == [False], "systemd's own SIGTERM comes later"
-
-
-async def test_a_closed_terminal_stops_the_job_on_a_host_without_systemd(monkeypatch):
-    _, (line,) = await send_signals(monkeypatch, SIGHUP, system_state=None)
-    assert "10 s to exit" in line
+    assert "while it progresses" in line

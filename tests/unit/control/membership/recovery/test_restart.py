@@ -50,7 +50,7 @@ def test_the_job_ends_with_0_when_all_have_returned() -> None:
 def test_roles_that_are_no_drivers_are_stopped_at_the_end() -> None:
     rig = Rig(role("trainer", 1), role("judge", 2, driver=False))
     (stop,) = rig.exits("trainer-0", **WELL)
-    assert (stop["op"], stop["names"], stop["grace_s"]) == ("stop", ["judge-0", "judge-1"], 10.0)
+    assert (stop["op"], stop["names"], stop["grace_s"]) == ("stop", ["judge-0", "judge-1"], 60.0)
     assert rig.exits("judge-0", code=0, signal=15, cause="SIGTERM") == []
     assert end_of(rig.exits("judge-1", code=3, signal=0, cause="exit 3"))["code"] == 0
 
@@ -252,7 +252,7 @@ def test_the_time_limit_stops_the_job_with_124() -> None:
     assert rig.machine.tick(104.0) == []
     (stop,) = rig.sent(rig.machine.tick(105.0))
     assert stop["op"] == "stop"
-    assert rig.machine.get_deadline() == 115.0, "only the time to stop is left"
+    assert rig.machine.get_deadline() == 165.0, "only the time to stop is left"
     end = end_of(rig.exits("w-0", code=0, signal=15, cause="SIGTERM"))
     assert end["code"] == 124
     assert rig.machine.get_deadline() is None

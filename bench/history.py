@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import socket
 import statistics
 import subprocess
@@ -127,8 +126,9 @@ def run_command(command: str, home: Path) -> tuple[float, str]:
         assert process.stdout is not None
         if command == "dashboard":
             try:
-                urls = (re.search(r"http://127.0.0.1:\d+", line) for line in process.stdout)
-                load_page(next(filter(None, urls))[0])
+                url_file = next(process.stdout).rpartition("cat ")[2].strip()
+                url = Path(url_file).read_text()
+                load_page(url.partition(f"/{TOKEN}")[0])
             finally:
                 process.terminate()
         output = process.stdout.read()

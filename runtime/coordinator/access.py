@@ -7,10 +7,10 @@ import os
 import socket
 import stat
 from contextlib import suppress
-from tempfile import NamedTemporaryFile
 from urllib.parse import urlsplit
 
 from runtime.errors import ConfigError
+from runtime.processes.private_files import create_private_file
 from runtime.transport.security import Security
 
 logger = logging.getLogger(__name__)
@@ -70,15 +70,10 @@ def read_or_create_key() -> Security:
 
     path = get_key_path()
     if not os.path.exists(path):
-        folder = os.path.dirname(path)
-        os.makedirs(folder, 0o700, exist_ok=True)
-        with NamedTemporaryFile("w", dir=folder) as file, suppress(FileExistsError):
-            public_key, secret_key, *_ = generate_keys()
-            file.write((public_key + secret_key).hex() + "\n")
-            file.flush()
-            # Publish the file by a hard link. It then appears whole or not at all, and never
-            # replaces a key that another coordinator has just written.
-            os.link(file.name, path)
+        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+        public_key, secret_key, *_ = generate_keys()
+        key_pair = public_key + secret_key
+        create_private_file(path, f"{key_pair.hex()}\n".encode())
     return read_key()
 
 

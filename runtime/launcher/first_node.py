@@ -16,7 +16,6 @@ from runtime.errors import RuntimeFault
 from runtime.launcher import slurm_step, step_key
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
-from runtime.plan.hosts import JOB_KEY_VARIABLE
 from runtime.plan.plan import Facts, Plan
 from runtime.status.report import Outcome
 
@@ -38,17 +37,17 @@ class FirstNode:
     async def store_key_files(self) -> Facts:
         """Store a key or a dismissal for the launchers that `srun` has started on other nodes.
 
-        Return the launcher's facts, with the key in their environment.
+        Return the launcher's facts, with the key.
         """
         env = self._facts.env
         needless_steps = slurm_step.name_needless_steps(self._options, env)
         if needless_steps:
             self._stored_for = replace(self._options, slurm_step=needless_steps)
             await step_key.dismiss(self._stored_for, self._facts)
-        elif self._options.slurm_step and not env.get(JOB_KEY_VARIABLE):
+        elif self._options.slurm_step and not self._facts.job_key:
             self._stored_for = self._options
             key = await step_key.create(self._options, self._facts)
-            self._facts = replace(self._facts, env={**env, JOB_KEY_VARIABLE: key})
+            self._facts = replace(self._facts, job_key=key)
         return self._facts
 
     async def remove_key_files(self) -> None:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from runtime.agent import handshake, rendezvous
-from runtime.agent.applicants import Applicant, describe_applicant
+from runtime.agent.applicants import Applicant, list_programs
 from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
@@ -52,7 +52,8 @@ from runtime.plan.assignment import Assignment, needs_launch_folder
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 from runtime.plan.hostinfo import drop_absent_interfaces, find_source_address
-from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local, parse_hosts
+from runtime.plan.hosts import is_local, parse_hosts
+from runtime.plan.job_key import get_given_key
 from runtime.plan.job_setup import HostDescription, JobSettings
 from runtime.plan.plan import Facts, Plan
 from runtime.plan.planning import compute_capacities
@@ -119,8 +120,9 @@ async def follow_invitation(
 ) -> Welcome:
     """Ask the job that has invited this node to let it in. Raise `OSError` or `RuntimeFault`."""
     applicant = _describe_node(options, facts, plan)
-    key = facts.env.get(JOB_KEY_VARIABLE, "")
-    answer = await rendezvous.request_welcome(endpoint, applicant, key, options.port_range)
+    answer = await rendezvous.request_welcome(
+        endpoint, applicant, facts.job_key, options.port_range
+    )
     welcome = _open_welcome(decode(answer, WelcomeAnswer))
     # Serve the rendezvous on this node again, since the other nodes still look for the job at its
     # endpoint.
@@ -130,9 +132,8 @@ async def follow_invitation(
 async def ask_to_return(options: LaunchOptions, facts: Facts, plan: Plan) -> Welcome | None:
     """Wait for the job that has lost this first node to invite it. Return None if it does not."""
     _, port = per_node.get_endpoint(options)
-    key = facts.env.get(JOB_KEY_VARIABLE, "")
     try:
-        endpoint = await rendezvous.wait_for_invitation(port, key, _INVITATION_TIMEOUT_S)
+        endpoint = await rendezvous.wait_for_invitation(port, facts.job_key, _INVITATION_TIMEOUT_S)
         return await follow_invitation(options, facts, plan, endpoint)
     except (OSError, RuntimeFault):
         return None
@@ -142,7 +143,9 @@ def _describe_node(options: LaunchOptions, facts: Facts, plan: Plan | None) -> A
     # Under `srun`, do not ask for the job by its id. The first node may have changed the id because
     # it was taken, and the key tells jobs apart anyway.
     job_id = None if options.slurm_step else options.join or options.job_id
-    return describe_applicant(facts.own_names[0], plan.job if plan else None, job_id)
+    has_default_key = not options.slurm_step and not get_given_key(facts.env)
+    programs = list_programs(plan.job) if plan else {}
+    return Applicant(facts.own_names[0], programs, job_id, has_default_key)
 
 
 def _open_welcome(answer: WelcomeAnswer) -> Welcome:
@@ -232,7 +235,7 @@ async def _ask_rendezvous(
     """
     endpoint = per_node.get_endpoint(options)
     host, port = endpoint
-    key = facts.env.get(JOB_KEY_VARIABLE, "")
+    key = facts.job_key
     timeout_s = per_node.get_timeout(options, "join_timeout")
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s

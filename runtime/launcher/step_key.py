@@ -1,8 +1,9 @@
 """Gives the launchers that `srun` has started a common key, so that no other user can join them.
 
-Slurm gives its tasks no secret. So the first node draws one, and stores it in private files while
-other nodes may come. It uses several folders, since a container may share any one of them with the
-other nodes. A node that sees none of these files has `srun` read one on the first node.
+Slurm gives its tasks no secret, and their containers often lack the home with the user's default
+key. So the first node draws a key, and stores it in private files while other nodes may come. It
+uses several folders, since a container may share any one of them with the other nodes.
+A node that sees none of these files has `srun` read one on the first node.
 
 A launcher that starts all nodes itself stores a *dismissal* in the key's place. That tells the
 launchers which wait for it to leave.
@@ -20,11 +21,11 @@ from runtime.errors import ConfigError
 from runtime.launcher import per_node, slurm
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.plan.hosts import JOB_KEY_VARIABLE
+from runtime.plan.job_key import generate_key, is_whole_key
 from runtime.plan.plan import Facts, Host
 from runtime.processes.disks import run_on_disk
-from runtime.status.jobs import check_private
+from runtime.processes.private_files import check_private, read_private_file
 
-_KEY_BYTES = 32
 _DISMISSAL = "one launcher starts all nodes"
 _SRUN_TIMEOUT_S = 120.0
 
@@ -35,7 +36,7 @@ class Dismissed(Exception):
 
 async def create(options: LaunchOptions, facts: Facts) -> str:
     """Draw the key, and store it for the other nodes."""
-    key = os.urandom(_KEY_BYTES).hex()
+    key = generate_key()
     await _store(_list_all_paths(options, facts), key)
     return key
 
@@ -133,9 +134,7 @@ def _read_if_listed(path: str) -> str:
 
 def _read_file(path: str) -> str:
     """Read a file. Raise `ConfigError` if another user may have written or read it."""
-    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
-        check_private(os.fstat(file.fileno()), path)
-        return file.read()
+    return os.fsdecode(read_private_file(path))
 
 
 def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:
@@ -162,6 +161,6 @@ def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:
 
 def _check_key(text: str, path: str) -> str:
     """Return `text` if it is a whole key, since an empty one would trust anybody."""
-    if len(text) != 2 * _KEY_BYTES:
+    if not is_whole_key(text):
         raise FileNotFoundError(path)
     return text

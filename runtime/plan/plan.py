@@ -80,6 +80,8 @@ class Facts:
     gpu_count: int = 0
     env: Mapping[str, str] = field(default_factory=dict)
     """The environment that workers inherit."""
+    job_key: str = field(default="", repr=False)
+    """The secret that nodes must know to meet at a rendezvous endpoint, or "" if there is none."""
     files: Mapping[str, str] = field(default_factory=dict)
     """By path, the text of every file that the options name."""
     probed: Mapping[str, tuple[int, int]] = field(default_factory=dict)

@@ -7,16 +7,18 @@ torchrun counts on each node by itself. Each *round* therefore finds out who is 
 1. Each rank writes its record, with a random token, to `rank/<rank>`.
 2. Rank 0 answers each token that it finds by writing its own to `called/<token>`. The token of
    rank 0 is the name of the round.
-3. A rank that is alive reads that, and confirms at `<round>/here/<token>`.
+3. A rank that is alive reads that, and confirms at `<round>/here/<signature of its token>`.
 4. Rank 0 writes all confirmed records to `<round>/records`. Until then, it lists the ranks that
    have not confirmed at `<round>/missing`.
 
-All later keys begin with the name of the round. Only public keys and addresses go through the
-store, because it is as open as torch leaves it.
+All later keys begin with the name of the round. Anybody who reaches the store can read and write
+it. So only public keys and addresses go through it, and each value is signed together with its name
+(`adopted/store_key.py`). The tokens make a value that is copied from an earlier job useless.
 """
 
 from __future__ import annotations
 
+import hmac
 import importlib
 import json
 import secrets
@@ -32,6 +34,9 @@ from typing import Any, TypeVar
 from runtime.base.awake_clock import AwakeClock
 from runtime.base.concurrency.threads import run_with_timeout
 from runtime.errors import RendezvousError
+from runtime.plan.job_key import SAME_KEY_ADVICE, sign
+from runtime.worker.adopted import store_key
+from runtime.worker.process_group import serve_store
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 
 T = TypeVar("T")
@@ -60,7 +65,8 @@ _FALLBACK_HOSTS_PER_SEARCH_PASS = 4
 class StoreRendezvous:
     """Lets one rank meet the other ranks and exchange values with them through a torch `TCPStore`.
 
-    A signal or the timeout ends every wait. All its errors are `RendezvousError`.
+    A signal or the timeout ends every wait. It raises `ConfigError` if this rank has no key, and
+    otherwise `RendezvousError`.
     """
 
     def __init__(self, me: ExternalRank, timeout: float) -> None:
@@ -82,6 +88,7 @@ class StoreRendezvous:
         """This host's address on its route to the store. The rank that serves it has no route."""
         self.store_address = me.store.hosts[0]
         self._is_server = me.rank == 0 and not me.store.is_served
+        self._signing_key = "" if me.store.is_local else store_key.find_shared_key(me)
         self._store = self._serve_store() if self._is_server else self._connect_to_store()
 
     # -- the round ----------------------------------------------------------------------------
@@ -94,16 +101,29 @@ class StoreRendezvous:
     def gather(self, own_record: dict[str, Any]) -> list[dict[str, Any]]:
         """Publish this rank's record, and return the records of all ranks, in their order."""
         token = secrets.token_hex(8)
-        self._write_key(f"rank/{self._own_rank.rank}", json.dumps({**own_record, "token": token}))
+        record = json.dumps({**own_record, "token": token})
+        self._write_key(f"rank/{self._own_rank.rank}", record.encode())
         if self._own_rank.rank == 0:
             self._round_token = token
-            self._collect_rank_records(own_record)
+            try:
+                self._collect_rank_records(own_record)
+            finally:
+                if self._own_rank.store.is_local:
+                    store_key.remove_local_key(self._own_rank)
         else:
             problem = "rank 0 has not called runtime.init()"
+            if not self._own_rank.store.is_served:
+                # Check the key only now. Rank 0 then finds our record, and can tell its user too.
+                self._read_key(self._own_rank.launcher, problem)
             answer = self._poll_until_result(lambda: self._read_key(f"called/{token}", problem))
             self._round_token = answer.decode()
-            self.put(f"here/{token}", "1")
+            self._call_store(self._store.set, self._name_confirmation(token), "")
         return self._wait_for_records()
+
+    def _name_confirmation(self, token: str) -> str:
+        """Return the key by which a rank confirms. It needs no value, since nobody can guess it."""
+        signature = sign(self._signing_key, f"{self._round_token}/{token}".encode())
+        return f"{self._key_prefix}{self._round_token}/here/{signature.decode()}"
 
     def _wait_for_records(self) -> list[dict[str, Any]]:
         """Return the records of all ranks, or raise an error that names the missing ranks."""
@@ -171,54 +191,62 @@ class StoreRendezvous:
         all_ranks = range(self._own_rank.world_size)
         records = {0: own_record}
         answered_tokens: set[str] = set()
+        refused_ranks: set[int] = set()
 
         def check_once() -> list[int] | None:
             was_late = self._is_past_deadline()
             count_before = len(records)
-            self._call_store(self._poll_missing_ranks, records, answered_tokens)
+            self._call_store(self._poll_missing_ranks, records, answered_tokens, refused_ranks)
             missing = [rank for rank in all_ranks if rank not in records]
-            if was_late or not missing:
+            if was_late or refused_ranks.issuperset(missing):
                 return missing
             if len(records) > count_before:
                 self.put("missing", missing)
             return None
 
         missing = self._poll_until_result(check_once)
-        if missing:
+        refused = sorted(refused_ranks.intersection(missing))
+        if refused:
+            text = f"{_name_subject(refused)} another key than rank 0. {SAME_KEY_ADVICE}"
+            self.put_error("records", text, _name_ranks(missing))
+        elif missing:
             self.put_error("records", self._describe_missing_ranks(missing), _name_ranks(missing))
         else:
             self.put("records", [records[rank] for rank in all_ranks])
 
     def _poll_missing_ranks(
-        self, records: dict[int, dict[str, Any]], answered_tokens: set[str]
+        self, records: dict[int, dict[str, Any]], answered_tokens: set[str], refused: set[int]
     ) -> None:
         """Look once for each rank that is not in `records`. Answer the token that it has published,
-        and add its record once it has confirmed that answer.
+        and add its record once it has confirmed that answer. Add a rank with another key to
+        `refused`.
         """
         for rank in range(self._own_rank.world_size):
             key = f"{self._key_prefix}rank/{rank}"
             if rank in records or not self._store.check([key]):
                 continue
-            record = json.loads(self._store.get(key))
+            value = self._verify(key, self._store.get(key))
+            if value is None:
+                refused.add(rank)
+                continue
+            refused.discard(rank)
+            record = json.loads(value)
             token = record.pop("token")
             if token not in answered_tokens:
                 answered_tokens.add(token)
-                self._store.set(f"{self._key_prefix}called/{token}", self._round_token)
-            if self._store.check([f"{self._key_prefix}{self._round_token}/here/{token}"]):
+                answer_key = f"{self._key_prefix}called/{token}"
+                self._store.set(answer_key, self._sign(answer_key, self._round_token.encode()))
+            if self._store.check([self._name_confirmation(token)]):
                 records[rank] = record
 
     def _describe_missing_ranks(self, missing: list[int]) -> str:
         """Describe which ranks have not come, and where they may be looking instead."""
-        if len(missing) == 1:
-            subject = f"rank {missing[0]} has"
-        else:
-            subject = f"ranks {_format_truncated_list(missing)} have"
         text = (
-            f"{subject} not called runtime.init() within {self._timeout:g} s "
+            f"{_name_subject(missing)} not called runtime.init() within {self._timeout:g} s "
             f"(all {self._own_rank.world_size} ranks of {self._own_rank.launcher} "
             f"job {self._own_rank.run_id} must)"
         )
-        if self._is_server:
+        if self._is_server and not self._own_rank.store.is_local:
             text += _describe_rank_0_host(self._own_rank.store.hosts)
         return text
 
@@ -246,18 +274,36 @@ class StoreRendezvous:
             pause_s = min(_MAX_POLL_INTERVAL_S, pause_s * 1.2)
         return result
 
-    def _write_key(self, name: str, value: str | bytes) -> None:
-        self._call_store(self._store.set, self._key_prefix + name, value)
+    def _sign(self, key: str, value: bytes) -> bytes:
+        """Return what is stored for a value. Its signature holds for this key of the store only."""
+        signature = sign(self._signing_key, key.encode() + b"\0" + value)
+        return signature + b" " + value
+
+    def _verify(self, key: str, stored: bytes) -> bytes | None:
+        """Return the value that `_sign` has signed, or None if the signature is not ours."""
+        _, _, value = stored.partition(b" ")
+        return value if hmac.compare_digest(stored, self._sign(key, value)) else None
+
+    def _write_key(self, name: str, value: bytes) -> None:
+        key = self._key_prefix + name
+        self._call_store(self._store.set, key, self._sign(key, value))
 
     def _read_key(self, name: str, problem: str) -> bytes | None:
         """Return the value of a key, or None. If it is missing after the deadline, raise."""
         was_late = self._is_past_deadline()
-        value = self._call_store(self._get_if_present, self._key_prefix + name)
-        if value is not None:
-            return bytes(value)
-        if was_late:
-            raise RendezvousError(f"{problem} within {self._timeout:g} s")
-        return None
+        key = self._key_prefix + name
+        stored = self._call_store(self._get_if_present, key)
+        if stored is None:
+            if was_late:
+                raise RendezvousError(f"{problem} within {self._timeout:g} s")
+            return None
+        value = self._verify(key, stored)
+        if value is None:
+            raise RendezvousError(
+                f"rank {self._own_rank.rank} was refused, since the store at {self.store_address} "
+                f"holds records that are signed with another key. {SAME_KEY_ADVICE}"
+            )
+        return value
 
     def _get_if_present(self, key: str) -> Any:
         return self._store.get(key) if self._store.check([key]) else None
@@ -287,13 +333,27 @@ class StoreRendezvous:
         problem = ""
         for port in self._own_rank.store.ports:
             try:
-                return self._run_opening_step(_open_store_server, port, self._marker_key)
-            except RuntimeError as error:
-                problem = str(error).partition("\n")[0]
+                return self._run_opening_step(self._open_store_server, port)
             except TimeoutError:
                 problem = f"torch did not open port {port} in time; is the name server slow?"
                 break
+            except (RuntimeError, OSError) as error:
+                problem = str(error).partition("\n")[0]
         raise RendezvousError(f"rank 0 cannot serve a store for the job's ranks: {problem}")
+
+    def _open_store_server(self, port: int) -> Any:
+        """Serve a store at one port, and mark it as this job's."""
+        location = self._own_rank.store
+        if location.is_local:
+            store = serve_store(location.hosts[0], port, timedelta(seconds=_CONNECT_TIMEOUT_S))
+            self._signing_key = store_key.create_local_key(self._own_rank)
+        else:
+            # Listen on all addresses, since we cannot know at which of them the other hosts arrive.
+            # The script's own `init_process_group` can share this server. torch uses the host only
+            # to connect to it, and would keep trying a wrong MASTER_ADDR until it times out.
+            store = _open_store("localhost", port, is_master=True, multi_tenant=True)
+        store.set(self._marker_key, self._sign(self._marker_key, b""))
+        return store
 
     def _connect_to_store(self) -> Any:
         """Return a client of the first store that belongs to this job."""
@@ -310,16 +370,18 @@ class StoreRendezvous:
                 problem = str(error) or "the name server does not answer"
                 continue
             problem = "what answers there is no store of this job"
-            with suppress(RuntimeError, TimeoutError):
+            with suppress(RuntimeError, OSError):
                 store = self._run_opening_step(_open_store, self.store_address, port)
                 if location.is_served or self._run_opening_step(store.check, [self._marker_key]):
+                    if location.is_local:
+                        self._signing_key = store_key.read_local_key(self._own_rank)
                     return store
         server = "torchrun" if location.is_served else "rank 0"
+        advice = ". If it is on another host, set MASTER_ADDR to that host"
         raise RendezvousError(
             f"{server} does not serve a store at {_format_truncated_list(location.hosts)}, "
             f"port {_format_truncated_list(location.ports)}, "
-            f"within {self._timeout:g} s: {problem}. "
-            "If it is on another host, set MASTER_ADDR to that host"
+            f"within {self._timeout:g} s: {problem}{'' if location.is_local else advice}"
         )
 
 
@@ -330,6 +392,12 @@ def _import_distributed() -> Any:
 
 def _name_ranks(ranks: Sequence[int]) -> list[str]:
     return [f"rank {rank}" for rank in ranks]
+
+
+def _name_subject(ranks: Sequence[int]) -> str:
+    if len(ranks) == 1:
+        return f"rank {ranks[0]} has"
+    return f"ranks {_format_truncated_list(ranks)} have"
 
 
 def _iterate_store_addresses(location: StoreLocation) -> Iterator[tuple[str, int]]:
@@ -363,15 +431,6 @@ def _open_store(host: str, port: int, **options: bool) -> Any:
     timeout = timedelta(seconds=_CONNECT_TIMEOUT_S)
     distributed = _import_distributed()
     return distributed.TCPStore(host, port, timeout=timeout, wait_for_workers=False, **options)
-
-
-def _open_store_server(port: int, marker_key: str) -> Any:
-    """Serve a store on all addresses, which the script's own `init_process_group` can share."""
-    # Pass "localhost" and not MASTER_ADDR. torch uses the host only to connect to its own server,
-    # and would keep trying a wrong address until it times out.
-    store = _open_store("localhost", port, is_master=True, multi_tenant=True)
-    store.set(marker_key, "1")
-    return store
 
 
 def _describe_rank_0_host(hosts: Sequence[str]) -> str:

@@ -14,6 +14,7 @@ import pytest
 
 from tests.hosts.test_cli import Away
 from tests.integration.test_cli import STEPS
+from tests.support.dashboards import find_url_file
 from tests.support.hosts import Hosts
 
 GET = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(input()).read())"
@@ -28,7 +29,8 @@ def test_the_page_keeps_its_logins_and_says_when_the_job_is_out_of_reach(
     argv = (sys.executable, "-m", "runtime", "dashboard")
     server = hosts.popen("host1", *argv, env={"HOME": str(tmp_path)}, stdout=subprocess.PIPE)
     with server.stdout:
-        url = server.stdout.readline().decode().strip()
+        url_file = find_url_file(server.stdout.readline().decode())
+    url = hosts.path("host1", url_file).read_text().strip()
 
     def fetch_until(path: str, condition: Callable[[Any], object]) -> Any:
         deadline = time.monotonic() + 90

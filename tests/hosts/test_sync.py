@@ -12,8 +12,10 @@ from tests.support.job import ROOT
 
 PROGRAM = ROOT / "tests" / "support" / "sync_program.py"
 FOLDER = "/tmp/my code/it's"
+OPEN_TO_OTHERS = ("-not", "-type", "l", "-perm", "/077")
 FILES = {
-    "host1": "mkdir -p sub; printf new >train.py; printf same >sub/same; ln -s train.py link",
+    "host1": "mkdir -p sub; printf new >train.py; printf same >sub/same; ln -s train.py link; "
+    "echo 'echo ran' >sub/run; chmod 755 sub/run",
     "host2": "printf 'old text' >train.py; printf kept >mine",
 }
 
@@ -38,10 +40,13 @@ def test_changed_files_are_copied_and_only_those(hosts: Hosts, way: str) -> None
         hosts.mount("host1", "/dev/null", "/usr/bin/rsync")
         hosts.mount("host2", "/dev/null", "/usr/bin/rsync")
     hosts.python("host1", PROGRAM, FOLDER, "host2", "host3")
-    look = "grep -r '' . | sort; readlink link; stat -c '%i %Z' train.py"
+    look = "grep -r '' . --exclude=run | sort; readlink link; stat -c '%i %Z' train.py"
     copied = sh(hosts, "host2", look)
     assert copied.startswith("./mine:kept\n./sub/same:same\n./train.py:new\ntrain.py\n")
     assert sh(hosts, "host3", look).startswith("./sub/same:same\n./train.py:new\ntrain.py\n")
+    assert hosts.exec("host3", "find", "/tmp/my code", *OPEN_TO_OTHERS).stdout == ""
+    assert sh(hosts, "host3", "./sub/run") == "ran\n"
+    assert sh(hosts, "host2", "stat -c %a . mine") == "755\n644\n", "what was there keeps its mode"
     hosts.python("host1", PROGRAM, FOLDER, "host2")
     assert sh(hosts, "host2", look) == copied, "what had not changed was written again"
 

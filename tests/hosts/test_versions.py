@@ -1,7 +1,6 @@
 """Hosts and nodes that do not belong to a job: another version, another program, another user."""
 
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -33,9 +32,6 @@ def later_version_on_host2(hosts, tmp_path):
 def test_only_a_node_that_means_the_job_gets_in(hosts, tmp_path):
     for name in ("train.py", "other.py"):
         (tmp_path / name).write_text(WAITS)
-    passwd = tmp_path / "passwd"
-    passwd.write_text("bob:x:0:0::/:/bin/sh\n" + Path("/etc/passwd").read_text())
-    hosts.mount("host4", passwd, "/etc/passwd")
     options = {"cwd": tmp_path, "env": {"HOME": str(tmp_path)}, "timeout": 90}
     meet = ["--nnodes", "2", "--rdzv-endpoint", "host1:29400"]
 
@@ -55,7 +51,10 @@ def test_only_a_node_that_means_the_job_gets_in(hosts, tmp_path):
         assert "host3 runs the program 'other'" in read_refusal(
             "host3", "launch", *meet, "other.py"
         )
-        assert "another user's" in read_refusal("host4", "launch", *meet, "train.py")
+        elsewhere = {"cwd": tmp_path, "env": {"HOME": str(tmp_path / "other")}, "check": False}
+        (tmp_path / "other").mkdir()
+        stranger = hosts.python("host4", "-m", "runtime", "launch", *meet, "train.py", **elsewhere)
+        assert "need the same RUNTIME_JOB_KEY" in stranger.stderr
         for command in ("status", "join"):
             said = read_refusal("host2", command, "j")
             assert f"job j on host1 has peer-runtime {VERSION}" in said
@@ -65,6 +64,6 @@ def test_only_a_node_that_means_the_job_gets_in(hosts, tmp_path):
         words = ["-m", "runtime", "launch", *meet, "--rdzv-id", "j", tmp_path / "other.py"]
         assert "rank 1" in hosts.python("host3", *words, **options).stdout
         assert first.wait(60) == 0, first.describe()
-        assert first.err.count("a node was refused") == 2
+        assert first.err.count("was refused") == 2
     finally:
         first.close()

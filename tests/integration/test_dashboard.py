@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.integration.test_cli import Terminal
 from tests.support.browser import Browser, open_browser, request
+from tests.support.dashboards import URL_NOTICE, read_url
 from tests.support.job import Job
 from tests.support.simulated_job import make_large_snapshot, serve_snapshot
 
@@ -78,11 +79,11 @@ def run_dashboard_command(job: Job, *words: str) -> Iterator[str]:
     """Run `peer-runtime dashboard` during the block, and give the address that it prints."""
     command = Terminal(job).start("dashboard", *words)
     try:
-        yield command.stdout.readline().strip()
+        yield read_url(command.stdout.readline())
     finally:
         command.send_signal(signal.SIGTERM)
         _, messages = command.communicate(timeout=30)
-    assert (command.returncode, len(messages.splitlines())) == (0, 1), messages
+    assert (command.returncode, messages) == (0, "")
 
 
 def assert_all_is_text(browser: Browser) -> None:
@@ -154,8 +155,8 @@ def test_a_hung_job_is_explained_and_can_still_be_read_after_its_end(
     write("program.py", PROGRAM)
     job_file = write("job.toml", JOB_FILE)
     job = launch("--dashboard", "--hang-timeout", "4", "--name", MARKUP, "--job", job_file)
-    job.wait_for_text("dashboard at http", timeout=60)
-    url = re.search(r"dashboard at (\S+)", job.err)[1]
+    job.wait_for_text(URL_NOTICE, timeout=60)
+    url = read_url(job.err)
     browser.open(url)
     check_hung_job(browser)
     check_documents(url)

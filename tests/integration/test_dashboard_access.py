@@ -14,6 +14,7 @@ import psutil
 from tests.integration.test_cli import STEPS, Terminal
 from tests.integration.test_dashboard import run_dashboard_command
 from tests.support.browser import request
+from tests.support.dashboards import find_url_file
 from tests.support.job import Job
 from tests.support.needs import need_root
 
@@ -106,5 +107,12 @@ def test_a_fixed_token_is_checked_and_used_and_no_worker_gets_it(
 
     job = launch("--dashboard", script, env={"RUNTIME_DASHBOARD_TOKEN": "0123456789abcdef"})
     assert job.wait() == 0, job.describe()
-    assert "/0123456789abcdef/\n" in job.err
+    assert "0123456789abcdef" not in job.err
+    assert not Path(find_url_file(job.err)).exists()
     assert "token: None" in job.out
+
+    job = launch(
+        "--dashboard", script, env={"RUNTIME_DASHBOARD_TOKEN": "0123456789abcdef"}, terminal=True
+    )
+    assert job.wait() == 0, job.describe()
+    assert "/0123456789abcdef/" in job.out

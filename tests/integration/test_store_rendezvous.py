@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -16,7 +17,9 @@ from typing import Any
 import pytest
 
 from runtime.base.concurrency.loop_thread import LoopThread
-from runtime.errors import RendezvousError
+from runtime.errors import ConfigError, RendezvousError
+from runtime.plan.job_key import SAME_KEY_ADVICE
+from runtime.worker.adopted import store_key
 from runtime.worker.store_rendezvous import StoreRendezvous
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 
@@ -44,6 +47,11 @@ def served() -> Iterator[Served]:
     served.stores.clear()  # it ends with the last that knows it
 
 
+@pytest.fixture(autouse=True)
+def _own_home(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
 def outer(rank: int, place: StoreLocation, size: int = 2) -> ExternalRank:
     return ExternalRank("torchrun", "run", rank, size, rank, rank, place, node="0")
 
@@ -69,7 +77,7 @@ def test_what_an_earlier_round_has_left_in_the_store_is_never_read(served: Serve
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
     assert meet(place, {0: "c", 1: "d"}) == [["c", "d"]] * 2
     # Of a round of three, rank 2 died before the others came: its record stands there.
-    served.stores[0].set("runtime/run/rank/2", '{"word": "dead", "token": "dead"}')
+    meet(place, {0: "x", 1: "y", 2: "dead"}, size=3)
     said = meet(place, {0: "e", 1: "f"}, size=3, timeout=0.5)
     assert said == [said[0]] * 2
     assert said[0].startswith("rank 2 has not called runtime.init() within 0.5 s (all 3 ranks")
@@ -106,6 +114,59 @@ def test_a_port_that_another_job_has_is_passed_over(served: Served) -> None:
     free = _serve()
     place = StoreLocation((HOST,), (served.port, free.port))
     del free
+    assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
+
+
+def find_free_port() -> int:
+    with socket.create_server((HOST, 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def test_a_rank_with_another_key_is_refused_at_once_and_all_say_what_to_set(monkeypatch) -> None:
+    monkeypatch.setattr(store_key, "find_shared_key", lambda me: "other" if me.rank == 2 else "k")
+    place = StoreLocation((HOST,), (find_free_port(),))
+    with ThreadPoolExecutor(3) as pool:
+        ranks = list(pool.map(lambda n: StoreRendezvous(outer(n, place, 3), 600.0), range(3)))
+        gatherings = [pool.submit(rank.gather, {}) for rank in ranks]
+    zero, one, two = (str(gathering.exception()) for gathering in gatherings)
+    assert zero == one == f"rank 2 has another key than rank 0. {SAME_KEY_ADVICE}"
+    assert two.startswith("rank 2 was refused")
+    assert two.endswith(SAME_KEY_ADVICE)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_value_that_a_stranger_writes_or_copies_is_refused(is_local, tmp_path) -> None:
+    import torch.distributed as dist
+
+    port = find_free_port()
+    zero = StoreRendezvous(outer(0, StoreLocation((HOST,), (port,), is_local=is_local), 1), 10.0)
+    zero.gather({})
+    zero.put("real", "value")
+    stranger = dist.TCPStore(HOST, port)
+    prefix = f"runtime/run/{zero._round_token}/"
+    stranger.set(prefix + "written", zlib.compress(b'"/tmp/strangers-folder"'))
+    stranger.set(prefix + "copied", stranger.get(prefix + "real"))
+    assert zero.get("real", "") == "value"
+    for name in ("written", "copied"):
+        with pytest.raises(RendezvousError, match="signed with another key"):
+            zero.get(name, "")
+    assert (tmp_path / ".runtime" / "job.key").exists() != is_local
+
+
+def test_ranks_of_one_host_need_no_home_and_leave_no_key(served: Served, monkeypatch) -> None:
+    monkeypatch.setenv("HOME", "/proc/no-home")
+    place = StoreLocation((HOST,), (served.port, find_free_port()), is_local=True)
+    assert meet(place, {1: "b", 0: "a"}) == [["a", "b"]] * 2
+    with pytest.raises(FileNotFoundError):
+        store_key.read_local_key(outer(1, place))
+
+
+def test_ranks_of_several_hosts_without_a_home_are_told_what_to_set(monkeypatch) -> None:
+    monkeypatch.setenv("HOME", "/proc/no-home")
+    place = StoreLocation((HOST,), (find_free_port(),))
+    with pytest.raises(ConfigError, match="RUNTIME_JOB_KEY"):
+        meet(place, {0: "a", 1: "b"})
+    monkeypatch.setenv("RUNTIME_JOB_KEY", "k")
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
 
-from runtime.processes.disks import STUCK_S, replace_file
+from runtime.processes.disks import STUCK_S, make_folder_in_logs, replace_file
 from runtime.processes.stdio.lines import BARS_SUFFIX
 
 _MAX_BUFFERED_BYTES = 1024 * 1024
@@ -116,7 +116,7 @@ class BufferedLogFile:
                 os.close(self._fd)
             self._fd = -1
         if self._fd < 0:
-            os.makedirs(os.path.dirname(self._path), exist_ok=True)
+            make_folder_in_logs(os.path.dirname(self._path))
             self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
         try:
             while data:

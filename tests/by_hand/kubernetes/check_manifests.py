@@ -170,7 +170,8 @@ def test_the_commands_reach_a_running_job() -> None:
         subprocess.Popen(forward, stdout=subprocess.PIPE, text=True) as forwarder,
     ):
         try:
-            (url,) = re.findall(r"http://\S+", server.stdout.readline())
+            url_file = server.stdout.readline().split()[-1]
+            url = kubectl("exec", pod, "--", "cat", url_file).strip()
             assert "Forwarding" in forwarder.stdout.readline()
             with urllib.request.urlopen(url) as page:
                 assert b"<html" in page.read()

@@ -33,6 +33,7 @@ async def test_a_node_that_is_welcomed_just_before_a_stop_joins_the_next_job(
     endpoint = f"--rdzv-endpoint=127.0.0.1:{PortChooser(None).choose()}"
     old = launch("--nnodes=1:2", endpoint, "--rdzv-conf=last_call_timeout=0", "t.py")
     old.wait_for_text("training")
+    monkeypatch.setenv("RUNTIME_JOB_KEY", (old.home / ".runtime" / "job.key").read_text())
     first_nodes = [old]
     agents = []
 

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from runtime.agent.applicants import Applicant, derive_program_name, find_reason_to_refuse
 from runtime.job import Entry
 
-FIRST = Applicant("node1", 1000, "ada", {"default": "train"})
-NODE = replace(FIRST, host="node2")
+FIRST = Applicant("node1", {"default": "train"})
+NODE = replace(FIRST, host="node2", has_default_key=True)
 
 
 @pytest.mark.parametrize(
@@ -28,26 +28,16 @@ def test_a_program_is_the_same_whatever_its_path_and_arguments(entry):
     "node",
     [
         NODE,
-        replace(NODE, uid=1001),
-        replace(NODE, user=""),
         replace(NODE, programs={}),
         replace(NODE, programs={"default": "serve"}, job_id="j"),
     ],
 )
-def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
-    assert find_reason_to_refuse(node, FIRST, has_key=False) == ""
+def test_a_node_that_means_the_job_is_let_in(node):
+    assert find_reason_to_refuse(node, FIRST) == ""
 
 
-@pytest.mark.parametrize(
-    ("node", "words"),
-    [
-        (replace(NODE, user="bob"), "another user's"),
-        (replace(NODE, user="bob", job_id="123"), "another user's"),
-        (replace(NODE, user="", uid=1001), "another user's"),
-        (replace(NODE, programs={"default": "serve"}), "node2 runs the program 'serve'"),
-        (replace(NODE, programs={"server": "serve"}), "node2 runs the program 'serve'"),
-    ],
-)
-def test_another_user_or_program_needs_the_key(node, words):
-    assert words in find_reason_to_refuse(node, FIRST, has_key=False)
-    assert find_reason_to_refuse(node, FIRST, has_key=True) == ""
+@pytest.mark.parametrize("role", ["default", "server"])
+def test_another_program_needs_a_key_that_is_not_the_default(role):
+    node = replace(NODE, programs={role: "serve"})
+    assert "node2 runs the program 'serve'" in find_reason_to_refuse(node, FIRST)
+    assert find_reason_to_refuse(replace(node, has_default_key=False), FIRST) == ""

@@ -57,11 +57,11 @@ def test_it_does_not_start_with_too_few(line):
 @given(st.integers(0, 84), st.binary(max_size=4))
 def test_a_line_that_was_changed_is_refused(at, noise):
     line = seal_line(1, {"key": "ab"}, "secret")
-    assert unseal_line(1, line, "secret\n") == {"key": "ab"}
+    assert unseal_line(1, line, "secret") == {"key": "ab"}
     changed = line[:at] + noise + line[at + 1 :]
     for arguments in [
         (2, line, "secret"),
-        (1, line, ""),
+        (1, line, "other"),
         *[(1, changed, "secret")] * (changed != line),
     ]:
         with pytest.raises((ConfigError, ConnectionError)):
@@ -84,16 +84,3 @@ def test_what_would_not_become_one_job_is_refused_on_every_node(line, words):
     )
     with pytest.raises(ConfigError, match=words):
         prepare_plan(parse_options(f"--rdzv-endpoint a {line}".split(), {}), facts)
-
-
-@pytest.mark.parametrize(
-    ("first", "here", "words"),
-    [
-        ("k", "", "is set on the first node, but not here"),
-        ("", "k", "is set here, but not on the first node"),
-        ("k", "other", "differs between"),
-    ],
-)
-def test_it_is_said_which_node_lacks_the_key(first, here, words):
-    with pytest.raises(ConfigError, match=words):
-        unseal_line(1, seal_line(1, {}, first), here)

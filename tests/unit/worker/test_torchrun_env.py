@@ -110,7 +110,7 @@ def test_ranks_of_srun_look_for_rank_0_on_all_nodes_of_the_step() -> None:
 
 @pytest.mark.parametrize(
     ("nodes", "first"),
-    [("one", "one"), ("a,b", "a"), ("x[7,9]y", "x7y"), ("n[1-2]-ib[3-4],z", "n1-ib3")],
+    [("a,b", "a"), ("x[7,9]y", "x7y"), ("n[1-2]-ib[3-4],z", "n1-ib3")],
 )
 def test_the_first_node_of_a_list(nodes: str, first: str) -> None:
     assert found({**SRUN, "SLURM_STEP_NODELIST": nodes}).store.hosts[0] == first
@@ -184,7 +184,17 @@ def test_ranks_of_cray_need_no_world_size_once_torch_has_its_group() -> None:
 
 def test_mpirun_on_one_host_needs_no_master() -> None:
     rank = found(MPIRUN)
-    assert (rank.store.hosts, rank.run_id, rank.node) == (("localhost",), "223084545", "")
+    assert (rank.store.hosts, rank.run_id, rank.node) == (("127.0.0.1",), "223084545", "")
+
+
+@pytest.mark.parametrize("env", [MPIRUN, {**SRUN, "SLURM_STEP_NODELIST": "one"}])
+def test_ranks_of_one_host_meet_on_loopback_and_leave_the_master_port_to_the_script(env) -> None:
+    first, second = (
+        found({**env, "MASTER_ADDR": "one", "MASTER_PORT": port}).store for port in ("7", "8")
+    )
+    assert (first.hosts, first.is_local) == (("127.0.0.1",), True)
+    assert 7 not in first.ports
+    assert first.ports != second.ports
 
 
 MPIRUN_HOST = "77.0;tcp://10.0.0.1,172.17.0.1:4000;tcp6://[fd00::1,fd01::1]:4001"

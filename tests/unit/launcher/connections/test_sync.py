@@ -36,6 +36,6 @@ def test_rsync_goes_through_the_same_ssh_and_makes_the_folder() -> None:
     assert shell.startswith("ssh -T -o BatchMode=yes")
     assert "-J 'my gate'" in shell
     assert shell.endswith("-p 2222 -l me")
-    assert argv[argv.index("--rsync-path") + 1] == "mkdir -p '/a b' && rsync"
+    assert argv[argv.index("--rsync-path") + 1] == "umask 077 && mkdir -p '/a b' && rsync"
     assert argv[-3:] == ["--", "/a b/", "h1:/a b/"]
     assert build_rsync_argv(Host("fe80::1%ib0"), "/a", settings)[-1] == "[fe80::1%ib0]:/a/"

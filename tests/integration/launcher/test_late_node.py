@@ -29,11 +29,12 @@ async def test_a_node_that_is_welcomed_just_before_a_stop_joins_the_next_job(
     write, launch, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
+    key = {"RUNTIME_JOB_KEY": "k"}  # Each launch has a home of its own.
+    monkeypatch.setenv("RUNTIME_JOB_KEY", "k")
     write("t.py", PROGRAM)
     endpoint = f"--rdzv-endpoint=127.0.0.1:{PortChooser(None).choose()}"
-    old = launch("--nnodes=1:2", endpoint, "--rdzv-conf=last_call_timeout=0", "t.py")
+    old = launch("--nnodes=1:2", endpoint, "--rdzv-conf=last_call_timeout=0", "t.py", env=key)
     old.wait_for_text("training")
-    monkeypatch.setenv("RUNTIME_JOB_KEY", (old.home / ".runtime" / "job.key").read_text())
     first_nodes = [old]
     agents = []
 
@@ -49,7 +50,7 @@ async def test_a_node_that_is_welcomed_just_before_a_stop_joins_the_next_job(
         if event.text.startswith("waiting up to") and first_nodes == [old]:
             write("saved", "")
             assert await asyncio.to_thread(old.wait, 60) == 143
-            first_nodes.append(launch("--nnodes=2", endpoint, "t.py"))
+            first_nodes.append(launch("--nnodes=2", endpoint, "t.py", env=key))
 
     options = parse_options(["--nnodes=1:2", endpoint, "--node-rank=1", "t.py"], {})
     outcome = await Launcher(options, gather_facts(options), start_agent).run(

@@ -24,7 +24,7 @@ fi
 
 # Each node's launcher starts that node's workers, so they run in its container.
 # A shell runs its traps only between commands or in `wait`, so srun is in the background.
-srun --kill-on-bad-exit=1 "${container[@]}" peer-runtime launch --drain-timeout 150 "$@" &
+srun --kill-on-bad-exit=1 "${container[@]}" peer-runtime launch --shutdown-timeout 150 "$@" &
 step=$!
 
 # Slurm sends SIGUSR1 to this shell alone, 180 s before the limit. srun passes it on to all nodes.

@@ -14,7 +14,7 @@
 
 # Start the launchers by srun, since Slurm announces `scancel` and preemptions to its steps.
 # A shell runs its traps only between commands or in `wait`, so srun is in the background.
-srun --kill-on-bad-exit=1 peer-runtime launch --drain-timeout 150 "$@" &
+srun --kill-on-bad-exit=1 peer-runtime launch --shutdown-timeout 150 "$@" &
 step=$!
 
 # Slurm sends SIGUSR1 to this shell alone, 180 s before the limit. srun passes it on to all nodes.

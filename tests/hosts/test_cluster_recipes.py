@@ -121,9 +121,9 @@ def test_all_ranks_save_when_a_pod_is_evicted_and_new_pods_go_on(cluster: Cluste
 def test_a_pod_has_longer_to_end_than_its_workers_have_to_save() -> None:
     pod = read_pod_spec()
     (container,) = pod["containers"]
-    drain_timeout = re.search(r"--drain-timeout=(\d+)", " ".join(container["command"]))
-    assert drain_timeout is not None
-    assert int(drain_timeout[1]) < pod["terminationGracePeriodSeconds"]
+    shutdown_timeout = re.search(r"--shutdown-timeout=(\d+)", " ".join(container["command"]))
+    assert shutdown_timeout is not None
+    assert int(shutdown_timeout[1]) < pod["terminationGracePeriodSeconds"]
 
 
 def test_the_image_copies_files_that_exist_and_holds_the_script_of_the_manifest() -> None:

@@ -130,8 +130,7 @@ def test_a_rank_that_restarts_by_itself_gets_only_what_it_has_held_alone(write, 
     assert [CheckpointManager(tmp_path / "c", rank=rank).restore() for rank in (0, 1)] == [0, 1]
 
 
-@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "scheduler"])
-def test_the_write_outlasts_the_drain_timeout_unless_a_scheduler_stops(write, launch, stop):
+def test_the_write_outlasts_the_drain_timeout_at_a_schedulers_stop(write, launch):
     program = """
     train(2, durable=False)
     print("held", flush=True)
@@ -146,15 +145,12 @@ def test_the_write_outlasts_the_drain_timeout_unless_a_scheduler_stops(write, la
         fcntl.flock(lock, fcntl.LOCK_EX)
         job = launch("--drain-timeout=0.1", "t.py")
         job.wait_for_text("held")
-        job.signal(stop)
-        job.wait_for_text("while it progresses" if stop == signal.SIGINT else "exit code")
+        job.signal(signal.SIGTERM)
+        job.wait_for_text("waiting while it progresses")
     finally:
         os.close(lock)
-    assert job.wait(120) == 128 + stop, job.describe()
-    if stop == signal.SIGINT:
-        assert "wrote step 2 from memory" in job.err, job.describe()
-    else:
-        assert "the job has ended before step 2 was written" in job.err, job.describe()
+    assert job.wait(120) == 143, job.describe()
+    assert "wrote step 2 from memory" in job.err, job.describe()
 
 
 def test_an_evicted_node_writes_its_part_and_no_node_joins_the_stopping_job(write, launch):

@@ -189,7 +189,7 @@ def test_a_killed_master_leaves_the_step_before(write, launch, tmp_path):
     ("number", "whom"),
     [(signal.SIGTERM, "launcher"), (signal.SIGUSR1, "launcher"), (signal.SIGUSR1, "worker")],
 )
-def test_a_signal_gives_the_drain_timeout_to_save(write, launch, tmp_path, number, whom):
+def test_a_signal_gives_the_shutdown_timeout_to_save(write, launch, tmp_path, number, whom):
     write(
         "t.py",
         HEAD
@@ -201,11 +201,11 @@ def test_a_signal_gives_the_drain_timeout_to_save(write, launch, tmp_path, numbe
     manager.save(me.stop_deadline - time.monotonic(), 1).committed.result()
     """),
     )
-    job = launch("--shutdown-timeout=0.2", "--drain-timeout=100", "t.py")
+    job = launch("--shutdown-timeout=100", "t.py")
     job.wait_for_text("up False")
     os.kill(job.pid if whom == "launcher" else int(job.out.split()[-1]), number)
-    assert job.wait() == (128 + number) * (whom == "launcher"), job.describe()
-    assert (CheckpointManager(tmp_path / "c").restore() > 60) == (whom == "launcher")
+    assert job.wait() == 128 + number, job.describe()
+    assert CheckpointManager(tmp_path / "c").restore() > 60
 
 
 def test_the_state_may_change_and_grow_at_once(tmp_path):

@@ -337,7 +337,7 @@ def test_a_killed_launcher_takes_its_job_with_it(write: Write, launch: Launch, m
 def test_workers_that_ignore_sigterm_and_their_daemons_die_with_launcher_and_agent(
     write: Write, launch: Launch, who: str
 ) -> None:
-    job = launch("--nproc-per-node", "1", write("train.py", DAEMON + STUBBORN))
+    job = launch("-n", "1", "--shutdown-timeout", "1", write("train.py", DAEMON + STUBBORN))
     job.wait_for_text("ready")
     job.processes()
     os.kill(job.pid if who == "launcher" else job.agent().pid, signal.SIGKILL)

@@ -95,9 +95,7 @@ ENDINGS = {
 def list_cases_that_keep_the_step():
     cases = [Case("torchrun-crash", "durable")]
     for ending, (_, dies_slowly) in ENDINGS.items():
-        # SIGTERM is a scheduler's stop, whose write must fit into the drain timeout.
-        drain_timeout_s = PATIENCE_S if ending == "sigterm-twice" else DRAIN_TIMEOUT_S
-        durable = Case(ending, "durable", drain_timeout_s=drain_timeout_s)
+        durable = Case(ending, "durable")
         # A slow death and a slow write share a job, which saves a third of the CPU time. The write
         # takes its full time after the death, so that neither delay hides the other.
         in_memory = durable._replace(save="in-memory", dies_slowly=dies_slowly)
@@ -112,7 +110,6 @@ def list_cases_that_keep_the_step():
 
 KEEPING_CASES = list_cases_that_keep_the_step()
 LOSING_CASES = [
-    Case("sigterm", "durable", disk="hung", drain_timeout_s=1),
     Case("sigterm", "in-memory", disk="hung", drain_timeout_s=1),
     Case("with-block-sigusr1", "in-memory", disk="hung", drain_timeout_s=1),
     Case("finish", "in-memory", disk="hung", drain_timeout_s=1),
@@ -142,9 +139,7 @@ def test_a_lost_step_is_named_and_fails_the_job(case, result):
     assert result.steps == [], result.description
     assert 0 not in result.exit_codes, result.description
     assert f"the job has ended before step {STEP} was written" in result.output, result.description
-    is_scheduler_stop = case.ending in ("sigterm", "with-block-sigusr1")
-    reason = "was not written within 1 s" if is_scheduler_stop else "has made no progress for 10 s"
-    assert reason in result.output, result.description
+    assert "has made no progress for 10 s" in result.output, result.description
     if case.ending in WITH_BLOCK_ENDINGS:
         assert "WorkerFailureError" in result.output, result.description
         assert "the block has ended without an error" not in result.output, result.description

@@ -347,7 +347,8 @@ def test_children_handlers_loop_and_threads_are_left_alone_even_when_the_agent_i
         async def main():
             before = state()
             async with await runtime.start_async(SERVICE) as run:
-                assert state()[:4] == before[:4]
+                assert state()[1:4] == before[1:4]
+                assert signal.getsignal(signal.SIGTERM) is before[0][signal.SIGTERM - 1]
                 await run.group("s").call("do", os.system, "setsid sleep 100 &")
                 other = JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build()
                 assert await asyncio.to_thread(other.submit) == 3

@@ -6,7 +6,6 @@ import pytest
 
 from tests.support.needs import need_root
 
-UNDER_SLURM = "SLURM_JOB_ID=7 python"
 AS_FIRST_PROCESS = "unshare --pid --fork --mount-proc python"
 
 # The worker's save needs a file from the program, which writes that only after the signal.
@@ -67,8 +66,8 @@ def test_a_containers_first_process_runs_on_until_its_job_has_saved(run):
     assert "stopped by SIGTERM" in output
 
 
-def test_an_async_program_under_slurm_runs_on_until_its_job_has_saved(run):
-    assert "has saved" in run(UNDER_SLURM, START_ASYNC, 128 + signal.SIGUSR2)
+def test_an_async_program_runs_on_until_its_job_has_saved(run):
+    assert "has saved" in run("python", START_ASYNC, 128 + signal.SIGUSR2)
 
 
 OTHER_OWNERS_OF_SIGNALS = """
@@ -91,7 +90,7 @@ signal.raise_signal(signal.SIGTERM)
 
 
 def test_own_handlers_children_and_a_program_without_a_job_are_left_alone(run):
-    output = run(UNDER_SLURM, OTHER_OWNERS_OF_SIGNALS, 128 + signal.SIGTERM)
+    output = run("python", OTHER_OWNERS_OF_SIGNALS, 128 + signal.SIGTERM)
     for line in ("earlier handler", "later handler", "child -15 job running", "has left the job"):
         assert line in output
 
@@ -118,7 +117,7 @@ asyncio.run(main())
 
 
 def test_the_handler_is_removed_with_the_last_job(run):
-    output = run(UNDER_SLURM, JOBS_THAT_END, 0)
+    output = run("python", JOBS_THAT_END, 0)
     assert "with one job left 3" in output
     assert "with no job left 0" in output
     assert "in the async block 3" in output

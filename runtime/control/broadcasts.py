@@ -1,6 +1,6 @@
 """Remember to which actors weights were broadcast, so that a restarted one knows what it lacks.
 
-`calls/serving/lost_weights.py` gives the warning. Keys in `kv` would need requests for each actor,
+`calls/serving/lost_weights.py` refuses its calls. Keys in `kv` would need requests for each actor,
 and would outlive a removed role.
 """
 

@@ -1,14 +1,13 @@
-"""A member that is killed after a broadcast warns when it answers without the weights."""
-
-import re
-
-WARNING = re.compile(r"(\S+) was restarted and has answered (\w+)\(\) without the weights")
+"""A member that is killed after a broadcast answers nothing without the weights."""
 
 ENGINE = """
-import asyncio, os, signal, time
+import os, signal, time
 from pytest import raises
 import runtime
 from runtime import RoleGroup, current_worker, rpc
+
+def is_refused(missing="load_weights"):
+    return raises(Exception, match=f"its restart has lost the weights .* to {missing}")
 
 class Engine:
     def __init__(self):
@@ -41,12 +40,6 @@ class Engine:
         yield self.version
 
     @rpc
-    async def wait_for_weights(self):
-        while self.version is None:
-            await asyncio.sleep(0.01)
-        return self.version
-
-    @rpc
     def die(self):
         os.kill(os.getpid(), signal.SIGKILL)
 """
@@ -75,25 +68,26 @@ def main():
     restart(trainers)
     restart(engines)
 
-    # Each kind of handler warns, once for each restart.
-    for _ in range(3):
-        assert engines[0].call("generate").result() is None
-    restart(engines[:1])
-    assert engines[0].call("generate_async").result() is None
+    # Each kind of handler is refused, each time.
+    for method in ("generate", "generate", "generate_async"):
+        with is_refused():
+            engines[0].call(method).result()
     assert {engines[::7].call_any("generate_rank").result() for _ in range(6)} == {7}
-    assert list(engines[1].stream("generate_tokens")) == [None]
+    with is_refused():
+        list(engines[1].stream("generate_tokens"))
 
     # A load that has failed does not count, and neither does one of two.
     with raises(ValueError):
         engines[2].call("load_weights", {}, 2).result()
-    assert engines[2].call("generate").result() is None
-    engines[5].call("load_weights", WEIGHTS, 2).result()
-    assert engines[5].call("generate").result() == 2
+    with is_refused():
+        engines[2].call("generate").result()
+    for version in (2, 3):
+        engines[5].call("load_weights", WEIGHTS, version).result()
+    with is_refused("load_adapter"):
+        engines[5].call("generate").result()
 
     # These have their weights in time, or have opted out, or have never had a broadcast.
-    waiting = engines[3].call("wait_for_weights")
-    engines[3:5].broadcast(WEIGHTS, version=2).result()
-    assert waiting.result() == 2
+    engines[3:5].broadcast(WEIGHTS, version=2)
     assert engines[3:5].call("generate").result() == [2, 2]
     assert engines[6:].call("generate").result() == [None, None]
 """
@@ -127,8 +121,8 @@ with runtime.VirtualCluster([2], use_gpus=False) as cluster:
     with runtime.WorkerGroup(cluster, Engine) as group:
         group.workers.broadcast({"w": [1.0]}, version=1).result()
         restart(group)
-        assert generate(group, "generate") == [1, None]
-        restart(group)
+        with is_refused():
+            generate(group, "generate")
         group.workers.broadcast({"w": [2.0]}, version=2).result()
         assert generate(group, "generate_async") == [2, 2]
 
@@ -138,7 +132,8 @@ with runtime.VirtualCluster([2], use_gpus=False) as cluster:
         assert generate(group, "generate") == [None, None]
         group.workers.broadcast({"w": [3.0]}, version=3).result()
         restart(group)
-        assert generate(group, "generate_async") == [3, None]
+        with is_refused():
+            generate(group, "generate_async")
 
     # Calls for any worker pass over one that is constructed anew, and then lacks its weights.
     class SlowToRestart(Engine):
@@ -173,23 +168,12 @@ with runtime.VirtualCluster([2], use_gpus=False) as cluster:
 """
 
 
-def test_a_role_warns_though_the_caller_has_not_broadcast_and_the_sender_is_new(write, launch):
+def test_a_role_refuses_though_the_caller_has_not_broadcast_and_the_sender_is_new(write, launch):
     write("program.py", ENGINE + ROLES)
     job = launch("--job", write("job.toml", JOB))
-
     assert job.wait(120) == 0, job.describe()
-    assert sorted(WARNING.findall(job.err)) == [
-        ("engine-0", "generate"),
-        ("engine-0", "generate_async"),
-        ("engine-1", "generate_tokens"),
-        ("engine-2", "generate"),
-        ("engine-5", "generate"),
-    ]
-    assert job.err.count("load_weights() has not run since the restart") == 4
-    assert job.err.count("load_adapter() has not run since the restart") == 1
 
 
-def test_a_worker_group_warns_unless_it_gets_a_new_broadcast(write, shell):
-    output = shell(f"python {write('program.py', ENGINE + GROUPS)}")
-
-    assert WARNING.findall(output) == [("Engine-1", "generate"), ("Engine-1", "generate_async")]
+def test_a_worker_group_refuses_until_it_gets_a_new_broadcast(write, shell):
+    program = write("program.py", f"{ENGINE}{GROUPS}\nprint('done')")
+    assert "done" in shell(f"python {program}")

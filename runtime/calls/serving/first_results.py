@@ -1,6 +1,6 @@
-"""Look at the results of a process's handlers for as long as somebody needs to know of them.
+"""Look at a process's calls and their results for as long as somebody needs to know of them.
 
-That is only after a start. Later results cost one test of `is_watching`.
+That is only after a start. Later calls cost two tests of `is_watching`.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable
 from runtime.calls.handlers.method_table import ExportedMethod
 from runtime.calls.handlers.readiness import Readiness
 from runtime.calls.serving.lost_weights import LostWeights
+from runtime.errors import MisuseError
 
 
 class FirstResults:
-    """Reports the first result of a user's handler, and passes results on to `LostWeights`."""
+    """Reports the first result of a user's handler, and passes calls on to `LostWeights`."""
 
     def __init__(self, actor_name: str, readiness: Readiness) -> None:
         self.is_watching = False
@@ -31,6 +32,13 @@ class FirstResults:
         """Watch until each of `load_methods` has run, since this process was restarted."""
         self._lost_weights.expect(load_methods)
         self.is_watching = True
+
+    def find_refusal(self, method: ExportedMethod) -> MisuseError | None:
+        """Return the error for a handler that must not run yet. Any thread may call this."""
+        if not method.is_users:
+            return None
+        with self._lock:
+            return self._lost_weights.find_refusal(method.name)
 
     def note_result(self, method: ExportedMethod) -> None:
         """Record that a handler has returned a result. Any thread may call this."""

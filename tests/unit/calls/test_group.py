@@ -243,6 +243,26 @@ async def test_a_number_of_retries_that_is_none_is_refused(job: World, retry: An
         RoleGroup("w")[0].options(retry=retry)
 
 
+async def test_options_add_to_the_earlier_ones(job: World) -> None:
+    group = RoleGroup("w").options(timeout=0.05, return_exceptions=True)
+    group = group.options(idempotent=True).options(retry=2)
+    assert [type(error) for error in await group.call("hang")] == [Timeout] * len(group)
+    with pytest.raises(Timeout):
+        await group[0].options(retry=1).call("hang")
+
+    without_timeout = group[0].options(timeout=None).call("hang")
+    await asyncio.sleep(1)
+    assert without_timeout.cancel()
+
+
+async def test_retries_of_a_call_that_is_not_idempotent_are_refused(job: World) -> None:
+    for members in (RoleGroup("w"), RoleGroup("w")[0]):
+        with pytest.raises(MisuseError, match="Add idempotent=True"):
+            members.options(retry=2)
+        with pytest.raises(MisuseError, match="or write retry=0"):
+            members.options(retry=2, idempotent=True).options(idempotent=False)
+
+
 async def test_an_idempotent_call_reaches_the_next_start_of_its_member(job: World) -> None:
     call = RoleGroup("w").options(idempotent=True, retry=1).call("hang")
     once = RoleGroup("w")[1].call("hang")

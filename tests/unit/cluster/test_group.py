@@ -182,6 +182,7 @@ def test_a_future_as_an_argument_arrives_as_its_value(ranks):
         ({"load_balancing_strategy": "fastest"}, "choose from 'round_robin', 'least_loaded'"),
         ({"enable_gradient_compression": "int8"}, "choose from .*'powersgd'"),
         ({"restart_on_failure": True, "max_restarts": -1}, "max_restarts=-1"),
+        ({"max_restarts": 5}, "add restart_on_failure=True"),
         ({"memory_limit": "much"}, "write it as '8GB'"),
         ({"memory_limit": 8}, "write it as '8GB'"),
         ({"memory_limit": "-1GB"}, "write it as '8GB'"),
@@ -196,7 +197,6 @@ def test_a_wrong_option_is_refused_before_a_job_is_started(options, words):
     ("options", "words"),
     [
         ({"load_balancing_strategy": "round_robin"}, ["add enable_load_balancing=True"]),
-        ({"max_restarts": 5}, ["without restart_on_failure=True"]),
         ({"load_balancing_strategy": "random", "enable_load_balancing": True}, []),
         ({"max_restarts": 5, "restart_on_failure": True}, []),
     ],

@@ -261,14 +261,15 @@ async def test_a_member_that_is_gone_costs_a_call_only_one_attempt(pool):
         await group.call_any("work")
 
 
-async def test_a_member_that_is_gone_leaves_the_calls_to_one_without_its_broadcast(pool):
+async def test_a_call_fails_if_the_last_member_lacks_its_broadcast(pool):
     await pool.start(0, 1)
     await pool.kill(1)
     await pool.start(1, has_lost_weights=True)
     future = RoleGroup("w")[:2].options(idempotent=True).call_any("work", 0, 10)
     await asyncio.sleep(1)
     await pool.kill(0, for_good=True)
-    assert await count_ranks([future]) == {1: 1}
+    with pytest.raises(MisuseError, match="Broadcast again"):
+        await future
 
 
 async def test_a_call_that_kills_each_member_runs_out_of_retries(pool):
@@ -302,8 +303,8 @@ async def test_a_member_that_has_lost_its_broadcast_gets_nothing(pool, has_calle
     [warning] = caplog.messages
     assert "write broadcast(..., warn_after_restart=False)" in warning
 
-    # Another answer of it does not bring the weights back.
-    await group[0].call("other_work")
+    with pytest.raises(MisuseError, match=r"w-0 refuses other_work\(\)"):
+        await group[0].call("other_work")
     await asyncio.sleep(200)
     assert 0 not in await count_ranks([group.call_any("work") for _ in range(12)])
     assert caplog.text.count("w-0 is passed over for other workers, since its restart") == 1
@@ -313,13 +314,15 @@ async def test_a_member_that_has_lost_its_broadcast_gets_nothing(pool, has_calle
     assert len(await count_ranks([group.call_any("work") for _ in range(12)])) == 4
 
 
-async def test_members_without_their_broadcast_are_called_if_there_is_no_other(pool):
+async def test_a_call_fails_if_all_members_lack_their_broadcast(pool):
     await pool.start(0, 1)
     await pool.kill(0, 1)
     await pool.start(0, 1, has_lost_weights=True)
     group = RoleGroup("w")[:2]
-    assert (await count_ranks([group.call_any("work") for _ in range(4)])).total() == 4
-    assert len({await group.options(affinity="a").call_any("work") for _ in range(4)}) == 1
+    for caller in (group, group.options(affinity="a")):
+        with pytest.raises(MisuseError, match="Broadcast again"):
+            await caller.call_any("work")
+    assert pool.log == []
 
 
 async def test_a_frozen_member_does_not_look_idle_when_its_calls_are_cancelled(pool):

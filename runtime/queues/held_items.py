@@ -7,13 +7,14 @@ from collections import OrderedDict
 from collections.abc import Iterable
 
 from runtime.base.weight_versions import PublicationId
+from runtime.queues.receipts import ProducerAccount
 from runtime.wire.codec import Encoded
 
 
 class ItemGroup:
     """Items that enter and leave the queue together. Most groups have one item."""
 
-    __slots__ = ("items", "number", "origin", "size", "version")
+    __slots__ = ("account", "first", "items", "number", "origin", "size", "version")
 
     def __init__(
         self,
@@ -21,6 +22,8 @@ class ItemGroup:
         items: list[Encoded],
         version: int | None,
         origin: PublicationId | None = None,
+        account: ProducerAccount | None = None,
+        first: int | None = None,
     ) -> None:
         self.number = number
         """The place of the first item among all items that were ever put into the queue."""
@@ -28,6 +31,28 @@ class ItemGroup:
         self.version = version
         self.origin = origin
         self.size = sum(map(_count_item_bytes, items))
+        self.account = account
+        """The account of the process that answers for the items, if any does."""
+        self.first = first
+        """That process's number for the first item, if it keeps the items."""
+
+    def split(self) -> list[ItemGroup]:
+        """Return a group for each item."""
+        if len(self.items) == 1:
+            return [self]
+        singles = []
+        for offset, item in enumerate(self.items):
+            first = None if self.first is None else self.first + offset
+            number = self.number + offset
+            singles.append(
+                ItemGroup(number, [item], self.version, self.origin, self.account, first)
+            )
+        return singles
+
+    def release(self) -> None:
+        """Tell the producer that the queue is done with these items."""
+        if self.account is not None:
+            self.account.release(self.first, len(self.items), self.size, self.version)
 
 
 class HeldItems:
@@ -78,6 +103,7 @@ class HeldItems:
                 start = bisect_left(self._returned, _rank_returned(group), key=_rank_returned)
                 del self._returned[self._returned.index(group, start)]
             self._forget(group)
+            group.release()
         return count_before - self.count
 
     def _enter(self, group: ItemGroup) -> None:

@@ -9,8 +9,8 @@ from typing import Any, Generic, Self, TypeVar
 from msgspec.structs import replace
 
 from runtime.errors import Closed
-from runtime.queues.client import PendingRequest
 from runtime.queues.messages import GetResult
+from runtime.queues.request import PendingRequest
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ class QueueIterator(Generic[T]):
             (group,) = result.groups
             rest = GetResult([replace(group, count=len(values))], None), items[-len(values) :]
             # Post this even on the loop's own thread, which the garbage collector may interrupt.
-            client = request.client
+            client = self._queue._client
             with suppress(Closed):
                 client.endpoint.mailbox.post(client.return_unused, request, rest)
 

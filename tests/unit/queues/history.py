@@ -18,6 +18,7 @@ from typing import Any
 import looptime
 
 from runtime.calls import context
+from runtime.control.membership.messages import GetMembershipStatus
 from runtime.errors import Closed, LeaseLost, PeerLostError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue, Leased
 from tests.sim.network import NetworkSettings
@@ -42,6 +43,8 @@ class Record:
     unsure: set[Item] = field(default_factory=set)
     """Acknowledged to an owner whose connection broke before it had answered."""
     owners: int = 1
+    has_failed: bool = False
+    """Whether the master has failed the job for items that were gone with owner and producer."""
 
 
 @dataclass
@@ -70,7 +73,7 @@ class Plan:
             lease_s=random.choice([None, 0.5]),
             loss=random.choice([0.0, 0.0, 0.01, 0.05]),
             delay=random.choice([(0.0, 0.0), (0.0, 0.01), (0.001, 0.1)]),
-            kills_owner=random.random() < 0.2,
+            kills_owner=random.random() < 0.4,
         )
 
 
@@ -105,7 +108,8 @@ class History:
                 if name in self.record.killed:
                     await asyncio.sleep(self.plan.delay[1])
                     self.job.network.kill(worker.peer)
-                    await self.job.exited(worker, "SIGKILL", -9, final=True)
+                    await self.job.exited(worker, "SIGKILL", -9, final=False)
+        await self.job.exited(worker, "exit 0", 0, final=False)
 
     def kill(self, name: str, task: asyncio.Task[None]) -> None:
         """As SIGKILL does: what the kernel had is still delivered, nothing else leaves any more."""
@@ -204,6 +208,8 @@ class History:
                     got = await queue.get_async(100, 60.0)
                     self.record.plain += got
                     self.record.batches.append(got)
+            status = await worker.client.ask(GetMembershipStatus())
+            self.record.has_failed = "has lost items" in status.reason
 
 
 async def _run(plan: Plan) -> Record:
@@ -266,9 +272,14 @@ def check(record: Record, plan: Plan) -> None:
         for producer in {producer for producer, _ in batch}:
             own = [number for other, number in batch if other == producer]
             assert own == sorted(own), f"out of order: {batch}"
-    if record.owners > 1:
-        return
     times = Counter(record.plain + record.settled)
+    dead = sum(name.startswith("consumer") for name in record.killed)
+    if record.owners > 1:
+        # Items may come twice now. But each must come, unless the job fails.
+        missing = record.acknowledged - times.keys() - record.unsure
+        assert record.has_failed or len(missing) <= 5 * dead, f"lost: {sorted(missing)}"
+        return
+    assert not record.has_failed, "the job has failed though the owner lives"
     twice = {item for item, count in times.items() if count > 1}
     lost = record.acknowledged - times.keys() - record.unsure
     if plan.loss:  # whoever lost its connection and then died could not say what it had to say
@@ -278,7 +289,6 @@ def check(record: Record, plan: Plan) -> None:
     assert not twice, f"delivered twice: {sorted(twice)}"
     assert not record.refused & times.keys(), "said not to be in, yet delivered"
     # A consumer that died may have had one batch, and not come to note it.
-    dead = sum(name.startswith("consumer") for name in record.killed)
     assert len(lost) <= 5 * dead, f"lost: {sorted(lost)}"
 
 

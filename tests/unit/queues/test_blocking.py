@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from runtime.base import waits, weight_versions
-from runtime.calls import dropped, unread
 from runtime.errors import Closed, Empty, Full, LeaseLost, MisuseError, Timeout
 from runtime.queues import client
 from runtime.queues.queue import DataQueue
@@ -193,7 +192,7 @@ def test_a_name_can_be_taken_over_only_after_its_owner_has_died(job, owner, queu
         job["owner-0"].run(DataQueue, "q", is_master=True)
     with pytest.raises(MisuseError, match="owner-0"):
         job["user-1"].run(DataQueue, "q", is_master=True)
-    queue.put("lost")
+    queue.put("kept")
     (leased,) = queue.get(lease=True)
     getting = job["user-0"].start(pickle.loads(pickle.dumps(owner)).get)
     find_wait("items of queue 'q'")
@@ -201,8 +200,8 @@ def test_a_name_can_be_taken_over_only_after_its_owner_has_died(job, owner, queu
     job.kill("owner-0")
     with pytest.raises(LeaseLost, match="has lost its owner"):
         leased.ack()
-    job["user-1"].run(DataQueue, "q", is_master=True).put("new")
-    assert getting.result(WAIT_S) == ["new"]
+    job["user-1"].run(DataQueue, "q", is_master=True)
+    assert getting.result(WAIT_S) == ["kept"]
     assert "queue q: its owner is lost" in caplog.text
 
 
@@ -228,20 +227,6 @@ def test_an_owner_that_has_returned_stays_until_its_queue_is_drained(job, queue)
     job.kill("owner-0", for_good=True)
     with pytest.raises(Empty, match="its owner has returned"):
         DataQueue("q").get_nowait()
-
-
-@pytest.mark.parametrize("is_read_by_owner", [False, True])
-def test_lost_items_are_counted_unless_their_owner_has_left_them(
-    job, owner, queue, caplog, is_read_by_owner
-):
-    queue.put("a", "b", "c")
-    reader = owner if is_read_by_owner else queue
-    reader.get()
-    (draining,) = job.end_program("owner-0")
-    job.settle()
-    draining.cancel()
-    job.settle()
-    assert ("2 items of queue 'q' are lost" in caplog.text) != is_read_by_owner
 
 
 def test_clients_wait_for_the_next_owner_if_one_leaves_a_job_that_goes_on(job, queue):
@@ -360,21 +345,14 @@ def test_a_loop_reads_through_the_get_of_a_subclass(job, is_async):
     assert (asyncio.run(read()) if is_async else list(queue)) == [2, 6, 10]
 
 
-def warn_at_end(job, name="user-0"):
-    job.loop.submit(dropped.warn_of_dropped_work(job[name].context.endpoint)).result(WAIT_S)
-
-
 @pytest.mark.parametrize("has_exited", [False, True])
-def test_the_items_of_an_interrupted_get_outlive_their_owners_return(
-    job, monkeypatch, caplog, has_exited
-):
+def test_the_items_of_an_interrupted_get_outlive_their_owners_return(job, monkeypatch, has_exited):
     def interrupt_after_owners_end(*_):
         draining.result(WAIT_S)
         if has_exited:
             job.kill("owner-0", for_good=True)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(dropped, "_GRACE_S", 0)
     owner = job["owner-0"].run(DataQueue, "q", is_master=True)
     for version, item in enumerate("abcde"):
         owner.put(item, version=version)
@@ -391,39 +369,4 @@ def test_the_items_of_an_interrupted_get_outlive_their_owners_return(
     refused.nack()
     with pytest.raises(LeaseLost):
         refused.ack()
-    warn_at_end(job)
-    assert "dropped 2 of the items of queue 'q'" in caplog.text
     assert list(queue) == ["d", "e"]
-
-
-@pytest.mark.parametrize("end", ["close", "return"])
-def test_puts_that_nobody_awaits_get_one_warning(job, queue, monkeypatch, caplog, end):
-    monkeypatch.setattr(dropped, "_GRACE_S", 0)
-    unread.report_at_end()
-    caplog.clear()
-    queue.put(1, 2, 3)
-    puts = [queue.put_async(number) for number in range(10)]
-    puts.pop().cancel()
-    job.settle()
-    if end == "close":
-        queue.close()
-        wait_until(lambda: all(put.done() for put in puts))
-        del puts[:4]
-    warn_at_end(job)
-    (warning,) = caplog.messages
-    assert warning.startswith("dropped 9 of the puts into queue 'q': await put_async()")
-
-
-@pytest.mark.parametrize("closer", ["producer", "consumer"])
-def test_a_producer_that_closes_the_queue_of_others_is_named_once(job, queue, caplog, closer):
-    other = job["user-1"].run(DataQueue, "q")
-    queue.put("a")
-    if closer == "consumer":
-        queue.get()
-    waiting = other.put_async(*"bcde")
-    wait_until(lambda: queue.statistics().waiting_producers)
-    queue.close()
-    for put in (waiting, other.put_async("f")):
-        assert isinstance(put.exception(WAIT_S), Closed)
-    warnings = [text for text in caplog.messages if "user-0 has closed queue 'q'" in text]
-    assert len(warnings) == (closer == "producer")

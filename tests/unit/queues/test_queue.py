@@ -148,9 +148,9 @@ async def test_a_lease_is_kept_by_ack_and_given_back_by_nack() -> None:
 async def test_iteration_ends_when_the_queue_is_closed_and_empty() -> None:
     async with _pair() as (owner, other):
         await other.put_async(1, 2, 3)
-        await other.close_async()
+        await owner.close_async()
         with pytest.raises(Closed):
-            await owner.put_async(4)
+            await other.put_async(4)
         assert [item async for item in other] == [1, 2, 3]
         assert (await other.statistics_async()).closed
 
@@ -319,11 +319,11 @@ async def test_items_ahead_of_a_resumed_trainer_are_warned_of_once(
     assert caplog.text.count("items of version 19") == is_warned
 
 
-@pytest.mark.parametrize("is_master", [True, 1, 64])
-async def test_a_size_in_the_place_of_is_master_is_pointed_out(is_master, caplog) -> None:
+async def test_a_size_in_the_place_of_is_master_is_refused() -> None:
     async with cluster.running(cluster.actors(("a", 1))) as (_, (worker,)):
-        await _queue(worker, is_master=is_master).put_async("item")
-    assert ("not the size" in caplog.text) == (is_master == 64)
+        with pytest.raises(MisuseError, match=r"DataQueue\('q', is_master=True, size=64\)"):
+            _queue(worker, is_master=64)
+        await _queue(worker, is_master=1).put_async("item")
 
 
 @pytest.mark.parametrize("size", [40_000, 400_000])

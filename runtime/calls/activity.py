@@ -1,0 +1,51 @@
+"""Tell another process what this one's program is doing, as far as a queue's end depends on it.
+
+Every endpoint answers this, since a queue also waits for workers that have not used it yet.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, Protocol
+
+from runtime.base import waits
+from runtime.base.messages import Payload, encode
+from runtime.calls.method import RESERVED_PREFIX
+
+DESCRIBE_ACTIVITY = RESERVED_PREFIX + "activity"
+"""The method that takes the name of a queue, and answers with an `Activity`."""
+
+QueueUse = Literal["unopened", "opened", "has put", "returned"]
+"""How far a process has come with a queue. With "returned", its program puts nothing more."""
+
+
+class Activity(Payload):
+    """What a process is doing at one moment."""
+
+    use: QueueUse
+    waits_for: str
+    """The kind of the program's oldest wait, "calls" if it only waits for those, or else ""."""
+    progress: tuple[int, int]
+    """How many calls the process has served, and how many items it has moved."""
+
+
+class QueueUser(Protocol):
+    """This process's part in one queue. The layer of queues implements it."""
+
+    @property
+    def use(self) -> QueueUse:
+        """Return how far the process has come with the queue."""
+
+
+def describe_activity(user: QueueUser | None) -> object:
+    """Return this process's encoded `Activity`. `user` is None if it has not opened the queue."""
+    use = "unopened" if user is None else user.use
+    return encode(Activity(use, find_programs_wait(), waits.count_progress()))
+
+
+def find_programs_wait() -> str:
+    """Return the `Activity.waits_for` of this process."""
+    wait = waits.find_wait_of_program()
+    if wait is not None:
+        return wait.kind
+    is_idle_server = waits.main_thread.only_serves and not waits.list_served_calls()
+    return "calls" if is_idle_server else ""

@@ -1,0 +1,183 @@
+"""Follow what this process does with a queue, and work out what its `close` means."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+
+from runtime.base.concurrency.running_loop import find_running_loop
+from runtime.base.thread_frames import get_handled_errors
+from runtime.base.user_program import ending, program
+from runtime.calls.activity import QueueUse, find_programs_wait
+from runtime.calls.context import Context
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.control.client import PassedBarriers
+from runtime.control.public import get_client
+from runtime.control.queues import CloseKind, ReportLostItems
+from runtime.errors import Closed, RuntimeFault
+from runtime.queues.client import QueueClient
+from runtime.queues.messages import CloseQueue
+
+_ERROR_POLL_INTERVAL_S = 0.05
+_POLLS_UNTIL_CAUGHT = 3
+"""An error that passes from one frame to the next is handled nowhere for a moment."""
+_POLLS_UNTIL_STANDSTILL = 20
+_WAITS_FOR_READERS = ("barrier", "key", "queue get")
+"""The waits in which a producer may depend on its queue's end."""
+
+
+class PassingError:
+    """An error that was being handled when the program called `close`. It may yet be a crash."""
+
+    def __init__(self, error: BaseException) -> None:
+        self._error = error
+        loop = find_running_loop()
+        self._task = None if loop is None else asyncio.current_task(loop)
+
+    @classmethod
+    def find(cls) -> PassingError | None:
+        """Return the failure that the calling code is in an `except` or a `finally` for, if any."""
+        error = sys.exception()
+        # A queue that has no items left is the normal end of a loop.
+        is_end_of_input = isinstance(error, Closed) and error.drained
+        if error is None or is_end_of_input or not program.is_failure(error):
+            return None
+        return cls(error)
+
+    async def wait_until_survived(self) -> None:
+        """Wait until the program has caught the error, or waits for others in spite of it."""
+        caught_count = 0
+        standstill_count = 0
+        while caught_count < _POLLS_UNTIL_CAUGHT and standstill_count < _POLLS_UNTIL_STANDSTILL:
+            await asyncio.sleep(_ERROR_POLL_INTERVAL_S)
+            is_alive = not program.find_exit_code()
+            is_caught = is_alive and not self._is_passing()
+            is_waiting = is_alive and find_programs_wait() in _WAITS_FOR_READERS
+            caught_count = caught_count + 1 if is_caught else 0
+            standstill_count = standstill_count + 1 if is_waiting else 0
+
+    def _is_passing(self) -> bool:
+        if self._task is not None and not self._task.done():
+            # Python does not show which error a suspended task handles. So count the error as
+            # passing while anything refers to it, besides this object and the argument here.
+            return sys.getrefcount(self._error) > 2
+        handled_errors = get_handled_errors().values()
+        return any(
+            linked is self._error
+            for handled in handled_errors
+            for linked in program.walk_errors(handled)
+        )
+
+
+class QueuePart:
+    """This process's part in one of the user's queues. All its `DataQueue` objects share it."""
+
+    def __init__(self, context: Context, client: QueueClient) -> None:
+        self.context = context
+        self.client = client
+        self.is_owner = False
+        self.has_read = False
+        self.has_put_unversioned = False
+        self.has_closed = False
+        """Whether the owner has this process's close, which the program's return may imply."""
+        self.was_closed_by_program = False
+        self.has_returned = False
+        self._has_reported_loss = False
+        self._barriers_at_last_put: PassedBarriers | None = None
+        self._deferred_close: asyncio.Task[None] | None = None
+        client.explain_refusal = self._explain_refusal
+        client.report_loss = self.report_loss
+
+    @property
+    def has_put(self) -> bool:
+        """Return whether this process has ever begun a put."""
+        return self._barriers_at_last_put is not None
+
+    @property
+    def use(self) -> QueueUse:
+        """Return how far this process has come with the queue."""
+        if self.has_returned:
+            return "returned"
+        return "has put" if self.has_put else "opened"
+
+    def note_put(self, version: int | None) -> None:
+        """Note that the program begins a put. Any thread may call this."""
+        self._barriers_at_last_put = self.context.control.passed_barriers
+        if version is None:
+            self.has_put_unversioned = True
+
+    # -- closing ----------------------------------------------------------------------------------
+
+    async def close(self, error: PassingError | None = None) -> None:
+        """End this process's part or, for a reader, the queue. Run this on the loop."""
+        self.was_closed_by_program = True
+        kind = self._choose_close_kind()
+        if kind != "for all":
+            await self.client.wait_for_puts()
+        if kind == "for all" or error is None:
+            await self._send_close(kind)
+        elif self._deferred_close is None:
+            closing = self._close_unless_crashing(kind, error)
+            self._deferred_close = self.context.endpoint.spawn(closing, "close a queue")
+
+    async def finish(self) -> None:
+        """End the part of a program that has returned without an error."""
+        self.has_returned = True
+        # An owner's return closes its queue, but must not shut out the other producers.
+        is_producing_owner = self.is_owner and self.has_put and not self.has_read
+        if not self.has_closed and (self._deferred_close is not None or is_producing_owner):
+            await self._send_close(self._choose_close_kind())
+
+    def _choose_close_kind(self) -> CloseKind:
+        if self.has_read or (self.is_owner and not self.has_put):
+            return "for all"
+        if self._barriers_at_last_put is None:
+            return "without puts"
+        # After a barrier, a producer knows that the others who came to it have finished too.
+        passed = get_client(self.context).passed_barriers
+        if passed.of_job > self._barriers_at_last_put.of_job:
+            return "for all producers"
+        if passed.of_role > self._barriers_at_last_put.of_role:
+            return "for its role"
+        return "after puts"
+
+    async def _send_close(self, kind: CloseKind) -> None:
+        await self.client.fetch_answer(CloseQueue(kind))
+        self.has_closed = True
+
+    async def _close_unless_crashing(self, kind: CloseKind, error: PassingError) -> None:
+        await error.wait_until_survived()
+        with suppress(RuntimeFault):  # The queue or the job has ended.
+            await self._send_close(kind)
+
+    # -- losses -----------------------------------------------------------------------------------
+
+    def _explain_refusal(self, error: Closed) -> Closed:
+        """Return the error for a refused put, and fail the job if a close has shut the put out."""
+        if not error.shuts_out or self.has_closed:
+            return error
+        producer = get_actor_name(self.context.endpoint.peer)
+        reason = (
+            f"{error}. That has shut out items of {producer}. Call close() in each producer. If "
+            "several roles fill the queue, or a worker waits for others before its first put, "
+            "close it only after a barrier of all producers"
+        )
+        self.report_loss(reason)
+        # The new error lacks `ends_service`, so a service does not take it for its normal end.
+        return Closed(reason)
+
+    def report_loss(self, reason: str) -> None:
+        """Fail this program and the job, also if the program catches the error. Use the loop."""
+        if self._has_reported_loss:
+            return
+        self._has_reported_loss = True
+        ending.fail(reason)
+        with suppress(Closed):
+            self.context.endpoint.spawn(report_lost_items(self.context, reason), "report a loss")
+
+
+async def report_lost_items(context: Context, reason: str) -> None:
+    """Have the master fail the job, unless that has ended."""
+    with suppress(RuntimeFault):
+        await get_client(context).ask(ReportLostItems(reason))

@@ -1,0 +1,300 @@
+"""Do the queues' share of a program's end (`base/user_program/ending.py`).
+
+1. The program's puts go in.
+2. Its part in each queue ends. It stays until a restarted owner has its items again. A driver also
+   stays while services read its items, since the job stops those when the drivers have returned.
+3. After it has reported its return, it keeps its items for as long as readers are taking them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from runtime.base.user_program import ending
+from runtime.base.user_program.ending import Outstanding
+from runtime.calls.context import Context, get_identity, get_installed
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.calls.loops import peer_loop
+from runtime.control.membership.messages import ActorStatus, GetMembershipStatus, GetRoleStates
+from runtime.control.public import get_client
+from runtime.diagnosis.role_state import RoleState
+from runtime.errors import Closed, RuntimeFault
+from runtime.job import parse_actor_name
+from runtime.plan.worker_spec import WorkerOptions
+from runtime.queues.closing import fetch_activity
+from runtime.queues.messages import ListQueueUsers, QueueUsers
+from runtime.queues.part import QueuePart
+
+_ANSWER_TIMEOUT_S = 2.0
+_JOB_VIEW_MAX_AGE_S = 0.25
+_KEEPER_POLL_INTERVAL_S = 0.1
+_IDLE_WAITS = ("barrier", "key", "queue get", "calls")
+"""The waits of a reader that has finished with its last items."""
+
+
+def arrange() -> None:
+    """Have the program's end look after this process's queues."""
+    ending.add(ending.Step.FINISH_WORK, _finish_puts)
+    ending.add(ending.Step.HAND_OVER_ITEMS, _hand_over_items)
+
+
+def _list_parts() -> list[QueuePart]:
+    """Return this process's parts in its queues, or none if the program has failed."""
+    context = get_installed()
+    if context is None or not context.endpoint.running or ending.find_exit_code():
+        return []
+    users = context.endpoint.queue_users.copy().values()
+    return [user for user in users if isinstance(user, QueuePart)]
+
+
+def _get_options() -> WorkerOptions:
+    spec = get_identity()
+    return WorkerOptions() if spec is None else spec.options
+
+
+# -- step 1: the puts -----------------------------------------------------------------------------
+
+
+def _finish_puts() -> None:
+    parts = _list_parts()
+
+    async def list_outstanding() -> list[Outstanding]:
+        await parts[0].context.endpoint.mailbox.wait_for_posted_work()
+        return [work for part in parts for work in part.client.list_outstanding()]
+
+    def poll() -> list[Outstanding]:
+        return peer_loop.submit(list_outstanding(), parts[0].context.loop).result()
+
+    if parts:
+        with suppress(Closed):  # The job has ended.
+            ending.finish(poll, _get_options().drain_timeout)
+
+
+# -- step 2: the items ----------------------------------------------------------------------------
+
+
+def _hand_over_items() -> None:
+    parts = _list_parts()
+    if not parts:
+        return
+    context = parts[0].context
+    handover = _Handover(context, parts)
+
+    def poll() -> list[Outstanding]:
+        return peer_loop.submit(handover.list_outstanding(), context.loop).result()
+
+    with suppress(Closed):  # The job has ended.
+        ending.finish(poll, _get_options().drain_timeout)
+    for part in parts:
+        if part.client.kept:
+            context.before_leaving.append(partial(_keep_items_while_read, part))
+
+
+class _JobView(NamedTuple):
+    """The job's workers and roles at one moment."""
+
+    is_running: bool
+    members: dict[str, ActorStatus]
+    roles: dict[str, RoleState]
+
+    def is_at_work(self, name: str) -> bool:
+        """Return whether a worker has not returned, or is going to start again."""
+        member = self.members.get(name)
+        if member is None or member.role not in self.roles:
+            return False
+        if member.start_pending or member.state == "expected":
+            return True
+        # Count a worker that has failed as well, until its exit is reported and it may restart.
+        has_returned = name in self.roles[member.role].returned
+        return not has_returned or (member.state == "restarting" and bool(member.code))
+
+    def is_service(self, name: str) -> bool:
+        """Return whether the job's end does not wait for a worker."""
+        role = self.roles.get(parse_actor_name(name).role)
+        return role is not None and (role.only_serves or not role.is_driver)
+
+    def list_working_services(self, names: list[str]) -> list[str]:
+        """Return those of the workers that are services, and at work."""
+        return [name for name in names if self.is_service(name) and self.is_at_work(name)]
+
+
+class _Handover:
+    """Finds out what a program that has returned must still wait for. Use it on the loop."""
+
+    def __init__(self, context: Context, parts: list[QueuePart]) -> None:
+        self._context = context
+        self._own_name = get_actor_name(context.endpoint.peer)
+        self._inputs = [part for part in parts if part.has_read and not part.client.has_seen_end]
+        self._all_parts = parts
+        self._finish_tasks: dict[QueuePart, asyncio.Task[None]] = {}
+        self._parts = [part for part in parts if part.has_put_unversioned]
+        self._last_work: dict[QueuePart, Outstanding] = {}
+        self._emptied_at: dict[QueuePart, float] = {}
+        self._job = _JobView(True, {}, {})
+        self._job_fetched_at = -math.inf
+
+    async def list_outstanding(self) -> list[Outstanding]:
+        """Return what is left in each queue. One in which nothing is left is not asked again."""
+        works = await self._finish_parts()
+        for part in self._parts.copy():
+            work = await self._measure(part)
+            if work is None:
+                self._parts.remove(part)
+            else:
+                works.append(work)
+        return works
+
+    async def _finish_parts(self) -> list[Outstanding]:
+        """End this process's parts, and return the closes that are still on their way."""
+
+        async def finish(part: QueuePart) -> None:
+            with suppress(RuntimeFault):  # The queue or the job has ended.
+                await part.finish()
+
+        if not self._finish_tasks:
+            spawn = self._context.endpoint.spawn
+            self._finish_tasks = {part: spawn(finish(part), "close") for part in self._all_parts}
+        await asyncio.wait(self._finish_tasks.values(), timeout=_ANSWER_TIMEOUT_S)
+        return [
+            Outstanding(f"closes of queue {part.client.name!r}", 1, "keep its owner running")
+            for part, task in self._finish_tasks.items()
+            if not task.done()
+        ]
+
+    async def _measure(self, part: QueuePart) -> Outstanding | None:
+        client = part.client
+        is_for_others = not part.has_read and not client.was_refused
+        if not is_for_others and not client.is_keeper:
+            return None
+        try:
+            users = await _ask_for_users(part)
+            if users is None:
+                return await self._measure_without_owner(part)
+            if not is_for_others or not (users.left or users.busy_readers):
+                return None
+            work = await self._measure_for_services(part, users)
+        except RuntimeFault:  # The queue or the job has ended.
+            return None
+        if work is not None:
+            self._last_work[part] = work
+        return work
+
+    async def _measure_without_owner(self, part: QueuePart) -> Outstanding | None:
+        """Return the items that wait for an owner that restarts, or that is slow to answer."""
+        client = part.client
+        owner = get_actor_name(client.last_owner)
+        job = await self._fetch_job_view()
+        if not job.is_running or not job.is_at_work(owner):
+            return None
+        if not client.is_keeper:
+            return self._last_work.get(part)
+        amount = max(1, client.kept.count_unversioned())
+        what = f"items that wait for the owner of queue {client.name!r}"
+        return Outstanding(
+            what, amount, "let a restarted owner create the queue again", on=(owner,)
+        )
+
+    async def _measure_for_services(self, part: QueuePart, users: QueueUsers) -> Outstanding | None:
+        """Return what services have still to read, if this program's return may stop them."""
+        job = await self._fetch_job_view()
+        if not job.is_running or not self._holds_job(job):
+            return None
+        readers = job.list_working_services(users.readers or self._list_likely_readers(users, job))
+        if not readers or await self._has_enough(part, readers, job):
+            return None
+        name = part.client.name
+        if users.left:
+            remedy = "close the queue, and let its readers read it to its end"
+            what = f"items of queue {name!r}"
+            return Outstanding(what, users.left, remedy, on=tuple(readers), progress=users.moved)
+
+        # Nobody knows when a reader is done with its last items, unless it comes for more or ends.
+        # So it gets as long for them as it would get to stop.
+        now = self._context.loop.time()
+        if now - self._emptied_at.setdefault(part, now) > _get_options().shutdown_timeout:
+            return None
+        busy = []
+        for reader in set(readers).intersection(users.busy_readers):
+            activity = await fetch_activity(self._context, job.members[reader], name)
+            if activity is None or activity.waits_for not in _IDLE_WAITS:
+                busy.append(reader)
+        if not busy:
+            return None
+        what = f"readers that work on the last items of queue {name!r}"
+        return Outstanding(what, len(busy), on=tuple(busy), progress=users.moved, is_owed=False)
+
+    def _holds_job(self, job: _JobView) -> bool:
+        """Return whether the job lasts until this program has returned."""
+        role_name, rank = parse_actor_name(self._own_name)
+        if role_name not in job.roles:
+            return rank == 0  # Of the attached programs, this is the one that has started the job.
+        return not job.is_service(self._own_name)
+
+    def _list_likely_readers(self, users: QueueUsers, job: _JobView) -> list[str]:
+        """Return who may be meant to read a queue that nobody has asked for items yet."""
+        producing_roles = {parse_actor_name(name).role for name in users.producers}
+        others = [
+            name for name, member in job.members.items() if member.role not in producing_roles
+        ]
+        if any(job.is_at_work(name) and not job.is_service(name) for name in others):
+            return []  # Another driver keeps the job alive, and may read the queue much later.
+        return others if users.owner == self._own_name else [users.owner]
+
+    async def _has_enough(self, part: QueuePart, readers: list[str], job: _JobView) -> bool:
+        """Return whether the items ask for results that this program has stopped reading.
+
+        So it is with the prompts of a learner that has all the samples that it needs.
+        """
+        for source in self._inputs:
+            with suppress(RuntimeFault):
+                users = await _ask_for_users(source)
+                feeders = set(filter(job.is_service, users.producers if users else ()))
+                # A queue that was left open may reach those services by way of others.
+                if feeders.intersection(readers) or (feeders and not part.was_closed_by_program):
+                    return True
+        return False
+
+    async def _fetch_job_view(self) -> _JobView:
+        now = self._context.loop.time()
+        if now - self._job_fetched_at > _JOB_VIEW_MAX_AGE_S:
+            client = get_client(self._context)
+            status = await client.ask(GetMembershipStatus())
+            states = await client.ask(GetRoleStates())
+            members = {member.name: member for member in status.members}
+            self._job = _JobView(states.is_running, members, states.roles)
+            self._job_fetched_at = now
+        return self._job
+
+
+async def _ask_for_users(part: QueuePart) -> QueueUsers | None:
+    """Ask a queue's owner who uses it. Return None if no owner answers soon."""
+    try:
+        async with asyncio.timeout(_ANSWER_TIMEOUT_S):
+            return await part.client.fetch_answer(ListQueueUsers())
+    except TimeoutError:
+        return None
+
+
+# -- step 3: after the return ---------------------------------------------------------------------
+
+
+async def _keep_items_while_read(part: QueuePart) -> None:
+    """Stay as a keeper while readers take items. The owner alone has those that are left then."""
+    loop = asyncio.get_running_loop()
+    moved = -1
+    advanced_at = loop.time()
+    with suppress(RuntimeFault):  # The queue or the job has ended.
+        while loop.time() - advanced_at < _get_options().drain_timeout:
+            if part.client.was_refused or not part.client.kept.count_unversioned():
+                return
+            users = await _ask_for_users(part)
+            if users is not None and not users.has_living_reader:
+                return
+            if users is not None and users.moved != moved:
+                moved = users.moved
+                advanced_at = loop.time()
+            await asyncio.sleep(_KEEPER_POLL_INTERVAL_S)

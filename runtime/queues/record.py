@@ -1,0 +1,245 @@
+"""Keep the master's record of a queue up to date, so that the queue survives its owner.
+
+`control/queues.py` explains the record. A producer is listed at its first put, and stays listed
+while it goes on putting, so a busy queue costs the master nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from runtime.calls.context import Context, get_identity
+from runtime.calls.discovery.directory import get_actor_name
+from runtime.control.public import get_client
+from runtime.control.queues import ClaimQueue, CloseKind, UpdateQueue
+from runtime.errors import Closed, PeerLostError, RuntimeFault
+from runtime.job import parse_actor_name
+from runtime.job.restarts import resolve_restart
+from runtime.queues.owner import QueueOwner
+from runtime.queues.receipts import ProducerAccount
+from runtime.wire.codec import Encoded
+
+_IDLE_CHECK_INTERVAL_S = 0.25
+"""A keeper is taken off the list once it has had no item in the queue for such an interval."""
+_RETRY_INTERVAL_S = 0.5
+
+
+class OwnersRecord:
+    """The keepers and the closes of the queue that this process owns. Use it on the loop."""
+
+    def __init__(self, context: Context, owner: QueueOwner) -> None:
+        self._context = context
+        self._owner = owner
+        self._own_peer = context.endpoint.peer
+        self.accounts: dict[str, ProducerAccount] = {}
+        self.closes: dict[str, CloseKind] = {}
+        self._keepers: set[str] = set()
+        self._listed_keepers: set[str] = set()
+        """Those of the keepers that the master has confirmed."""
+        self._recent_keepers: set[str] = set()
+        """The keepers that have put since the last check for idle ones."""
+        self._idle_timer: asyncio.TimerHandle | None = None
+
+        self._awaited: set[str] = set()
+        self._heard_producers: set[str] = set()
+        """The processes that have asked for receipts, and so have repeated all their puts."""
+        self._is_claimed = False
+        self._next_write: asyncio.Future[None] | None = None
+        """Is done when the master has all changes so far. It is None while no change waits."""
+        self._running_write: asyncio.Future[None] | None = None
+        self._writer: asyncio.Task[None] | None = None
+
+        self._gang_roles = _list_roles_that_restart_with(self._own_peer)
+        spec = get_identity()
+        self._has_outside_reader: bool | None = None
+        """Whether a reader survives the owner. It is None until anybody has read."""
+        self._has_outside_roles = spec is None or bool(spec.job.roles.keys() - self._gang_roles)
+
+    # -- the earlier owners -----------------------------------------------------------------------
+
+    async def claim(self) -> None:
+        """Take over what the queue's earlier owners have left at the master."""
+        record = await get_client(self._context).ask(ClaimQueue(self._owner.name))
+        self.closes = record.closes | self.closes
+        is_dead = self._context.endpoint.caller.is_dead
+        self._awaited = {peer for peer in record.awaited if not is_dead(peer)}
+        self._awaited -= self._heard_producers
+        self._is_claimed = True
+        self._owner.set_restoring(bool(self._awaited))
+        if record.awaited or self._next_write is not None:
+            self.write()
+
+    def wait_for_receipts(self, peer: str, seen_count: int) -> asyncio.Future[Encoded]:
+        """Return the future of a producer's next receipts, and await its repeated puts no more."""
+        account = self.open_account(peer)
+        answer = account.wait_for_receipts(seen_count)
+        if peer not in self._heard_producers:
+            self._heard_producers.add(peer)
+            self._stop_awaiting(peer)
+        return answer
+
+    def _stop_awaiting(self, peer: str) -> None:
+        if peer in self._awaited:
+            self._awaited.remove(peer)
+            self._owner.set_restoring(bool(self._awaited))
+            self.write()
+
+    # -- keepers ----------------------------------------------------------------------------------
+
+    def open_account(self, peer: str) -> ProducerAccount:
+        """Return the account of a process, which is created at its first use."""
+        account = self.accounts.get(peer)
+        if account is None:
+            account = self.accounts[peer] = ProducerAccount(peer, self._unlist_if_ended)
+        return account
+
+    def list_keeper(self, account: ProducerAccount) -> asyncio.Future[None] | None:
+        """List a process whose items have come. Return what its put must wait for, if anything."""
+        peer = account.peer
+        self._recent_keepers.add(peer)
+        if peer in self._listed_keepers or self._is_redone_after_restart(peer):
+            return None
+        account.is_keeper = True
+        self._keepers.add(peer)
+        if self._idle_timer is None:
+            self._schedule_idle_check()
+        return self.write()
+
+    def excuse_producer(self, peer: str) -> None:
+        """Stop answering for the items of a process whose put has found the queue closed.
+
+        It has been told that its work is not wanted. A service then ends, and begins anew if the
+        queue's reader restarts.
+        """
+        self.unlist_keeper(peer)
+
+    def unlist_keeper(self, peer: str) -> None:
+        """Take a process off the master's list, if it is on it."""
+        if peer in self._keepers:
+            self._keepers.remove(peer)
+            self._listed_keepers.discard(peer)
+            self.write()
+
+    def note_reader(self, peer: str) -> None:
+        """Note a new reader. If it survives the owner, every producer has to be listed."""
+        is_outside = not self._restarts_with_owner(peer)
+        self._has_outside_reader = self._has_outside_reader or is_outside
+        for account in self.accounts.values():
+            if self._is_redone_after_restart(account.peer):
+                self.unlist_keeper(account.peer)
+            elif account.unversioned_count and account.peer not in self._keepers:
+                self.list_keeper(account)
+
+    def handle_loss(self, peer: str, cause: str) -> None:
+        """Expect nothing more of a dead process. If it was awaited, the master fails the job."""
+        self._stop_awaiting(peer)
+        account = self.accounts.get(peer)
+        if account is not None and not account.unversioned_count:
+            self._unlist_if_ended(account)
+
+    def _is_redone_after_restart(self, producer: str) -> bool:
+        """Return whether a producer and all readers restart whenever the owner does.
+
+        They then begin anew together, or from one checkpoint, like ranks that have lost a
+        collective. None of them misses the items that were under way.
+        """
+        has_outside_reader = self._has_outside_reader
+        if has_outside_reader is None:
+            has_outside_reader = self._has_outside_roles
+        return not has_outside_reader and self._restarts_with_owner(producer)
+
+    def _restarts_with_owner(self, peer: str) -> bool:
+        return peer == self._own_peer or get_role_name(peer) in self._gang_roles
+
+    def _unlist_if_ended(self, account: ProducerAccount) -> None:
+        """Unlist a keeper without items at once if the owner's death would otherwise be a loss."""
+        if self._context.endpoint.caller.is_dead(account.peer):
+            self.accounts.pop(account.peer, None)
+            self.unlist_keeper(account.peer)
+
+    def _schedule_idle_check(self) -> None:
+        self._idle_timer = self._context.loop.call_later(
+            _IDLE_CHECK_INTERVAL_S, self._unlist_idle_keepers
+        )
+
+    def _unlist_idle_keepers(self) -> None:
+        self._idle_timer = None
+        for peer in self._keepers - self._recent_keepers:
+            if not self.accounts[peer].unversioned_count:
+                self.unlist_keeper(peer)
+        self._recent_keepers = set()
+        if self._keepers and self._context.endpoint.running:
+            self._schedule_idle_check()
+
+    # -- writing ----------------------------------------------------------------------------------
+
+    async def erase(self) -> None:
+        """Leave nothing for a next owner, since the queue has ended as it should."""
+        for account in self.accounts.values():
+            account.is_keeper = False
+            account.send_receipts()
+        self._keepers.clear()
+        self._listed_keepers.clear()
+        self.closes = {}
+        await asyncio.shield(self.write())
+
+    def write(self) -> asyncio.Future[None]:
+        """Send the record to the master. Return a shared future, which nobody must cancel."""
+        if self._next_write is None:
+            self._next_write = asyncio.Future()
+        if self._writer is None and self._is_claimed:
+            with suppress(Closed):  # This process is leaving the job.
+                work = self._write_changes()
+                self._writer = self._context.endpoint.spawn(work, f"record of {self._owner.name}")
+        return self._next_write
+
+    def find_pending_write(self) -> asyncio.Future[None] | None:
+        """Return a future that is done when the master has all changes, or None if it has."""
+        return self._next_write or self._running_write
+
+    async def _write_changes(self) -> None:
+        """Write until the master has all changes. Those during one write share the next."""
+        while (written := self._next_write) is not None:
+            self._next_write = None
+            self._running_write = written
+            keepers = sorted(self._keepers)
+            awaited = sorted(self._awaited)
+            await self._ask_until_heard(
+                UpdateQueue(self._owner.name, keepers, awaited, dict(self.closes))
+            )
+            self._listed_keepers = self._keepers.intersection(keepers)
+            possibly_listed = self._keepers.union(keepers)
+            for peer, account in self.accounts.items():
+                if account.is_keeper and peer not in possibly_listed:
+                    account.is_keeper = False
+                    account.send_receipts()
+            written.set_result(None)
+        self._writer = None
+        self._running_write = None
+
+    async def _ask_until_heard(self, request: UpdateQueue) -> None:
+        # Ignore any other error. It means that the job has ended, or has given this process up.
+        with suppress(RuntimeFault):
+            while True:
+                with suppress(PeerLostError):
+                    await get_client(self._context).ask(request)
+                    return
+                await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+def get_role_name(peer: str) -> str:
+    """Return the role of the process `peer`."""
+    return parse_actor_name(get_actor_name(peer)).role
+
+
+def _list_roles_that_restart_with(peer: str) -> set[str]:
+    """Return the roles whose workers all restart whenever this process does."""
+    spec = get_identity()
+    role = None if spec is None else spec.job.roles.get(get_role_name(peer))
+    if role is None:
+        return set()
+    restart = resolve_restart(spec.job, role)
+    if restart.policy == "gang" or role.total == 1:
+        return {role.name, *restart.together_with}
+    return set()

@@ -26,8 +26,13 @@ from runtime.control.state_machine import (
 )
 from runtime.errors import join_names
 
-CloseKind = Literal["for all", "for all producers", "for its role", "after puts", "without puts"]
-"""What a `close` means. The last two end only the part of the process that has called it."""
+CloseKind = Literal[
+    "for all", "for all producers", "for its role", "after puts", "without puts", "by return"
+]
+"""What a `close` means. The last three end only the part of one process.
+
+"by return" stands for the return of an owner that has filled its queue, and has not closed it.
+"""
 
 
 class QueueRecord(Payload):

@@ -110,8 +110,15 @@ class QueueClosing:
         closers = list(self._record.closes)
         names = join_names(list(dict.fromkeys(map(get_actor_name, closers))))
         verb = "has" if len(closers) == 1 else "have"
-        by_producers = bool(self._list_producing_roles() & set(map(get_role_name, closers)))
-        self._end_queue(f"{names} {verb} called close()", closers, by_producers=by_producers)
+        why = f"{names} {verb} called close()"
+        if set(self._record.closes.values()) == {"by return"}:
+            why = "the program that owned it has returned"
+        self._end_queue(why, closers, by_producers=self._has_producing_role_closed())
+
+    def _has_producing_role_closed(self) -> bool:
+        """Return whether a worker has called `close` whose role has put items."""
+        closers = [peer for peer, kind in self._record.closes.items() if kind != "by return"]
+        return not self._list_producing_roles().isdisjoint(map(get_role_name, closers))
 
     def _end_queue(self, why: str, closers: list[str], *, by_producers: bool) -> None:
         if self._owner.closed:
@@ -194,13 +201,12 @@ class QueueClosing:
     def _list_awaited_roles(self) -> set[str]:
         closes = self._record.closes
         closing_roles = set(map(get_role_name, closes))
-        producing_roles = self._list_producing_roles()
         # A role that closes the queue without having put anything controls it, and does not wait
         # for producers that may be endless.
-        if closing_roles.isdisjoint(producing_roles):
+        if not self._has_producing_role_closed():
             return closing_roles
         finished_roles = {get_role_name(peer) for peer in closes if closes[peer] == "for its role"}
-        return (closing_roles | producing_roles) - finished_roles
+        return (closing_roles | self._list_producing_roles()) - finished_roles
 
     def _may_still_put(self, member: ActorStatus, role: RoleState) -> bool:
         """Return whether a worker may put more, as far as the master and the owner can tell."""

@@ -124,10 +124,13 @@ class QueuePart:
     async def finish(self) -> None:
         """End the part of a program that has returned without an error."""
         self.has_returned = True
-        # An owner's return closes its queue, but must not shut out the other producers.
-        is_producing_owner = self.is_owner and self.has_put and not self.has_read
-        if not self.has_closed and (self._deferred_close is not None or is_producing_owner):
+        if self.has_closed:
+            return
+        if self._deferred_close is not None:
             await self._send_close(self._choose_close_kind())
+        elif self.is_owner and self.has_put and not self.has_read:
+            # An owner's return closes its queue, but must not shut out the rest of its role.
+            await self._send_close("by return")
 
     def _choose_close_kind(self) -> CloseKind:
         if self.has_read or (self.is_owner and not self.has_put):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import signal
 from contextlib import suppress
+from functools import partial
 
 from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.user_program import ending, program
@@ -18,25 +19,28 @@ from runtime.worker.identity import Worker
 _SIGNAL_SPREAD_S = 3.0
 """How long a signal to all processes of a job may take to reach the last rank."""
 
+_are_all_signalled = SafeFuture[bool]()
+
 
 def end_together(worker: Worker) -> None:
-    """Have this rank wait at its end for the others, if a stop has cut all of them short."""
+    """Have this rank find out whether a signal reaches all ranks, and wait for them at its end."""
+    signals.listeners.append(_meet_signalled_ranks)
+    ending.add(ending.Step.REPORT_STOP, partial(wait_for_other_ranks, worker))
+
+
+def wait_for_other_ranks(worker: Worker) -> None:
+    """Wait until all ranks leave the job, if a stop has cut all of them short."""
     request = worker._stop_request
-    are_all_signalled = SafeFuture[bool]()
+    has_failed = program.find_exit_code() not in (None, 0, 128 + request.cut_short_by)
+    if has_failed or not (request.cut_short_by and request.is_watched_by_program):
+        return
+    with suppress(TimeoutError):
+        if request.has_agreed_to_stop or _are_all_signalled.result(_SIGNAL_SPREAD_S):
+            _meet_all_ranks("the end of all ranks", worker._spec.options.shutdown_timeout)
 
-    def meet_signalled_ranks(_: signal.Signals) -> None:
-        are_all_signalled.settle(_meet_all_ranks("the signal to stop", _SIGNAL_SPREAD_S))
 
-    def wait_for_other_ranks() -> None:
-        has_failed = program.find_exit_code() not in (None, 0, 128 + request.cut_short_by)
-        if has_failed or not (request.cut_short_by and request.is_watched_by_program):
-            return
-        with suppress(TimeoutError):
-            if request.has_agreed_to_stop or are_all_signalled.result(_SIGNAL_SPREAD_S):
-                _meet_all_ranks("the end of all ranks", worker._spec.options.shutdown_timeout)
-
-    signals.listeners.append(meet_signalled_ranks)
-    ending.add(ending.Step.REPORT_STOP, wait_for_other_ranks)
+def _meet_signalled_ranks(_: signal.Signals) -> None:
+    _are_all_signalled.settle(_meet_all_ranks("the signal to stop", _SIGNAL_SPREAD_S))
 
 
 def _meet_all_ranks(name: str, timeout_s: float) -> bool:

@@ -22,6 +22,7 @@ from typing import Any
 from runtime.api.builder import JobBuilder
 from runtime.base import waits
 from runtime.base.user_program.start_variables import PassedChanges
+from runtime.calls import unread
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
@@ -206,6 +207,7 @@ async def _remove_role(request: RemoveRole, wait: bool, client: ControlClient) -
     name = request.role
     if not isinstance(name, str):
         raise MisuseError(f"remove_role takes the name of a role, not {name!r:.60}")
+    unread.expect_losses([name])
     is_own_role = await client.ask(request)
     if wait and not is_own_role:
         await client.ask(WaitForRemoval(name))

@@ -138,6 +138,7 @@ class GroupCaller:
         describe = partial(submit.describe_wait, endpoint.caller, method, f"role {self._role}", ())
         list_awaited = partial(futures.list_awaited, rank_futures)
         joint: Future[Any] = Future(endpoint.mailbox, (), describe, lambda _: None, list_awaited)
+        joint._parts = rank_futures
 
         # Cancel the ranks' calls in a done callback. That has run by the time `joint.cancel()`
         # returns, so no later call can overtake the cancellation.
@@ -160,7 +161,7 @@ class GroupCaller:
             if deciding.cancelled():
                 joint.cancel()
             else:
-                error = deciding.exception()
+                error = deciding.take_error()
                 joint.settle(None if error else deciding.result(), error)
 
         signal_all_done_or_failed(tied_futures).add_done_callback(settle)

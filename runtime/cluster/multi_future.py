@@ -81,6 +81,8 @@ class MultiWorkerFuture(list[Future[Any]]):
             self._wait_after_failure(deadline)
             raise self._build_error()
         if not is_done:
+            for future in self.futures:
+                future._note_timeout()
             ranks = self._list_pending_ranks()
             text = f"{self._method}(): rank {ranks} has not answered within {timeout:g} s"
             raise Timeout(text, timeout or 0.0)
@@ -96,7 +98,7 @@ class MultiWorkerFuture(list[Future[Any]]):
     async def _wait_async(self) -> list[Any]:
         """Wait for all results without blocking the loop. Cancelling the task cancels the calls."""
         try:
-            with waits.Wait(partial(futures.list_awaited, self.futures), is_task=True):
+            with waits.Wait(partial(futures.list_awaited, self.futures), True, self.futures):
                 await signal_first_done(signal_all_done_or_failed(self.futures)).wait()
             if self.done():
                 return self.result()

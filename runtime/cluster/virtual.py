@@ -125,7 +125,7 @@ class VirtualCluster:
         bundles = self._bundles
         if bundles is None:
             return True
-        problems = lifetimes.shut_down(lifetimes.list_supervisors(bundles), lifetimes.TIMEOUT_S)
+        problems = lifetimes.shut_down(lifetimes.list_supervisors(bundles), None)
         # If this runs in a `finally` block, pass on the exception that is being raised, since it
         # decides whether the job is listed as failed.
         job_error = _LOST_WORK_ERROR if problems else sys.exception()

@@ -1,23 +1,57 @@
-"""The calls that a driver leaves open get time to finish, also if it still keeps queued items."""
+"""Every kind of program finishes what it has handed over, or fails."""
 
-import os
-import subprocess
-import sys
+import pytest
 
 PROGRAM = """
-import asyncio
+import asyncio, os, pathlib, sys, time
 import runtime
 
 class Log:
     @runtime.rpc
-    async def write(self, delay_s):
-        await asyncio.sleep(delay_s)
+    def write(self, name):
+        time.sleep(0.02)
+        pathlib.Path(f"done-{name}").touch()
+
+    @runtime.rpc
+    async def upload(self, name):
+        await asyncio.sleep(0.3)
+        pathlib.Path(f"done-{name}").touch()
+
+    @runtime.rpc
+    def save(self):
+        raise OSError("no space")
+
+def hand_over(log):
+    log.ping().result()
+    for number in range(10):
+        log.call("write", number)
+    log.cast("upload", "cast")
+    if os.environ["FAILS"]:
+        log.call("save")
 
 def train():
-    log = runtime.RoleGroup("log")[0]
-    log.call("write", 0).result()
-    runtime.DataQueue("samples", is_master=True).put("sample")
-    log.call("write", 0.5).add_done_callback(lambda call: print("error:", call.exception()))
+    runtime.DataQueue("samples", is_master=True)
+    hand_over(runtime.RoleGroup("log")[0])
+
+if __name__ == "__main__":
+    way = sys.argv[1]
+    job = runtime.JobBuilder().role("log").run("program:Log").build()
+    if way == "driver":
+        hand_over(runtime.start(job).group("log")[0])
+    elif way == "owner":
+        import subprocess
+        with runtime.start(job) as run:
+            code = subprocess.call([sys.executable, "program.py", "attached", run.job_id])
+            assert len(list(pathlib.Path().glob("done-*"))) == 11
+        sys.exit(code)
+    elif way == "attached":
+        hand_over(runtime.attach(sys.argv[2]).group("log")[0])
+    else:
+        runtime.init()
+        runtime.export_rpc_instance(None, Log())
+        hand_over(runtime.RoleGroup("default")[0])
+        if way == "leaving":
+            runtime.shutdown()
 """
 JOB = """
 [roles.trainer]
@@ -26,32 +60,25 @@ entry = "program:train"
 entry = "program:Log"
 driver = false
 """
-LONG_GRACE = "from runtime.calls import dropped\ndropped._GRACE_S = 50  # For a busy machine.\n"
+WAYS = {
+    "worker": "peer-runtime launch --job job.toml",
+    "driver": "python program.py driver",
+    "attached": "python program.py owner",
+    "lone script": "python program.py alone",
+    "lone script that leaves": "python program.py leaving",
+    "embedded rank": "python -m torch.distributed.run --standalone program.py rank",
+}
 
 
-def run_job(folder, program):
-    (folder / "program.py").write_text(program)
-    (folder / "job.toml").write_text(JOB)
-    command = [sys.executable, "-m", "runtime", "launch", "--timeout", "50", "--job", "job.toml"]
-    env = os.environ | {"HOME": str(folder)}
-    ended = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stderr
-    return ended
-
-
-def test_the_services_run_until_the_last_calls_of_a_queues_owner_have_ended(tmp_path):
-    assert "error: None" in run_job(tmp_path, LONG_GRACE + PROGRAM).stdout
-
-
-SLOW_CALLS = """
-    for _ in range(4):
-        log.call("write", 500)
-    runtime.RoleGroup("log").call("write", 500)
-"""
-
-
-def test_its_calls_that_take_longer_get_one_warning(tmp_path):
-    beginning, _, _ = PROGRAM.rpartition("    log.call")
-    warnings = run_job(tmp_path, beginning + SLOW_CALLS).stderr
-    assert warnings.count("dropped 5 of the calls of log.write()") == 1, warnings
-    assert "never retrieved" not in warnings
+@pytest.mark.parametrize(
+    ("way", "fails"), [*((way, True) for way in WAYS), ("worker", False), ("attached", False)]
+)
+def test_open_calls_and_casts_run_and_an_unread_error_fails_the_program(
+    write, shell, tmp_path, way, fails
+):
+    write("program.py", PROGRAM)
+    write("job.toml", JOB)
+    said = shell(f"FAILS={'1' if fails else ''} {WAYS[way]}", int(fails))
+    assert len(list(tmp_path.glob("done-*"))) == 11
+    assert ("nobody has read the error of" in said) == fails
+    assert fails or "warning" not in said

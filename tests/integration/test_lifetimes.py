@@ -208,13 +208,15 @@ def test_shutdown_waits_for_calls_or_says_what_it_has_cut_off(run, outcomes):
 
 GROUP = "group = WorkerGroup(VirtualCluster([1]), Saver)\n"
 SAVE = "group.run_rank_0_async('save', 'saved')\n"
-# The call goes on only when the program has begun to wait for it, and then raises.
+# The call goes on only when the program's end has begun, and then raises.
 FAIL_AT_EXIT = """\
-lifetimes.unfinished._WARN_AFTER_S = 0
-lifetimes.unfinished._warn_of_unfinished_calls = lambda *_: os.mkdir("go")
+atexit.register(os.mkdir, "go")
 group.run_rank_0_async("fail_after", "go")
 """
-HANG = "lifetimes.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
+IMPATIENT_GROUP = (
+    "group = WorkerGroup(VirtualCluster([1], launch_options=dict(drain_timeout=1)), Saver)\n"
+)
+HANG = "group.run_rank_0_async('hang')\n"
 
 
 @pytest.mark.parametrize(
@@ -228,14 +230,21 @@ HANG = "lifetimes.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
         (GROUP + "sys.exit(3)", 3, 143, False),
         (GROUP + "raise SystemExit(3)", 3, 143, False),
         (GROUP + "try: 1 / 0\nfinally: group.cluster.shutdown()", 1, 143, False),
-        (GROUP + HANG, 1, 143, False),
+        (IMPATIENT_GROUP + HANG, 1, 143, False),
         (GROUP + FAIL_AT_EXIT, 1, 143, False),
-        (GROUP + "with group.cluster:\n " + HANG, 1, 143, False),
+        (
+            IMPATIENT_GROUP
+            + "raises(TimeoutError, group.run_rank_0_async('wait_for', 'x').result, 0.1)",
+            0,
+            0,
+            False,
+        ),
+        (IMPATIENT_GROUP + "with group.cluster:\n " + HANG, 1, 143, False),
         ("with runtime.start(SERVICE) as r: r.group('s').call('save', 'saved')", 0, 0, True),
         ("runtime.start(SERVICE).group('s').call('save', 'saved')", 0, 143, True),
         (
             (
-                "with runtime.start(SERVICE, shutdown_timeout=0.5) as r: "
+                "with runtime.start(SERVICE, drain_timeout=0.5) as r: "
                 "r.group('s').call('wait_for', 'x')"
             ),
             1,
@@ -259,9 +268,10 @@ def test_a_program_that_ctrl_c_has_ended_dies_of_sigint(run):
 
 
 def test_a_launched_program_fails_its_job_if_its_end_cuts_off_a_call(run, tmp_path):
-    text = GROUP + SAVE + "lifetimes.TIMEOUT_S = 2; group.run_rank_0_async('wait_for', 'never')"
-    said = run(text, 1, how="peer-runtime launch")
-    assert "the shutdown has cut off Saver-0.wait_for() after 2 s" in said
+    text = GROUP + SAVE + "group.run_rank_0_async('wait_for', 'never')"
+    said = run(text, 1, how="peer-runtime launch --drain-timeout 3")
+    assert "has cut off 1 of the calls of Saver.wait_for() after 3 s without progress" in said
+    assert "restarting" not in said
     assert (tmp_path / "saved").exists()
 
 

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from runtime.base import waits
-from runtime.calls import method
+from runtime.base.user_program import ending
+from runtime.calls import future, method, unread
 
 
 def _count_page_faults_of_children():
@@ -35,6 +36,16 @@ def _no_records_of_earlier_tests():
 def _no_exports_of_earlier_tests():
     # Every later node would export a function that a test has declared with `@rpc(export=True)`.
     method._auto_exports.functions.clear()
+
+
+@pytest.fixture(autouse=True)
+def _no_end_of_earlier_tests(monkeypatch):
+    # Each test is a program of its own. What it leaves undone or unread must not fail pytest.
+    monkeypatch.setattr(ending, "_state", ending._EndState(is_arranged=True))
+    future.abandoned_futures.last_timeouts.clear()
+    unread.forget_all()
+    yield
+    unread.forget_all()
 
 
 @pytest.fixture

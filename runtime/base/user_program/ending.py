@@ -13,6 +13,7 @@ from __future__ import annotations
 import atexit
 import enum
 import logging
+import math
 import os
 import signal
 import time
@@ -23,7 +24,7 @@ from typing import NamedTuple
 
 from runtime.base.user_program import program
 from runtime.base.wait_records import OpenWait, WaitKind
-from runtime.base.waits import LONG_WAIT_S, Wait
+from runtime.base.waits import Wait
 from runtime.errors import RuntimeFault, join_names
 
 logger = logging.getLogger(__name__)
@@ -31,6 +32,8 @@ logger = logging.getLogger(__name__)
 _FIRST_POLL_INTERVAL_S = 0.001
 _MAX_POLL_INTERVAL_S = 0.05
 _MAX_NAMES_IN_MESSAGE = 4
+_EXIT_MARGIN_S = 2.0
+"""How long before it would be killed a stopped process stops waiting, so that it can exit."""
 
 Action = Callable[[], object]
 
@@ -77,6 +80,8 @@ class Outstanding(NamedTuple):
     """A value that changes when the work advances although its amount stays the same."""
     is_owed: bool = True
     """False for work that is waited for, but whose loss does not fail the program."""
+    patience: float = 1.0
+    """The share of the limit for which this work is waited for without progress."""
 
 
 @dataclass
@@ -88,7 +93,9 @@ class _EndState:
     """The exit code for each reason that was given to `fail`."""
     is_arranged: bool = False
     """Whether an exit handler or a worker is going to call `run`."""
+    has_begun: bool = False
     has_exit_handler_run: bool = False
+    get_stop_deadline: Callable[[], float | None] = lambda: None
 
 
 _state = _EndState()
@@ -139,6 +146,7 @@ def promise_to_run() -> None:
 
 def run() -> None:
     """Run all steps. An error or a Ctrl-C in one of them fails the program."""
+    _state.has_begun = True
     for step in Step:
         for action in _state.actions.pop(step, []):
             try:
@@ -151,6 +159,21 @@ def run() -> None:
             except Exception as error:
                 logger.exception("the step %s of the program's end has failed", step.name)
                 fail(f"its end has raised {error!r}")
+
+
+def has_begun() -> bool:
+    """Return whether the program has ended, and the steps run or have run."""
+    return _state.has_begun
+
+
+def watch_stop(get_deadline: Callable[[], float | None]) -> None:
+    """Learn of a stop from a function that returns None, or by when the waits must be over."""
+    _state.get_stop_deadline = get_deadline
+
+
+def is_stopped() -> bool:
+    """Return whether this process has been asked to stop."""
+    return _state.get_stop_deadline() is not None
 
 
 def finish_work() -> bool:
@@ -169,12 +192,16 @@ def finish_work() -> bool:
 
 
 def wait_for(
-    list_outstanding: Callable[[], Sequence[Outstanding]], stall_limit_s: float
+    list_outstanding: Callable[[], Sequence[Outstanding]],
+    stall_limit_s: float,
+    *,
+    is_fixed: bool = False,
 ) -> Sequence[Outstanding]:
     """Wait until no work is outstanding, or none has advanced for so long. Return what is left.
 
     Work advances when its total amount reaches a new low, or when a `progress` changes. So a
-    program whose threads replace each finished call with a new one still ends.
+    program whose threads replace each finished call with a new one still ends. With `is_fixed`, the
+    limit counts from now. After a stop, only owed work is waited for, and only until its deadline.
     """
     left = list_outstanding()
     if not left:
@@ -182,7 +209,6 @@ def wait_for(
     lowest_amount = _sum_amounts(left)
     advanced_at = time.monotonic()
     interval_s = _FIRST_POLL_INTERVAL_S
-    has_told_user = False
 
     def list_awaited() -> list[OpenWait]:
         return [
@@ -191,7 +217,7 @@ def wait_for(
         ]
 
     with Wait(list_awaited):
-        while left and time.monotonic() - advanced_at < stall_limit_s:
+        while time.monotonic() < _find_end_of_wait(left, advanced_at, stall_limit_s, is_fixed):
             time.sleep(interval_s)
             interval_s = min(2 * interval_s, _MAX_POLL_INTERVAL_S)
             earlier_progress = {work.what: work.progress for work in left}
@@ -200,29 +226,53 @@ def wait_for(
             has_new_progress = any(
                 work.progress != earlier_progress.get(work.what, work.progress) for work in left
             )
-            if amount < lowest_amount or has_new_progress:
+            if (amount < lowest_amount or has_new_progress) and not is_fixed:
                 lowest_amount = min(amount, lowest_amount)
                 advanced_at = time.monotonic()
-            elif not has_told_user and time.monotonic() - advanced_at > LONG_WAIT_S:
-                has_told_user = True
-                logger.info("waiting up to %g s for %s", stall_limit_s, describe(left))
     return left
 
 
+def _find_end_of_wait(
+    left: Sequence[Outstanding], advanced_at: float, stall_limit_s: float, is_fixed: bool
+) -> float:
+    """Return the time at which the work that is left is given up, unless it advances again."""
+    stop_deadline = _state.get_stop_deadline()
+    awaited = [work for work in left if work.is_owed or stop_deadline is None]
+    if not awaited:
+        return -math.inf
+    patience = 1.0 if is_fixed else max(work.patience for work in awaited)
+    stalled_at = advanced_at + patience * stall_limit_s
+    if stop_deadline is None:
+        return stalled_at
+    return min(stalled_at, stop_deadline - _EXIT_MARGIN_S)
+
+
 def finish(list_outstanding: Callable[[], Sequence[Outstanding]], stall_limit_s: float) -> None:
-    """Do `wait_for`, and fail the program for the work that is owed and left."""
-    lost = [work for work in wait_for(list_outstanding, stall_limit_s) if work.is_owed]
+    """Do `wait_for`, and fail the program for the work that is owed and left.
+
+    A stop is meant to end what runs, so what it cuts off is only logged.
+    """
+    left = wait_for(list_outstanding, stall_limit_s)
+    lost = [work for work in left if work.is_owed]
+    if is_stopped():
+        if lost:
+            logger.warning("the stop has cut off %s", _describe(lost))
+        return
+    when = f"after {stall_limit_s:g} s without progress (--drain-timeout)"
     if lost:
-        problem = (
-            f"its end has cut off {describe(lost)} after {stall_limit_s:g} s without progress "
-            "(--drain-timeout)"
-        )
-        remedies = dict.fromkeys(work.remedy for work in lost if work.remedy)
-        fail(f"{problem}: {'; '.join(remedies)}" if remedies else problem)
+        fail(f"the program's end has cut off {explain_loss(lost, when)}")
+    elif any(work.remedy for work in left):
+        logger.warning("the program's end has cut off %s", explain_loss(left, when))
 
 
-def describe(works: Sequence[Outstanding]) -> str:
-    """Name the first few kinds of work with their amounts, for a message."""
+def explain_loss(works: Sequence[Outstanding], when: str) -> str:
+    """Name the work that was cut off, and say what to write."""
+    remedies = dict.fromkeys(work.remedy for work in works if work.remedy)
+    loss = f"{_describe(works)} {when}"
+    return f"{loss}: {'; '.join(remedies)}" if remedies else loss
+
+
+def _describe(works: Sequence[Outstanding]) -> str:
     names = [f"{work.amount} of the {work.what}" for work in works]
     return join_names(names, _MAX_NAMES_IN_MESSAGE)
 

@@ -49,7 +49,7 @@ class GroupAnswers:
 
         def record_outcome(index: int, future: Future[Any]) -> None:
             if not future.cancelled():
-                error = cast(Exception | None, future.exception())
+                error = cast(Exception | None, future.take_error())
                 self.record(index, None if error else future.result(), error)
 
         for index, future in enumerate(futures):

@@ -96,7 +96,7 @@ def _drop_copies(future_id: str, keepers: dict[str, FutureKeeper]) -> None:
 def _encode_outcome(future: EncodedFuture[Any]) -> tuple[Outcome, list[Encoded]]:
     if future.cancelled():
         return "cancelled", []
-    error = future.exception()
+    error = future.take_error()
     if error is None:
         return "value", [future.get_payload()]
     is_runtimes_own = isinstance(error, RuntimeFault) and not isinstance(error, RemoteError)

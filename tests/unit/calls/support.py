@@ -13,7 +13,7 @@ from runtime.calls import context
 from runtime.calls.discovery.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import MisuseError, PeerLostError
-from runtime.job import ActorInfo
+from runtime.job import ActorInfo, parse_actor_name
 from runtime.transport.base import Buffer
 from tests.sim.network import MemoryNetwork, NetworkSettings
 
@@ -64,7 +64,9 @@ class Directory:
             raise MisuseError(f"no actor {name!r}; there are {known}")
         while name not in self.running:
             if name in self.gone:
-                raise PeerLostError(f"{name} is gone: {self.gone[name]}", cause=self.gone[name])
+                role, rank = parse_actor_name(name)
+                cause = self.gone[name]
+                raise PeerLostError(f"{name} is gone: {cause}", role=role, rank=rank, cause=cause)
             await self._changed.wait()
         return self.running[name]
 

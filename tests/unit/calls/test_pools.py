@@ -11,13 +11,12 @@ from itertools import pairwise
 import pytest
 import torch
 
-from runtime.base.user_program import program
 from runtime.calls.calling import affinity
 from runtime.calls.discovery.locator import PING
 from runtime.calls.group import RoleGroup
 from runtime.calls.handlers.readiness import PROBE_METHOD
+from runtime.calls.outstanding import OpenWork
 from runtime.calls.stub import remote
-from runtime.calls.unfinished import finish_calls
 from runtime.errors import MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World
@@ -208,17 +207,16 @@ async def test_a_call_that_moves_goes_before_the_calls_that_wait_for_its_result(
     assert await count_ranks(futures) == {0: 54}
 
 
-async def test_a_call_that_moves_and_fails_after_the_last_line_fails_the_program(pool, monkeypatch):
-    failures = []
-    monkeypatch.setattr(program, "fail_at_exit", failures.append)
+async def test_a_call_that_moves_is_waited_for_at_the_end(pool):
     group = RoleGroup("w")
-    futures = [group.call_any("work", 0, "no number") for _ in range(4)]
-    exiting = asyncio.create_task(finish_calls(group._endpoint, ["w"], 60, "exit", at_exit=True))
-    await asyncio.sleep(1)
+    futures = [group.call_any("work", number, 5) for number in range(4)]
+    work = OpenWork(group._endpoint)
+    await work.list_outstanding()
     await pool.start(0)
-    assert await exiting == []
-    assert all(future.exception() for future in futures)
-    assert len(failures) == 4
+    while await work.list_outstanding():  # noqa: ASYNC110 - a program's end polls too
+        await asyncio.sleep(0.1)
+    assert all(future.done() for future in futures)
+    await work.close()
 
 
 async def test_a_waiting_call_keeps_its_deadline_and_can_be_cancelled(pool):

@@ -10,11 +10,13 @@ import gc
 import itertools
 import sys
 import threading
+from concurrent.futures import Future as StandardFuture
 
 import pytest
 
 from runtime.base.concurrency import futures as waiting
 from runtime.base.concurrency.loop_thread import LoopThread
+from runtime.base.concurrency.wakeup import Wakeup
 from runtime.calls.future import Future
 from runtime.calls.loops.mailbox import Mailbox
 
@@ -164,6 +166,54 @@ def test_the_standard_waits_see_results_errors_and_cancels(mailbox):
     assert sorted(map(id, [first, *completed])) == sorted(map(id, futures))
     assert not concurrent.futures.wait(futures, PATIENCE_S).not_done
     assert all(isinstance(future.exception(), KeyError) for future in futures[1::3])
+
+
+def wait_for_all(futures):
+    return concurrent.futures.wait(futures, PATIENCE_S).done
+
+
+def take_as_completed(futures):
+    return list(concurrent.futures.as_completed(futures, PATIENCE_S))
+
+
+@pytest.mark.parametrize("wait", [wait_for_all, take_as_completed])
+def test_the_standard_waits_get_an_answer_that_comes_at_any_step(mailbox, wait, monkeypatch):
+    def try_place(place):
+        early, late, standard = waiting.SafeFuture(), waiting.SafeFuture(), StandardFuture()
+        early.settle()
+        standard.set_result(None)
+        futures = [early, late, standard]
+        done = []
+
+        def answer():
+            if not late.done():
+                mailbox.post(late.settle)
+                wait_for_loop(mailbox)
+
+        def answer_and_sleep(wakeup, timeout=None):
+            late.settle()
+            return sleep(wakeup, timeout)
+
+        monkeypatch.setattr(Wakeup, "wait", answer_and_sleep)
+        was_reached = interrupt_at(place, lambda: done.extend(wait(futures)), answer)
+        assert sorted(map(id, done)) == sorted(map(id, futures))
+        assert not late._wake_functions
+        return was_reached
+
+    sleep = Wakeup.wait
+    monkeypatch.delattr("_thread.start_new_thread")
+    places = list(itertools.takewhile(try_place, itertools.count()))
+    monkeypatch.undo()
+    assert len(places) > 30
+
+
+def test_a_standard_future_ends_a_wait_beside_ours_and_so_does_the_first_error():
+    ours, standard = waiting.SafeFuture(), StandardFuture()
+    threading.Timer(0.01, standard.set_result, [None]).start()
+    assert concurrent.futures.wait([ours, standard], None, "FIRST_COMPLETED").done == {standard}
+    threading.Timer(0.01, ours.settle, [None, KeyError()]).start()
+    futures = [ours, waiting.SafeFuture()]
+    assert concurrent.futures.wait(futures, None, "FIRST_EXCEPTION").done == {ours}
 
 
 def test_waits_for_any_and_for_all():

@@ -1,4 +1,4 @@
-"""A process that ends waits for its casts and answers, but not for handlers or for ever."""
+"""A process that ends waits for its answers, but not for handlers or for ever."""
 
 import asyncio
 import threading
@@ -6,47 +6,17 @@ import threading
 import pytest
 
 from runtime.calls.group import RoleGroup
-from runtime.calls.last_casts import wait_for_last_casts
+from runtime.calls.last_answers import wait_for_last_answers
 from runtime.calls.serving.stream_producer import MAX_UNFETCHED_BYTES
-from runtime.wire import codec
-from tests.support.endpoints import send_cast
 from tests.unit.calls.support import Handlers, echo, world
 
 pytestmark = pytest.mark.looptime
 
 
-async def test_a_cast_from_another_thread_is_awaited_until_its_callee_has_started(caplog):
-    async with world(a=1, b=1) as job:
-        handlers = Handlers()
-        sender = await job.start("a-0")
-        arguments = codec.encode_arguments(("cast",), None)
-        sender.mailbox.post(sender.caller.cast, "b-0", "wait", arguments)
-        waiting = asyncio.create_task(wait_for_last_casts(sender))
-        await asyncio.sleep(1)
-        assert not waiting.done()
-
-        await job.start("b-0", wait=handlers.wait)
-        await waiting
-        assert handlers.events == ["start cast"]
-        assert not caplog.text
-
-
-async def test_a_callee_that_takes_nothing_is_named(caplog):
-    async with world(a=1, b=2) as job:
-        sender = await job.start("a-0")
-        await job.start("b-0", wait=Handlers().wait)
-        send_cast(sender, "b-0", "wait", ("cast",))
-        send_cast(sender, "b-1", "wait", ("cast",))
-        await wait_for_last_casts(sender)
-        assert caplog.messages == [
-            "the last one-way calls to b-1 may be lost: it has taken nothing for 5 s"
-        ]
-
-
 async def time_the_wait(endpoint):
     clock = asyncio.get_running_loop().time
     began = clock()
-    await wait_for_last_casts(endpoint)
+    await wait_for_last_answers(endpoint)
     return round(clock() - began)
 
 
@@ -83,7 +53,7 @@ async def test_a_result_is_awaited_while_its_handler_copies_it():
         result = caller.call("b-0", "give")
         await asyncio.to_thread(is_copying.wait)
         asyncio.get_running_loop().call_later(8, may_finish.set)
-        await wait_for_last_casts(callee)
+        await wait_for_last_answers(callee)
         await callee.close()
         assert await result == 7
 
@@ -107,7 +77,7 @@ async def test_a_slow_consumer_gets_the_last_items_and_the_end_of_a_stream(count
         producer = await job.start("b-0", produce=produce)
         sizes = asyncio.create_task(consume())
         await is_at_last_item.wait()
-        await wait_for_last_casts(producer)
+        await wait_for_last_answers(producer)
         await producer.close()
         assert await sizes == [size] * count
 

@@ -1,39 +1,28 @@
-"""Wait for the casts (one-way calls) and answers that are still under way when a program ends.
+"""Wait for the answers that are still under way when a program ends.
 
-Nobody waits for a cast, so a program can end long before a busy callee has read its last ones.
-Likewise, a program cannot tell when the result that its handler has returned has left the host.
+A program cannot tell when the result that its handler has returned has left the host. An answer
+that is cut off is no silent loss, since its caller gets an error.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from runtime.calls.calling.caller import Caller
-from runtime.calls.discovery.locator import PING
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.handlers.incoming import CLOSED, IncomingCall
-from runtime.calls.method import is_internal
-from runtime.errors import RuntimeFault
 from runtime.transport.base import Link
-from runtime.wire import codec, messages
-
-logger = logging.getLogger(__name__)
 
 _STALL_LIMIT_S = 5.0
-"""This is half of the default `--shutdown-timeout`, so that a stopped worker ends within that."""
+"""It is short, since the consumer of a stream may have stopped reading for good."""
 _POLL_INTERVAL_S = 0.01
 
 
-async def wait_for_last_casts(endpoint: Endpoint) -> None:
-    """Wait until all casts and answers have arrived, or have stopped moving."""
-    # Wait for the mailbox first, since casts that other threads have just made may still be in it.
+async def wait_for_last_answers(endpoint: Endpoint) -> None:
+    """Wait until all answers have arrived, or have stopped moving."""
     await endpoint.mailbox.wait_for_posted_work()
-
     async with asyncio.TaskGroup() as group:
-        group.create_task(_wait_for_casts(endpoint))
         for link, calls in endpoint.list_incoming_calls().items():
             group.create_task(_wait_for_answers(link, calls))
 
@@ -83,44 +72,3 @@ async def _wait_while_shrinking(measure_backlog: Callable[[], tuple[int, int]]) 
         await asyncio.sleep(0)
         if measure_backlog() >= earlier_backlog:
             return
-
-
-async def _wait_for_casts(endpoint: Endpoint) -> None:
-    """Wait until all casts have reached their callees, or warn once they have stopped moving."""
-    caller = endpoint.caller
-    targets = {
-        call.target
-        for call in caller.list_open_calls()
-        if call.options.kind == messages.CAST
-        and not call.route.is_fixed
-        and not is_internal(call.method)
-    }
-
-    async with asyncio.TaskGroup() as group:
-        pings = {name: group.create_task(_ping_behind_casts(caller, name)) for name in targets}
-        while not all(ping.done() for ping in pings.values()):
-            unsent_bytes = caller.count_unsent_bytes()
-            await asyncio.wait(pings.values(), timeout=_STALL_LIMIT_S)
-            if caller.count_unsent_bytes() >= unsent_bytes:
-                break
-        stalled_targets = [name for name, ping in pings.items() if ping.cancel()]
-
-    for target in sorted(stalled_targets):
-        logger.warning(
-            "the last one-way calls to %s may be lost: it has taken nothing for %g s",
-            target,
-            _STALL_LIMIT_S,
-        )
-
-
-async def _ping_behind_casts(caller: Caller, target: str) -> None:
-    """Return when `target` has all casts to it, or is gone."""
-    # First wait until all casts have been sent. The ping would overtake those that are held back by
-    # a broadcast, or by a future among their arguments.
-    route = caller.routes.get_or_create(target)
-    while route.list_waiting_casts():  # noqa: ASYNC110 - an event would cost every call
-        await asyncio.sleep(_POLL_INTERVAL_S)
-    # A link keeps its order, so the answer to the ping proves that the casts have arrived. Ignore
-    # an error: if the callee is gone, each lost cast has been logged already.
-    with suppress(RuntimeFault):
-        await caller.call_async(target, PING, codec.encode_arguments((), None))

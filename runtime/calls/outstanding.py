@@ -1,0 +1,310 @@
+"""Find out which of this process's calls and casts are outstanding, and wait for them at an end.
+
+`base/user_program/ending.py` has the rule. This module says what counts under it:
+
+- A call is owed, unless a daemon thread waits for it, or the program has seen it time out.
+- A cast is owed until it begins. It is then waited for but fails nobody, since it may be a loop.
+- The calls of Ray's API are not waited for, and those that `rollouts` has made ahead are cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from runtime.base import waits
+from runtime.base.user_program import ending
+from runtime.base.user_program.ending import Outstanding
+from runtime.calls import unread
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.future import Future, abandoned_futures, name_method
+from runtime.calls.handlers.incoming import CLOSED, QUEUED, IncomingCall
+from runtime.calls.last_answers import wait_for_last_answers
+from runtime.calls.loops import peer_loop
+from runtime.calls.method import is_internal
+from runtime.calls.outgoing import OutgoingCall
+from runtime.calls.serving.callee import BACKLOG_METHOD
+from runtime.errors import Closed, PeerLostError, RuntimeFault
+from runtime.job import parse_actor_name
+from runtime.wire import codec, messages
+
+_FIRST_PROBE_INTERVAL_S = 0.002
+_MAX_PROBE_INTERVAL_S = 0.25
+
+_PATIENCE_WITH_ABANDONED_CALLS = 0.25
+"""The share of the limit for which a call is waited for after the program has given up on it."""
+
+_CALL_REMEDY = "wait for the result of a call that takes long, and cancel one that never ends"
+_CAST_REMEDY = "start what takes long or never ends with call(), and wait for it or cancel it"
+
+
+class _CallKind(NamedTuple):
+    """What the calls have in common that a message names together."""
+
+    what: str
+    remedy: str
+    is_owed: bool = True
+    patience: float = 1.0
+
+
+class OpenWork:
+    """The calls and casts of one endpoint, during one wait for them. Use it on the peer loop."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        roles: Collection[str] | None = None,
+        includes_calls: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Follow the work for `roles`, or else all work and the casts that have arrived here."""
+        self._endpoint = endpoint
+        self._roles = roles
+        self._includes_calls = includes_calls
+        self._first_calls: list[OutgoingCall] | None = None
+        """The calls that were open when the wait began."""
+        self._arrived_casts: list[IncomingCall] = []
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._begun_cast_counts: dict[str, int] = {}
+        """For each callee that may still run casts of ours, how many it has last reported."""
+        self._queue_positions: dict[str, int] = {}
+        """For each callee, how many calls it has last reported as queued before ours."""
+
+    async def list_outstanding(self) -> list[Outstanding]:
+        """Return what is not done yet."""
+        # Wait for the mailbox first, since calls that other threads have just made may be in it.
+        await self._endpoint.mailbox.wait_for_posted_work()
+        if self._first_calls is None:
+            self._begin()
+        return [*self._describe_calls(), *self._describe_begun_casts(), *self._describe_arrived()]
+
+    async def close(self, cause: str | None = None) -> None:
+        """Stop asking the callees. With a `cause`, fail the calls that are still open."""
+        for probe in self._probes.values():
+            probe.cancel()
+        if cause is None:
+            return
+        for call in list_calls(self._endpoint, self._roles):
+            role, rank = parse_actor_name(call.target)
+            self._fail(call, PeerLostError(f"{call!r}: {cause}", role=role, rank=rank, cause=cause))
+
+    def _begin(self) -> None:
+        """Cancel the calls that were made ahead, and start to ask the callees of the others."""
+        for call in list_calls(self._endpoint, self._roles):
+            if call.options.is_ahead:
+                self._fail(call, Closed(f"{call!r} is cancelled, since its workers are being left"))
+        self._first_calls = list_calls(self._endpoint, self._roles)
+        if self._roles is None:
+            casts = self._endpoint.list_incoming_casts()
+            self._arrived_casts = [cast for cast in casts if cast.method.is_users]
+
+        for target in self._endpoint.caller.cast_targets:
+            if _is_among(target, self._roles):
+                self._begun_cast_counts[target] = 1
+        for target in {*self._begun_cast_counts, *(call.target for call in self._first_calls)}:
+            self._probes[target] = self._endpoint.spawn(self._follow_callee(target), "backlog")
+
+    def _fail(self, call: OutgoingCall, error: RuntimeFault) -> None:
+        # Skip a call that is settled by now. Failing an earlier one may have abandoned it too.
+        callback = call.callback
+        if callback is not None:
+            self._endpoint.caller.abandon(call)
+            callback(call, None, error)
+
+    async def _follow_callee(self, target: str) -> None:
+        """Keep asking `target` how far it is with our work, until it has none left or is gone.
+
+        Nothing else tells when a cast has ended, or that the calls of other processes which are
+        queued before ours are advancing.
+        """
+        caller = self._endpoint.caller
+        interval_s = _FIRST_PROBE_INTERVAL_S
+        # Have the callee leave out the work that follows our first question. Its answers could
+        # otherwise change for ever, and the wait would never end.
+        first_probe_id = None
+        with suppress(RuntimeFault):
+            while True:
+                route = caller.routes.find(target)
+                has_unsent_casts = route is not None and bool(route.list_waiting_casts())
+                cast_count = 0
+                if route is not None and route.link is not None:
+                    arguments = codec.encode_arguments((first_probe_id,), None)
+                    probe = caller.call_async(target, BACKLOG_METHOD, arguments)
+                    first_probe_id = first_probe_id or probe.call.id
+                    # A link keeps its order, so the answer counts all casts that had been sent.
+                    cast_count, self._queue_positions[target] = await probe
+                if cast_count:
+                    self._begun_cast_counts[target] = cast_count
+                elif not has_unsent_casts:
+                    self._begun_cast_counts.pop(target, None)
+                    if not caller.get_load(target):
+                        return
+                await asyncio.sleep(interval_s)
+                interval_s = min(2 * interval_s, _MAX_PROBE_INTERVAL_S)
+        self._begun_cast_counts.pop(target, None)
+
+    def _describe_calls(self) -> list[Outstanding]:
+        """Describe the open calls, and the casts that have not begun."""
+        assert self._first_calls is not None
+        calls = list_calls(self._endpoint, self._roles)
+        if not calls:
+            return []
+        kinds = _CallClassifier(self._includes_calls())
+        targets_by_kind: dict[_CallKind, Counter[str]] = {}
+        for call in calls:
+            kind = kinds.classify(call)
+            if kind is not None:
+                targets_by_kind.setdefault(kind, Counter())[call.target] += 1
+
+        finished_count = sum(call.callback is None for call in self._first_calls)
+        progress = (finished_count, sum(self._queue_positions.values()))
+        return [
+            Outstanding(
+                kind.what,
+                targets.total(),
+                kind.remedy,
+                "call",
+                tuple(targets),
+                progress,
+                kind.is_owed,
+                kind.patience,
+            )
+            for kind, targets in targets_by_kind.items()
+        ]
+
+    def _describe_begun_casts(self) -> list[Outstanding]:
+        return [
+            Outstanding(
+                f"casts that {target} has not finished",
+                count,
+                _CAST_REMEDY,
+                "call",
+                (target,),
+                count,
+                False,
+            )
+            for target, count in self._begun_cast_counts.items()
+        ]
+
+    def _describe_arrived(self) -> list[Outstanding]:
+        """Describe the casts of others that this process had accepted when the wait began."""
+        if not self._includes_calls():
+            return []  # A worker that is being stopped starts no more handlers.
+        counts = Counter(
+            (cast.method.name, cast.state == QUEUED)
+            for cast in self._arrived_casts
+            if cast.state != CLOSED
+        )
+        return [
+            Outstanding(
+                f"casts of {method}() that {'are queued' if is_queued else 'run'} here",
+                count,
+                _CAST_REMEDY,
+                is_owed=is_queued,
+            )
+            for (method, is_queued), count in counts.items()
+        ]
+
+
+class _CallClassifier:
+    """Decides for each open call whether it is waited for, and whether it is owed."""
+
+    def __init__(self, includes_calls: bool) -> None:
+        self._includes_calls = includes_calls
+        daemons = {thread.ident for thread in threading.enumerate() if thread.daemon}
+        self._left_to_daemons: set[OutgoingCall] = set()
+        self._abandoned = _collect_calls(abandoned_futures.list_all())
+        for thread, futures in waits.list_awaited_futures():
+            is_task = thread == 0
+            if thread in daemons or (is_task and ending.has_begun()):
+                # A daemon thread ends with its program, and so does the call that it waits for.
+                self._left_to_daemons |= _collect_calls(futures)
+            elif is_task:
+                # The task lives on, and gets the error if its call is cut off.
+                self._abandoned |= _collect_calls(futures)
+
+    def classify(self, call: OutgoingCall) -> _CallKind | None:
+        """Return the kind of `call`, or None if it is not waited for."""
+        name = name_method(call)
+        if call.options.kind == messages.CAST:
+            return _CallKind(f"casts of {name}", _CAST_REMEDY)
+        if not self._includes_calls or call in self._left_to_daemons:
+            return None
+        if call in self._abandoned:
+            what = f"calls of {name} that the program has given up"
+            return _CallKind(what, "", is_owed=False, patience=_PATIENCE_WITH_ABANDONED_CALLS)
+        if abandoned_futures.is_beside_timeout(call):
+            # The program has left a batch of calls at the timeout of one of them.
+            return _CallKind(f"calls of {name} beside one that has timed out", "", is_owed=False)
+        return _CallKind(f"calls of {name}", _CALL_REMEDY)
+
+
+def _collect_calls(futures: Iterable[Any]) -> set[OutgoingCall]:
+    return {
+        call for future in futures if isinstance(future, Future) for call in future._list_calls()
+    }
+
+
+def _is_among(target: str, roles: Collection[str] | None) -> bool:
+    return roles is None or parse_actor_name(target).role in roles
+
+
+def list_calls(endpoint: Endpoint, roles: Collection[str] | None) -> list[OutgoingCall]:
+    """Return the open calls and the casts that have not begun, to the user's methods in `roles`.
+
+    A stream is left out, since it may wait for its consumer for ever.
+    """
+    return [
+        call
+        for call in endpoint.caller.list_open_calls()
+        if call.options.kind != messages.STREAM
+        and call.options.fails_program_at_exit
+        and not is_internal(call.method)
+        and not (call.options.kind == messages.CAST and call.route.is_fixed)
+        and _is_among(call.target, roles)
+    ]
+
+
+# -- waiting, on a thread other than the peer loop's ---------------------------------------------
+
+
+def finish_all(
+    endpoint: Endpoint, stall_limit_s: float, includes_calls: Callable[[], bool]
+) -> None:
+    """Wait for all of a program's calls and casts, and fail it for those that are cut off."""
+    work = OpenWork(endpoint, includes_calls=includes_calls)
+    with suppress(Closed):  # The job has ended, and has failed the calls.
+        try:
+            ending.finish(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)
+        finally:
+            _run(endpoint, work.close())
+        _run(endpoint, wait_for_last_answers(endpoint))
+
+
+def finish_for_roles(
+    endpoint: Endpoint, roles: Collection[str], limit_s: float, cause: str, *, is_fixed: bool
+) -> list[Outstanding]:
+    """Wait for the calls and casts to roles that are about to be removed, and return what is left.
+
+    The calls that are left fail with `cause`. With `is_fixed`, no progress extends `limit_s`.
+    """
+    work = OpenWork(endpoint, roles)
+    try:
+        left = ending.wait_for(
+            lambda: _run(endpoint, work.list_outstanding()), limit_s, is_fixed=is_fixed
+        )
+    except BaseException:
+        with suppress(Closed):
+            _run(endpoint, work.close())
+        raise
+    unread.expect_losses(roles)
+    _run(endpoint, work.close(cause))
+    return list(left)
+
+
+def _run(endpoint: Endpoint, work: Any) -> Any:
+    loop = endpoint.mailbox.loop
+    return peer_loop.run_blocking(work, loop, "this", "`await asyncio.to_thread(...)`")

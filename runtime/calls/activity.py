@@ -26,10 +26,14 @@ class Activity(Payload):
     """The kind of the program's oldest wait, "calls" if it only waits for those, or else ""."""
     progress: tuple[int, int]
     """How many calls the process has served, and how many items it has moved."""
+    reads_unasked: bool = False
+    """Whether it has asked the queue for items outside of the handler of a call."""
 
 
 class QueueUser(Protocol):
     """This process's part in one queue. The layer of queues implements it."""
+
+    reads_unasked: bool
 
     @property
     def use(self) -> QueueUse:
@@ -39,7 +43,8 @@ class QueueUser(Protocol):
 def describe_activity(user: QueueUser | None) -> object:
     """Return this process's encoded `Activity`. `user` is None if it has not opened the queue."""
     use = "unopened" if user is None else user.use
-    return encode(Activity(use, find_programs_wait(), waits.count_progress()))
+    reads_unasked = user is not None and user.reads_unasked
+    return encode(Activity(use, find_programs_wait(), waits.count_progress(), reads_unasked))
 
 
 def find_programs_wait() -> str:

@@ -13,7 +13,7 @@ from runtime.dataflow.dispatcher import Dispatcher, Result
 from runtime.dataflow.factory import TaskFactory
 from runtime.dataflow.graph import ExecutionGraph, NodeHandle, Stream
 from runtime.dataflow.items import check_collection
-from runtime.dataflow.nodes import GraphNode, check_keywords, warn_of_shadowed_keywords
+from runtime.dataflow.nodes import GraphNode, check_keywords, refuse_shadowed_keywords
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.service_calls import Interceptor, ServiceManager
 from runtime.errors import MisuseError
@@ -83,7 +83,7 @@ class LocalEnvironment:
         node.concurrency = check_int("concurrency", concurrency, 1)
         check_keywords(node, ["concurrency"])
         if concurrency != 1:
-            warn_of_shadowed_keywords(node, ["concurrency"])
+            refuse_shadowed_keywords(node, ["concurrency"])
         self.graph.service_nodes[name] = node
         return NodeHandle(self.graph, node)
 

@@ -6,6 +6,7 @@ import asyncio
 import sys
 from contextlib import suppress
 
+from runtime.base import waits
 from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.thread_frames import get_handled_errors
 from runtime.base.user_program import ending, program
@@ -78,6 +79,7 @@ class QueuePart:
         self.client = client
         self.is_owner = False
         self.has_read = False
+        self.reads_unasked = False
         self.has_put_unversioned = False
         self.has_closed = False
         """Whether the owner has this process's close, which the program's return may imply."""
@@ -106,6 +108,13 @@ class QueuePart:
         self._barriers_at_last_put = self.context.control.passed_barriers
         if version is None:
             self.has_put_unversioned = True
+
+    def note_get(self) -> None:
+        """Note that the program begins a get. Any thread may call this."""
+        self.has_read = True
+        if not self.reads_unasked:
+            handler = waits.current_handler.get()
+            self.reads_unasked = handler is None or not handler.is_handler_running
 
     # -- closing ----------------------------------------------------------------------------------
 

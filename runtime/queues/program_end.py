@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from runtime.base.user_program import ending
 from runtime.base.user_program.ending import Outstanding
+from runtime.calls.activity import Activity
 from runtime.calls.context import Context, get_identity, get_installed
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.calls.loops import peer_loop
@@ -32,6 +33,7 @@ from runtime.queues.part import QueuePart
 _ANSWER_TIMEOUT_S = 2.0
 _JOB_VIEW_MAX_AGE_S = 0.25
 _KEEPER_POLL_INTERVAL_S = 0.1
+_REMEDY = "close the queue and let its readers finish, or put items that may be left with version="
 _IDLE_WAITS = ("barrier", "key", "queue get", "calls")
 """The waits of a reader that has finished with its last items."""
 
@@ -207,21 +209,26 @@ class _Handover:
         if not readers or await self._has_enough(part, readers, job):
             return None
         name = part.client.name
+        fetches = [fetch_activity(self._context, job.members[reader], name) for reader in readers]
+        activities = dict(zip(readers, await asyncio.gather(*fetches), strict=True))
         if users.left:
-            remedy = "close the queue, and let its readers read it to its end"
+            active = [reader for reader in readers if _may_read(reader, activities[reader], users)]
+            if not active:
+                return None
             what = f"items of queue {name!r}"
-            return Outstanding(what, users.left, remedy, on=tuple(readers), progress=users.moved)
+            return Outstanding(what, users.left, _REMEDY, on=tuple(active), progress=users.moved)
 
         # Nobody knows when a reader is done with its last items, unless it comes for more or ends.
         # So it gets as long for them as it would get to stop.
         now = self._context.loop.time()
         if now - self._emptied_at.setdefault(part, now) > _get_options().shutdown_timeout:
             return None
-        busy = []
-        for reader in set(readers).intersection(users.busy_readers):
-            activity = await fetch_activity(self._context, job.members[reader], name)
-            if activity is None or activity.waits_for not in _IDLE_WAITS:
-                busy.append(reader)
+        busy = [
+            reader
+            for reader, activity in activities.items()
+            if reader in users.busy_readers
+            and (activity is None or activity.waits_for not in _IDLE_WAITS)
+        ]
         if not busy:
             return None
         what = f"readers that work on the last items of queue {name!r}"
@@ -268,6 +275,14 @@ class _Handover:
             self._job = _JobView(states.is_running, members, states.roles)
             self._job_fetched_at = now
         return self._job
+
+
+def _may_read(service: str, activity: Activity | None, users: QueueUsers) -> bool:
+    """Return whether a service may take further items, though no driver calls it any more."""
+    if activity is None or activity.waits_for != "calls" or activity.reads_unasked:
+        return True
+    # One that has opened the queue may be about to read it, on a thread or in a task.
+    return activity.use != "unopened" and service not in users.readers
 
 
 async def _ask_for_users(part: QueuePart) -> QueueUsers | None:

@@ -406,14 +406,19 @@ def kills_lose_nothing(kind):
 
     (env := kind()).register_service("s", lambda n: die("service") or n)
     numbers = env.from_source(lambda: ((n == 700 and die("source")) or n for n in range(2000)))
-    numbers.map(Passes, parallelism=2).sink(Gathers).options(replay=True)
-    numbers.sink(Writes)
+    numbers.map(Passes, parallelism=2).options(restarts=3).sink(Gathers).options(replay=True)
+    numbers.sink(Writes).options(restarts=3)
     assert env.submit().restarts == 5
     assert set(map(int, Path("lines").read_text().split())) == set(range(2000))
 
     assert int(Path("sum").read_text()) == sum(range(2000))
     (env := kind()).from_collection([1]).sink(lambda _: os.kill(os.getpid(), 9)).options(restarts=1)
     with pytest.raises(DataflowError, match="after 1 restarts: SIGKILL"):
+        env.submit()
+
+    Path("close").unlink()
+    (env := kind()).from_collection([1]).sink(Gathers)
+    with pytest.raises(DataflowError, match=r"after 0 restarts: SIGKILL.*replay=True"):
         env.submit()
 
 
@@ -448,7 +453,7 @@ def a_restarting_replica_is_passed_over(kind):
             if self >= set(range(200, 220)):
                 Path("all have passed").touch()
 
-    (env := kind()).from_source(produce).map(Loads, parallelism=2).sink(Counts)
+    (env := kind()).from_source(produce).map(Loads, parallelism=2).options(restarts=3).sink(Counts)
     assert env.submit().restarts == 1
 
 

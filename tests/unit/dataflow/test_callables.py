@@ -4,6 +4,8 @@ import threading
 
 import pytest
 
+from runtime.errors import MisuseError
+
 
 class Gather:
     def __init__(self):
@@ -71,7 +73,7 @@ def test_an_object_without_hooks_is_shared_and_warned_of_if_it_changes(env, capl
     assert ("changed its seen" in caplog.text) == changes
 
 
-def test_a_name_that_does_not_reach_the_class_is_warned_of(env, caplog):
+def test_a_name_that_does_not_reach_the_class_is_refused(env):
     class Model:
         def __init__(self, name="small"):
             pass
@@ -82,6 +84,5 @@ def test_a_name_that_does_not_reach_the_class_is_warned_of(env, caplog):
     numbers = env.from_collection([1])
     numbers.map(Model, "large", name="by position")
     numbers.map(lambda name: name, name="the item")
-    assert not caplog.records
-    numbers.map(Model, name="large")
-    assert "name= is an option of the pipeline and does not reach Model" in caplog.text
+    with pytest.raises(MisuseError, match="name= is an option of the pipeline and does not reach"):
+        numbers.map(Model, name="large")

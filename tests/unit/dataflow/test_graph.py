@@ -1,5 +1,7 @@
 """Building a pipeline: names and options, and the mistakes that are found before anything runs."""
 
+from functools import partial
+
 import pytest
 
 from runtime import LocalEnvironment, MisuseError
@@ -63,9 +65,36 @@ def test_options_are_kept_and_other_keywords_are_for_the_operator(env, stream):
 def test_options_change_only_what_they_name(env, stream):
     scaled = stream.map(Scale)
     node = env.graph.nodes["Scale"]
-    assert (node.gpus, node.restarts, node.replay) == (0, 3, False)
-    scaled.options(gpus=0.5).options(restarts=0).options(replay=True)
-    assert (node.gpus, node.restarts, node.replay) == (0.5, 0, True)
+    assert (node.gpus, node.max_restarts, node.replay) == (0, 0, False)
+    scaled.options(gpus=0.5).options(restarts=1).options(replay=True)
+    assert (node.gpus, node.max_restarts, node.replay) == (0.5, 1, True)
+
+
+def test_only_what_can_recover_is_restarted_by_default(env, stream):
+    class Counts:
+        def __call__(self, item):
+            pass
+
+    class Flushes(Counts):
+        def flush(self):
+            pass
+
+    class Produces:
+        def execute(self):
+            pass
+
+    recovering = [
+        *map(stream.map, [abs, str, str.upper, lambda item: item, partial(max, 1), Flushes]),
+        stream.map(Scale).options(replay=True),
+        env.from_source(Produces),
+        env.register_service("function", abs),
+    ]
+    others = [
+        *map(stream.map, [Scale, Counts, Counts(), Counts().__call__, set().add]),
+        env.register_service("object", Flushes),
+    ]
+    assert {handle._node.max_restarts for handle in recovering} == {3}
+    assert {handle._node.max_restarts for handle in others} == {0}
 
 
 def test_a_join_gets_its_items_again_after_a_restart_unless_told_otherwise(env, stream):

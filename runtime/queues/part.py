@@ -11,7 +11,7 @@ from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.thread_frames import get_handled_errors
 from runtime.base.user_program import ending, program
 from runtime.calls.activity import QueueUse, find_programs_wait
-from runtime.calls.context import Context
+from runtime.calls.context import Context, get_identity
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.client import PassedBarriers
 from runtime.control.public import get_client
@@ -167,7 +167,10 @@ class QueuePart:
 
     def _explain_refusal(self, error: Closed) -> Closed:
         """Return the error for a refused put, and fail the job if a close has shut the put out."""
+        if self.was_closed_by_program and self.has_read:
+            return error  # The program has given its own puts up.
         if not error.shuts_out or self.has_closed:
+            error.drops_items = error.ends_service and self.has_put_unversioned and _is_driver()
             return error
         producer = get_actor_name(self.context.endpoint.peer)
         reason = (
@@ -187,6 +190,12 @@ class QueuePart:
         ending.fail(reason)
         with suppress(Closed):
             self.context.endpoint.spawn(report_lost_items(self.context, reason), "report a loss")
+
+
+def _is_driver() -> bool:
+    spec = get_identity()
+    role = None if spec is None else spec.job.roles.get(spec.info.role)
+    return role is None or bool(role.driver and not waits.main_thread.only_serves)
 
 
 async def report_lost_items(context: Context, reason: str) -> None:

@@ -81,7 +81,8 @@ def _finish_puts() -> None:
 
 def _hand_over_items() -> None:
     parts = _list_parts()
-    if not parts:
+    # A program that was asked to stop has not finished its part, and may be started again.
+    if not parts or ending.is_stopped():
         return
     context = parts[0].context
     handover = _Handover(context, parts)

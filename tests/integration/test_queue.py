@@ -307,7 +307,7 @@ print("late", list(DataQueue("q")))
     ]
 
 
-def test_owners_do_not_wait_for_each_other_and_only_a_queue_without_a_reader_fails_the_job(
+def test_owners_whose_items_nobody_wants_do_not_wait_for_each_other(
     launch: Launch, write: Write
 ) -> None:
     owner = """
@@ -316,11 +316,9 @@ queue.put(1, 2, 3)
 if os.environ["RANK"] == "1":
     DataQueue("q1").get()
 """
-    write("owner.py", "import os\nfrom runtime import DataQueue\n" + owner)
-    job = launch("--job", write("job.toml", _role("owner", "owner", total=2)))
-    assert job.wait(70) == 1, job.describe()
-    assert re.findall(r"\d items of queue \S+", job.err)[-1:] == ["3 items of queue 'q0'"]
-    assert "queue 'q1'" not in job.err
+    job = _finished(launch, write, _role("owner", "owner", total=2), owner=owner)
+    assert _lines(job) == []
+    assert re.findall(r"\d items of queue \S+", job.err) == ["3 items of queue 'q0'"]
 
 
 def test_services_that_meet_a_closed_queue_have_finished(launch: Launch, write: Write) -> None:

@@ -103,7 +103,9 @@ def fail_for_lost_items(job: JobState, loss: ItemsLost) -> None:
             return
     # Let a failure that has not been recovered from decide the code, so that the report shows it.
     has_failure = any(not death.recovered for death in job.failures)
-    stop_job(job, loss.reason, None if has_failure else 1)
+    if job.stage in ("running", "finishing"):
+        job.notify_user(loss.reason)
+        stop_job(job, "has lost items of a queue", None if has_failure else 1)
 
 
 def kill_all_workers(job: JobState) -> None:

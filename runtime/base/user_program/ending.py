@@ -94,6 +94,8 @@ class _EndState:
     is_arranged: bool = False
     """Whether an exit handler or a worker is going to call `run`."""
     has_begun: bool = False
+    is_leaving_early: bool = False
+    """Whether `finish_work` runs, for a program that has neither ended nor failed."""
     has_exit_handler_run: bool = False
     get_stop_deadline: Callable[[], float | None] = lambda: None
 
@@ -182,9 +184,13 @@ def finish_work() -> bool:
     Return whether nothing was lost. The actions stay, and may be called again for the next job.
     """
     earlier_failure_count = len(_state.failures)
-    for step in (Step.CANCEL, Step.FINISH_WORK, Step.HAND_OVER_ITEMS):
-        for action in _state.actions.get(step, []).copy():
-            action()
+    _state.is_leaving_early = not _state.has_begun
+    try:
+        for step in (Step.CANCEL, Step.FINISH_WORK, Step.HAND_OVER_ITEMS):
+            for action in _state.actions.get(step, []).copy():
+                action()
+    finally:
+        _state.is_leaving_early = False
     return len(_state.failures) == earlier_failure_count
 
 
@@ -301,6 +307,8 @@ def find_exit_code() -> int | None:
 
     It is None if the program has raised a `SystemExit` whose code cannot be seen.
     """
+    if _state.is_leaving_early:
+        return 0  # The traces of an exit may be those of an earlier error, as in a notebook.
     own_code = program.find_exit_code()
     if own_code:
         return own_code

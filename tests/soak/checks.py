@@ -280,14 +280,16 @@ def check_queue(outcome, site):
             if put.token not in last_got and not lost_with_owner:
                 yield f"item {put.token} of {put.process} is lost"
 
-    # An item may come twice only if it was put twice, since its first owner did not answer.
+    # An item may come twice only if it was put twice, since its first owner did not answer, or died
+    # before the producer had heard of the ack.
     last_held = {got.token: got.time for got in _list_gets_that_count(history)}
     for ack in history.find("acked item"):
         put = puts.get(ack.token)
         if put is None or last_held.get(ack.token, 0) <= ack.time:
             continue
         has_met_successor = any(put.began < at < put.time + 1 for at in successors)
-        if put.attempts == 1 and not has_met_successor:
+        has_outlived_owner = any(put.began < at < last_held[ack.token] for at in successors)
+        if put.attempts == 1 and not has_met_successor and not has_outlived_owner:
             yield f"item {ack.token} came again after its ack"
 
 

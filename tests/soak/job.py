@@ -321,7 +321,8 @@ class _Rollout:
         for attempts in itertools.count(1):
             with recording_errors(runtime.PeerLostError):
                 began = time.monotonic()
-                queue.put(item)
+                # Give a version, as samples have. The job may then lose the item with a host.
+                queue.put(item, version=0)
                 record("put item", began=began, attempts=attempts, **item)
                 return
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.stress import queue_kills
 from tests.stress.checks import list_faults
 from tests.stress.job import run_stress
 from tests.stress.workers import KINDS
@@ -20,6 +21,16 @@ def test_no_cancellation_breaks_a_promise(tmp_path, kinds, round_count, options)
     outcome = run_stress(tmp_path, 1, kinds, round_count, **options)
     assert not outcome.faults, outcome.output
     assert outcome.counts["cancelled"]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("kills_producers", [False, True])
+def test_every_item_arrives_or_the_job_fails(tmp_path, kills_producers):
+    faults, _, output = queue_kills.run_round(
+        tmp_path / "job", "1", kills_producers=kills_producers
+    )
+    assert not faults, output
+    assert "owner-0" in (tmp_path / "job" / "kills").read_text()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,123 @@
+"""Rows reach their reader, or the job fails: when producers end, crash or come late."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import os, time
+import runtime
+from runtime import DataQueue
+
+def is_first_run():
+    return not runtime.current_worker().actor_info.restart_count
+
+def get_rank():
+    return runtime.current_worker().actor_info.rank
+
+def read():
+    print("rows:", len(set(DataQueue("rows", is_master=True))))
+
+def read_and_meet():
+    read()
+    runtime.barrier("done", role="*")
+
+def write_slowly():
+    rows = []
+    for row in DataQueue("rows", is_master=True):
+        time.sleep(0.03)
+        rows.append(row)
+    time.sleep(0.3)
+    print("rows:", len(rows))
+
+def read_through_a_kill():
+    queue = DataQueue("rows", is_master=True)
+    if is_first_run():
+        queue.get(lease=True)
+        next(runtime.kv.watch("closed"))
+        os.kill(os.getpid(), 9)
+    print("rows:", len(set(queue)))
+
+def get_stuck():
+    DataQueue("rows", is_master=True).get()
+    time.sleep(600)
+
+def never_read():
+    DataQueue("rows", is_master=True)
+    next(runtime.kv.watch("closed"))
+
+def fill():
+    queue = DataQueue("rows")
+    while not queue.statistics().waiting_consumers and "READS" in os.environ:
+        time.sleep(0.01)
+    for row in range(20):
+        queue.put_async(row)
+    queue.close()
+    runtime.kv.put("closed", True)
+
+def crash_once():
+    queue = DataQueue("rows")
+    try:
+        queue.put(*range(10))
+        if is_first_run():
+            raise RuntimeError("out of memory")
+        queue.put(*range(10, 20))
+    finally:
+        queue.close()
+        time.sleep(0.5 * is_first_run())
+
+def fill_on_rank_0():
+    if get_rank() == 0:
+        fill()
+    runtime.barrier("done", role="*")
+
+def fill_or_return():
+    if get_rank() == 0:
+        DataQueue("rows").close()
+    else:
+        time.sleep(1)
+        DataQueue("rows").put(*range(20))
+"""
+SERVICE = "driver = false"
+
+
+def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
+    (folder / "program.py").write_text(PROGRAM)
+    (folder / "job.toml").write_text(
+        f'[roles.reader]\nentry = "program:{reader}"\n{reader_keys}\n'
+        f'[roles.producer]\nentry = "program:{producer}"\n{producer_keys}\n'
+    )
+    command = [sys.executable, "-m", "runtime", "launch", "--timeout", "50", "--job", "job.toml"]
+    env = os.environ | {"HOME": str(folder)} | ({} if reader == "never_read" else {"READS": "1"})
+    return subprocess.run([*command, *options], cwd=folder, env=env, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(
+    "roles",
+    [
+        ("write_slowly", SERVICE, "fill", ""),
+        ("read_through_a_kill", SERVICE, "fill", ""),
+        ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
+        ("read_and_meet", "", "fill_on_rank_0", "total = 2"),
+        ("read", "", "fill_or_return", f"{SERVICE}\ntotal = 2"),
+    ],
+    ids=lambda roles: f"{roles[0]}-{roles[2]}",
+)
+def test_all_rows_arrive(tmp_path, roles):
+    ended = run_job(tmp_path, *roles)
+    assert ended.returncode == 0, ended.stderr
+    assert "rows: 20" in ended.stdout
+
+
+def test_a_driver_fails_for_the_rows_that_a_service_does_not_read(tmp_path):
+    ended = run_job(tmp_path, "get_stuck", SERVICE, "fill", "", "--drain-timeout", "1")
+    assert ended.returncode == 1, ended.stderr
+    assert "19 of the items of queue 'rows'" in ended.stderr
+
+
+def test_a_job_fails_for_a_queue_that_nobody_has_ever_read(tmp_path):
+    ended = run_job(tmp_path, "never_read", "", "fill", "")
+    assert ended.returncode == 1, ended.stderr
+    assert "20 items of queue 'rows' are lost" in ended.stderr

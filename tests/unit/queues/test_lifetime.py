@@ -1,0 +1,209 @@
+"""A queue ends with its last producer, and its items outlive its owner."""
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+
+from runtime.base.user_program import ending
+from runtime.control.membership.messages import GetMembershipStatus
+from runtime.control.public import ask_sync, barrier
+from runtime.errors import Closed, Empty, Full, Timeout
+from runtime.queues.queue import DataQueue
+from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, wait_until
+
+
+@pytest.fixture
+def job(monkeypatch):
+    with ThreadedJob(user=2, owner=1, late=1) as job:
+        job.failures = []
+        monkeypatch.setattr(ending, "fail", job.failures.append)
+        yield job
+
+
+@pytest.fixture
+def owner(job):
+    return job["owner-0"].run(DataQueue, "q", is_master=True, size=4)
+
+
+@pytest.fixture
+def queue(owner):
+    return DataQueue("q")
+
+
+@pytest.fixture
+def other(job):
+    return job["user-1"].run(DataQueue, "q")
+
+
+def replace_owner(job):
+    job.kill("owner-0")
+    return job.restart("owner-0").run(DataQueue, "q", is_master=True, size=4)
+
+
+def has_job_failed():
+    return ask_sync(GetMembershipStatus()).code == 1
+
+
+def count_kept(queue):
+    return len(queue._client.kept)
+
+
+# -- closing --------------------------------------------------------------------------------------
+
+
+def test_a_queue_waits_for_a_producer_that_has_not_begun(owner, queue, other):
+    queue.close()
+    assert owner.get_nowait() == []
+    other.put("late")
+    assert not queue.statistics().closed
+    other.close()
+    assert list(owner) == ["late"]
+
+
+def test_a_close_waits_for_the_puts_of_its_process(job, owner, queue, other):
+    other.close()
+    for number in range(9):
+        queue.put_async(number)
+    with pytest.raises(Timeout, match=r"close\(\) timed out .* waiting for room"):
+        queue.close(timeout=0.01)
+    closing = job["user-0"].start(queue.close)
+    assert list(owner) == list(range(9))
+    closing.result(WAIT_S)
+
+
+def test_a_queue_waits_for_every_role_that_has_put(job, owner, queue, other):
+    late = job["late-0"].run(DataQueue, "q")
+    late.put("a")
+    queue.put("b")
+    queue.close()
+    other.close()
+    late.put("c")
+    late.close()
+    assert list(owner) == ["a", "b", "c"]
+
+
+def test_a_queue_waits_for_no_worker_that_reads_it(queue, other):
+    queue.put("a")
+    queue.close()
+    assert other.get_nowait() == ["a"]
+    with pytest.raises(Empty):
+        other.get_nowait()
+
+
+def test_after_a_barrier_one_producer_closes_for_its_role(job, owner, queue, other):
+    queue.put("a")
+    other.put("b")
+    job["user-1"].start(barrier, "written")
+    barrier("written")
+    queue.close()
+    assert queue.statistics().closed
+
+
+def test_a_put_that_the_producers_have_shut_out_fails_the_job(job, queue, other):
+    queue.put("a")
+    queue.close()
+    other.close()
+    with pytest.raises(Closed) as caught:
+        queue.put("its own mistake")
+    assert caught.value.ends_service
+    assert not job.failures
+
+    with pytest.raises(Closed, match="shut out items of late-0") as caught:
+        job["late-0"].run(DataQueue, "q").put("b")
+    assert not caught.value.ends_service
+    assert job.failures == [str(caught.value)]
+    wait_until(has_job_failed)
+
+
+def test_a_reader_closes_for_all_and_fails_nobody(job, owner, queue, other):
+    queue.put("a")
+    waiting = other.put_async(*"bcdefg")
+    owner.get()
+    owner.close()
+    assert waiting.exception(WAIT_S).ends_service
+    assert not job.failures
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_close_in_finally_counts_only_once_the_error_is_caught(queue, other, is_async):
+    def fail():
+        try:
+            raise EOFError
+        finally:
+            queue.close()
+            time.sleep(0.3)
+            assert not queue.statistics().closed
+
+    async def fail_and_go_on():
+        with suppress(EOFError):
+            try:
+                raise EOFError
+            finally:
+                await queue.close_async()
+                await asyncio.sleep(0.3)
+                assert not (await queue.statistics_async()).closed
+        while not (await queue.statistics_async()).closed:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    other.close()
+    queue.put("a")
+    if is_async:
+        asyncio.run(asyncio.wait_for(fail_and_go_on(), WAIT_S))
+        return
+    with suppress(EOFError):
+        fail()
+    wait_until(lambda: queue.statistics().closed)
+
+
+# -- the owner's death ----------------------------------------------------------------------------
+
+
+def test_the_next_owner_gets_what_was_not_handed_out_or_acknowledged(job, owner, queue, other):
+    queue.put("got", "acknowledged", "leased")
+    other.get()
+    acknowledged, _ = other.get(2, lease=True)
+    acknowledged.ack()
+    queue.put("held", "together", group=0)
+    wait_until(lambda: count_kept(queue) == 3)
+    waiting = queue.put_async("x", "y", "z", group=1)
+    wait_until(lambda: queue.statistics().waiting_producers)
+
+    owner = replace_owner(job)
+    assert [owner.get() for _ in range(3)] == [["leased"], ["held", "together"], ["x", "y", "z"]]
+    waiting.result(WAIT_S)
+    wait_until(lambda: not queue._client.is_keeper)
+    assert not has_job_failed()
+
+
+def test_items_that_did_not_go_in_or_were_dropped_are_not_kept(owner, queue):
+    with pytest.raises(Full):
+        queue.put(*range(9), version=0, timeout=0)
+    assert count_kept(queue) == 4
+    with pytest.raises(Timeout):
+        owner.get(timeout=0, min_version=1)
+    wait_until(lambda: not count_kept(queue))
+
+
+def test_a_close_holds_at_the_next_owner_which_ends_only_after_the_kept_items(job, queue, other):
+    queue.put("a", "b")
+    queue.close()
+    other.close()
+    replace_owner(job)
+    assert list(replace_owner(job)) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("version", "is_read", "fails"), [(None, False, True), (0, False, False), (None, True, False)]
+)
+def test_the_job_fails_for_items_that_are_gone_with_owner_and_producer(
+    job, owner, other, version, is_read, fails
+):
+    other.put("a", version=version)
+    if is_read:
+        owner.get()
+        wait_until(lambda: not other._client.is_keeper)
+    job.kill("user-1")
+    job.kill("owner-0")
+    assert has_job_failed() == fails

@@ -30,6 +30,7 @@ from blockbuster import BlockBuster
 from hypothesis import HealthCheck, settings
 
 from runtime.base.logs import warn_once
+from runtime.base.user_program import background_saves, ending
 from tests.support import shared_memory
 from tests.support.fixtures import launch, shell, write
 from tests.support.folders import TIMEOUTS, find_folder, is_in_long_file, starts_processes
@@ -175,12 +176,17 @@ def _logging_as_it_was() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def _new_program() -> None:
+def _new_program() -> Iterator[None]:
     """Forget what earlier tests have restored or warned of, since each stands for a new program."""
     warn_once.cache_clear()
-    resuming = sys.modules.get("runtime.checkpoint.managing.resuming")
-    if resuming is not None:
-        resuming.resumed_steps.clear()
+    runs = sys.modules.get("runtime.checkpoint.managing.runs")
+    if runs is not None:
+        runs._uses.clear()
+    yield
+    # A step that a test has lost on purpose must not fail the end of a later test, or of pytest.
+    background_saves._tracked_saves.clear()
+    ending._state.actions.pop(ending.Step.STORE_CHECKPOINTS, None)
+    ending._state.failures.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -85,8 +85,8 @@ def main(config: dict[str, Any]) -> None:
 def delete_earlier_run(checkpoints: CheckpointManager) -> None:
     """Delete the checkpoints of an earlier run, from which a restart would otherwise resume."""
     if dist.get_rank() == 0:
-        for step in checkpoints.list_checkpoints_sync():
-            checkpoints.delete_sync(step)
+        while steps := checkpoints.list_checkpoints_sync():
+            checkpoints.delete_sync(steps[-1])
 
 
 def train_step(

@@ -5,7 +5,7 @@ Begin with `manager.py`, which has the public class.
 A *state* is the nested tensors, objects and plain data that `save` takes. The *catalog* is the list
 of all steps on one path, of both kinds. A *claim* is the file `.job`, by which a living job owns a
 folder. The *generation* is a number that grows when a job goes back to an earlier step.
-`keep_last_n` orders saves by it.
+It orders the saves. The *latest* step is the one that was saved last.
 """
 
 from typing import TYPE_CHECKING

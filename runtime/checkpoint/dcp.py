@@ -48,10 +48,10 @@ from runtime.checkpoint.format.index import DICTS, INDEX, Path, open_node
 from runtime.checkpoint.format.layout import name_part, name_parts_folder
 from runtime.checkpoint.restore.devices import LiveValue
 from runtime.checkpoint.restore.restoring import StateRestorer
+from runtime.checkpoint.retention import KeepLastN
 from runtime.checkpoint.role_folders import Roles, open_role_folder
-from runtime.checkpoint.save import lone_shards
+from runtime.checkpoint.save import unsaved_weights
 from runtime.checkpoint.save.staging import dcp_writers, get_stager, list_steps_in_progress
-from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.tensors import shard_of
 from runtime.errors import CheckpointError, MisuseError
@@ -96,7 +96,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
     """The `storage_writer` of one step. It can be pickled, for `async_save` in a process."""
 
     def __init__(
-        self, address: StoreAddress, step: int, keep_last_n: int | None, roles: Roles | None
+        self, address: StoreAddress, step: int, keep_last_n: KeepLastN, roles: Roles | None
     ) -> None:
         self._address = address
         self._step = step
@@ -123,7 +123,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
         if len(plans) == 1:
             partial_tensor = _find_partial_tensor(plans[0])
             if partial_tensor is not None:
-                lone_shards.refuse_or_warn(Catalog(Series(store), store.path), (partial_tensor,))
+                unsaved_weights.refuse_lone_shard((partial_tensor,))
 
         def is_over(step: int) -> bool:
             return step not in list_steps_in_progress(self._address.path)

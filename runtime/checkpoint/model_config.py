@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import os
 import tempfile
 from contextlib import suppress
@@ -20,11 +21,7 @@ _DIFFUSERS_ADVICE = (
 
 def read_config(config: Any) -> Any:
     """Return a copy of a config, or read it from a folder, a file or the hub's name of a model."""
-    try:
-        import transformers
-    except ModuleNotFoundError as error:
-        raise MisuseError("an export with a config needs transformers: install it") from error
-
+    transformers = _import_transformers()
     if isinstance(config, transformers.PretrainedConfig):
         return copy.deepcopy(config)
     if not isinstance(config, str | os.PathLike):
@@ -43,6 +40,44 @@ def read_config(config: Any) -> Any:
             f"{config} has no config.json of a model that is built into transformers. If the model "
             f"brings its own code, call export(config=model.config). {_DIFFUSERS_ADVICE}"
         ) from error
+
+
+def rebuild_config(architecture: str | None, settings: dict[str, Any]) -> Any:
+    """Return the config with these settings for a class of transformers, or None for another."""
+    model_class = getattr(_import_transformers(), architecture or "", None)
+    if model_class is None:
+        return None
+    config_class = model_class.config_class
+    # A model with code of its own may have the same name as a class of transformers.
+    has_other_type = settings.get("model_type", config_class.model_type) != config_class.model_type
+    if has_other_type or "auto_map" in settings:
+        return None
+    try:
+        # Read the settings as a file, in which transformers has its own notation for infinity.
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "config.json").write_text(json.dumps(settings))
+            return config_class.from_json_file(Path(folder, "config.json"))
+    except Exception as error:
+        raise MisuseError(
+            f"transformers cannot make the config of this {architecture} from the step "
+            f"({error!r}): pass config=model.config, or give ckpt export --config"
+        ) from error
+
+
+def encode_generation_config(settings: dict[str, Any]) -> dict[str, bytes]:
+    """Return `generation_config.json` as `save_pretrained` writes it, without the defaults."""
+    config = _import_transformers().GenerationConfig.from_dict(settings)
+    return {"generation_config.json": config.to_json_string().encode()}
+
+
+def _import_transformers() -> Any:
+    try:
+        import transformers
+    except ModuleNotFoundError as error:
+        raise MisuseError(
+            "exporting the folder of a model of transformers needs that library: install it"
+        ) from error
+    return transformers
 
 
 def find_model_class(config: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Decide which steps `keep_last_n` keeps: those that were saved last, and the highest.
+"""Decide which step of a folder is the latest, and which steps `keep_last_n` keeps.
 
 File times cannot tell the order of the saves, since copies change them and hosts' clocks differ.
 Step numbers can, until a job goes back to an earlier step. So each step records its *generation*,
@@ -9,9 +9,45 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
+from typing import Literal
+
+from runtime.config import CheckpointConfig
 
 Generations = Mapping[int, int | None]
 """The generation of each step. It is None for a step that records none, which counts as 0."""
+
+Limits = Mapping[int, int | None]
+"""The `keep_last_n` with which each step was saved, in the order of the saves.
+
+Steps up to 0.34 record none, and are left out.
+"""
+
+KeepLastN = int | Literal["folder"] | None
+"""What a manager asks for: so many steps, as many as the folder has kept so far, or all."""
+
+
+def find_latest(generations: Generations, limits: Limits) -> int | None:
+    """Return the step that was saved last, or None if there is none.
+
+    If a release up to 0.34 has saved that step, return the highest, from which it would resume.
+    """
+    if not generations:
+        return None
+    last = max(generations, key=lambda step: _get_save_order(step, generations))
+    return last if last in limits else max(generations)
+
+
+def choose_limit(asked: KeepLastN, generations: Generations, limits: Limits) -> int | None:
+    """Return how many steps a new save keeps. `generations` has the steps that may expire."""
+    if asked != "folder":
+        return asked
+    default = CheckpointConfig.keep_last_n
+    if limits:
+        *_, recorded = limits.values()
+        return None if recorded is None else max(recorded, default)
+    # No step records a limit. If the default would have left fewer, the limit was higher.
+    has_more = bool(generations) and choose_expired(max(generations), generations, default)
+    return None if has_more else default
 
 
 def choose_generation(step: int, generations: Generations) -> int:
@@ -51,7 +87,7 @@ def choose_expired(
         return []
     older = newest_first[newest_first.index(counted[-1]) + 1 :]
 
-    # Spare the highest step and the highest good step, since a restore takes one of these two.
+    # Spare the highest step and the highest good step, so that going back can be undone.
     highest_first = sorted(generations, reverse=True)
     spared = {saved_step, highest_first[0], *take_good(highest_first, 1)}
 

@@ -1,7 +1,8 @@
 """Choose the tensors of a model that a held step contains, and watch those that it leaves out.
 
-A frozen parameter is left out, since the script builds it again at each start. Its *fingerprint*,
-a checksum of some of its values, shows whether the script has really built the same one.
+As in Trainer's own checkpoints, only the frozen base model of an adapter is left out, since the
+script builds it again at each start. A parameter's *fingerprint*, a checksum of some of its values,
+shows whether the script has really built the same one.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime.base.tensors import fsdp_groups
-from runtime.base.tensors.local_shards import is_sharded, unwrap_subclasses
-from runtime.checkpoint.snapshot import strip_compile_prefix
+from runtime.base.tensors.local_shards import is_sharded, is_torch_instance, unwrap_subclasses
+from runtime.checkpoint.snapshot import find_stateful, strip_compile_prefix
 from runtime.checkpoint.tensors import list_parts
 from runtime.integrations.deepspeed import take_partition
 
@@ -44,6 +45,22 @@ def list_tensors(model: Any) -> dict[str, Any]:
     names = parameters | buffers
     # A module registers an absent bias or buffer as None.
     return {_strip_wrapper_names(name): each for each, name in names.items() if each is not None}
+
+
+def select_base_weights(model: Any, tensors: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the frozen parameters below the adapters of a peft model. Other models have none."""
+    adapters = getattr(find_stateful(model), "peft_config", None)
+    if not adapters:
+        return {}
+    # Spare the parameters of a frozen adapter, such as a moving average. peft keeps an adapter's
+    # parameters in dicts of modules, under the adapter's name.
+    return {
+        name: tensor
+        for name, tensor in tensors.items()
+        if is_torch_instance(tensor, "Parameter")
+        and not tensor.requires_grad
+        and adapters.keys().isdisjoint(name.split("."))
+    }
 
 
 def take_fingerprints(tensors: Mapping[str, Any]) -> dict[str, int]:

@@ -14,16 +14,17 @@ manager.wait_sync()
 """
 
 
-def test_the_job_warns_once_and_goes_on_with_written_steps(hosts, tmp_path):
+def test_the_job_warns_and_stores_its_last_step_from_one_copy(hosts, tmp_path):
     (tmp_path / "t.py").write_text(PROGRAM)
     hosts.memory("host2", "700M")
     job = HostsJob(hosts, "-n", "2", "t.py", cwd=tmp_path, launcher="host2")
     assert job.wait(150) == 0, job.describe()
-    assert job.err.count("are skipped from now on") == 1, job.describe()
+    assert "room for only one copy" in job.err, job.describe()
     assert "within the limit of 700 MiB" in job.err
     checkpoints = CheckpointManager(tmp_path / "c")
-    assert checkpoints.list_checkpoints_sync() == [5]
-    checkpoints.delete_sync(5)  # It is large.
+    assert checkpoints.list_checkpoints_sync() == [5, 6]
+    for step in (5, 6):
+        checkpoints.delete_sync(step)  # It is large.
 
 
 TWO_FOLDERS = """
@@ -42,8 +43,10 @@ def test_two_folders_take_turns_where_only_two_copies_fit(hosts, tmp_path):
     (tmp_path / "t.py").write_text(TWO_FOLDERS)
     hosts.memory("host2", "700M")
     job = HostsJob(hosts, "-n", "2", "t.py", cwd=tmp_path, launcher="host2")
-    assert job.wait(150) == 0, job.describe()
+    exit_code = job.wait(150)
     assert CheckpointManager(tmp_path / "best").list_checkpoints_sync() == [3]
-    # A rank whose room another has taken stops holding steps, and says so.
-    has_stopped = "are skipped from now on" in job.err
-    assert has_stopped or CheckpointManager(tmp_path / "latest").list_checkpoints_sync() == [5]
+    # A rank whose room another has taken stops holding steps, and the job then fails.
+    if exit_code:
+        assert "are skipped from now on" in job.err, job.describe()
+    else:
+        assert CheckpointManager(tmp_path / "latest").list_checkpoints_sync() == [5]

@@ -41,6 +41,8 @@ def trainer():
     rollout = runtime.RoleGroup("rollout")
     saves = runtime.CheckpointManager("saves", keep_last_n=1)
     rollout.broadcast({}, version=attempt).result()
+    if attempt:
+        saves.load_latest_sync()
     saves.save_sync(b"attempt %d" % attempt, 1)
     pathlib.Path(f"saved.{attempt}").touch()
     if attempt == 0:

@@ -86,8 +86,8 @@ def test_the_method_takes_the_last_save_and_no_older_step_in_its_place(tmp_path)
     checkpoints.export(tmp_path / "model-1.5b")
     assert load_file(tmp_path / "model-1.5b/model.safetensors")["weight"].all()
 
-    checkpoints.save({"weight": torch.ones(2)}, step=3, durable=False)
-    with pytest.raises(FileNotFoundError, match=r"step 3 .* without durable=False"):
-        checkpoints.export(tmp_path / "model.pt")
+    checkpoints.save({"weight": torch.full([2], 3.0)}, step=3, durable=False)
+    checkpoints.export(tmp_path / "model.pt")
+    assert torch.load(tmp_path / "model.pt")["weight"].tolist() == [3, 3]
     checkpoints.export(tmp_path / "model.pt", step=9)
     assert not torch.load(tmp_path / "model.pt")["weight"].any()

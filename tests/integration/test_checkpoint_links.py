@@ -10,6 +10,8 @@ from runtime.checkpoint.manager import CheckpointManager
 
 def save_steps(folder, steps, **options):
     manager = CheckpointManager(folder, **options)
+    if manager.list_checkpoints_sync():
+        manager.restore()
     for step in steps:
         manager.save({"step": step}, step)
     manager.wait_sync()

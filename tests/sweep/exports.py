@@ -7,42 +7,18 @@ from typing import Any, Literal
 import safetensors.torch
 import torch
 
-from runtime.base.logs import warn_once
 from tests.sweep.published import transpose_as_published, undo_published_prefix
 from tests.sweep.trained import SAVED_STEP, Trained
-from tests.sweep.verdicts import (
-    WRONG_WARNINGS,
-    VerdictError,
-    ask_oracle,
-    record_warnings,
-    require_same,
-)
+from tests.sweep.verdicts import ask_oracle, require_same
 
 
-def check_export_without_config(trained: Trained, dtype: torch.dtype | None = None) -> None:
-    """Export a model of transformers under the names of its state dict, and load it."""
-    folder = trained.folder / f"without-config-{dtype}"
-    # An earlier export of this model would have used up the warning.
-    warn_once.cache_clear()
-    with record_warnings("runtime.checkpoint.export") as warnings:
-        export_model(trained, folder, dtype=dtype)
-    trained.model.config.save_pretrained(folder)
-
-    unknown_names = read_tensors(folder).keys() - trained.model.state_dict().keys()
-    require_same(sorted(unknown_names), [])
-    expected = load_expected(trained, dtype)
-    require_same(load_pretrained(trained, folder, dtype), expected)
-
-    messages = [warning.getMessage() for warning in warnings]
-    expected_count = 1 if find_change_in_files(trained) == "reshaped" else 0
-    if len(messages) != expected_count or not all("config=" in text for text in messages):
-        raise VerdictError(WRONG_WARNINGS, f"expected {expected_count}, but got {messages}")
-
-
-def check_export_with_config(trained: Trained, dtype: torch.dtype | None = None) -> None:
+def check_export_for_transformers(
+    trained: Trained, dtype: torch.dtype | None = None, *, passes_config: bool = False
+) -> None:
     """Export a model of transformers as engines read it, and compare the files and their load."""
-    folder = trained.folder / f"with-config-{dtype}"
-    export_model(trained, folder, dtype=dtype, config=trained.model.config)
+    folder = trained.folder / f"export-{dtype}-{passes_config}"
+    config = trained.model.config if passes_config else None
+    trained.checkpoints.export(folder, key="model", dtype=dtype, config=config)
 
     theirs = read_expected_tensors(trained)
     ours = {
@@ -53,6 +29,7 @@ def check_export_with_config(trained: Trained, dtype: torch.dtype | None = None)
         theirs |= {name: theirs[name].to(ours[name].dtype) for name in theirs.keys() & ours.keys()}
     require_same(ours, theirs)
     require_same(read_config(folder), read_config(trained.pretrained_folder))
+    require_same(read_generation_config(folder), read_generation_config(trained.pretrained_folder))
     expected = load_expected(trained, dtype)
     require_same(load_pretrained(trained, folder, dtype=None), expected)
 
@@ -86,12 +63,6 @@ def check_export_of_adapter(trained: Trained) -> None:
     trained.checkpoints.export(folder / "adapter_model.safetensors", key="adapter")
     require_same(read_tensors(folder), read_tensors(trained.pretrained_folder))
     require_same(load(folder), expected)
-
-
-def export_model(trained: Trained, folder: Path, **options: Any) -> None:
-    # The export tells when it rounds the bias of a router, even if transformers rounds it too.
-    with record_warnings("runtime.checkpoint.export_dtypes"):
-        trained.checkpoints.export(folder, key="model", **options)
 
 
 def load_expected(trained: Trained, dtype: torch.dtype | None) -> dict[str, Any]:
@@ -152,3 +123,8 @@ def read_config(folder: Path) -> dict[str, Any]:
         return {key: value for key, value in fields.items() if key != "dtype"}
 
     return json.loads((folder / "config.json").read_text(), object_hook=drop_dtype)
+
+
+def read_generation_config(folder: Path) -> dict[str, Any] | None:
+    file = folder / "generation_config.json"
+    return json.loads(file.read_text()) if file.exists() else None

@@ -29,10 +29,12 @@ CHECKS_OF_ANY_MODEL = {
     "call": checks.check_call,
 }
 TRANSFORMERS_EXPORTS = {
-    "export": exports.check_export_without_config,
-    "export_bfloat16": partial(exports.check_export_without_config, dtype=torch.bfloat16),
-    "export_config": exports.check_export_with_config,
-    "export_config_bfloat16": partial(exports.check_export_with_config, dtype=torch.bfloat16),
+    "export": exports.check_export_for_transformers,
+    "export_bfloat16": partial(exports.check_export_for_transformers, dtype=torch.bfloat16),
+    "export_config": partial(exports.check_export_for_transformers, passes_config=True),
+    "export_config_bfloat16": partial(
+        exports.check_export_for_transformers, dtype=torch.bfloat16, passes_config=True
+    ),
 }
 DIFFUSERS_EXPORTS = {
     "export": exports.check_export_for_diffusers,

@@ -34,6 +34,7 @@ _FILE_NAME_PATTERN = re.compile(
 )
 _DIGEST_LINE_PATTERN = re.compile(r"(?P<digest>[0-9a-f]{64})  (?P<name>.+)")
 _GENERATION_LINE_PATTERN = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
+_LIMIT_LINE_PATTERN = re.compile(rb"^# format 2, keep_last_n ([0-9]+|all)$", re.MULTILINE)
 
 
 class CheckpointFile(NamedTuple):
@@ -65,21 +66,37 @@ def parse_file_name(name: str) -> CheckpointFile | None:
     )
 
 
-def format_digest_file(name: str, digests: tuple[str, ...], generation: int = 0) -> bytes:
+class SaveRecord(NamedTuple):
+    """What a digest file says about the save of its file (`retention.py`)."""
+
+    generation: int | None
+    has_limit: bool
+    """False in format 1, which records no `keep_last_n`."""
+    keep_last_n: int | None
+
+
+def format_digest_file(name: str, digests: tuple[str, ...], record: SaveRecord) -> bytes:
     """Return the content of a digest file. It lists two digests while its file is being replaced.
 
-    The generation (`retention.py`) is a comment for `sha256sum`, and is left out while it is 0.
+    The other lines are comments for `sha256sum`. The generation is left out while it is 0.
     """
     lines = [f"{digest}  {name}\n" for digest in digests]
-    if generation:
-        lines.append(f"# generation {generation}\n")
+    if record.has_limit:
+        lines.append(f"# format 2, keep_last_n {record.keep_last_n or 'all'}\n")
+    if record.generation:
+        lines.append(f"# generation {record.generation}\n")
     return "".join(lines).encode()
 
 
-def read_generation(text: bytes) -> int | None:
-    """Return the generation that a digest file records, if any."""
-    match = _GENERATION_LINE_PATTERN.search(text)
-    return int(match[1]) if match else None
+def read_save_record(text: bytes) -> SaveRecord:
+    """Parse the comments of a digest file."""
+    generation_line = _GENERATION_LINE_PATTERN.search(text)
+    generation = int(generation_line[1]) if generation_line else None
+    limit_line = _LIMIT_LINE_PATTERN.search(text)
+    if limit_line is None:
+        return SaveRecord(generation, has_limit=False, keep_last_n=None)
+    keep_last_n = None if limit_line[1] == b"all" else int(limit_line[1])
+    return SaveRecord(generation or 0, has_limit=True, keep_last_n=keep_last_n)
 
 
 def read_digests(name: str, text: bytes) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from functools import partial
 from runtime.base.checks import check_int
 from runtime.base.user_program import background_saves
 from runtime.checkpoint import agreement, claims
+from runtime.checkpoint.managing import runs
 from runtime.checkpoint.managing.folder import CheckpointFolder
 from runtime.checkpoint.save.failed_collectives import refuse_after_failed_collective
 from runtime.checkpoint.save.save_queue import WriteFunction
@@ -58,6 +59,16 @@ def _check_bytes(data: object) -> Bytes:
     return data
 
 
+def _check_folder(folder: CheckpointFolder, step: int) -> None:
+    """Raise `MisuseError` if the folder is another role's, or has the bytes of an earlier run."""
+    folder.claim_for_role()
+    if not runs.continues_run(folder.path, step):
+        # Look only at this rank's files. Ranks do not wait for each other, so those of rank 0 may
+        # be of this very run.
+        runs.refuse_earlier_run(folder.path, step, folder.series.list_own_steps(), "load_latest()")
+    folder.may_save_bytes = True
+
+
 def _prepare_write(folder: CheckpointFolder, data: Bytes, step: int) -> tuple[int, WriteFunction]:
     """Copy `data` if it is mutable. Return its size, and the function that saves it."""
     refuse_after_failed_collective()
@@ -67,7 +78,9 @@ def _prepare_write(folder: CheckpointFolder, data: Bytes, step: int) -> tuple[in
 
 def _write(folder: CheckpointFolder, step: int, data: memoryview) -> SaveResult:
     claims.claim_folder(folder.store)
+    if not folder.may_save_bytes:
+        _check_folder(folder, step)
+    runs.note_save(folder.path, step)
     agreement.note_save(folder.path, step)
-    folder.warn_if_another_actor_saves_here()
     result = folder.series.commit(step, data)
     return SaveResult(result.stored_bytes, len(result.expired))

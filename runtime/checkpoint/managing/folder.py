@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-import logging
+from contextlib import suppress
 
 from runtime.base import ranks
-from runtime.base.logs import advisory
 from runtime.calls.identity import identify_job
 from runtime.checkpoint import claims
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.identity import (
     find_folder_roles,
     find_other_saving_actor,
+    find_roles_of_spawned_ranks,
     find_shared_folder_roles,
     identify_saver,
 )
+from runtime.checkpoint.managing import runs
+from runtime.checkpoint.retention import KeepLastN
+from runtime.checkpoint.role_folders import make_folder_of_rank
 from runtime.checkpoint.save.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.save.save_queue import SaveQueue
 from runtime.checkpoint.save.staging import get_stager
 from runtime.checkpoint.series import Series
+from runtime.errors import MisuseError
 from runtime.storage.files import FileSystem
 from runtime.storage.paths import open_store
 from runtime.storage.store import StoreAddress
-
-log = logging.getLogger(__name__)
 
 
 class CheckpointFolder:
@@ -39,7 +41,7 @@ class CheckpointFolder:
         *,
         rank: int | None,
         compression: str | None,
-        keep_last_n: int | None,
+        keep_last_n: KeepLastN,
     ) -> None:
         self.address = address
         self.path = address.path
@@ -58,7 +60,8 @@ class CheckpointFolder:
         )
         self.catalog = Catalog(self.series, self.path)
         self.saves = SaveQueue(self.path)
-        self._has_warned_of_actor = False
+        self.may_save_bytes = False
+        """Whether the first save of bytes has passed its checks."""
 
     def wait_for_state_saves(self) -> None:
         """Wait for this process's last `save`, and for those that dead trainers have left."""
@@ -78,14 +81,42 @@ class CheckpointFolder:
         rank = saver.rank if self.rank is None else self.rank
         return rank, saver.world
 
-    @advisory
-    def warn_if_another_actor_saves_here(self) -> None:
-        if self._has_warned_of_actor:
-            return
-        other = find_other_saving_actor(self.store)
-        if other is not None:
-            self._has_warned_of_actor = True
-            log.warning(
-                f"the actor {other!r} also saves in {self.path}, so the two replace each other's "
-                "steps: give each its own path, or CheckpointManager(..., name=...)"
+    def claim_for_role(self) -> None:
+        """Take the path before a first save. Raise `MisuseError` if another role saves here."""
+        actor = find_other_saving_actor(self.store)
+        if actor is not None:
+            raise MisuseError(
+                f"the actor {actor!r} saves in {self.path}, so the two would replace each other's "
+                "steps: give each its own path, or write CheckpointManager(..., name=...)"
             )
+        # Ignore an error of the store, which the save itself will report.
+        with suppress(OSError):
+            spawned_ranks = find_roles_of_spawned_ranks()
+            if spawned_ranks is not None and self.rank is None:
+                make_folder_of_rank(self.store, spawned_ranks)
+            elif self.find_roles() is not None:
+                self.store.create()
+                self.series.open_store(claim=True)
+
+    def refuse_states_of_earlier_run(self, step: int) -> None:
+        """Raise `MisuseError` if the first save of a state would mix this run with another.
+
+        Raise `CheckpointError` if the store cannot tell.
+        """
+        if runs.continues_run(self.path, step):
+            return
+        self.wait_for_state_saves()
+        steps = self.catalog.list_state_steps()
+        has_found_nothing = runs.get_use(self.path).has_found_nothing
+        # Accept the steps that other workers of this job have saved, unless this one would go back
+        # without having tried to resume.
+        if steps and (has_found_nothing or step >= steps[-1]) and self._has_job_saved_last():
+            return
+        runs.refuse_earlier_run(self.path, step, steps, "restore()")
+
+    def _has_job_saved_last(self) -> bool:
+        job = identify_job()
+        if not job:
+            return False
+        manifest = self.catalog.read_manifest(self.catalog.find_latest_state())
+        return manifest.get("job") == job

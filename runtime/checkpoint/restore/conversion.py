@@ -1,4 +1,4 @@
-"""Tell what is lost when saved values are restored into a tensor or an array of another dtype."""
+"""Refuse saved values that the dtype of their target tensor or array cannot hold."""
 
 from __future__ import annotations
 
@@ -29,15 +29,10 @@ class Conversion:
     def __init__(self, saved: Any, target: Any, path: Path) -> None:
         self._saved_range = _find_value_range(saved)
         self._target_range = _find_value_range(target)
-        self.description = (
+        self._description = (
             f"{format_path(path)} was saved as {name_dtype(saved)}, "
             f"but is {name_dtype(target)} here"
         )
-
-    @property
-    def may_round(self) -> bool:
-        """Return whether converting to the target dtype can cost floats some precision."""
-        return self._target_range.step > self._saved_range.step > 0
 
     @property
     def needs_check(self) -> bool:
@@ -64,7 +59,7 @@ class Conversion:
             lost |= numbers.imag != 0
         if lost.any():
             raise MisfitError(
-                f"{self.description}, which cannot hold its value {numbers[lost][0]:g}: "
+                f"{self._description}, which cannot hold its value {numbers[lost][0]:g}: "
                 "give it the saved dtype"
             )
 

@@ -1,9 +1,8 @@
-"""Notice at a first save that the weights which are being trained are not in the state."""
+"""Notice at a save that the weights which are being trained are not in the state."""
 
 from __future__ import annotations
 
 import logging
-import sys
 from typing import TYPE_CHECKING, Any
 
 from runtime.base.logs import advisory, warn_once
@@ -17,6 +16,15 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _DEEPSPEED_ENTRY = "runtime.integrations.deepspeed.DeepSpeedState(engine)"
+
+
+def refuse_lone_shard(sharded: Path) -> None:
+    """Raise `MisuseError`, since a rank that saves alone has only a part of this tensor."""
+    raise MisuseError(
+        f"{format_path(sharded)} is sharded, and this rank has only a part of it, so the whole "
+        "could never be restored. Call save() on all ranks of the job, on one path and without "
+        "alone=True"
+    )
 
 
 def refuse_placeholders(snapshot: Snapshot, *, may_warn: bool = True) -> None:
@@ -42,15 +50,8 @@ def refuse_placeholders(snapshot: Snapshot, *, may_warn: bool = True) -> None:
             elif not _has_partition(snapshot, tensor):
                 raise MisuseError(problem)
             problems.append(problem)
-        elif path not in module_tensors and _is_named_like_placeholder(name):
-            problems.append(f"{name} is empty. If ZeRO-3 has partitioned it, {advice}")
     if problems and may_warn:
         warn_once(log, problems[0])
-
-
-def _is_named_like_placeholder(name: str) -> bool:
-    """Judge an empty entry of a `state_dict()`, which has lost DeepSpeed's attributes."""
-    return name.endswith("weight']") and "deepspeed" in sys.modules
 
 
 def _has_partition(snapshot: Snapshot, parameter: Any) -> bool:

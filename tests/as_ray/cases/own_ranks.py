@@ -59,13 +59,8 @@ class Engine:
         runtime.WeightReceiver("policy", model).update(min_version=1)
         return model.weight.detach()
 
-    def list_warnings_of_save(self, path):
-        handler = logging.handlers.BufferingHandler(capacity=100)
-        logging.getLogger("runtime.checkpoint").addHandler(handler)
-        checkpoints = runtime.CheckpointManager(path)
-        checkpoints.save({"x": 1}, 1)
-        checkpoints.wait_sync()
-        return [record.getMessage() for record in handler.buffer]
+    def save(self, path):
+        runtime.CheckpointManager(path).save({"x": 1}, 1).committed.result()
 
 
 @pytest.fixture(scope="module")
@@ -119,9 +114,9 @@ def test_one_actor_publishes_the_gathered_weights(trainers):
     assert ray.get(Engine.remote().fetch_weight.remote()).equal(weight)
 
 
-def test_actors_that_train_alone_are_warned_of_a_common_path(session, tmp_path):
+def test_actors_that_train_alone_cannot_save_on_a_common_path(session, tmp_path):
     first, second = Engine.remote(), Engine.remote()
     for _ in range(2):
-        assert ray.get(first.list_warnings_of_save.remote(tmp_path)) == []
-    (warning,) = ray.get(second.list_warnings_of_save.remote(tmp_path))
-    assert "replace each other's steps" in warning
+        ray.get(first.save.remote(tmp_path))
+    with pytest.raises(runtime.MisuseError, match="replace each other's steps"):
+        ray.get(second.save.remote(tmp_path))

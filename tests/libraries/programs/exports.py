@@ -1,9 +1,8 @@
 """Export with a config in the ways that the sweep of architectures does not try."""
 
 import json
-import logging
 from pathlib import Path
-from unittest import TestCase
+from unittest import mock
 
 import pytest
 import torch
@@ -12,6 +11,7 @@ from safetensors.torch import load_file
 
 import runtime
 from runtime import cli
+from runtime.checkpoint import module_notes
 
 MIXTURE = {
     "vocab_size": 32,
@@ -70,7 +70,8 @@ def check_exports_with_a_config():
     check_the_command_takes_a_folder()
     check_a_dict_needs_the_class_in_its_config(checkpoints, config)
     check_other_configs_are_refused(checkpoints)
-    check_one_warning_without_a_config(checkpoints)
+    check_exports_without_a_config(checkpoints)
+    check_steps_without_a_config_are_refused_if_they_need_one(plain)
     check_a_class_of_the_users(checkpoints)
 
 
@@ -121,14 +122,33 @@ def check_other_configs_are_refused(checkpoints):
     assert not list(Path().glob("refused*"))
 
 
-def check_one_warning_without_a_config(checkpoints):
-    with TestCase().assertLogs("runtime", logging.WARNING) as logs:
-        checkpoints.export("value", key="agent.value")
-        checkpoints.export("fused", key="agent.policy")
-        checkpoints.export("fused", key="agent.policy")
-    (warning,) = logs.output
-    assert "experts.gate_up_proj" in warning
-    assert "config=model.config" in warning
+def check_exports_without_a_config(checkpoints):
+    checkpoints.export("value", key="agent.value")
+    assert not Path("value/config.json").exists()
+    checkpoints.export("plain", key="agent.policy")
+    assert_same_weights("plain", "published")
+    assert read_config("plain") == read_config("published")
+
+
+def check_steps_without_a_config_are_refused_if_they_need_one(mixture):
+    sizes = {"vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    models = {
+        "fused": mixture,
+        "renamed": transformers.GPTNeoXForCausalLM(transformers.GPTNeoXConfig(**sizes)),
+        "plain": transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes)),
+    }
+    checkpoints = runtime.CheckpointManager("steps-of-0.34")
+    with mock.patch.object(module_notes, "_add_configs", lambda cached: cached.note):
+        checkpoints.save(models, 1, alone=True)
+    for key in ("fused", "renamed"):
+        with pytest.raises(runtime.MisuseError, match=r"pass config=model\.config"):
+            checkpoints.export("refused", key=key)
+    checkpoints.export("llama", key="plain", dtype=torch.bfloat16)
+
+    models["plain"].resize_token_embeddings(12)
+    checkpoints.save(models, 2, alone=True)
+    checkpoints.export("llama", key="plain")
+    assert read_config("llama")["vocab_size"] == 12
 
 
 def check_a_class_of_the_users(checkpoints):
@@ -141,5 +161,8 @@ def check_a_class_of_the_users(checkpoints):
     dense.save_pretrained("published-reward")
     assert_same_weights("reward", "published-reward")
     assert read_config("reward") == read_config("published-reward")
-    with pytest.raises(runtime.MisuseError, match="only its own class can tell"):
-        checkpoints.export("refused", key="mixture", config=mixture.config)
+    checkpoints.export("plain-reward", key="dense")
+    assert transformers.AutoConfig.from_pretrained("plain-reward").mlp_only_layers == [0, 1]
+    for config in (None, mixture.config):
+        with pytest.raises(runtime.MisuseError, match="only its own class can tell"):
+            checkpoints.export("refused", key="mixture", config=config)

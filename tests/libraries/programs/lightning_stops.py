@@ -55,9 +55,9 @@ class RegressionWithDropout(Regression):
         return super().compute_loss(torch.dropout(numbers.float(), 0.5, self.training))
 
 
-def make_stoppable_trainer(folder, *callbacks, save_last=True, save_generators=False, **options):
+def make_stoppable_trainer(folder, *callbacks, save_last=True, **options):
     saving = ModelCheckpoint(folder, monitor="val_loss", save_top_k=2, save_last=save_last)
-    ours = RuntimeLightningCallback(save_generators=save_generators)
+    ours = RuntimeLightningCallback()
     return make_trainer(callbacks=[*callbacks, saving, ours], **options)
 
 
@@ -113,9 +113,7 @@ def check_dropout_and_averaged_weights():
     """Stop in a validation, for which Lightning puts the average into the model."""
 
     def make(folder, *callbacks):
-        return make_stoppable_trainer(
-            folder, *callbacks, WeightAveraging(), save_generators=True, max_epochs=2
-        )
+        return make_stoppable_trainer(folder, *callbacks, WeightAveraging(), max_epochs=2)
 
     expected = fit(make("dropout-whole"), RegressionWithDropout())
     stop(make("dropout", SignalAt("on_validation_batch_start", 3)), RegressionWithDropout())
@@ -128,7 +126,7 @@ def check_dropout_after_a_stop_at_an_epochs_end():
     """Validate with a plain DataLoader, which draws a seed whenever Lightning resets it."""
 
     def fit_with_dropout(folder, *callbacks):
-        trainer = make_stoppable_trainer(folder, *callbacks, save_generators=True, max_epochs=2)
+        trainer = make_stoppable_trainer(folder, *callbacks, max_epochs=2)
         module = RegressionWithDropout()
         training = runtime.data.loader(range(ROWS), batch_size=2)
         validation = torch.utils.data.DataLoader(range(4), batch_size=2)

@@ -73,9 +73,9 @@ class DrawNumbers(TrainerCallback):
 class Normalized(torch.nn.Module):
     """A model with a frozen layer, and with buffers that change."""
 
-    def __init__(self, seed=0):
+    def __init__(self):
         super().__init__()
-        torch.manual_seed(seed)
+        torch.manual_seed(0)
         self.frozen = torch.nn.Embedding(len(tiny.WORDS), 16).requires_grad_(False)
         self.norm = torch.nn.BatchNorm1d(16)
         self.head = torch.nn.Linear(16, len(tiny.WORDS))
@@ -83,6 +83,13 @@ class Normalized(torch.nn.Module):
     def forward(self, input_ids, labels):
         logits = self.head(self.norm(self.frozen(input_ids.flatten())))
         return {"loss": torch.nn.functional.cross_entropy(logits, labels.flatten())}
+
+
+class ChangeFrozen(TrainerCallback):
+    """Changes a frozen layer, as the moving average of a teacher does."""
+
+    def on_step_end(self, args, state, control, model, **_):
+        model.frozen.weight.mul_(0.9)
 
 
 def make_plain(folder):
@@ -109,6 +116,7 @@ def make_steered(folder):
 
 def make_scaled(folder):
     trainer = make_trainer(folder, Normalized)
+    trainer.add_callback(ChangeFrozen())
     # Trainer makes a scaler only on GPUs.
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=1 / 64, growth_interval=2)
     return trainer
@@ -226,8 +234,14 @@ def check_on_cpus():
 
 def check_on_fewer_ranks():
     os.chdir("../trainer_holds.check_on_cpus")
-    with pytest.raises(runtime.MisuseError, match=r"a model that differs in frozen\.weight"):
-        train(make_trainer("scaled", functools.partial(Normalized, seed=1)))
+    check_another_base_model_is_refused()
+
+
+def check_another_base_model_is_refused():
+    trainer = make_sft_trainer("sft")
+    trainer.model.get_input_embeddings().weight.mul_(2)
+    with pytest.raises(runtime.MisuseError, match=r"a model that differs in \S*embed_tokens"):
+        train(trainer)
 
 
 def check_on_gpus():
@@ -251,8 +265,7 @@ def check_refusals():
     with expect_refusal("begins at step 0, but plain/_held already has step"):
         trainer.train()
 
-    with expect_refusal("a model that differs in frozen.weight"):
-        train(make_trainer("scaled", functools.partial(Normalized, seed=1)))
+    check_another_base_model_is_refused()
     with expect_refusal("a model that differs in"):
         train(make_trainer("scaled"))
     with expect_refusal("write a multiple of 2"):
@@ -277,11 +290,3 @@ def check_refusals():
 
     with tiny.expect_warning("lacks whatever Average saves in on_save", rank=0):
         train(make_trainer("plain", callbacks=[Average()], max_steps=6))
-
-    class ChangeFrozen(TrainerCallback):
-        def on_step_end(self, args, state, control, model, **_):
-            model.frozen.weight.mul_(0.9)
-
-    trainer = make_trainer("changing", Normalized, [ChangeFrozen()], max_steps=2)
-    with tiny.expect_warning("has changed frozen", rank=tiny.RANK):
-        train(trainer)

@@ -86,7 +86,9 @@ def test_ranks_of_one_host_take_one_step_beside_a_job_that_saves(become, monkeyp
     monkeypatch.setattr(agreement.group_store, "find_store", lambda _: store)
     monkeypatch.setattr(agreement, "identify_saver", lambda: SimpleNamespace(world=2))
     steps = [5]
-    catalog = SimpleNamespace(path="shared", list_steps=steps.copy, list_state_steps=steps.copy)
+    catalog = SimpleNamespace(
+        path="shared", find_latest_step=lambda: steps[-1], list_state_steps=steps.copy
+    )
     for rank in (0, 1):
         become(rank, "shared")
         assert agreement.agree_on_step(catalog, takes_newest=True, has_other_saver=True) == 5

@@ -77,6 +77,9 @@ def test_nested_values_come_back_in_both_ways_whoever_has_saved_them(tmp_path, i
 def test_ranks_that_do_not_work_together_are_refused(tmp_path):
     manager = CheckpointManager(tmp_path)
     assert not save(tmp_path, {"n": 1})
+    with pytest.raises(MisuseError, match="of an earlier run"):
+        manager.dcp_writer(2)
+    manager.dcp_reader()
     writer = manager.dcp_writer(2)
     writer.set_up_storage_writer(True)
     with pytest.raises(MisuseError, match="use_collectives=False"):

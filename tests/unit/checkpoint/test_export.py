@@ -57,16 +57,6 @@ def test_a_name_without_a_suffix_is_told_how_to_become_a_folder(capsys):
     assert_same(torch.load("model", weights_only=True), {"weight": torch.ones(2)})
 
 
-def test_an_export_names_older_weights_that_from_pretrained_prefers(caplog):
-    save_ranks({"weight": torch.ones(2)})
-    assert run_export("pytorch_model.bin") == 0
-    export("model.safetensors")
-    assert "from_pretrained" not in caplog.text
-    assert run_export("pytorch_model.bin") == 0
-    assert "from_pretrained loads model.safetensors and not pytorch_model.bin" in caplog.text
-    assert Path("model.safetensors").exists()
-
-
 FORMS = pytest.mark.parametrize("out", ["model/", "model.safetensors", "model.pt"])
 
 

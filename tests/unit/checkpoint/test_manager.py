@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import array
 import asyncio
-import contextlib
 import errno
 import logging
 import os
@@ -131,10 +130,10 @@ async def test_without_a_checkpoint_the_error_says_so(manager: CheckpointManager
     for call in (manager.load(), manager.load_latest()):
         with pytest.raises(FileNotFoundError, match="there is no checkpoint in"):
             await call
-    with pytest.raises(FileNotFoundError, match=r"no checkpoint of step 3 in .* at all"):
+    with pytest.raises(CheckpointError, match=r"no checkpoint of step 3 in .* at all"):
         await manager.load(3)
     await manager.save_async(b"x", 4)
-    for method in (manager.load, manager.verify, manager.delete):
+    for method in (manager.verify, manager.delete):
         with pytest.raises(FileNotFoundError, match=r"step 0 in .*: the newest is step 4"):
             await method(0)
 
@@ -360,7 +359,7 @@ def test_the_rank_is_the_launchers(make: Make, monkeypatch: pytest.MonkeyPatch) 
     manager = make()
     manager.save_sync(b"three", 1)
     assert manager.load_sync(1) == b"three"
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(CheckpointError):
         make(rank=0).load_sync(1)
     monkeypatch.setenv("RANK", "first")
     with pytest.raises(ConfigError, match="RANK='first'"):
@@ -396,14 +395,19 @@ def test_nothing_is_touched_before_the_first_save(tmp_path: Path) -> None:
     assert (tmp_path / "not" / "there" / "checkpoint-1.ckpt").exists()
 
 
-def test_two_roles_of_one_job_have_their_own_checkpoints_on_one_path(
+def test_a_second_role_saves_on_a_path_only_with_a_name(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RUNTIME_ROLES", "actor,critic")
-    for role in ("actor", "critic"):
-        monkeypatch.setenv("RUNTIME_ROLE", role)
-        make().save_sync(role.encode(), 1)
-        assert make().load_latest_sync() == role.encode()
+    monkeypatch.setenv("RUNTIME_ROLE", "actor")
+    make().save_sync(b"actor", 1)
+    monkeypatch.setenv("RUNTIME_ROLE", "critic")
+    with pytest.raises(MisuseError, match="name='critic'"):
+        make().save_sync(b"critic", 2)
+    with pytest.raises(MisuseError, match="name='critic'"):
+        make().save({}, 2)
+    make(name="critic").save_sync(b"critic", 2)
+    assert make().load_latest_sync() == b"actor"
 
 
 # Misuse
@@ -478,31 +482,10 @@ def test_restore_of_a_path_is_refused(tmp_path: Path) -> None:
             CheckpointManager(tmp_path).restore(path)
 
 
-def test_a_folder_that_has_other_checkpoints_does_not_pass_for_a_first_run(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_folder_that_has_other_checkpoints_does_not_pass_for_a_first_run(tmp_path: Path) -> None:
     (parts := tmp_path / "checkpoint-3.0123456789ab.parts").mkdir()
     with pytest.raises(CheckpointError, match="the folder above"):
         CheckpointManager(parts).restore()
-    (tmp_path / "step-3.pt").touch()
-    with pytest.raises(FileNotFoundError):
-        CheckpointManager(tmp_path).restore()
-    assert "does not read files such as step-3.pt" in caplog.text
-
-
-@pytest.mark.parametrize("first_step", [0, 100])
-def test_a_load_of_step_0_beside_later_steps_names_load_latest(tmp_path, caplog, first_step):
-    manager = CheckpointManager(tmp_path)
-    with pytest.raises(FileNotFoundError):
-        manager.load_sync(0)
-    assert not caplog.text
-
-    for step in (first_step, 200):
-        manager.save_sync(b"weights", step)
-    with contextlib.suppress(FileNotFoundError):
-        manager.load_sync(0)
-    is_warned = "up to 200: to go on from the newest, call load_latest()" in caplog.text
-    assert is_warned == (first_step != 0)
 
 
 @pytest.mark.may_block

@@ -48,12 +48,12 @@ def save_state(path, step, keep_last_n):
 
 
 def save_bytes(path, step, keep_last_n):
-    CheckpointManager(path, keep_last_n=keep_last_n).save_sync(b"%d" % step, step)
+    Series(FolderStore(path), keep_last_n=keep_last_n).commit(step, memoryview(b"%d" % step))
 
 
 def list_steps(path):
     manager = CheckpointManager(path)
-    return [step for step in manager.list_checkpoints_sync() if manager.verify_sync(step)]
+    return [step for step in manager._catalog.list_steps() if manager.verify_sync(step)]
 
 
 @pytest.mark.parametrize("save_step", [save_state, save_bytes])
@@ -87,7 +87,7 @@ def test_the_order_of_the_steps_in_a_folder_is_read_without_a_thread_for_each(tm
 def forget_generation(path, step):
     """Make a manifest one of those that were written before they recorded a generation."""
     manifest = manifests.read(FolderStore(path), step)
-    del manifest["generation"]
+    del manifest["generation"], manifest["keep_last_n"]
     (path / name_manifest(step)).write_bytes(
         manifests._wrap_with_checksum(json.dumps(manifest).encode())
     )

@@ -6,7 +6,6 @@ import errno
 import hashlib
 import logging
 import os
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -14,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointManager
+from runtime.checkpoint.role_folders import make_folder_of_rank
 from runtime.checkpoint.series import Series
-from runtime.errors import CheckpointCorrupt, CheckpointError
+from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError
 from runtime.storage.files import FileSystem
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
@@ -41,7 +41,10 @@ def test_a_step_is_a_file_of_exactly_its_bytes_with_its_digest_beside(tmp_path: 
     assert sorted(os.listdir(tmp_path)) == ["checkpoint-7.ckpt", "checkpoint-7.ckpt.sha256"]
     assert (tmp_path / "checkpoint-7.ckpt").read_bytes() == b"weights"
     digest = hashlib.sha256(b"weights").hexdigest()
-    assert (tmp_path / "checkpoint-7.ckpt.sha256").read_text() == f"{digest}  checkpoint-7.ckpt\n"
+    assert (tmp_path / "checkpoint-7.ckpt.sha256").read_text().splitlines() == [
+        f"{digest}  checkpoint-7.ckpt",
+        "# format 2, keep_last_n all",
+    ]
 
 
 @settings(deadline=None, max_examples=50)
@@ -94,32 +97,19 @@ def test_delete_removes_a_step_and_its_digests(tmp_path: Path) -> None:
 # Roles of a job
 
 
-def test_the_second_role_of_a_job_that_saves_has_a_folder_of_its_own(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    roles = ["actor", "critic", "judge"]
+def test_a_second_role_is_refused_unless_it_has_a_subfolder(tmp_path: Path) -> None:
+    def series(role: str) -> Series:
+        return _series(tmp_path, find_roles=lambda: (role, ["actor", "critic", "judge"]))
 
-    def series(role: str, rank: int = 0, roles: Sequence[str] = roles) -> Series:
-        return _series(tmp_path, find_roles=lambda: (role, roles), rank=rank)
-
-    (tmp_path / "critic").mkdir()  # somebody else's
-    waits = series("critic", rank=1)
     _save(series("actor"), 1, b"actor")
-    assert series("critic").fetch(1) == b"actor", "it has saved nothing yet"
-    _save(series("critic"), 1, b"critic")
-    assert "role 'actor'" in caplog.text
-    assert str(tmp_path / "role=critic") in caplog.text
-    assert "no longer sees the steps of role 'actor'" in caplog.text
-    _save(waits, 1, b"critic 1")
-    assert waits.fetch(1) == b"critic 1"
-    for role in ("critic", "actor"):  # restarted, or the next job, whoever comes first
+    _save(_series(tmp_path / "role=critic"), 1, b"critic")  # as releases up to 0.34 have left it
+    for role in ("critic", "actor"):
         assert series(role).fetch(1) == role.encode()
-        _save(series(role), 1, role.encode())
-    _save(series("judge"), 2, b"judge")  # its first time, in a later job
-    assert series("actor").list_steps() == [1]
-    assert _names(tmp_path) == [
-        ".role", "checkpoint-1.ckpt", "critic", "role=critic", "role=judge"
-    ]  # fmt: skip
+        _save(series(role), 2, role.encode())
+    assert series("judge").fetch(2) == b"actor"
+    with pytest.raises(MisuseError, match="name='judge'"):
+        _save(series("judge"), 3, b"judge")
+    assert series("actor").list_steps() == [1, 2]
 
 
 def test_a_renamed_role_goes_on_with_its_checkpoints(tmp_path: Path) -> None:
@@ -130,32 +120,18 @@ def test_a_renamed_role_goes_on_with_its_checkpoints(tmp_path: Path) -> None:
     assert _series(tmp_path).list_steps() == [1, 2]
 
 
-def test_going_back_warns_of_the_step_that_would_be_loaded(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    _save(_series(tmp_path), 900, b"abandoned")
-    _save(_series(tmp_path), 900, b"saved again")
-    _save(_series(tmp_path, rank=1), 800, b"a rank that lags")
-    assert not caplog.records
-    _save(_series(tmp_path), 500, b"gone back")
-    assert f"ckpt rm {tmp_path} 900" in caplog.text
-
-
-def test_a_rank_whose_own_saves_have_ended_is_told_that_it_gets_rank_zeros(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_rank_that_has_not_saved_a_step_does_not_get_rank_zeros_shard(tmp_path: Path) -> None:
     first, second, reader = (_series(tmp_path, rank=rank) for rank in range(3))
     _save(first, 0, b"the same")
     _save(second, 0, b"the same")
+    assert reader.fetch(0) == b"the same"
     _save(first, 10, b"first")
     _save(second, 10, b"second")
     _save(first, 20, b"first, later")
     assert [second.fetch(0), second.fetch(10)] == [b"the same", b"second"]
-    assert first.fetch(20) == reader.fetch(20)
-    assert not caplog.records
-    assert second.fetch(20) == b"first, later"
-    assert "rank 1 gets rank 0's bytes of step 20" in caplog.text
-    assert "load(10)" in caplog.text
+    for series, step in ((second, 20), (reader, 10)):
+        with pytest.raises(CheckpointError, match=f"has no file of step {step}"):
+            series.fetch(step)
 
 
 def test_a_duplicate_that_rank_zero_has_left_is_no_sign_of_a_rank_that_has_died(
@@ -168,11 +144,6 @@ def test_a_duplicate_that_rank_zero_has_left_is_no_sign_of_a_rank_that_has_died(
             _save(ranks[rank], step, f"part {rank % 2} of {step}".encode())
     assert ranks[2].fetch(20) == b"part 0 of 20"
     assert not caplog.records
-
-    _save(ranks[2], 5, b"its own")
-    caplog.clear()
-    ranks[2].fetch(20)
-    assert "load(5)" in caplog.text
 
 
 # By hand
@@ -217,11 +188,10 @@ def test_other_ranks_have_files_of_their_own_and_load_their_own(tmp_path: Path) 
         "checkpoint-1.rank1.ckpt",
         "checkpoint-1.rank2.ckpt",
     ]
-    assert [_series(tmp_path, rank=rank).fetch(1) for rank in (0, 1, 2, 3)] == [
+    assert [_series(tmp_path, rank=rank).fetch(1) for rank in (0, 1, 2)] == [
         b"rank 0",
         b"rank 1",
         b"rank 2",
-        b"rank 0",
     ]
 
 
@@ -231,8 +201,10 @@ def test_equal_bytes_are_stored_once_whoever_comes_first(
 ) -> None:
     for rank in order:
         _save(_series(tmp_path, rank=rank), 1, b"the same")
-    assert sorted(os.listdir(tmp_path)) == ["checkpoint-1.ckpt", "checkpoint-1.ckpt.sha256"]
+    assert _names(tmp_path) == ["checkpoint-1.ckpt"]
     assert _series(tmp_path, rank=1).fetch(1) == b"the same"
+    _series(tmp_path).delete(1)
+    assert not os.listdir(tmp_path)
 
 
 @pytest.mark.parametrize("last_rank", [0, 9])
@@ -254,7 +226,7 @@ def test_equal_bytes_of_another_rank_are_not_written_at_all(tmp_path: Path) -> N
     _save(_series(tmp_path), 1, b"the same")
     files = RecordingFiles()
     assert _save(_series(tmp_path, files, rank=1), 1, b"the same") == 0
-    assert not any(operation == "pwrite" for operation, _ in files.done)
+    assert [operation for operation, _ in files.done].count("pwrite") == 1, "only its digest"
 
 
 def test_a_rank_that_had_bytes_of_its_own_and_now_rank_zeros_loads_those(tmp_path: Path) -> None:
@@ -517,6 +489,7 @@ def test_a_spawned_rank_without_a_process_group_is_warned(tmp_path, caplog):
     roles = ["rank0", "rank1"]
     _save(_series(tmp_path, find_roles=lambda: ("rank0", roles)), 1, b"0")
     assert CheckpointManager(tmp_path).load_latest_sync() == b"0"
+    make_folder_of_rank(FolderStore(tmp_path), ("rank1", roles))
     _save(_series(tmp_path, find_roles=lambda: ("rank1", roles)), 1, b"1")
     assert CheckpointManager(tmp_path, rank=0).load_latest_sync() == b"0"
     assert "init_process_group" not in caplog.text

@@ -240,12 +240,10 @@ def test_every_flipped_byte_is_found(tmp_path, tiny):
     assert catalog.verify(1)
 
 
-def test_only_a_rank_that_is_alone_falls_back(tmp_path, monkeypatch):
+def test_a_step_that_lacks_a_part_is_not_passed_over(tmp_path):
     for step in (1, 2):
         save(tmp_path, step, step=step)
     next(tmp_path.glob("checkpoint-2.*/*")).unlink()
-    assert CheckpointManager(tmp_path).restore() == 1
-    monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(CheckpointCorrupt, match="ckpt rm"):
         CheckpointManager(tmp_path).restore()
 
@@ -310,7 +308,7 @@ def test_retention_keeps_the_last_and_the_highest_and_what_is_not_ours(tmp_path)
     (tmp_path / "checkpoint-1").mkdir()
     for step in (9, 1, 2, 3):
         save(tmp_path, step, step=step, keep=2)
-    assert CheckpointManager(tmp_path).list_checkpoints_sync() == [2, 3, 9]
+    assert manifests.list_steps(FolderStore(tmp_path)) == [2, 3, 9]
     assert len(list(tmp_path.iterdir())) == 7
 
 
@@ -480,3 +478,24 @@ def test_a_module_may_be_lazy_compiled_in_parts_or_of_a_newer_version(tmp_path):
     lazy.register_load_state_dict_pre_hook(lambda *given: seen.append(given[3]["version"]))
     CheckpointManager(tmp_path).restore(torch.nn.Sequential(lazy))
     assert (bits(lazy.weight), seen) == (bits(compiled._orig_mod.weight), [1])
+
+
+class Count(int):
+    pass
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        [1, 2.5, True, -0.0, 1e22, 5e-324],
+        [2**80, -(2**80), 10**400, 0.5],
+        [1.0, float("inf"), float("-inf"), float("nan")],
+        [1e308, 1e308],
+        ["ä", None, "\udcff"],
+        [1, Count(2), [3.5, (4,)]],
+    ],
+)
+@pytest.mark.parametrize("container", [list, tuple, deque])
+def test_flat_lists_come_back_as_they_were(tmp_path, items, container):
+    assert not save(tmp_path, {"items": container(items)})
+    assert repr(CheckpointManager(tmp_path).restore()["items"]) == repr(container(items))

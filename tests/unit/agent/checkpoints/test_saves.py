@@ -39,20 +39,19 @@ def make_master(progress_until_s):
 
 
 @pytest.mark.parametrize(
-    ("progress_until_s", "may_extend", "expected_s"),
+    ("progress_until_s", "expected_s"),
     [
-        pytest.param(WRITE_S, True, WRITE_S, id="progress"),
-        pytest.param(130, True, 130 + 2 * LIMIT_S, id="a stall"),
-        pytest.param(-1000, True, LIMIT_S, id="a stall long before the end"),
-        pytest.param(WRITE_S, False, LIMIT_S, id="a scheduler"),
+        pytest.param(WRITE_S, WRITE_S, id="progress"),
+        pytest.param(130, 130 + 2 * LIMIT_S, id="a stall"),
+        pytest.param(-1000, LIMIT_S, id="a stall long before the end"),
     ],
 )
-async def test_how_long_the_end_waits(tmp_path, progress_until_s, may_extend, expected_s):
+async def test_how_long_the_end_waits(tmp_path, progress_until_s, expected_s):
     clock = asyncio.get_running_loop().time
     began = clock()
     events = []
     async with Saves(str(tmp_path), make_master(progress_until_s), events.append) as saves:
-        has_ended = await saves.drain(LIMIT_S, may_extend=may_extend, tells_user=True)
+        has_ended = await saves.drain(LIMIT_S, tells_user=True)
         assert clock() - began == pytest.approx(expected_s)
     assert has_ended == (expected_s == WRITE_S)
     texts = [event.text for event in events if isinstance(event, MessageEvent)]
@@ -63,7 +62,7 @@ async def test_how_long_the_end_waits(tmp_path, progress_until_s, may_extend, ex
 async def test_an_agent_that_leaves_the_words_to_the_master_still_holds_its_launcher(tmp_path):
     events = []
     async with Saves(str(tmp_path), make_master(WRITE_S), events.append) as saves:
-        assert await saves.drain(LIMIT_S, may_extend=True, tells_user=False)
+        assert await saves.drain(LIMIT_S, tells_user=False)
     assert all(isinstance(event, DrainingEvent) for event in events)
     assert sum(event.limit_s for event in events) >= WRITE_S
 
@@ -73,7 +72,7 @@ async def test_saves_do_not_count_as_ended_if_the_master_is_lost(tmp_path):
         raise Closed("the master is gone")
 
     async with Saves(str(tmp_path), ask, [].append) as saves:
-        assert not await saves.drain(LIMIT_S, may_extend=True, tells_user=True)
+        assert not await saves.drain(LIMIT_S, tells_user=True)
 
 
 BEGIN = BeginSave("token", "/ckpt", "trainer", step=7, world=2, rank=1)
@@ -117,9 +116,7 @@ async def test_a_slow_writer_does_not_hide_the_commit(
     began = clock()
     async with Saves(str(tmp_path), make_leaving_master(stays_s), [].append) as saves:
         saves.spawn(imitate_writer(saves, WRITE_S + exit_s), "writer")
-        assert await saves.drain(
-            LIMIT_S, may_extend=True, tells_user=False, awaits_other_hosts=awaits_other_hosts
-        )
+        assert await saves.drain(LIMIT_S, tells_user=False, awaits_other_hosts=awaits_other_hosts)
         assert clock() - began == pytest.approx(WRITE_S)
         await saves.wait_for_writers(LIMIT_S)
         assert clock() - began == pytest.approx(WRITE_S + min(exit_s, LIMIT_S))
@@ -139,8 +136,14 @@ async def test_a_writer_gets_the_outcome_without_a_master_that_has_left(tmp_path
 async def test_the_writer_of_a_save_that_is_given_up_is_not_waited_for_again(tmp_path):
     clock = asyncio.get_running_loop().time
     began = clock()
-    async with Saves(str(tmp_path), make_leaving_master(stays_s=0), [].append) as saves:
+    ask_master = make_leaving_master(stays_s=0)
+
+    async def ask(request, timeout=None):
+        is_about_progress = isinstance(request, GetTimeSinceProgress)
+        return 1000 if is_about_progress else await ask_master(request, timeout)
+
+    async with Saves(str(tmp_path), ask, [].append) as saves:
         saves.spawn(imitate_writer(saves, WRITE_S), "writer")
-        assert not await saves.drain(LIMIT_S, may_extend=False, tells_user=False)
+        assert not await saves.drain(LIMIT_S, tells_user=False)
         await saves.wait_for_writers(LIMIT_S)
         assert clock() - began == pytest.approx(LIMIT_S)

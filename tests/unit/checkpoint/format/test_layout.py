@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from runtime.checkpoint.format.layout import (
     CheckpointFile,
+    SaveRecord,
     format_digest_file,
     parse_file_name,
     read_digests,
@@ -65,16 +66,19 @@ def test_other_names_belong_to_somebody_else(name: str) -> None:
     assert parse_file_name(name) is None
 
 
+RECORD = SaveRecord(generation=0, has_limit=True, keep_last_n=5)
+
+
 def test_a_digest_file_is_what_sha256sum_writes() -> None:
     digest = "ab" * 32
-    text = format_digest_file("checkpoint-5.ckpt", (digest,))
-    assert text == f"{digest}  checkpoint-5.ckpt\n".encode()
+    text = format_digest_file("checkpoint-5.ckpt", (digest,), RECORD)
+    assert text == f"{digest}  checkpoint-5.ckpt\n# format 2, keep_last_n 5\n".encode()
     assert read_digests("checkpoint-5.ckpt", text) == (digest,)
 
 
 def test_while_a_file_is_replaced_two_digests_are_right() -> None:
     digests = ("ab" * 32, "cd" * 32)
-    assert read_digests("x", format_digest_file("x", digests)) == digests
+    assert read_digests("x", format_digest_file("x", digests, RECORD)) == digests
 
 
 @given(st.binary(max_size=200))
@@ -83,7 +87,7 @@ def test_a_damaged_digest_file_allows_nothing_that_was_not_written(noise: bytes)
 
 
 def test_the_digest_of_another_file_does_not_count() -> None:
-    assert read_digests("a", format_digest_file("b", ("ab" * 32,))) == ()
+    assert read_digests("a", format_digest_file("b", ("ab" * 32,), RECORD)) == ()
 
 
 @pytest.mark.parametrize("name", ["policy", "value-2", "a.b_c", "x" * 100])

@@ -82,20 +82,16 @@ def test_without_its_model_an_optimizer_goes_by_its_own_names(round_trip):
     assert fresh["optimizer"].param_groups[0]["param_names"][0] == "2.weight"
 
 
-def test_without_its_model_or_names_an_optimizer_goes_by_position_with_a_warning(
-    round_trip, caplog
-):
+def test_without_its_model_or_names_an_optimizer_goes_by_position(round_trip):
     saved = train(make_trainer([0, 1, 2]))
     fresh = make_trainer([0, 1, 2])
     round_trip(saved, {"optimizer": fresh["optimizer"]})
     assert list_moments(fresh) == list_moments(saved)
-    assert "by position, since their model is not restored with it" in caplog.text
 
 
-def test_other_names_go_by_position_with_a_warning(round_trip, caplog):
+def test_other_names_go_by_position(round_trip):
     fresh = make_trainer([1], is_named=True)["optimizer"]
     round_trip(train(make_trainer([0], is_named=True))["optimizer"], fresh)
-    assert "'1.weight' gets the state that was saved for '0.weight'" in caplog.text
     assert fresh.param_groups[0]["param_names"] == ["1.weight"]
 
 
@@ -108,22 +104,6 @@ def test_an_optimizer_may_go_on_with_weights_from_another_key(round_trip, caplog
     assert not caplog.records
 
 
-@pytest.mark.parametrize(("order", "is_warned_of"), [([1, 2], False), ([2, 1], True)])
-def test_weights_from_another_key_warn_if_their_order_differs(
-    round_trip, caplog, order, is_warned_of
-):
-    def make_tied_trainer(order):
-        model = tie(make_layers())
-        return model, torch.optim.AdamW([model[number].weight for number in order])
-
-    model, optimizer = make_tied_trainer([1, 2])
-    weights = dict(reversed(model.state_dict().items()))  # The tied weight's last name is saved.
-    saved = {"model": weights, "average": tie(make_layers()), "optimizer": optimizer}
-    model, optimizer = make_tied_trainer(order)
-    round_trip(saved, {"average": model, "optimizer": optimizer})
-    assert ("gets the state that was saved for" in caplog.text) == is_warned_of
-
-
 def test_a_dict_of_parameters_is_filled_in_place_and_names_the_moments(round_trip, caplog):
     saved = train(make_trainer([0, 1, 2]))
     fresh = make_trainer([2, 0, 1])
@@ -133,10 +113,9 @@ def test_a_dict_of_parameters_is_filled_in_place_and_names_the_moments(round_tri
     assert not caplog.records
 
 
-def test_entries_of_an_inner_dict_that_were_not_saved_stay_with_a_warning(round_trip, caplog):
+def test_entries_of_an_inner_dict_that_were_not_saved_stay(round_trip):
     state = round_trip({"progress": {"epoch": 3}}, {"progress": {"epoch": 0, "step": 0}})
     assert state == {"progress": {"epoch": 3, "step": 0}}
-    assert "state['progress'] was saved without 'step'" in caplog.text
 
 
 @pytest.mark.parametrize("own", [None, {}, {1: 0}, {1: 0, 2: 0}])
@@ -160,22 +139,6 @@ def test_an_optimizer_of_other_parameters_is_refused(assert_refused, before, now
 def test_the_state_of_another_algorithm_is_refused(assert_refused):
     sgd = make_trainer([0], kind=torch.optim.SGD)
     assert_refused(train(make_trainer([0])), sgd, "is SGD, but .* without dampening, momentum")
-
-
-@pytest.mark.parametrize(
-    ("dtype", "is_warned_of"),
-    [(torch.float32, True), (torch.int64, True), (torch.bfloat16, False), (torch.bool, False)],
-)
-@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")  # as in torch 2.16
-def test_state_that_torch_converts_with_a_loss_is_warned_of(
-    round_trip, caplog, dtype, is_warned_of
-):
-    saved, fresh = (torch.optim.RMSprop(make_layers().bfloat16().parameters()) for _ in range(2))
-    weight = saved.param_groups[0]["params"][0]
-    saved.state[weight] = {"step": torch.tensor(1001.0), "square_avg": torch.ones(2, 2).to(dtype)}
-    round_trip(saved, fresh)
-    assert ("['square_avg'] was saved as" in caplog.text) == is_warned_of
-    assert "['step']" not in caplog.text
 
 
 def test_settings_that_an_older_torch_did_not_have_may_be_missing(round_trip):
@@ -265,13 +228,6 @@ def test_a_value_that_its_new_dtype_cannot_hold_is_refused(
     assert CheckpointManager(tmp_path).restore({"kept": state["kept"]})["kept"].item() == kept
 
 
-def test_rounding_is_said_once_and_widening_not_at_all(round_trip, caplog):
-    round_trip(make_layers().bfloat16(), make_layers())
-    assert not caplog.records
-    round_trip(make_layers(), make_layers().bfloat16())
-    assert caplog.text.count("saved as float32, but is bfloat16 here: its values are rounded") == 1
-
-
 def with_buffer(value, kind=torch.nn.Module):
     module = kind()
     module.register_buffer("best", value)
@@ -308,3 +264,28 @@ def test_plain_data_costs_no_call_for_each_number(tmp_path, monkeypatch, is_fill
         manager.restore(state)
     assert state["buffer"] == buffer
     assert calls.count < 5000
+
+
+PARAMETER_CONTAINERS = {
+    "a dict": lambda layer, names: {"trained": {name: getattr(layer, name) for name in names}},
+    "a dict with a buffer": lambda layer, names: {
+        "trained": {name: getattr(layer, name) for name in names} | {"mean": torch.zeros(1)}
+    },
+    "a list": lambda layer, names: {"trained": [getattr(layer, name) for name in names]},
+    "the state": lambda layer, names: {name: getattr(layer, name) for name in names},
+}
+
+
+@pytest.mark.parametrize("collect", PARAMETER_CONTAINERS.values(), ids=PARAMETER_CONTAINERS)
+def test_a_target_that_lacks_a_saved_parameter_is_refused(round_trip, collect):
+    saved, fresh = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    with pytest.raises(CheckpointError, match=r"with ('bias'|1), but lacks them here"):
+        round_trip(collect(saved, ["weight", "bias"]), collect(fresh, ["weight"]))
+    assert not fresh.weight.equal(saved.weight)
+
+
+def test_parameters_are_not_read_into_an_empty_dict_but_into_none(round_trip):
+    saved = {"trained": dict(torch.nn.Linear(2, 2).named_parameters())}
+    with pytest.raises(CheckpointError, match="restore into None"):
+        round_trip(saved, {"trained": {}})
+    assert round_trip(saved, {"trained": None})["trained"].keys() == {"weight", "bias"}

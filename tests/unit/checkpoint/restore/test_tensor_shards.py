@@ -175,15 +175,15 @@ def test_stages_with_the_same_names_are_not_taken_for_replicas(tmp_path):
         CheckpointManager(tmp_path).export(tmp_path / "model")
 
 
-@pytest.mark.parametrize("row", [0, 2])
-def test_an_optimizer_warns_if_its_parameter_is_another_shard_now(tmp_path, caplog, row):
+def test_an_optimizer_is_refused_if_its_parameter_is_another_shard_now(tmp_path):
     def make_state(row):
         shard = cut_rows(row, row + 2)
         return {"w": shard, "optimizer": torch.optim.Adam([shard.local])}
 
     assert not save(tmp_path, make_state(0), make_state(2))
-    restore(tmp_path, make_state(row), 0, 2)
-    assert ("gets the state that was saved for" in caplog.text) == (row != 0)
+    restore(tmp_path, make_state(0), 0, 2)
+    with pytest.raises(CheckpointError, match="in its place"):
+        restore(tmp_path, make_state(2), 0, 2)
 
 
 def test_the_warning_of_plain_shards_names_the_remedy(tmp_path, caplog):

@@ -1,8 +1,5 @@
 """A state that cannot resume its training is named, and other states are left alone."""
 
-import sys
-from types import ModuleType
-
 import pytest
 import torch
 
@@ -89,15 +86,3 @@ def test_frozen_placeholders_get_one_warning_and_do_not_hide_a_trained_one(caplo
     adapter.bias.ds_shape = (4,)
     with pytest.raises(MisuseError, match=r"1\.bias'\] is only a placeholder"):
         refuse_placeholders(Snapshot(state), may_warn=False)
-
-
-def test_the_name_of_an_empty_tensor_gives_a_warning_only_without_its_module(caplog, monkeypatch):
-    warn_once.cache_clear()
-    monkeypatch.setitem(sys.modules, "deepspeed", ModuleType("deepspeed"))
-    model = torch.nn.LayerNorm(0)
-    model.register_buffer("class_weight", torch.empty(0))
-    refuse_placeholders(Snapshot({"model": model}))
-    assert not caplog.text
-
-    refuse_placeholders(Snapshot({"model": model.state_dict()}))
-    assert caplog.text.count("is empty. If ZeRO-3 has partitioned it") == 1

@@ -1,0 +1,73 @@
+"""The last step of a real program is stored and exported, and a save that cannot be is refused."""
+
+from runtime import CheckpointManager
+
+EXPORTING = """
+import runtime
+from runtime.checkpoint import commands
+
+rank = runtime.current_worker().actor_info.rank
+checkpoints = runtime.CheckpointManager("c")
+# Print the step in place of writing a file, which would import torch.
+commands.export_step = lambda catalog, out, step, options: print("EXPORTED", step)
+for step in range(1, 8):
+    checkpoints.save({"step": step, "rank": rank}, step, durable=step == 2)
+    if step == 4:
+        checkpoints.export("early.pt")
+        assert checkpoints.restore() == {"step": 4, "rank": rank}
+if rank == 0:
+    checkpoints.export("last.pt")
+"""
+
+
+def test_an_export_stores_a_step_from_memory_when_the_other_ranks_export_or_end(
+    write, shell, tmp_path
+):
+    write("t.py", EXPORTING)
+    output = shell("peer-runtime launch -n 2 t.py 2>&1")
+    assert "EXPORTED 4" in output
+    assert "EXPORTED 7" in output
+    assert CheckpointManager(tmp_path / "c", rank=1).restore() == {"step": 7, "rank": 1}
+
+
+def test_a_plain_script_stores_its_step_from_memory_also_if_it_raises(write, shell, tmp_path):
+    program = """
+    import multiprocessing, runtime
+
+    def train(folder):
+        for step in (1, 2):
+            runtime.CheckpointManager(folder).save(step, step, durable=False)
+
+    child = multiprocessing.get_context("fork").Process(target=train, args=["forked"])
+    child.start()
+    child.join()
+    train("c")
+    raise RuntimeError("a crash")
+    """
+    write("t.py", program)
+    assert "has failed" in shell("python t.py 2>&1 || echo has failed")
+    assert [CheckpointManager(tmp_path / name).restore() for name in ("forked", "c")] == [2, 2]
+
+
+def test_a_pool_saves_together_but_a_trial_of_call_any_only_alone(write, shell):
+    program = """
+    import runtime
+
+    class Pool:
+        @runtime.rpc
+        def save(self, folder, alone=False):
+            checkpoints = runtime.CheckpointManager(folder)
+            checkpoints.save({}, 1, alone=alone).committed.result()
+            return checkpoints.list_checkpoints_sync()
+
+    with runtime.start(runtime.JobBuilder().role("pool").run(Pool).total(2).build()) as run:
+        pool = run.group("pool")
+        assert pool.call("save", "together").result() == [[1], [1]]
+        assert pool.call_any("save", "alone", alone=True).result() == [1]
+        try:
+            pool.call_any("save", "trial").result()
+        except runtime.MisuseError as error:
+            print(error)
+    """
+    write("t.py", program)
+    assert "write save(..., alone=True)" in shell("python t.py 2>&1")

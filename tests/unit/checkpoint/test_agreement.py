@@ -128,7 +128,6 @@ async def join_gang(monkeypatch, tmp_path):
             is_adopted=bool(torchrun_job),
             job_id=torchrun_job,
             security=None,
-            is_asked_to_hold=True,
         )
         monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", str(attempt))
         monkeypatch.setattr(context, "get_identity", lambda: spec)

@@ -85,7 +85,7 @@ def roll_out():
     rewards = runtime.RoleGroup("reward")
     while True:
         scores = rewards.call("score", "an answer").result()
-        samples.put(sum(scores))
+        samples.put(sum(scores), version=0)
 
 
 def get_stuck_alone():

@@ -46,7 +46,7 @@ def feed():
     queue = runtime.DataQueue("items", is_master=rank == 1, size=4)
     while True:
         with suppress(runtime.PeerLostError):
-            queue.put(rank)
+            queue.put(rank, version=0)  # With a version, the item may be lost with its host.
         runtime.barrier("fed")
 
 

@@ -9,8 +9,6 @@ import sys
 import time
 from textwrap import dedent
 
-import pytest
-
 from runtime import CheckpointManager
 from runtime.processes.ports import PortChooser
 from tests.integration.test_cli import Terminal
@@ -234,9 +232,9 @@ def test_a_rank_of_another_launcher_exits_with_1_if_it_has_not_seen_a_failed_sav
     assert "torchrun has failed" in output
 
 
-def test_under_torchrun_only_the_steps_at_the_interval_are_written(write, shell, tmp_path):
+def test_under_torchrun_the_steps_at_the_interval_and_the_last_are_written(write, shell, tmp_path):
     write("t.py", "import runtime\nruntime.init()\n" + HEAD + "train(3, durable=False)")
     torchrun = f"{FORKING_TORCHRUN} --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
     output = shell(f"RUNTIME_CHECKPOINT_INTERVAL_STEPS=2 {torchrun}")
-    assert output.count("saves with durable=False are skipped") == 1
-    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [2]
+    assert "wrote step 3 from memory" in output
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [2, 3]

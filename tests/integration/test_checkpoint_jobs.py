@@ -328,4 +328,4 @@ def test_ranks_that_no_launcher_has_started_get_back_their_own_states(write, she
     assert runtime.CheckpointManager("named", rank=1).load_sync() == bytes([1])
     """,
     )
-    assert "role 'rank1' are kept in" in shell("GLOO_SOCKET_IFNAME=lo python t.py")
+    assert shell("GLOO_SOCKET_IFNAME=lo python t.py") == ""

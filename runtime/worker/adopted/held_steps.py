@@ -48,8 +48,7 @@ def _choose_wait_for_other_ranks(worker: Worker) -> float | None:
     if worker._stop_request.is_requested and not hasattr(sys, "last_value"):
         return _STOP_SPREAD_S
     if exit_code is None:
-        # The exit code is unknown, since `raise SystemExit(code)` leaves no trace of it. So do not
-        # wait for the other ranks, which would keep running if this one has failed. The rank still
-        # waits for the write if it is the last to end.
-        return 0.0
+        # Wait as after a success, although the exit code is unknown, as in `sys.exit(main())`. That
+        # delays the end of a failed job, whereas leaving could cut the last step off.
+        return worker._spec.options.drain_timeout
     return None

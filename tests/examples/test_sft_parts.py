@@ -15,7 +15,7 @@ from examples.sft.evaluate import make_printable
 from examples.sft.model import GPT, compute_loss, generate, hash_weights
 from examples.sft.older_outputs import restore_older_output
 from examples.sft.settings import FAST, Settings
-from runtime import CheckpointManager, RandomState
+from runtime import CheckpointCorrupt, CheckpointManager, RandomState
 from runtime.checkpoint.format.layout import name_manifest
 
 TINY = Settings(**{**FAST, "steps": 10, "warmup": 2})  # type: ignore[arg-type]
@@ -148,7 +148,8 @@ def test_a_damaged_manifest_is_not_taken_for_an_earlier_version(tmp_path):
     (tmp_path / name_manifest(8)).write_bytes(b"damaged")
 
     assert not restore_older_output(checkpoints, state)
-    assert checkpoints.restore(state)["step"] == 7
+    with pytest.raises(CheckpointCorrupt, match="ckpt rm"):
+        checkpoints.restore(state)
 
 
 # What one sees

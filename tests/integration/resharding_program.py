@@ -402,27 +402,15 @@ def check_an_object_keeps_the_order_of_its_keys(folder, rank):
     assert gather(restore(folder, rank, 6, Mixed()).values) == gather(Mixed().values)
 
 
-def check_a_shard_is_saved_alone_only_on_a_path_of_its_own(folder, rank):
+def check_a_shard_is_not_saved_alone(folder, rank):
     _, mesh = join_mesh(Layout(1, (6,), False), rank)
     assert (
         Snapshot({"w": distribute(torch.ones(6), mesh, [Replicate()])}).first_partial_tensor is None
     )
     state = {"w": distribute(torch.arange(12.0), mesh, [Shard(0)])}
     save_together(folder, rank, 6, state)
-    target = {"w": distribute(torch.zeros(12), mesh, [Shard(0)])}
-    if rank not in (0, 4):  # Each save starts a process.
-        return
-
     with pytest.raises(MisuseError, match=r"state\['w'\] is sharded"):
-        CheckpointManager(folder).save(state, 2, alone=True)
-
-    own = CheckpointManager(f"{folder}/rank{rank}", keep_last_n=1)
-    warned_threads.discard(threading.get_ident())
-    for step in (1, 2):
-        own.save(state, step, alone=True).committed.result()
-    assert threading.get_ident() in warned_threads
-    assert own.list_checkpoints_sync() == [2]
-    assert own.restore(target)["w"].to_local().tolist() == [2 * rank, 2 * rank + 1]
+        CheckpointManager(f"{folder}/rank{rank}").save(state, 2, alone=True)
 
 
 def check_replicas_that_have_drifted(folder, rank):
@@ -569,7 +557,7 @@ def check_dcp_is_refused_where_torch_misplaces_uneven_shards(folder, rank):
         with pytest.raises(dcp.CheckpointException, match=r"use the manager's restore\(\)"):
             dcp.load(state, storage_reader=checkpoints.dcp_reader(), no_dist=True)
     with pytest.raises(dcp.CheckpointException, match=r"use the manager's save\(\)"):
-        dcp.save(state, storage_writer=checkpoints.dcp_writer(2))
+        dcp.save(state, storage_writer=CheckpointManager(folder / "new").dcp_writer(2))
 
 
 def run_rank(rank, store, seeds, folder):

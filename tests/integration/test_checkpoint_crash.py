@@ -32,6 +32,11 @@ def content(step, writer=0):
     return (b"%d:%d;" % (step, writer)) * (1 + step * 7919 % 20_000)
 
 
+def resume(manager):
+    if manager.list_checkpoints_sync():
+        manager.load_latest_sync()
+
+
 def check_all(manager, writers=1):
     found = manager.list_checkpoints_sync()
     for step in found:
@@ -72,6 +77,7 @@ def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
             child = os.fork()
             if child == 0:
                 manager = CheckpointManager(path, keep_last_n=3, compression=sys.argv[2])
+                resume(manager)
                 step = durable + 1
                 while True:
                     manager.save_sync(content(step), step)
@@ -110,7 +116,9 @@ def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
 
 SAVE_TWO = """
 import asyncio, threading
+from runtime.checkpoint.managing import runs
 manager, queued = CheckpointManager(path, keep_last_n=2), threading.Event()
+runs.note_restore(manager._path, 1)  # A real load would add system calls.
 manager._saves._executor.submit(queued.wait)  # both on one thread: strace counts the calls of each
 async def save_two():
     for step in (2, 3):
@@ -246,10 +254,12 @@ def test_writers_in_several_processes_on_one_path_do_not_tear_each_other(tmp_pat
         """
         WRITERS = 3
         children = []
+        CheckpointManager(path).save_sync(content(0), 0)
         for writer in range(WRITERS):
             child = os.fork()
             if child == 0:
                 manager = CheckpointManager(path, keep_last_n=None)
+                resume(manager)
                 for turn in range(12):
                     for step in range(4):
                         manager.save_sync(content(step, writer), step)
@@ -293,7 +303,7 @@ def test_a_manager_made_before_a_fork_works_in_the_child(tmp_path: Path) -> None
         if not child:
             os._exit(0)
         os.waitpid(child, 0)
-        print(*check_all(manager))
+        print(*(manager.load_sync(step)[:1].decode() for step in (1, 2, 3)))
         """,
         tmp_path,
     )

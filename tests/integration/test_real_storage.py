@@ -200,7 +200,7 @@ def test_two_hosts_save_through_their_caches_and_both_find_the_step(kind, mount,
 def test_a_first_step_is_found_by_a_host_that_has_looked_before(mount, tmp_path):
     evaluator = CheckpointManager(mount("gcsfuse", LONG_CACHE_S) / "runs" / "first")
     for step in (1, 2):
-        with pytest.raises(FileNotFoundError):
+        with pytest.raises(CheckpointError, match="no checkpoint of step"):
             evaluator.restore(step=step)
         save(tmp_path / "store" / "runs" / "first", {"step": step}, step=step)
         assert evaluator.restore(step=step) == {"step": step}

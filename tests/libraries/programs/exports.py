@@ -125,6 +125,9 @@ def check_other_configs_are_refused(checkpoints):
 def check_exports_without_a_config(checkpoints):
     checkpoints.export("value", key="agent.value")
     assert not Path("value/config.json").exists()
+    for key in ("weights", "agent"):
+        with pytest.raises(runtime.MisuseError, match="the step does not know its model"):
+            checkpoints.export("refused", key=key)
     checkpoints.export("plain", key="agent.policy")
     assert_same_weights("plain", "published")
     assert read_config("plain") == read_config("published")

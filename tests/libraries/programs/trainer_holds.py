@@ -240,7 +240,7 @@ def check_on_fewer_ranks():
 def check_another_base_model_is_refused():
     trainer = make_sft_trainer("sft")
     trainer.model.get_input_embeddings().weight.mul_(2)
-    with pytest.raises(runtime.MisuseError, match=r"a model that differs in \S*embed_tokens"):
+    with pytest.raises(runtime.MisuseError, match=r"a model that differs in \S*wte"):
         train(trainer)
 
 

@@ -485,7 +485,7 @@ def test_the_next_attempt_waits_for_a_late_agent_and_its_ranks_wait_for_their_ow
 ) -> None:
     monkeypatch.chdir(tmp_path)
     # With this limit, a failing rank that waited for the other would outlast the test.
-    outside.env |= {"RUNTIME_HOLD_STEPS": "1", "RUNTIME_DRAIN_TIMEOUT": "600"}
+    outside.env |= {"RUNTIME_DRAIN_TIMEOUT": "600"}
     script = write("train.py", HOLDING)
     survivor, failing = outside.start_ranks(2, script)
     assert failing.wait(120) == 3, outside.output()

@@ -173,6 +173,12 @@ def watch_stop(get_deadline: Callable[[], float | None]) -> None:
     _state.get_stop_deadline = get_deadline
 
 
+def stop_watching() -> None:
+    """Keep what `watch_stop` says now, and drop its function, which may refer to a whole job."""
+    deadline = _state.get_stop_deadline()
+    _state.get_stop_deadline = lambda: deadline
+
+
 def is_stopped() -> bool:
     """Return whether this process has been asked to stop."""
     return _state.get_stop_deadline() is not None

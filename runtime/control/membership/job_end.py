@@ -55,6 +55,10 @@ def stop_on_request(job: JobState, request: StopJob) -> None:
     stop_job(job, request.reason, request.code, grace_s=request.grace_s, has_notice=has_notice)
     if job.draining is None:
         return
+    if request.is_launcher_signalled and job.code == HOST_LOST:
+        # The signal has reached all processes, and an agent has merely reported it first.
+        job.code = request.code
+        job.reason = request.reason
     # If a scheduler has begun the stop, wait for the program that keeps the job alive. It has got
     # the signal too, and may want to save. Stop waiting when anybody else, such as that program
     # itself, asks for the stop.

@@ -71,6 +71,13 @@ def test_a_role_that_dies_while_it_stays_is_neither_restarted_nor_blamed():
     assert (end["code"], end["first"]) == (143, None)
 
 
+def test_a_signal_to_all_processes_gives_its_code_also_if_an_agent_reports_it_first():
+    rig = Rig(role("trainer", 1))
+    rig.tell(**SIGTERM | {"code": 69, "reason": "the agent got SIGTERM"})
+    rig.tell(**SIGTERM, is_launcher_signalled=True)
+    assert end_of(rig.exits("trainer-0", **WELL))["code"] == 143
+
+
 def test_a_failed_job_has_less_time_than_a_stopped_one():
     rig = Rig(role("trainer", 2, "never"))
     stops = rig.exits("trainer-0", code=1, signal=0, cause="exit 1")

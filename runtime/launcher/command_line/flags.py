@@ -413,7 +413,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--drain-timeout",
-            "the end of a job waits for a checkpoint until its write has made no progress for "
+            "the end of a program waits for its calls and puts until none has advanced for this "
+            "time, and that of a job for a checkpoint until its write has made no progress for "
             "twice this time; also the time for a killed worker to die "
             f"(default: {WorkerOptions.drain_timeout:g})",
             "SECONDS",

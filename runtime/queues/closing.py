@@ -1,8 +1,9 @@
 """End a queue when its last producer has finished.
 
 After the first producer's `close`, the queue waits for every process that has put, and for the
-other workers of their roles, which may be slow to begin. One of those has finished when it has
-closed, returned or ended for good. One that reads the queue is not waited for.
+other workers of their roles, which may be slow to begin. It also waits for a service that has only
+opened it, since the job's end would stop that before its first put could fail. One of those has
+finished when it has closed, returned or ended for good. One that reads is not waited for.
 
 In many programs only one worker closes, and the others then wait for the queue's reader. So while a
 reader waits for items, a worker also counts as finished if it stands still in one of the ways that
@@ -58,8 +59,11 @@ class QueueClosing:
         """The processes that have ever put, as an ordered set."""
         self.readers: dict[str, None] = {}
         """The processes that have ever asked for items, as an ordered set."""
-        self.is_watched_by_owner = False
-        """Whether the owner's program has looked at the statistics, perhaps to see the end."""
+        self.observers: set[str] = set()
+        """The processes that have looked at the statistics, perhaps to see the queue's end."""
+        self._further_roles: set[str] | None = None
+        """The roles that were found to put, or to be about to. It is None before the first search.
+        """
         self.unfinished: set[str] = set()
         """The workers that the queue waits for, after some producer has closed it."""
         self.finished_producers: list[str] | None = None
@@ -161,6 +165,9 @@ class QueueClosing:
         status = await client.ask(GetMembershipStatus())
         role_states = (await client.ask(GetRoleStates())).roles
         producer_count = len(self.producers)
+        has_searched = self._further_roles is None
+        if has_searched:
+            await self._search_further_roles(status.members, role_states)
         awaited_roles = self._list_awaited_roles()
         members = [
             member
@@ -189,14 +196,43 @@ class QueueClosing:
         if self._owner.closed:
             return
         self.unfinished = (working | standing) - set(map(get_actor_name, self.readers))
-        is_complete = len(self.producers) == producer_count
         is_held_up = self._owner.is_starving and self.unfinished.isdisjoint(working)
-        if is_complete and (not self.unfinished or is_held_up):
+        if self.unfinished and not is_held_up:
+            return
+        if not has_searched and await self._search_further_roles(status.members, role_states):
+            return
+        if len(self.producers) == producer_count:
             self._end_with_last_producer()
+
+    async def _search_further_roles(
+        self, members: list[ActorStatus], role_states: dict[str, RoleState]
+    ) -> bool:
+        """Ask the other roles whether they use the queue. Return whether one has to be awaited.
+
+        A role may have put only at an earlier owner, or may have only opened the queue.
+        """
+        if self._further_roles is None:
+            self._further_roles = set()
+        if not self._has_producing_role_closed():
+            return False
+        known_roles = self._list_producing_roles() | set(map(get_role_name, self._record.closes))
+        others = [member for member in members if member.role not in known_roles]
+        activities = await asyncio.gather(*map(self._fetch_activity, others))
+
+        reading_roles = set(map(get_role_name, [*self.readers, *self.observers, self._own_peer]))
+        found = set()
+        for member, activity in zip(others, activities, strict=True):
+            use = None if activity is None else activity.use
+            role = role_states.get(member.role, RoleState())
+            may_begin = not role.is_driver and member.role not in reading_roles
+            if use == "has put" or (use == "opened" and may_begin):
+                found.add(member.role)
+        self._further_roles |= found
+        return bool(found)
 
     def _list_producing_roles(self) -> set[str]:
         closers = [peer for peer, kind in self._record.closes.items() if kind != "without puts"]
-        return set(map(get_role_name, [*self.producers, *closers]))
+        return set(map(get_role_name, [*self.producers, *closers])) | (self._further_roles or set())
 
     def _list_awaited_roles(self) -> set[str]:
         closes = self._record.closes
@@ -218,8 +254,8 @@ class QueueClosing:
             return False
         if member.state == "restarting":
             return True  # Its process has ended, and its exit code is still to come.
-        is_observer = self.is_watched_by_owner and member.peer not in self.producers
-        if member.peer == self._own_peer and is_observer:
+        is_observer = member.peer in self.observers and member.peer not in self.producers
+        if is_observer and member.peer == self._own_peer:
             return False
         return member.name not in role.returned
 

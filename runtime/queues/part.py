@@ -89,7 +89,7 @@ class QueuePart:
         self._barriers_at_last_put: PassedBarriers | None = None
         self._deferred_close: asyncio.Task[None] | None = None
         client.explain_refusal = self._explain_refusal
-        client.report_loss = self.report_loss
+        client.keeper.report_loss = self.report_loss
 
     @property
     def has_put(self) -> bool:
@@ -170,7 +170,9 @@ class QueuePart:
         if self.was_closed_by_program and self.has_read:
             return error  # The program has given its own puts up.
         if not error.shuts_out or self.has_closed:
-            error.drops_items = error.ends_service and self.has_put_unversioned and _is_driver()
+            # Let only the first refusal count, since thousands of puts may share its cause.
+            is_loss = error.ends_service and self.has_put_unversioned and _is_driver()
+            error.drops_items = is_loss and not self.client.was_refused
             return error
         producer = get_actor_name(self.context.endpoint.peer)
         reason = (

@@ -93,7 +93,7 @@ def _hand_over_items() -> None:
     with suppress(Closed):  # The job has ended.
         ending.finish(poll, _get_options().drain_timeout)
     for part in parts:
-        if part.client.kept:
+        if part.client.keeper.items:
             context.before_leaving.append(partial(_keep_items_while_read, part))
 
 
@@ -171,7 +171,7 @@ class _Handover:
     async def _measure(self, part: QueuePart) -> Outstanding | None:
         client = part.client
         is_for_others = not part.has_read and not client.was_refused
-        if not is_for_others and not client.is_keeper:
+        if not is_for_others and not client.keeper.is_active:
             return None
         try:
             users = await _ask_for_users(part)
@@ -193,9 +193,9 @@ class _Handover:
         job = await self._fetch_job_view()
         if not job.is_running or not job.is_at_work(owner):
             return None
-        if not client.is_keeper:
+        if not client.keeper.is_active:
             return self._last_work.get(part)
-        amount = max(1, client.kept.count_unversioned())
+        amount = max(1, client.keeper.items.count_unversioned())
         what = f"items that wait for the owner of queue {client.name!r}"
         return Outstanding(
             what, amount, "let a restarted owner create the queue again", on=(owner,)
@@ -305,7 +305,7 @@ async def _keep_items_while_read(part: QueuePart) -> None:
     advanced_at = loop.time()
     with suppress(RuntimeFault):  # The queue or the job has ended.
         while loop.time() - advanced_at < _get_options().drain_timeout:
-            if part.client.was_refused or not part.client.kept.count_unversioned():
+            if part.client.was_refused or not part.client.keeper.items.count_unversioned():
                 return
             users = await _ask_for_users(part)
             if users is not None and not users.has_living_reader:

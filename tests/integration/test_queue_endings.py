@@ -73,6 +73,20 @@ def fill_on_rank_0():
         fill()
     runtime.barrier("done", role="*")
 
+def fill_half_when_the_other_is_ready():
+    next(runtime.kv.watch("opened"))
+    DataQueue("rows").put(*range(10))
+    DataQueue("rows").close()
+    runtime.kv.put("closed", True)
+
+def open_and_fill_later():
+    queue = DataQueue("rows")
+    runtime.kv.put("opened", True)
+    while not runtime.kv.get("closed"):
+        time.sleep(0.05)
+    queue.put(*range(10, 20))
+    queue.close()
+
 def fill_or_return():
     if get_rank() == 0:
         DataQueue("rows").close()
@@ -81,6 +95,7 @@ def fill_or_return():
         DataQueue("rows").put(*range(20))
 """
 SERVICE = "driver = false"
+LATE_ROLE = f'[roles.late]\nentry = "program:open_and_fill_later"\n{SERVICE}'
 
 
 def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
@@ -102,6 +117,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
         ("read_and_meet", "", "fill_on_rank_0", "total = 2"),
         ("read", "", "fill_or_return", f"{SERVICE}\ntotal = 2"),
+        ("read", "", "fill_half_when_the_other_is_ready", LATE_ROLE),
     ],
     ids=lambda roles: f"{roles[0]}-{roles[2]}",
 )

@@ -47,7 +47,7 @@ def has_job_failed():
 
 
 def count_kept(queue):
-    return len(queue._client.kept)
+    return len(queue._client.keeper.items)
 
 
 # -- closing --------------------------------------------------------------------------------------
@@ -73,15 +73,20 @@ def test_a_close_waits_for_the_puts_of_its_process(job, owner, queue, other):
     closing.result(WAIT_S)
 
 
-def test_a_queue_waits_for_every_role_that_has_put(job, owner, queue, other):
+@pytest.mark.parametrize("has_new_owner", [False, True])
+def test_a_queue_waits_for_every_role_that_has_put(job, owner, queue, other, has_new_owner):
     late = job["late-0"].run(DataQueue, "q")
     late.put("a")
+    assert owner.get() == ["a"]
+    if has_new_owner:
+        wait_until(lambda: not late._client.keeper.is_active)
+        owner = replace_owner(job)
     queue.put("b")
     queue.close()
     other.close()
     late.put("c")
     late.close()
-    assert list(owner) == ["a", "b", "c"]
+    assert list(owner) == ["b", "c"]
 
 
 def test_a_queue_waits_for_no_worker_that_reads_it(queue, other):
@@ -173,7 +178,7 @@ def test_the_next_owner_gets_what_was_not_handed_out_or_acknowledged(job, owner,
     owner = replace_owner(job)
     assert [owner.get() for _ in range(3)] == [["leased"], ["held", "together"], ["x", "y", "z"]]
     waiting.result(WAIT_S)
-    wait_until(lambda: not queue._client.is_keeper)
+    wait_until(lambda: not queue._client.keeper.is_active)
     assert not has_job_failed()
 
 
@@ -203,7 +208,7 @@ def test_the_job_fails_for_items_that_are_gone_with_owner_and_producer(
     other.put("a", version=version)
     if is_read:
         owner.get()
-        wait_until(lambda: not other._client.is_keeper)
+        wait_until(lambda: not other._client.keeper.is_active)
     job.kill("user-1")
     job.kill("owner-0")
     assert has_job_failed() == fails

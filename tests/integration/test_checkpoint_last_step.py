@@ -49,6 +49,20 @@ def test_a_plain_script_stores_its_step_from_memory_also_if_it_raises(write, she
     assert [CheckpointManager(tmp_path / name).restore() for name in ("forked", "c")] == [2, 2]
 
 
+def test_a_job_of_one_worker_stores_its_step_before_it_exits(write, shell):
+    program = """
+    import runtime, sys
+
+    def main():
+        runtime.init()
+        runtime.CheckpointManager("c").save({}, 7, durable=False)
+
+    sys.exit(main())
+    """
+    write("t.py", program)
+    assert "checkpoint-7.manifest.json" in shell("python t.py > /dev/null 2>&1 && ls c")
+
+
 def test_a_pool_saves_together_but_a_trial_of_call_any_only_alone(write, shell):
     program = """
     import runtime

@@ -16,8 +16,10 @@ from runtime import (
     CheckpointManager,
     CheckpointWriter,
     LocalBackend,
+    MisuseError,
     S3Backend,
 )
+from runtime.checkpoint.managing import runs
 from runtime.checkpoint.series import Series
 from runtime.processes import lease
 from runtime.storage import s3 as module
@@ -327,3 +329,24 @@ def test_a_server_that_refuses_conditions_is_used_without_them(s3, tmp_path):
     assert store.read("x") == b"weights"
     store.remove("x")
     assert s3.left() == []
+
+
+def test_a_prefix_holds_one_history_and_remembers_its_limit(s3) -> None:
+    first = CheckpointManager(s3.url, keep_last_n=None)
+    for step in range(10, 80, 10):
+        first.save_sync(b"first", step)
+    first.save("first", 70).committed.result()
+
+    runs._uses.clear()
+    second = CheckpointManager(s3.url)
+    with pytest.raises(MisuseError, match="of an earlier run"):
+        second.save_sync(b"second", 25)
+    with pytest.raises(MisuseError, match="of an earlier run"):
+        second.save("second", 25)
+
+    second.load_sync(20)
+    second.save_sync(b"second", 25)
+    second.save("second", 25).committed.result()
+    assert (second.load_latest_sync(), second.restore()) == (b"second", "second")
+    assert second.list_checkpoints_sync() == [10, 20, 25]
+    assert second.load_sync(30) == b"first"

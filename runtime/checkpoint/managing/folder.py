@@ -22,7 +22,7 @@ from runtime.checkpoint.save.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.save.save_queue import SaveQueue
 from runtime.checkpoint.save.staging import get_stager
 from runtime.checkpoint.series import Series
-from runtime.errors import MisuseError
+from runtime.errors import CheckpointCorrupt, MisuseError
 from runtime.storage.files import FileSystem
 from runtime.storage.paths import open_store
 from runtime.storage.store import StoreAddress
@@ -112,7 +112,15 @@ class CheckpointFolder:
         # without having tried to resume.
         if steps and (has_found_nothing or step >= steps[-1]) and self._has_job_saved_last():
             return
+        # Accept lower steps that are all kept for good, such as a base model's. None can be lost.
+        if all(other < step and self._is_kept(other) for other in steps):
+            return
         runs.refuse_earlier_run(self.path, step, steps, "restore()")
+
+    def _is_kept(self, step: int) -> bool:
+        with suppress(FileNotFoundError, CheckpointCorrupt):
+            return bool(self.catalog.read_manifest(step).get("kept"))
+        return False
 
     def _has_job_saved_last(self) -> bool:
         job = identify_job()

@@ -99,7 +99,7 @@ def test_no_promised_step_is_deleted_and_each_resume_continues_the_last_run(tmp_
         if texts:
             stored = run.list_stored()
             with pytest.raises(MisuseError, match="of an earlier run"):
-                run.save(draw.randrange(60))
+                run.save(draw.randrange(max(stored) + (1 if set(stored) <= kept else 9)))
             assert run.list_stored() == stored
             assert {step: run.restore(step) for step in texts} == texts
             step = list(texts)[-1]
@@ -158,6 +158,12 @@ def test_a_folder_that_cannot_be_listed_at_the_first_save_stays_protected(tmp_pa
             with pytest.raises(CheckpointError, match="of an earlier run"):
                 run.save(step)
     assert run.restore() == "first 10"
+
+
+def test_a_new_run_may_go_on_above_steps_that_are_kept_for_good(tmp_path):
+    Run(tmp_path).save(1, "base", keep=True)
+    run = fill(tmp_path, "state", [2, 3], keep_last_n=1)
+    assert run.list_stored() == [1, 3]
 
 
 def test_a_second_training_in_one_process_does_not_replace_the_first(tmp_path):

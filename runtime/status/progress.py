@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgpack
+import msgspec
 
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.status.checked_record import map_file, read_record, write_record
@@ -229,7 +230,7 @@ def read_steps(specs: Iterable[WorkerSpec]) -> dict[str, int]:
 def _load_record(fd: int) -> dict[str, Any]:
     """Return the record of an open progress file, or `{}` if no whole one can be read."""
     record = read_record(fd, 0, _RECORD_BYTES)
-    return {} if record is None else dict(msgpack.unpackb(record))
+    return {} if record is None else dict(msgspec.msgpack.decode(record))
 
 
 def _read_points(fd: int, name: str, index: int, numbers: range) -> list[ReportedPoint]:

@@ -18,6 +18,7 @@ import msgspec
 from runtime.base.imports import get_imported
 from runtime.errors import WireError
 from runtime.wire import tensors
+from runtime.wire.array_count import COUNT_AFTER_BUFFERS, check_array_count
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuCopy, GpuMode
 from runtime.wire.restricted_pickle import load_restricted
@@ -61,6 +62,7 @@ def dump(value: Any, gpu_mode: GpuMode) -> tuple[bytes, list[Buffer]]:
     pickler = _PlainPickler(output, PICKLE_PROTOCOL, buffer_callback=_check_placeholder)
     pickler.output = output
     pickler.tensor_state = tensors.TensorEncodingState(gpu_mode)
+    pickler.whole_value = value
     pickler.dump(value)
 
     pickled = output.stream.getvalue()
@@ -137,10 +139,11 @@ def _check_placeholder(buffer: pickle.PickleBuffer) -> None:
 class _PlainPickler(pickle.Pickler):
     """A pickler that raises `NotPlain` at the first part which is not plain data."""
 
-    __slots__ = ("output", "tensor_state")
+    __slots__ = ("output", "tensor_state", "whole_value")
 
     output: _Output
     tensor_state: tensors.TensorEncodingState
+    whole_value: Any
 
     def reducer_override(self, value: Any) -> Any:
         """Tell the pickler how to rebuild a value for which it has no opcode."""
@@ -149,7 +152,7 @@ class _PlainPickler(pickle.Pickler):
             return NotImplemented
         if kind is complex:
             return _rebuild_complex, (value.real, value.imag)
-        if kind is memoryview and value.contiguous and value.nbytes:
+        if kind is memoryview and value.c_contiguous and value.nbytes:
             self.output.buffers.append(value.cast("B"))
             return _rebuild_memoryview, (_PLACEHOLDER, value.format, value.shape)
 
@@ -168,13 +171,15 @@ class _PlainPickler(pickle.Pickler):
         if len(source) < INLINE_TENSOR_BYTES and type(source) is not GpuCopy:
             return tensors.restore, (tensor_kind, description, bytearray(source))
         self.output.buffers.append(source)
+        if len(self.output.buffers) == COUNT_AFTER_BUFFERS:
+            check_array_count(self.whole_value)
         return tensors.restore, (tensor_kind, description, _PLACEHOLDER)
 
 
 # -- receiving --------------------------------------------------------------------------------
 
 
-def load(data: bytes, buffers: Sequence[Buffer], *, is_trusted: bool, may_import: bool) -> Any:
+def load(data: Buffer, buffers: Sequence[Buffer], *, is_trusted: bool, may_import: bool) -> Any:
     """Rebuild the value that `dump` was given. See `value_decoding.decode` for the errors.
 
     Unless the pickle `is_trusted`, it can call only the functions that rebuild plain data.
@@ -206,7 +211,7 @@ def _rebuild_complex(real: float, imaginary: float) -> complex:
 
 
 def _rebuild_memoryview(buffer: Buffer, item_format: Any, shape: tuple[int, ...]) -> Any:
-    return memoryview(buffer).cast("B").cast(item_format, shape)
+    return memoryview(tensors.take_buffer(buffer)).cast("B").cast(item_format, shape)
 
 
 _REBUILDERS: dict[tuple[str, str], Callable[..., Any]] = {

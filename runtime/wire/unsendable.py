@@ -5,10 +5,12 @@ A *path* leads from a value to one of its parts, in steps such as "[0]", "['lr']
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from runtime.errors import MisuseError
+from runtime.wire.array_count import MAX_ARRAYS, TooManyArrays
 from runtime.wire.sharded import ShardError
 from runtime.wire.value_format import USER_CODE_ERRORS
 
@@ -36,56 +38,68 @@ def make_unpicklable_error(
     """Return the error for a `value` for which `pickle(value)` has raised `error`."""
     if isinstance(error, RecursionError):
         return MisuseError(f"{name_part(what)} cannot be sent: nested too deeply")
+    if isinstance(error, TooManyArrays):
+        return MisuseError(
+            f"{name_part(what)} cannot be sent: it has more than {MAX_ARRAYS:,} tensors and "
+            "arrays. Join them into larger ones, or send them in parts"
+        )
+
+    def fails_alike(part: Any) -> bool:
+        return _describe_failure(pickle, part) == repr(error)
 
     # Descend as long as one child, pickled by itself, fails in the same way.
     culprit = value
     path = []
+    ancestor_ids = {id(value)}
     for _ in range(_MAX_PATH_STEPS):
-        for step, child in _list_children(culprit):
-            if repr(_catch_error(pickle, child)) == repr(error):
-                culprit = child
-                path.append(step)
-                break
-        else:
+        children = [pair for pair in _list_children(culprit) if id(pair[1]) not in ancestor_ids]
+        # Halve the children instead of trying each, since all may refer to one large object.
+        while len(children) > 1:
+            first_half = children[: len(children) // 2]
+            is_in_first_half = fails_alike([child for _, child in first_half])
+            children = first_half if is_in_first_half else children[len(first_half) :]
+        if not children or not fails_alike(children[0][1]):
             break
+        step, culprit = children[0]
+        path.append(step)
+        ancestor_ids.add(id(culprit))
 
-    verb = "sent" if isinstance(error, ShardError) else "pickled"
+    verb = "sent" if isinstance(error, ShardError | MisuseError) else "pickled"
     class_name = format_class_name(type(culprit))
     return MisuseError(f"{name_part(what, path)} ({class_name}) cannot be {verb}: {error}")
 
 
 def make_needs_pickle_error(value: Any, culprit: object, what: ValueName) -> MisuseError:
     """Return the error for a `value` whose part `culprit` needs pickle, where that is off."""
-    part_name = name_part(what, _find_path(value, culprit, _MAX_PATH_STEPS) or ())
+    part_name = name_part(what, _find_path(value, culprit))
     class_name = format_class_name(type(culprit))
     return MisuseError(
         f"{part_name} ({class_name}) would have to be pickled, and pickle is off here"
     )
 
 
-def _catch_error(function: Callable[[Any], object], value: Any) -> BaseException | None:
-    """Return what `function(value)` raises, or None."""
+def _describe_failure(function: Callable[[Any], object], value: Any) -> str:
+    """Return the `repr` of what `function(value)` raises, or ""."""
     try:
         function(value)
     except USER_CODE_ERRORS as error:
-        return error
-    return None
+        return repr(error)
+    return ""
 
 
-def _find_path(value: Any, target: object, max_steps: int) -> list[str] | None:
-    """Return the keys and attributes that lead from `value` to the object `target`.
-
-    Return None if `target` is not found within `_MAX_PATH_STEPS` steps.
-    """
-    if value is target:
-        return []
-    if max_steps == 0:
-        return None
-    for step, child in _list_children(value):
-        rest = _find_path(child, target, max_steps - 1)
-        if rest is not None:
-            return [step, *rest]
-    return None
+def _find_path(value: Any, target: object) -> Sequence[str]:
+    """Return the shortest path from `value` to the object `target`, or an empty one."""
+    unvisited: deque[tuple[Any, tuple[str, ...]]] = deque([(value, ())])
+    seen_ids = {id(value)}
+    while unvisited:
+        part, path = unvisited.popleft()
+        if part is target or len(path) > _MAX_PATH_STEPS:
+            return path if part is target else ()
+        for step, child in _list_children(part):
+            if id(child) not in seen_ids:
+                seen_ids.add(id(child))
+                unvisited.append((child, (*path, step)))
+    return ()
 
 
 def _list_children(value: Any) -> list[tuple[str, Any]]:

@@ -13,6 +13,7 @@ import msgspec
 from runtime.base.imports import get_imported
 from runtime.errors import MisuseError
 from runtime.wire import plain_pickle, reducers, tensors, unsendable
+from runtime.wire.array_count import COUNT_AFTER_BUFFERS, TooManyArrays, check_array_count
 from runtime.wire.carried import CarriedFutures, thread_state
 from runtime.wire.frames import Buffer, new_tuple
 from runtime.wire.gpu_copies import GpuMode
@@ -79,6 +80,8 @@ def encode(
     except plain_pickle.NotPlain as error:
         if not pickle:
             raise unsendable.make_needs_pickle_error(value, error.args[0], what) from None
+    except (TooManyArrays, MisuseError) as error:  # The latter is for a tensor without memory.
+        raise unsendable.make_unpicklable_error(value, error, what, encode_as_pickle) from None
     except (RecursionError, ValueError) as error:
         if not pickle:
             name = unsendable.name_part(what)
@@ -152,7 +155,7 @@ def encode_as_pickle(value: Any, gpu_mode: GpuMode = GpuMode.COPY) -> Encoded:
     """Encode `value` as a pickle, whatever its type. Raises whatever pickling it raises."""
     buffers: list[Buffer] = []
     stream = io.BytesIO()
-    _make_pickler(stream, buffers, tensors.TensorEncodingState(gpu_mode)).dump(value)
+    _make_pickler(value, stream, buffers, tensors.TensorEncodingState(gpu_mode)).dump(value)
     data = stream.getbuffer()
     if len(data) < LARGE_BYTES:
         return Encoded(_pack_extension(EXT_PICKLE, bytes(data)), buffers)
@@ -161,9 +164,9 @@ def encode_as_pickle(value: Any, gpu_mode: GpuMode = GpuMode.COPY) -> Encoded:
 
 
 def _make_pickler(
-    stream: io.BytesIO, buffers: list[Any], state: tensors.TensorEncodingState
+    value: Any, stream: io.BytesIO, buffers: list[Any], state: tensors.TensorEncodingState
 ) -> pickling.Pickler:
-    """Return a pickler that appends large buffers to `buffers`, those of torch's tensors too."""
+    """Return a pickler for `value` that appends large buffers to `buffers`, also of tensors."""
 
     def place_buffer(buffer: pickling.PickleBuffer) -> bool:
         """Return True to leave `buffer` inside the pickle, or else append it to `buffers`."""
@@ -175,6 +178,8 @@ def _make_pickler(
         if raw.nbytes < INLINE_TENSOR_BYTES:
             return True
         buffers.append(raw)
+        if len(buffers) == COUNT_AFTER_BUFFERS:
+            check_array_count(value)
         return False
 
     pickler = PICKLER(stream, protocol=PICKLE_PROTOCOL, buffer_callback=place_buffer)

@@ -14,6 +14,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgpack
+import msgspec
 import numpy as np
 
 _MSGPACK_EXTENSION_TYPE = 1
@@ -26,9 +27,10 @@ def make_packer() -> Callable[[Any], bytes]:
     return pack
 
 
-def unpack(record: bytes) -> Any:
+def unpack(record: bytes | memoryview) -> Any:
     """Return the value that was packed."""
-    return msgpack.unpackb(record, ext_hook=_unpack_extension)
+    # Decode with msgspec. msgpack interns the keys of dicts, which Python 3.12 never frees.
+    return msgspec.msgpack.decode(record, ext_hook=_unpack_extension)
 
 
 def _pack_extension(value: Any) -> Any:
@@ -82,6 +84,6 @@ _CONSTRUCTORS_BY_TYPE_NAME: dict[str, Callable[..., Any]] = {
 }
 
 
-def _unpack_extension(code: int, fields: bytes) -> Any:
+def _unpack_extension(code: int, fields: memoryview) -> Any:
     kind, *arguments = unpack(fields)
     return _CONSTRUCTORS_BY_TYPE_NAME[kind](*arguments)

@@ -628,9 +628,9 @@ async def test_no_record_of_a_thread_gets_into_what_the_socket_has_taken_half_of
     send = pipe._send
     thread = threading.Thread(target=lambda: said.append(link.send_now(Record(b"thread"))))
 
-    def send_half(data: bytes) -> int:
+    def send_half(data: bytes, flags: int) -> int:
         pipe._send = send
-        return int(send(data[: len(data) // 2]))
+        return int(send(data[: len(data) // 2], flags))
 
     def keep_late(*what: Any) -> None:
         thread.start()

@@ -65,7 +65,7 @@ def test_data_that_looks_like_the_opcode_of_large_bytes_stays_data():
 
 
 def test_a_large_value_needs_neither_pickle_nor_an_import():
-    frozen = numpy.arange(1000)
+    frozen = numpy.arange(20_000)
     frozen.flags.writeable = False
     rows = [(n, 1j, {n}, 2**70, "\ud800", numpy.float32(n)) for n in range(100)]
     value = [rows, frozen, bytes(LARGE_BYTES), torch.ones(1000), memoryview(b"abc")]
@@ -129,11 +129,11 @@ def test_without_pickle_a_rebuilt_tensor_cannot_be_changed(change):
 
 
 def test_the_bytes_under_a_tensor_cannot_be_resized():
-    memory = bytearray(4)
-    tensor = tensors.restore(tensors.TENSOR, ["float32", [1]], memory)
+    memory = bytearray(tensors.MIN_BORROWED_BYTES)
+    tensor = tensors.restore(tensors.TENSOR, ["uint8", [len(memory)]], memory)
     with pytest.raises(BufferError):
         memory.extend(bytes(1000))
-    assert tensor == 0
+    assert not tensor.any()
 
 
 def test_without_pickle_no_registered_extension_is_found():

@@ -296,6 +296,7 @@ def test_a_manager_made_before_a_fork_works_in_the_child(tmp_path: Path) -> None
         """
         import asyncio
         manager = CheckpointManager(path)
+        manager.save_sync(content(1), 1)
         asyncio.run(manager.save_async(content(1), 1))  # perhaps still being written at the fork
         asyncio.run(manager.save_async(content(1), 1))
         child = os.fork()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from runtime.queues.messages import Receipts
 from runtime.wire.codec import Encoded, join_payloads
 
-_MAX_DELAY_S = 0.02
+_MAX_DELAY_S = 0.1
 _MAX_DELAYED_BYTES = 16 << 20
 """Receipts for items of this total size go out at once, since the producer holds that memory."""
 

@@ -7,6 +7,7 @@ while it goes on putting, so a busy queue costs the master nothing.
 from __future__ import annotations
 
 import asyncio
+import functools
 from contextlib import suppress
 
 from runtime.calls.context import Context, get_identity
@@ -228,6 +229,7 @@ class OwnersRecord:
                 await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
+@functools.lru_cache(maxsize=4096)
 def get_role_name(peer: str) -> str:
     """Return the role of the process `peer`."""
     return parse_actor_name(get_actor_name(peer)).role

@@ -86,17 +86,18 @@ class UnreadError:
         self._origin = origin
         self._arrived_at = count_event()
         self._is_logged = False
+        self._was_read = False
         self.error: BaseException | None = error
         """The error, until it has been read, passed on or reported."""
         self._is_expected = _is_caused_by_program(error, origin)
         _errors[weakref.ref(self, _errors.pop)] = None
 
-    def note_read(self) -> None:
+    def note_read(self, error: BaseException) -> None:
         """Record that the program has got the error, which excuses those that follow from it."""
-        error = self.error
         self.error = None
-        if error is None:
+        if self._was_read:
             return
+        self._was_read = True
         now = count_event()
         note_read_in(self._origin.method)
         for cause in _walk_causes(error):

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 
+from runtime.base.concurrency.futures import has_failed
 from runtime.base.user_program import ending, program
 from runtime.calls import unread
 from runtime.calls.group import RoleGroup
@@ -59,6 +60,14 @@ async def test_a_batch_may_be_left_at_its_first_error(job, caplog):
     await catch(batch[0])
     assert await end() == caplog.text == ""
     assert same_cause.done()
+
+
+async def test_an_error_counts_as_caught_although_it_was_passed_on_before(job):
+    batch = [job.call("score", text) for text in "ab"]
+    await asyncio.sleep(1)
+    assert has_failed(batch[0])
+    await catch(batch[0])
+    assert await end() == ""
 
 
 async def test_a_caught_error_excuses_no_later_call_and_no_other_cause(job):

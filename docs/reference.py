@@ -45,7 +45,7 @@ WITHOUT_CONSTRUCTOR = {
     "Worker",
 }
 # Only the runtime, an event loop or another library calls these methods.
-FUTURE_INTERNALS = "close|send|settle|set_running_or_notify_cancel|throw"
+FUTURE_INTERNALS = "take_error|close|send|settle|set_running_or_notify_cancel|throw"
 HIDDEN_MEMBERS_BY_CLASS = {
     "CallGroupError": "derive",
     "CoordinatorService": "serve|spawn",

@@ -21,6 +21,15 @@ class Log:
     def save(self):
         raise OSError("no space")
 
+    @runtime.rpc
+    async def save_itself(self):
+        saving = runtime.RoleGroup("log")[0].call("save")
+        while not saving.done():
+            await asyncio.sleep(0.01)
+
+def delegate():
+    runtime.RoleGroup("log")[0].call("save_itself").result()
+
 def hand_over(log):
     log.ping().result()
     for number in range(10):

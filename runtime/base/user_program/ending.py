@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from runtime.base.user_program import program
 from runtime.base.wait_records import OpenWait, WaitKind
-from runtime.base.waits import Wait
+from runtime.base.waits import LONG_WAIT_S, Wait
 from runtime.errors import RuntimeFault, join_names
 
 logger = logging.getLogger(__name__)
@@ -84,6 +84,10 @@ class Outstanding(NamedTuple):
     """The share of the limit for which this work is waited for without progress."""
 
 
+class LostWorkError(RuntimeFault):
+    """What a worker reports to its job if the program has returned, and its end has failed."""
+
+
 @dataclass
 class _EndState:
     """What is to be done at this process's end, and what has gone wrong."""
@@ -93,6 +97,7 @@ class _EndState:
     """The exit code for each reason that was given to `fail`."""
     is_arranged: bool = False
     """Whether an exit handler or a worker is going to call `run`."""
+    is_worker: bool = False
     has_begun: bool = False
     is_leaving_early: bool = False
     """Whether `finish_work` runs, for a program that has neither ended nor failed."""
@@ -144,6 +149,7 @@ def arrange() -> None:
 def promise_to_run() -> None:
     """Register no exit handler, since this process is a worker that calls `run` itself."""
     _state.is_arranged = True
+    _state.is_worker = True
 
 
 def run() -> None:
@@ -221,6 +227,8 @@ def wait_for(
     lowest_amount = _sum_amounts(left)
     advanced_at = time.monotonic()
     interval_s = _FIRST_POLL_INTERVAL_S
+    # Only a worker has a line in `status`. Any other program has to say what holds it up.
+    needs_notice = not _state.is_worker
 
     def list_awaited() -> list[OpenWait]:
         return [
@@ -241,6 +249,9 @@ def wait_for(
             if (amount < lowest_amount or has_new_progress) and not is_fixed:
                 lowest_amount = min(amount, lowest_amount)
                 advanced_at = time.monotonic()
+            elif needs_notice and left and time.monotonic() - advanced_at > LONG_WAIT_S:
+                needs_notice = False
+                logger.warning("waiting up to %g s for %s", stall_limit_s, _describe(left))
     return left
 
 
@@ -321,10 +332,10 @@ def find_exit_code() -> int | None:
     return min(_collect_failures().values(), default=own_code)
 
 
-def get_failure() -> RuntimeFault | None:
+def get_failure() -> LostWorkError | None:
     """Return as one error why a program that has ended must not exit with 0, or None."""
     failures = _collect_failures()
-    return RuntimeFault("; ".join(failures)) if failures else None
+    return LostWorkError("; ".join(failures)) if failures else None
 
 
 def _collect_failures() -> dict[str, int]:
@@ -334,6 +345,7 @@ def _collect_failures() -> dict[str, int]:
 def _run_at_exit(state: _EndState) -> None:
     if state is not _state:
         return  # A forked child has inherited this handler.
+    program.release_main_module()
     run()
     state.has_exit_handler_run = True
     _exit_if_failed()

@@ -63,10 +63,16 @@ def test_work_is_waited_for_while_it_advances(clock, list_at, seconds, code):
 
 
 def test_a_stop_ends_the_wait_before_its_deadline_and_fails_nobody(clock, caplog):
+    ending.promise_to_run()
     ending.watch_stop(lambda: 130 if clock.now > 100 else None)
     ending.finish(lambda: count_down(clock.now), 60)
     assert (round(clock.now), ending.find_exit_code()) == (128, 0)
     assert caplog.messages == ["the stop has cut off 18 of the rows"]
+
+
+def test_a_program_that_status_does_not_show_says_what_holds_it_up(caplog):
+    ending.wait_for(lambda: [Outstanding("rows", 3)], 60)
+    assert caplog.messages == ["waiting up to 60 s for 3 of the rows"]
 
 
 def test_the_wait_is_registered(clock):

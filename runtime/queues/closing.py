@@ -40,7 +40,7 @@ NOT_JOINED = Activity("unopened", "", (0, 0))
 """The activity of a worker that has not used the runtime yet."""
 
 
-class _Standstill(NamedTuple):
+class _UnchangedActivity(NamedTuple):
     """An activity, and the time since which it has not changed."""
 
     activity: Activity
@@ -68,7 +68,7 @@ class QueueClosing:
         """The workers that the queue waits for, after some producer has closed it."""
         self.finished_producers: list[str] | None = None
         """The workers that had closed the queue, if it has ended with its producers."""
-        self._standstills: dict[str, _Standstill] = {}
+        self._standstills: dict[str, _UnchangedActivity] = {}
         self._watcher: asyncio.Task[None] | None = None
         self._next_check: asyncio.Future[None] | None = None
         self._is_check_due = asyncio.Event()
@@ -278,7 +278,7 @@ class QueueClosing:
         earlier = self._standstills.get(peer)
         has_stayed_away = patience_s == _UNOPENED_S
         if earlier is None or (earlier.activity != activity and not has_stayed_away):
-            earlier = self._standstills[peer] = _Standstill(activity, now)
+            earlier = self._standstills[peer] = _UnchangedActivity(activity, now)
         return now - earlier.since >= patience_s
 
 

@@ -87,7 +87,7 @@ class KeptItems:
         return list(puts.values())
 
 
-class Keeper:
+class ItemKeeper:
     """Keeps the items that `client` puts into the queue `name`. Use it on the loop.
 
     `send` passes a request to the queue's owner as soon as there is one.

@@ -82,12 +82,22 @@ class OpenWork:
         return [*self._describe_calls(), *self._describe_begun_casts(), *self._describe_arrived()]
 
     async def close(self, cause: str | None = None) -> None:
-        """Stop asking the callees. With a `cause`, fail the calls that are still open."""
+        """Stop asking the callees. With a `cause`, cancel the calls that are left, and fail them.
+
+        Without that, a handler that hangs would hold up the end of its worker as well.
+        """
         for probe in self._probes.values():
             probe.cancel()
         if cause is None:
             return
-        for call in list_calls(self._endpoint, self._roles):
+        calls = list_calls(self._endpoint, self._roles)
+        if self._roles is None:
+            # Leave alone what was not waited for, since this process may stay to serve others.
+            kinds = _CallClassifier(self._includes_calls())
+            calls = [call for call in calls if call.options.kind == messages.UNARY]
+            calls = [call for call in calls if kinds.classify(call) is not None]
+        unread.expect_losses(self._roles or {parse_actor_name(call.target).role for call in calls})
+        for call in calls:
             role, rank = parse_actor_name(call.target)
             self._fail(call, PeerLostError(f"{call!r}: {cause}", role=role, rank=rank, cause=cause))
 
@@ -280,7 +290,7 @@ def finish_all(
         try:
             ending.finish(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)
         finally:
-            _run(endpoint, work.close())
+            _run(endpoint, work.close("the call was cut off by the end of its program"))
         _run(endpoint, wait_for_last_answers(endpoint))
 
 
@@ -300,7 +310,6 @@ def finish_for_roles(
         with suppress(Closed):
             _run(endpoint, work.close())
         raise
-    unread.expect_losses(roles)
     _run(endpoint, work.close(cause))
     return list(left)
 

@@ -91,3 +91,9 @@ def test_open_calls_and_casts_run_and_an_unread_error_fails_the_program(
     assert len(list(tmp_path.glob("done-*"))) == 11
     assert ("nobody has read the error of" in said) == fails
     assert fails or "warning" not in said
+
+
+def test_an_error_that_a_service_has_not_read_fails_its_job(write, shell):
+    write("program.py", PROGRAM)
+    write("job.toml", JOB.replace(":train", ":delegate"))
+    assert "nobody has read the error of log.save()" in shell(WAYS["worker"], 1)

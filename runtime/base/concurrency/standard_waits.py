@@ -72,7 +72,8 @@ class StandardView:
         """Keep the state that this thread sees as it is now, until `release`."""
         # Keep a stack, since a signal handler may wait for the same future in the middle of a wait.
         future = self._future
-        future._decisions.setdefault(get_ident(), []).append(_find_current_state(future))
+        frozen_states = future._decisions.setdefault(get_ident(), [])
+        frozen_states += [_find_current_state(future)]
 
     def release(self) -> None:
         self._future._decisions[get_ident()].pop()

@@ -85,3 +85,27 @@ def test_a_pool_saves_together_but_a_trial_of_call_any_only_alone(write, shell):
     """
     write("t.py", program)
     assert "write save(..., alone=True)" in shell("python t.py 2>&1")
+
+
+def test_a_second_worker_group_cannot_save_on_the_path_of_the_first(write, shell):
+    program = """
+    import pytest, runtime
+
+    class Trainer:
+        def save(self, step):
+            runtime.CheckpointManager("c").save({}, step).committed.result()
+
+    cluster = runtime.VirtualCluster(
+        [1], max_colocated_worker_groups=2, launch_options={"preload": "none"}
+    )
+    actor, critic = (
+        runtime.WorkerGroup(cluster, runtime.WorkerBuilder(Trainer), name_prefix=name)
+        for name in ("actor", "critic")
+    )
+    critic.run_all_workers_single_data("save", step=1)
+    with pytest.raises(runtime.WorkerFailureError, match="'critic' saves in"):
+        actor.run_all_workers_single_data("save", step=2)
+    print("refused")
+    """
+    write("t.py", program)
+    assert "refused" in shell("python t.py 2>&1")

@@ -10,7 +10,7 @@ from runtime.checkpoint import claims
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.identity import (
     find_folder_roles,
-    find_other_saving_actor,
+    find_other_saving_role,
     find_roles_of_spawned_ranks,
     find_shared_folder_roles,
     identify_saver,
@@ -83,10 +83,10 @@ class CheckpointFolder:
 
     def claim_for_role(self) -> None:
         """Take the path before a first save. Raise `MisuseError` if another role saves here."""
-        actor = find_other_saving_actor(self.store)
-        if actor is not None:
+        other_role = find_other_saving_role(self.store)
+        if other_role is not None:
             raise MisuseError(
-                f"the actor {actor!r} saves in {self.path}, so the two would replace each other's "
+                f"{other_role!r} saves in {self.path}, so the two would replace each other's "
                 "steps: give each its own path, or write CheckpointManager(..., name=...)"
             )
         # Ignore an error of the store, which the save itself will report.

@@ -65,7 +65,8 @@ def _check_folder(folder: CheckpointFolder, step: int) -> None:
     if not runs.continues_run(folder.path, step):
         # Look only at this rank's files. Ranks do not wait for each other, so those of rank 0 may
         # be of this very run.
-        runs.refuse_earlier_run(folder.path, step, folder.series.list_own_steps(), "load_latest()")
+        own_steps = folder.series.list_own_steps(step)
+        runs.refuse_earlier_run(folder.path, step, own_steps, "load_latest()")
     folder.may_save_bytes = True
 
 

@@ -40,9 +40,6 @@ class Inbox:
     def may_be_shared(self, header: bytes) -> bool:
         return False
 
-    def is_broadcast(self, header: bytes) -> bool:
-        return False
-
     def on_link_lost(self, link: Link, reason: str) -> None:
         self.lost.append((link, reason))
         self._news.set()

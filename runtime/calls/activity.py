@@ -44,10 +44,10 @@ def describe_activity(user: QueueUser | None) -> object:
     """Return this process's encoded `Activity`. `user` is None if it has not opened the queue."""
     use = "unopened" if user is None else user.use
     reads_unasked = user is not None and user.reads_unasked
-    return encode(Activity(use, find_programs_wait(), waits.count_progress(), reads_unasked))
+    return encode(Activity(use, _find_programs_wait(), waits.count_progress(), reads_unasked))
 
 
-def find_programs_wait() -> str:
+def _find_programs_wait() -> str:
     """Return the `Activity.waits_for` of this process."""
     wait = waits.find_wait_of_program()
     if wait is not None:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Any
 
 from runtime.base import waits
 from runtime.base.concurrency.running_loop import find_running_loop
+from runtime.base.private_names import PYTHON, Feature
 from runtime.base.thread_frames import get_handled_errors
 from runtime.base.user_program import ending, program
-from runtime.calls.activity import QueueUse, find_programs_wait
+from runtime.calls.activity import QueueUse
 from runtime.calls.context import Context, get_identity
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.control.client import PassedBarriers
@@ -18,14 +21,20 @@ from runtime.control.public import get_client
 from runtime.control.queues import CloseKind, ReportLostItems
 from runtime.errors import Closed, RuntimeFault
 from runtime.queues.client import QueueClient
-from runtime.queues.messages import CloseQueue
+from runtime.queues.messages import CloseQueue, ListQueueUsers
 
 _ERROR_POLL_INTERVAL_S = 0.05
 _POLLS_UNTIL_CAUGHT = 3
 """An error that passes from one frame to the next is handled nowhere for a moment."""
 _POLLS_UNTIL_STANDSTILL = 20
 _WAITS_FOR_READERS = ("barrier", "key", "queue get")
-"""The waits in which a producer may depend on its queue's end."""
+"""The waits in which a producer may depend on its queue's end, besides a call to a reader."""
+
+_FAILED_TASKS = Feature(
+    "seeing that a queue's producer has failed in a task",
+    PYTHON,
+    "its close() in `finally` ends its part, unless the task is awaited at once",
+)
 
 
 class PassingError:
@@ -46,15 +55,15 @@ class PassingError:
             return None
         return cls(error)
 
-    async def wait_until_survived(self) -> None:
-        """Wait until the program has caught the error, or waits for others in spite of it."""
+    async def wait_until_survived(self, waits_for_readers: Callable[[], Awaitable[bool]]) -> None:
+        """Wait until the program has caught the error, or waits for readers in spite of it."""
         caught_count = 0
         standstill_count = 0
         while caught_count < _POLLS_UNTIL_CAUGHT and standstill_count < _POLLS_UNTIL_STANDSTILL:
             await asyncio.sleep(_ERROR_POLL_INTERVAL_S)
             is_alive = not program.find_exit_code()
             is_caught = is_alive and not self._is_passing()
-            is_waiting = is_alive and find_programs_wait() in _WAITS_FOR_READERS
+            is_waiting = is_alive and await waits_for_readers()
             caught_count = caught_count + 1 if is_caught else 0
             standstill_count = standstill_count + 1 if is_waiting else 0
 
@@ -63,12 +72,20 @@ class PassingError:
             # Python does not show which error a suspended task handles. So count the error as
             # passing while anything refers to it, besides this object and the argument here.
             return sys.getrefcount(self._error) > 2
+        # A task that has failed passes its error on only when it is awaited, which may be late.
+        if self._task is not None and _has_unread_error(self._task):
+            return True
         handled_errors = get_handled_errors().values()
         return any(
             linked is self._error
             for handled in handled_errors
             for linked in program.walk_errors(handled)
         )
+
+
+def _has_unread_error(task: Any) -> bool:
+    # Read the private flag, since `task.exception()` would mark the error as read.
+    return _FAILED_TASKS.finds(task, "_log_traceback") and bool(task._log_traceback)
 
 
 class QueuePart:
@@ -159,9 +176,19 @@ class QueuePart:
         self.has_closed = True
 
     async def _close_unless_crashing(self, kind: CloseKind, error: PassingError) -> None:
-        await error.wait_until_survived()
         with suppress(RuntimeFault):  # The queue or the job has ended.
+            await error.wait_until_survived(self._waits_for_readers)
             await self._send_close(kind)
+
+    async def _waits_for_readers(self) -> bool:
+        """Return whether the program waits for something that may need the queue's end."""
+        wait = waits.find_wait_of_program()
+        if wait is None:
+            return False
+        if wait.kind != "call":
+            return wait.kind in _WAITS_FOR_READERS
+        users = await self.client.fetch_answer(ListQueueUsers())
+        return not set(users.readers).isdisjoint(wait.on)
 
     # -- losses -----------------------------------------------------------------------------------
 

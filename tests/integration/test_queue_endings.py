@@ -68,6 +68,21 @@ def crash_once():
         queue.close()
         time.sleep(0.5 * is_first_run())
 
+class Counter:
+    @runtime.rpc
+    def count(self):
+        return len(set(DataQueue("rows", is_master=True)))
+
+def close_and_wait_while_handling_an_error():
+    counting = runtime.RoleGroup("reader")[0].call("count")
+    queue = DataQueue("rows")
+    try:
+        queue.put(*range(20))
+        raise EOFError
+    except EOFError:
+        queue.close()
+        print("rows:", counting.result())
+
 def fill_on_rank_0():
     if get_rank() == 0:
         fill()
@@ -115,6 +130,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("write_slowly", SERVICE, "fill", ""),
         ("read_through_a_kill", SERVICE, "fill", ""),
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
+        ("Counter", SERVICE, "close_and_wait_while_handling_an_error", ""),
         ("read_and_meet", "", "fill_on_rank_0", "total = 2"),
         ("read", "", "fill_or_return", f"{SERVICE}\ntotal = 2"),
         ("read", "", "fill_half_when_the_other_is_ready", LATE_ROLE),

@@ -162,6 +162,26 @@ def test_a_close_in_finally_counts_only_once_the_error_is_caught(queue, other, i
     wait_until(lambda: queue.statistics().closed)
 
 
+def test_a_close_in_a_failed_task_counts_only_once_that_was_awaited(queue, other):
+    async def fail():
+        try:
+            raise EOFError
+        finally:
+            await queue.close_async()
+
+    async def await_later():
+        task = asyncio.create_task(fail())
+        await asyncio.sleep(0.4)
+        assert not (await queue.statistics_async()).closed
+        with suppress(EOFError):
+            await task
+
+    other.close()
+    queue.put("a")
+    asyncio.run(await_later())
+    wait_until(lambda: queue.statistics().closed)
+
+
 # -- the owner's death ----------------------------------------------------------------------------
 
 

@@ -50,7 +50,6 @@ def main() -> None:
             f"resumed step {state['step']} on {world_size} ranks: {hash_state(optimizer)}"
         )
 
-    worker.agree_to_stop()  # A first check protects the workers of a DataLoader that starts later.
     for step in range(state["step"] + 1, options.steps + 1):
         batch = torch.randn(BATCH, 8, generator=torch.Generator().manual_seed(step))
         inputs = batch[rank::world_size].to(device)

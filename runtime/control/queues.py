@@ -31,7 +31,12 @@ CloseKind = Literal[
 ]
 """What a `close` means. The last three end only the part of one process.
 
-"by return" stands for the return of an owner that has filled its queue, and has not closed it.
+- "for all" comes from a reader, or from an owner that has not put.
+- "for all producers" and "for its role" come from a producer that has passed a barrier of the job,
+  or of its role, since its last put.
+- "after puts" comes from any other producer.
+- "without puts" comes from a process that has neither put nor read.
+- "by return" stands for the return of an owner that has filled its queue, and has not closed it.
 """
 
 

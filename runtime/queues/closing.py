@@ -19,14 +19,14 @@ from typing import Any, NamedTuple
 from runtime.base.messages import decode
 from runtime.calls.activity import DESCRIBE_ACTIVITY, Activity
 from runtime.calls.context import Context
-from runtime.calls.discovery.directory import PeerAddress, get_actor_name
+from runtime.calls.discovery.directory import PeerAddress, get_actor_name, get_role_name
 from runtime.control.membership.messages import ActorStatus, GetMembershipStatus, GetRoleStates
 from runtime.control.public import get_client
 from runtime.control.queues import CloseKind
 from runtime.diagnosis.role_state import RoleState
 from runtime.errors import PeerLostError, RuntimeFault, join_names
 from runtime.queues.owner import QueueOwner
-from runtime.queues.record import OwnersRecord, get_role_name
+from runtime.queues.record import OwnersRecord
 
 _FIRST_POLL_INTERVAL_S = 0.02
 _MAX_POLL_INTERVAL_S = 0.5
@@ -165,8 +165,8 @@ class QueueClosing:
         status = await client.ask(GetMembershipStatus())
         role_states = (await client.ask(GetRoleStates())).roles
         producer_count = len(self.producers)
-        has_searched = self._further_roles is None
-        if has_searched:
+        is_first_check = self._further_roles is None
+        if is_first_check:
             await self._search_further_roles(status.members, role_states)
         awaited_roles = self._list_awaited_roles()
         members = [
@@ -199,8 +199,10 @@ class QueueClosing:
         is_held_up = self._owner.is_starving and self.unfinished.isdisjoint(working)
         if self.unfinished and not is_held_up:
             return
-        if not has_searched and await self._search_further_roles(status.members, role_states):
+        # Search once more before ending the queue, since a role may have opened it meanwhile.
+        if not is_first_check and await self._search_further_roles(status.members, role_states):
             return
+        # Leave the end to the next check if a new producer has come during this one.
         if len(self.producers) == producer_count:
             self._end_with_last_producer()
 
@@ -276,6 +278,8 @@ class QueueClosing:
             self._standstills.pop(peer, None)
             return False
         earlier = self._standstills.get(peer)
+        # Begin the count anew at any change, except for a rank that has not opened the queue. That
+        # one counts as finished whatever else it does meanwhile.
         has_stayed_away = patience_s == _UNOPENED_S
         if earlier is None or (earlier.activity != activity and not has_stayed_away):
             earlier = self._standstills[peer] = _UnchangedActivity(activity, now)

@@ -132,9 +132,10 @@ class _Handover:
         self._context = context
         self._own_name = get_actor_name(context.endpoint.peer)
         self._inputs = [part for part in parts if part.has_read and not part.client.has_seen_end]
-        self._all_parts = parts
+        self._parts = parts
         self._finish_tasks: dict[QueuePart, asyncio.Task[None]] = {}
-        self._parts = [part for part in parts if part.has_put_unversioned]
+        self._outputs = [part for part in parts if part.has_put_unversioned]
+        """The queues in which items that must not be lost may still be left."""
         self._last_work: dict[QueuePart, Outstanding] = {}
         self._emptied_at: dict[QueuePart, float] = {}
         self._job = _JobView(True, {}, {})
@@ -143,10 +144,10 @@ class _Handover:
     async def list_outstanding(self) -> list[Outstanding]:
         """Return what is left in each queue. One in which nothing is left is not asked again."""
         works = await self._finish_parts()
-        for part in self._parts.copy():
+        for part in self._outputs.copy():
             work = await self._measure(part)
             if work is None:
-                self._parts.remove(part)
+                self._outputs.remove(part)
             else:
                 works.append(work)
         return works
@@ -160,7 +161,7 @@ class _Handover:
 
         if not self._finish_tasks:
             spawn = self._context.endpoint.spawn
-            self._finish_tasks = {part: spawn(finish(part), "close") for part in self._all_parts}
+            self._finish_tasks = {part: spawn(finish(part), "close") for part in self._parts}
         await asyncio.wait(self._finish_tasks.values(), timeout=_ANSWER_TIMEOUT_S)
         return [
             Outstanding(f"closes of queue {part.client.name!r}", 1, "keep its owner running")

@@ -7,15 +7,13 @@ while it goes on putting, so a busy queue costs the master nothing.
 from __future__ import annotations
 
 import asyncio
-import functools
 from contextlib import suppress
 
 from runtime.calls.context import Context, get_identity
-from runtime.calls.discovery.directory import get_actor_name
+from runtime.calls.discovery.directory import get_role_name
 from runtime.control.public import get_client
 from runtime.control.queues import ClaimQueue, CloseKind, UpdateQueue
 from runtime.errors import Closed, PeerLostError, RuntimeFault
-from runtime.job import parse_actor_name
 from runtime.job.restarts import resolve_restart
 from runtime.queues.owner import QueueOwner
 from runtime.queues.receipts import ProducerAccount
@@ -227,12 +225,6 @@ class OwnersRecord:
                     await get_client(self._context).ask(request)
                     return
                 await asyncio.sleep(_RETRY_INTERVAL_S)
-
-
-@functools.lru_cache(maxsize=4096)
-def get_role_name(peer: str) -> str:
-    """Return the role of the process `peer`."""
-    return parse_actor_name(get_actor_name(peer)).role
 
 
 def _list_roles_that_restart_with(peer: str) -> set[str]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import NamedTuple, Protocol
 
-from runtime.job import ActorInfo
+from runtime.job import ActorInfo, parse_actor_name
 
 CAUSE_LEFT = "left"
 """The exit cause of a process that has left the job because its program returned."""
@@ -28,6 +29,12 @@ def advise_on_clean_exit(*causes: str | None) -> str:
 def get_actor_name(peer: str) -> str:
     """Return the name of the actor, such as "trainer-0", whose process is `peer`."""
     return peer.rpartition(".")[0] or peer
+
+
+@lru_cache(maxsize=4096)
+def get_role_name(peer: str) -> str:
+    """Return the role, such as "trainer", of the process `peer`."""
+    return parse_actor_name(get_actor_name(peer)).role
 
 
 class PeerAddress(NamedTuple):

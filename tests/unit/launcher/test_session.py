@@ -444,7 +444,7 @@ async def test_after_a_suspension_only_a_host_that_stays_silent_is_given_up(monk
 async def test_a_frozen_agent_ends_the_session_and_the_job_does_not_count_as_finished() -> None:
     async with play("h1", local=True) as job:
         job.session.stop(0, "stopped by a program")
-        await asyncio.sleep(77)
+        await asyncio.sleep(127)
         assert not job.agents[0].exit.done(), "a worker may be dying"
         await asyncio.sleep(2)
         assert job.agents[0].exit.done()

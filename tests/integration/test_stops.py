@@ -193,6 +193,11 @@ def handler_that_calls_ours():
     signal.raise_signal(signal.SIGTERM)
     event.wait()
 
+def handler_that_exits_with_0():
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(note()))
+    assert not runtime.init().should_stop
+    signal.raise_signal(signal.SIGTERM)
+
 def handler_of_an_event_loop():
     async def main():
         handled = asyncio.Event()

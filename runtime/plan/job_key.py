@@ -23,6 +23,7 @@ SAME_KEY_ADVICE = (
     "set it on all of them, to the output of one `openssl rand -hex 32`"
 )
 
+_RENEWAL_ADVICE = "remove it, and a new one is made"
 _DEFAULT_KEY_PATH = "~/.runtime/job.key"
 _KEY_BYTES = 32
 _HOME_TIMEOUT_S = 2 * CACHE_LIMIT_S
@@ -55,7 +56,7 @@ def load_default_key() -> str:
     except ConfigError as error:
         problem = str(error)
     except OSError as error:
-        problem = f"cannot keep a key in {path}: {error.strerror or 'the disk does not answer'}"
+        problem = f"it cannot keep one in {path}: {error.strerror or 'the disk does not answer'}"
     raise ConfigError(f"this node has no key for the job, since {problem}. {SAME_KEY_ADVICE}")
 
 
@@ -72,7 +73,10 @@ def _read_or_create_key(path: str) -> str:
         create_private_file(path, f"{generate_key()}\n".encode())
         wait_until_visible(folder, partial(os.lstat, path), FileNotFoundError)
 
-    key = os.fsdecode(read_private_file(path)).strip()
+    try:
+        key = os.fsdecode(read_private_file(path)).strip()
+    except ConfigError as error:
+        raise ConfigError(f"{error}; {_RENEWAL_ADVICE}") from None
     if not is_whole_key(key):
-        raise ConfigError(f"{path} holds no whole key; remove it, and a new one is made")
+        raise ConfigError(f"{path} holds no whole key; {_RENEWAL_ADVICE}")
     return key

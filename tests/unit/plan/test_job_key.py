@@ -39,7 +39,7 @@ def test_a_key_that_others_could_know_is_refused(key_file, text, mode, words):
     key_file.parent.mkdir()
     key_file.write_text(text)
     key_file.chmod(mode)
-    with pytest.raises(ConfigError, match=f"{words}.*RUNTIME_JOB_KEY"):
+    with pytest.raises(ConfigError, match=f"{words}.*remove it.*RUNTIME_JOB_KEY"):
         load_default_key()
 
 

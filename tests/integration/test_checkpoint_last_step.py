@@ -1,5 +1,7 @@
 """The last step of a real program is stored and exported, and a save that cannot be is refused."""
 
+import pytest
+
 from runtime import CheckpointManager
 
 EXPORTING = """
@@ -47,6 +49,30 @@ def test_a_plain_script_stores_its_step_from_memory_also_if_it_raises(write, she
     write("t.py", program)
     assert "has failed" in shell("python t.py 2>&1 || echo has failed")
     assert [CheckpointManager(tmp_path / name).restore() for name in ("forked", "c")] == [2, 2]
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_a_child_of_multiprocessing_fails_for_a_lost_last_save(write, shell, method):
+    program = f"""
+    import multiprocessing, runtime, sys
+
+    def train(folder, exit_code):
+        checkpoints = runtime.CheckpointManager(folder)
+        if folder.startswith("blocked"):
+            open(folder, "w").close()
+        checkpoints.save(1, 1)
+        print("saved", flush=True)
+        sys.exit(exit_code)
+
+    if __name__ == "__main__":
+        for arguments in [("c", 0), ("blocked0", 0), ("blocked3", 3)]:
+            child = multiprocessing.get_context({method!r}).Process(target=train, args=arguments)
+            child.start()
+            child.join()
+            print(child.exitcode, flush=True)
+    """
+    write("t.py", program)
+    assert shell("python t.py 2> /dev/null").split() == ["saved", "0", "saved", "1", "saved", "3"]
 
 
 def test_a_job_of_one_worker_stores_its_step_before_it_exits(write, shell):

@@ -480,6 +480,32 @@ HOLDING = """
 """
 
 
+@pytest.mark.parametrize(("saving_ranks", "exit_code"), [("(0, 1)", 0), ("(0,)", 1)])
+def test_the_last_rank_to_end_answers_for_the_step_in_memory(
+    outside: Outside, write: Write, tmp_path: Path, saving_ranks: str, exit_code: int
+) -> None:
+    program = f"""
+    import runtime, sys
+
+    def main():
+        worker = runtime.init(timeout=60)
+        rank = worker.actor_info.rank
+        if rank in {saving_ranks}:
+            runtime.CheckpointManager({str(tmp_path / "steps")!r}).save(rank, 7, durable=False)
+        if rank == 0:
+            try:
+                runtime.barrier("rank 1 never comes")
+            except runtime.BarrierBroken:
+                pass
+
+    sys.exit(main())
+    """
+    outside.env |= {"RUNTIME_DRAIN_TIMEOUT": "0.5"}
+    ranks = outside.start_ranks(2, write("train.py", program))
+    assert [rank.wait(120) for rank in ranks] == [exit_code, 0], outside.output()
+    assert (tmp_path / "steps" / "checkpoint-7.manifest.json").exists() == (exit_code == 0)
+
+
 def test_the_next_attempt_waits_for_a_late_agent_and_its_ranks_wait_for_their_own_last_write(
     outside: Outside, write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from runtime.control.commits.messages import (
     GetHeldChoice,
     GetTimeSinceProgress,
     HeldStep,
+    ListRanksEndedWithoutOffer,
     OfferHeldSteps,
     ReportCommitted,
     ReportHolding,
@@ -129,6 +130,17 @@ def test_a_rank_may_leave_the_job_before_its_agent_offers():
     rig.announce(1, "restarting")
     rig.offer(1, 8)
     assert rig.get_choice(token).step == 8
+
+
+def test_a_rank_that_runs_on_is_told_from_one_whose_offer_will_not_come():
+    rig = HeldRig(world=4)
+    token = rig.offer(1, 8)
+    rig.exit(1)
+    assert rig.ask(ListRanksEndedWithoutOffer(token)) == []
+    rig.exit(2)
+    rig.apply("handle_loss", "agent-1", "its container has ended")
+    rig.offer(0, 8)
+    assert rig.ask(ListRanksEndedWithoutOffer(token)) == [1, 2]
 
 
 def test_a_rank_that_has_never_joined_is_not_taken_for_a_successor():

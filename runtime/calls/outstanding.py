@@ -35,9 +35,6 @@ from runtime.wire import codec, messages
 _FIRST_PROBE_INTERVAL_S = 0.002
 _MAX_PROBE_INTERVAL_S = 0.25
 
-_PATIENCE_WITH_ABANDONED_CALLS = 0.25
-"""The share of the limit for which a call is waited for after the program has given up on it."""
-
 _CALL_REMEDY = "wait for the result of a call that takes long, and cancel one that never ends"
 _CAST_REMEDY = "start what takes long or never ends with call(), and wait for it or cancel it"
 
@@ -176,11 +173,11 @@ class OpenWork:
                 kind.what,
                 targets.total(),
                 kind.remedy,
-                "call",
-                tuple(targets),
-                progress,
-                kind.is_owed,
-                kind.patience,
+                kind="call",
+                on=tuple(targets),
+                progress=progress,
+                is_owed=kind.is_owed,
+                patience=kind.patience,
             )
             for kind, targets in targets_by_kind.items()
         ]
@@ -191,10 +188,10 @@ class OpenWork:
                 f"casts that {target} has not finished",
                 count,
                 _CAST_REMEDY,
-                "call",
-                (target,),
-                count,
-                False,
+                kind="call",
+                on=(target,),
+                progress=count,
+                is_owed=False,
             )
             for target, count in self._begun_cast_counts.items()
         ]
@@ -245,7 +242,7 @@ class _CallClassifier:
             return None
         if call in self._abandoned:
             what = f"calls of {name} that the program has given up"
-            return _CallKind(what, "", is_owed=False, patience=_PATIENCE_WITH_ABANDONED_CALLS)
+            return _CallKind(what, "", is_owed=False, patience=ending.ABANDONED_WORK_PATIENCE)
         if abandoned_futures.is_beside_timeout(call):
             # The program has left a batch of calls at the timeout of one of them.
             return _CallKind(f"calls of {name} beside one that has timed out", "", is_owed=False)
@@ -291,7 +288,7 @@ def finish_all(
             ending.finish(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)
         finally:
             _run(endpoint, work.close("the call was cut off by the end of its program"))
-        _run(endpoint, wait_for_last_answers(endpoint))
+        _run(endpoint, wait_for_last_answers(endpoint, stall_limit_s))
 
 
 def finish_for_roles(

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
+
+from runtime.base.user_program import ending
 
 log = logging.getLogger(__name__)
 
 
 def expect_use() -> None:
     """Warn at this worker's exit, unless it has called `ddp` by then."""
-    atexit.register(_warn_of_unused_compression)
+    ending.add(ending.Step.REPORT_ERRORS, _warn_of_unused_compression)
 
 
 def note_use() -> None:
     """Note that `ddp` is about to wrap a model."""
-    atexit.unregister(_warn_of_unused_compression)
+    ending.remove(ending.Step.REPORT_ERRORS, _warn_of_unused_compression)
 
 
 def _warn_of_unused_compression() -> None:

@@ -4,8 +4,8 @@ There is one rule for launched workers, embedded ranks, lone scripts, drivers an
 What the program has handed over is waited for while any of it advances (`wait_for`). What is left
 then fails the program, by name (`fail`).
 
-`Step` lists the steps. The layers above `add` their actions to them, and register no exit handlers
-of their own. A launched worker calls `run` itself, and in any other program one exit handler does.
+`Step` lists the steps. The layers above `add` their actions to them, instead of registering exit
+handlers. A launched worker calls `run` itself, and in any other program one exit handler does.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import atexit
 import enum
 import logging
-import math
 import os
 import signal
 import time
@@ -34,6 +33,15 @@ _MAX_POLL_INTERVAL_S = 0.05
 _MAX_NAMES_IN_MESSAGE = 4
 _EXIT_MARGIN_S = 2.0
 """How long before it would be killed a stopped process stops waiting, so that it can exit."""
+_STOPPED_SERVICE_STALL_LIMIT_S = 5.0
+"""How long the end of a stopped service waits without progress.
+
+It is short, since a job that succeeds stops all its services together. Work that one of them has
+handed to another may never advance, and would delay the end of a healthy job.
+"""
+
+ABANDONED_WORK_PATIENCE = 0.25
+"""The share of the limit for which work is waited for if nobody may want its result any more."""
 
 Action = Callable[[], object]
 
@@ -47,6 +55,8 @@ class Step(enum.Enum):
     """Give up the work whose result nobody will use, such as what `rollouts` has asked for."""
     FINISH_WORK = enum.auto()
     """Wait for the program's calls, casts and puts."""
+    CLOSE_SIDE_GROUPS = enum.auto()
+    """Close the process groups that carry tensors between roles, which the calls may have used."""
     HAND_OVER_ITEMS = enum.auto()
     """End this process's part in its queues, and wait for the readers that need it."""
     END_GROUPS = enum.auto()
@@ -54,7 +64,7 @@ class Step(enum.Enum):
     STORE_CHECKPOINTS = enum.auto()
     """Wait until the last step is stored."""
     REPORT_ERRORS = enum.auto()
-    """Fail the program for the errors that nobody has read."""
+    """Fail the program for the errors that nobody has read, and log the closing warnings."""
     SERVE_OTHERS = enum.auto()
     """Tell the job that the program has returned, and stay while others fetch what it keeps."""
     REPORT_STOP = enum.auto()
@@ -98,6 +108,8 @@ class _EndState:
     is_arranged: bool = False
     """Whether an exit handler or a worker is going to call `run`."""
     is_worker: bool = False
+    is_service: bool = False
+    """Whether this is a worker that its job stops when the drivers have returned."""
     has_begun: bool = False
     is_leaving_early: bool = False
     """Whether `finish_work` runs, for a program that has neither ended nor failed."""
@@ -174,8 +186,9 @@ def has_begun() -> bool:
     return _state.has_begun
 
 
-def watch_stop(get_deadline: Callable[[], float | None]) -> None:
+def watch_stop(get_deadline: Callable[[], float | None], *, is_service: bool = False) -> None:
     """Learn of a stop from a function that returns None, or by when the waits must be over."""
+    _state.is_service = is_service
     _state.get_stop_deadline = get_deadline
 
 
@@ -237,7 +250,7 @@ def wait_for(
         ]
 
     with Wait(list_awaited):
-        while time.monotonic() < _find_end_of_wait(left, advanced_at, stall_limit_s, is_fixed):
+        while _is_any_awaited(left, time.monotonic() - advanced_at, stall_limit_s, is_fixed):
             time.sleep(interval_s)
             interval_s = min(2 * interval_s, _MAX_POLL_INTERVAL_S)
             earlier_progress = {work.what: work.progress for work in left}
@@ -255,19 +268,25 @@ def wait_for(
     return left
 
 
-def _find_end_of_wait(
-    left: Sequence[Outstanding], advanced_at: float, stall_limit_s: float, is_fixed: bool
-) -> float:
-    """Return the time at which the work that is left is given up, unless it advances again."""
-    stop_deadline = _state.get_stop_deadline()
-    awaited = [work for work in left if work.is_owed or stop_deadline is None]
+def _is_any_awaited(
+    left: Sequence[Outstanding], stalled_s: float, stall_limit_s: float, is_fixed: bool
+) -> bool:
+    """Return whether some of the work that is left is still waited for."""
+    awaited = [work for work in left if work.is_owed or not is_stopped()]
     if not awaited:
-        return -math.inf
+        return False
     patience = 1.0 if is_fixed else max(work.patience for work in awaited)
-    stalled_at = advanced_at + patience * stall_limit_s
+    return may_wait(stalled_s, patience * stall_limit_s)
+
+
+def may_wait(stalled_s: float, stall_limit_s: float) -> bool:
+    """Return whether a wait goes on whose work has not advanced for `stalled_s` seconds."""
+    stop_deadline = _state.get_stop_deadline()
     if stop_deadline is None:
-        return stalled_at
-    return min(stalled_at, stop_deadline - _EXIT_MARGIN_S)
+        return stalled_s < stall_limit_s
+    if _state.is_service and _state.has_begun:
+        stall_limit_s = min(stall_limit_s, _STOPPED_SERVICE_STALL_LIMIT_S)
+    return stalled_s < stall_limit_s and time.monotonic() < stop_deadline - _EXIT_MARGIN_S
 
 
 def finish(list_outstanding: Callable[[], Sequence[Outstanding]], stall_limit_s: float) -> None:

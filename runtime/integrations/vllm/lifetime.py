@@ -24,7 +24,8 @@ def tie_to_worker(engine: Any) -> None:
         return
     _watched_managers.add(manager)
     # Shut an `LLM` down through its client, since it has no `shutdown` method itself. Use a weak
-    # reference, so that `del llm` still frees the GPU.
+    # reference, so that `del llm` still frees the GPU. This is an exit handler and no step of
+    # `ending.py`, since it must run before vLLM's own, and a worker takes the steps after those.
     atexit.register(_shut_down, ref(engine if hasattr(engine, "shutdown") else client))
     start_daemon("runtime-vllm-watch", _watch_engine, manager)
 

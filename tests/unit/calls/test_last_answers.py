@@ -16,11 +16,11 @@ pytestmark = pytest.mark.looptime
 async def time_the_wait(endpoint):
     clock = asyncio.get_running_loop().time
     began = clock()
-    await wait_for_last_answers(endpoint)
+    await wait_for_last_answers(endpoint, 60)
     return round(clock() - began)
 
 
-@pytest.mark.parametrize(("bytes_per_second", "seconds"), [(100, 32), (0, 5)])
+@pytest.mark.parametrize(("bytes_per_second", "seconds"), [(100, 32), (0, 60)])
 async def test_an_answer_is_awaited_while_it_moves(bytes_per_second, seconds, monkeypatch):
     clock = asyncio.get_running_loop().time
     async with world(a=1, b=1) as job:
@@ -53,7 +53,7 @@ async def test_a_result_is_awaited_while_its_handler_copies_it():
         result = caller.call("b-0", "give")
         await asyncio.to_thread(is_copying.wait)
         asyncio.get_running_loop().call_later(8, may_finish.set)
-        await wait_for_last_answers(callee)
+        await wait_for_last_answers(callee, 60)
         await callee.close()
         assert await result == 7
 
@@ -77,12 +77,12 @@ async def test_a_slow_consumer_gets_the_last_items_and_the_end_of_a_stream(count
         producer = await job.start("b-0", produce=produce)
         sizes = asyncio.create_task(consume())
         await is_at_last_item.wait()
-        await wait_for_last_answers(producer)
+        await wait_for_last_answers(producer, 60)
         await producer.close()
         assert await sizes == [size] * count
 
 
-@pytest.mark.parametrize(("pause_s", "seconds"), [(0, 5), (0.1, 0), (1000, 0)])
+@pytest.mark.parametrize(("pause_s", "seconds"), [(0, 15), (0.1, 0), (1000, 0)])
 async def test_an_endless_stream_and_a_busy_handler_do_not_keep_a_process(pause_s, seconds):
     async def produce():
         while True:

@@ -97,3 +97,31 @@ def test_an_error_that_a_service_has_not_read_fails_its_job(write, shell):
     write("program.py", PROGRAM)
     write("job.toml", JOB.replace(":train", ":delegate"))
     assert "nobody has read the error of log.save()" in shell(WAYS["worker"], 1)
+
+
+def test_status_shows_what_the_end_of_a_driver_waits_for(write, shell):
+    program = """
+import os, time
+import runtime
+
+class Log:
+    @runtime.rpc
+    def flush(self):
+        while not os.path.exists("seen"):
+            time.sleep(0.05)
+
+if __name__ == "__main__":
+    run = runtime.start(runtime.JobBuilder().role("log").run("program:Log").build())
+    run.group("log")[0].call("flush")
+    with open("job", "w") as file:
+        file.write(run.job_id)
+"""
+    write("program.py", program)
+    script = """
+    python program.py &
+    until [ -s job ]; do sleep 0.1; done
+    until peer-runtime status $(cat job) | grep "a program on"; do kill -0 $!; sleep 0.5; done
+    touch seen
+    wait $!
+    """
+    assert "waits for 1 of the calls of log.flush()" in shell(script)

@@ -16,8 +16,8 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 
 _FIRST_POLL_INTERVAL_S = 0.001
 _MAX_POLL_INTERVAL_S = 0.05
+_SHOW_INTERVAL_S = 2.0
 _MAX_NAMES_IN_MESSAGE = 4
 _EXIT_MARGIN_S = 2.0
 """How long before it would be killed a stopped process stops waiting, so that it can exit."""
@@ -115,6 +116,7 @@ class _EndState:
     """Whether `finish_work` runs, for a program that has neither ended nor failed."""
     has_exit_handler_run: bool = False
     get_stop_deadline: Callable[[], float | None] = lambda: None
+    show_wait: Callable[[str], None] | None = None
 
 
 _state = _EndState()
@@ -198,6 +200,11 @@ def stop_watching() -> None:
     _state.get_stop_deadline = lambda: deadline
 
 
+def show_waits_with(show: Callable[[str], None] | None) -> None:
+    """Have `show` told what a long wait is for, and "" after it, where no agent sees the wait."""
+    _state.show_wait = show
+
+
 def is_stopped() -> bool:
     """Return whether this process has been asked to stop."""
     return _state.get_stop_deadline() is not None
@@ -240,7 +247,7 @@ def wait_for(
     lowest_amount = _sum_amounts(left)
     advanced_at = time.monotonic()
     interval_s = _FIRST_POLL_INTERVAL_S
-    # Only a worker has a line in `status`. Any other program has to say what holds it up.
+    # Only a worker gets hang reports. Any other program has to say what holds it up.
     needs_notice = not _state.is_worker
 
     def list_awaited() -> list[OpenWait]:
@@ -249,12 +256,13 @@ def wait_for(
             for work in left
         ]
 
-    with Wait(list_awaited):
+    with Wait(list_awaited), _show_long_wait() as show_if_due:
         while _is_any_awaited(left, time.monotonic() - advanced_at, stall_limit_s, is_fixed):
             time.sleep(interval_s)
             interval_s = min(2 * interval_s, _MAX_POLL_INTERVAL_S)
             earlier_progress = {work.what: work.progress for work in left}
             left = list_outstanding()
+            show_if_due(left)
             amount = _sum_amounts(left)
             has_new_progress = any(
                 work.progress != earlier_progress.get(work.what, work.progress) for work in left
@@ -266,6 +274,27 @@ def wait_for(
                 needs_notice = False
                 logger.warning("waiting up to %g s for %s", stall_limit_s, _describe(left))
     return left
+
+
+@contextmanager
+def _show_long_wait() -> Iterator[Callable[[Sequence[Outstanding]], None]]:
+    """Yield a function that passes the work that is left on to `show_waits_with`, at intervals."""
+    show = _state.show_wait
+    due_at = time.monotonic() + _SHOW_INTERVAL_S
+    has_shown = False
+
+    def show_if_due(left: Sequence[Outstanding]) -> None:
+        nonlocal due_at, has_shown
+        if show is not None and left and time.monotonic() >= due_at:
+            due_at = time.monotonic() + _SHOW_INTERVAL_S
+            has_shown = True
+            show(_describe(left))
+
+    try:
+        yield show_if_due
+    finally:
+        if show is not None and has_shown:
+            show("")
 
 
 def _is_any_awaited(

@@ -45,6 +45,7 @@ MembershipChange = (
     | messages.LeaveJob
     | messages.ReportFinished
     | messages.ReportReturned
+    | messages.ReportEndWait
     | messages.ReportServing
     | messages.AddRoles
     | temporary_role_messages.AddTemporaryRole

@@ -157,6 +157,8 @@ class Actor(Payload):
     """Whether the actor's program has returned, while its process stays to serve others."""
     closed_by: tuple[str, ...] = ()
     """The `ReportFinished.closed_by` of the actor's process."""
+    end_wait: str = ""
+    """The last `ReportEndWait.awaited` of an attached program."""
     restarts: int = 0
     """How many of the restarts that its role allows the actor has used. A gang counts them at rank
     0.

@@ -82,9 +82,17 @@ def test_a_stopped_service_waits_only_for_work_that_advances(clock, seconds_per_
     assert (round(clock.now), ending.find_exit_code()) == (seconds, 0)
 
 
-def test_a_program_that_status_does_not_show_says_what_holds_it_up(caplog):
+def test_a_program_that_is_no_worker_says_what_holds_it_up(caplog):
     ending.wait_for(lambda: [Outstanding("rows", 3)], 60)
     assert caplog.messages == ["waiting up to 60 s for 3 of the rows"]
+
+
+@pytest.mark.parametrize(("limit_s", "texts"), [(1, []), (5, ["3 of the rows"] * 2 + [""])])
+def test_only_a_long_wait_is_shown_and_then_withdrawn(limit_s, texts):
+    shown = []
+    ending.show_waits_with(shown.append)
+    ending.wait_for(lambda: [Outstanding("rows", 3)], limit_s)
+    assert shown == texts
 
 
 def test_the_wait_is_registered(clock):

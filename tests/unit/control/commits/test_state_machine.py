@@ -11,7 +11,12 @@ from hypothesis import strategies as st
 from runtime.base.messages import encode
 from runtime.control.commits.events import RankExited
 from runtime.control.commits.messages import OfferedBlob
-from runtime.control.commits.state_machine import BEGIN_TIMEOUT_S, Commits, divide_writes
+from runtime.control.commits.state_machine import (
+    BEGIN_TIMEOUT_S,
+    CROSSED_TIMEOUT_S,
+    Commits,
+    divide_writes,
+)
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import CallId, Later, decode_request
 
@@ -32,10 +37,10 @@ class Rig:
         answer = self.machine.handle(request, CallId(f"@agent-{rank}.a", 0), 0.0)[0]
         return answer if isinstance(answer, Later) else encode(answer.value)
 
-    def begin(self, rank, step):
+    def begin(self, rank, step, path="p"):
         self.count += 1
         return self.ask(
-            "begin", rank, str(self.count), path="p", role="t", step=step, world=self.world
+            "begin", rank, str(self.count), path=path, role="t", step=step, world=self.world
         )
 
 
@@ -137,6 +142,25 @@ def test_a_rank_that_does_not_come_is_named():
     token = rig.begin(0, 1)
     rig.machine.tick(BEGIN_TIMEOUT_S)
     assert "rank 1 did not save it" in rig.ask("outcome", 0, token)["error"]
+
+
+def test_trials_that_save_in_their_own_folders_fail_early():
+    rig = Rig(world=4)
+    tokens = [rig.begin(rank, 1, f"trial{rank}") for rank in range(3)]
+    assert rig.machine.get_deadline() == CROSSED_TIMEOUT_S
+    rig.machine.tick(CROSSED_TIMEOUT_S)
+    for rank, token in enumerate(tokens):
+        assert "instead" in rig.ask("outcome", rank, token)["error"]
+    assert rig.machine.get_deadline() is None
+
+
+def test_ranks_may_save_to_two_paths_in_any_order_while_another_is_late():
+    rig = Rig(world=3)
+    for rank, path in [(0, "actor"), (1, "critic"), (0, "critic"), (1, "actor")]:
+        token = rig.begin(rank, 1, path)
+    assert rig.machine.get_deadline() == BEGIN_TIMEOUT_S
+    rig.machine.tick(CROSSED_TIMEOUT_S)
+    assert isinstance(rig.ask("outcome", 1, token), Later)
 
 
 def test_a_restarted_gang_does_not_meet_the_failure_of_the_one_before():

@@ -179,7 +179,7 @@ class _PlainPickler(pickle.Pickler):
 # -- receiving --------------------------------------------------------------------------------
 
 
-def load(data: Buffer, buffers: Sequence[Buffer], *, is_trusted: bool, may_import: bool) -> Any:
+def load(data: bytes, buffers: Sequence[Buffer], *, is_trusted: bool, may_import: bool) -> Any:
     """Rebuild the value that `dump` was given. See `value_decoding.decode` for the errors.
 
     Unless the pickle `is_trusted`, it can call only the functions that rebuild plain data.

@@ -40,6 +40,7 @@ def start(hosts, tmp_path):
     def start(line, on="host1", **env):
         (cwd := tmp_path / str(len(jobs) or "")).mkdir(exist_ok=True)
         words = line.replace("t.py", str(tmp_path / "t.py")).split()
+        env = {"RUNTIME_JOB_KEY": "k", **env}  # That folder is its home, too.
         jobs.append(HostsJob(hosts, *words, cwd=cwd, launcher=on, env=env))
         return jobs[-1]
 

@@ -27,7 +27,7 @@ def make_packer() -> Callable[[Any], bytes]:
     return pack
 
 
-def unpack(record: bytes | memoryview) -> Any:
+def unpack(record: bytes) -> Any:
     """Return the value that was packed."""
     # Decode with msgspec. msgpack interns the keys of dicts, which Python 3.12 never frees.
     return msgspec.msgpack.decode(record, ext_hook=_unpack_extension)
@@ -85,5 +85,5 @@ _CONSTRUCTORS_BY_TYPE_NAME: dict[str, Callable[..., Any]] = {
 
 
 def _unpack_extension(code: int, fields: memoryview) -> Any:
-    kind, *arguments = unpack(fields)
+    kind, *arguments = unpack(bytes(fields))
     return _CONSTRUCTORS_BY_TYPE_NAME[kind](*arguments)

@@ -15,6 +15,7 @@ from runtime.commands import commands
 from runtime.dashboard.access import choose_token
 from runtime.dashboard.service import Dashboard
 from runtime.errors import ConfigError
+from runtime.processes.private_files import is_private_file
 from runtime.status.records import JobRecord
 from runtime.status.report import get_own_command
 
@@ -28,7 +29,7 @@ async def serve_dashboard(arguments: Namespace) -> int:
     terminated = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
     with closing(Dashboard(job, token, arguments.port)) as dashboard, ExitStack() as files:
-        if sys.stdout.isatty():
+        if sys.stdout.isatty() or is_private_file(sys.stdout.fileno()):
             commands.print_notice(f"the dashboard of job {job.job_id} is here, until Ctrl-C:")
             commands.print_line(dashboard.url)
         else:

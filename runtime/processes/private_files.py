@@ -6,6 +6,7 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from runtime.errors import ConfigError
 
@@ -23,6 +24,16 @@ def check_private(
         raise ConfigError(
             f"{path} is not believed: its mode is {mode:04o}, others may have read or written it"
         )
+
+
+def is_private_file(descriptor: int) -> bool:
+    """Return whether a descriptor is a private file, or a file below a private folder."""
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        return False
+    path = Path(f"/proc/self/fd/{descriptor}").resolve()
+    with suppress(OSError):  # The file may have been removed.
+        return any(not each.stat().st_mode & 0o077 for each in (path, *path.parents))
+    return False
 
 
 def read_private_file(path: str, limit: int = -1) -> bytes:

@@ -21,7 +21,6 @@ import pytest
 from runtime.checkpoint.format import manifests
 from runtime.storage.folder import FolderStore
 from tests.support import processes
-from tests.support.dashboards import URL_NOTICE, read_url
 from tests.support.job import MARKER, ROOT, Job
 from tests.support.needs import need
 from tests.support.testbed.waiting import wait_for
@@ -439,8 +438,8 @@ def test_commands_find_the_job_and_leave_its_processes_and_its_outcome_to_its_la
     assert notebook.returncode == 0, notebook.stderr
 
     dashboard = outside.start(sys.executable, "-m", "runtime", "dashboard")
-    wait_for(lambda: outside.lines(URL_NOTICE), "the dashboard", 60)
-    url = read_url(outside.output())
+    wait_for(lambda: outside.lines("http"), "the dashboard", 60)
+    (url,) = outside.lines("http")
 
     def read_headline() -> tuple[str, str]:
         with urllib.request.urlopen(f"{url}overview.json") as answer:

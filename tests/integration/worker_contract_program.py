@@ -111,7 +111,8 @@ def use_pipeline_stage():
         yield "item"
 
     pipeline = runtime.Environment("probes")
-    pipeline.from_collection(yield_one_item_late()).sink(Probe, parallelism=2).options(gpus=1)
+    stage = pipeline.from_collection(yield_one_item_late()).sink(Probe, parallelism=2)
+    stage.options(gpus=1, restarts=1)
     run = pipeline.submit(blocking=False)
     yield
     may_end.set()

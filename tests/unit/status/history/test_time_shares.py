@@ -11,7 +11,7 @@ import pytest
 
 from runtime.base.wait_records import DRAINING
 from runtime.diagnosis.activity import Sample
-from runtime.diagnosis.worker_state import FetchKind, LoopBottleneck, Pulse, RepeatedFetches
+from runtime.diagnosis.worker_state import FetchKind, LoopBottleneck, Pulse
 from runtime.errors import WireError
 from runtime.job import ActorInfo, Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.status.history import fetch_counts, time_tracker
@@ -279,33 +279,6 @@ def test_a_bottleneck_is_stored_and_shown_from_a_fifth_of_the_time_on(
     assert build_time_document(times)["bottlenecks"]["trainer"]["cause"] == cause
     assert format_times(times, min_lost_share=0)[-1].endswith(remedy)
     assert ("bottleneck" in "".join(format_times(times))) == is_shown
-
-
-@pytest.mark.parametrize(
-    ("waited_s", "lacks_room", "is_on", "cause", "words"),
-    [
-        (6, False, False, "engines", "waits 15 % of the time"),
-        (6, False, False, None, "Set RUNTIME_WEIGHTS_FETCH=host"),
-        (6, True, False, None, "too little free memory on node2 to keep a copy of 16.0 GiB"),
-        (1, True, True, "trainer", "too little free memory on node2"),
-        (1, False, False, None, None),
-        (6, False, False, "trainer", None),
-    ],
-)
-def test_fetching_once_for_each_host_is_advised_where_repeats_hold_the_job_up(
-    waited_s, lacks_room, is_on, cause, words
-):
-    tracker = TimeTracker()
-    bottleneck = cause and LoopBottleneck(cause, 20.0, 0.5, 0.5, "Use more")
-    FakeProcess(tracker, make_spec()).spend(WORK, 20, bottleneck=bottleneck)
-    repeats = RepeatedFetches("node2", waited_s, 16 << 30, lacks_room, is_on)
-    for rank, fetches in enumerate([None, repeats]):
-        engine = FakeProcess(tracker, make_spec("engine", rank))
-        engine.spend(WORK, 21, calls_served=1, repeated_fetches=fetches)
-    times = read(tracker)
-    advice = dict(describe_times(times, min_lost_share=0)).get("weights")
-    assert words in advice if words else advice is None
-    assert list(build_time_document(times)["repeated_fetches"]) == ["engine"] * bool(words)
 
 
 def test_why_names_the_backend_of_each_workers_last_process():

@@ -184,7 +184,7 @@ class Rig:
                 return self._orders[peer]
             case messages.TransferOrder() as order:
                 group = complete_group(order, self._orders[peer])
-                return messages.TransferOrder(order.report, group, is_repeated=order.is_repeated)
+                return messages.TransferOrder(order.report, group)
             case bytes() as packed:
                 return unpack(packed, list[messages.ReplicaDelivery])
         return reply.value

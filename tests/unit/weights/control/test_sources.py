@@ -221,23 +221,6 @@ def test_a_writer_that_fetches_changes_keeps_its_place_at_the_senders(rig: Rig) 
     assert on_another_host.answer == WAITING
 
 
-def test_a_rank_learns_that_its_host_has_fetched_the_same_bytes(rig: Rig) -> None:
-    rig.hosts = dict.fromkeys(["rollout-0", "rollout-1", "rollout-2"], "second host")
-
-    def is_repeated(worker: str, digest: str) -> bool:
-        attempt = rig.begin(worker).answer.attempt
-        pinned = rig.pin(worker, attempt, group_sources=("trainer-0",), fetched_digest=digest)
-        return pinned.answer.is_repeated
-
-    assert not is_repeated("rollout-0", "whole")
-    assert not is_repeated("rollout-0", "whole"), "a further attempt is no other receiver"
-    assert is_repeated("rollout-1", "whole")
-    assert not is_repeated("rollout-2", "a slice")
-    assert not is_repeated("rollout-3", "whole")
-    rig.publish(1)
-    assert not is_repeated("rollout-1", "whole")
-
-
 def test_a_replica_whose_retry_of_nccl_has_failed_keeps_its_place(rig: Rig) -> None:
     rig.hosts = {"rollout-0": "second host"}
     attempt = rig.begin("rollout-0").answer.attempt

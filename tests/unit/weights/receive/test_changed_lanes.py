@@ -82,7 +82,6 @@ class ChangingModel:
 def fetch_changes(monkeypatch):
     monkeypatch.setenv("RUNTIME_WEIGHTS_FETCH", "changes")
     monkeypatch.setattr(plan, "BATCH_BYTES", MODEL_BYTES // LAYER_COUNT)
-    monkeypatch.setattr(pulse, "repeated_fetches", None)
     monkeypatch.setattr(pulse, "fetch_counts", {})
 
 

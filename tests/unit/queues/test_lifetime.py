@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -179,6 +180,24 @@ def test_a_close_in_a_failed_task_counts_only_once_that_was_awaited(queue, other
     other.close()
     queue.put("a")
     asyncio.run(await_later())
+    wait_until(lambda: queue.statistics().closed)
+
+
+def test_a_close_in_a_failed_job_of_a_thread_pool_counts_only_once_that_was_read(queue, other):
+    def fail():
+        try:
+            raise EOFError
+        finally:
+            queue.close()
+
+    other.close()
+    queue.put("a")
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(fail)
+    time.sleep(0.4)
+    assert not queue.statistics().closed
+    with suppress(EOFError):
+        future.result()
     wait_until(lambda: queue.statistics().closed)
 
 

@@ -257,7 +257,8 @@ import threading
 queue, nobodys = DataQueue("q"), DataQueue("nobody owns it")
 for wait in (queue.get, lambda: queue.put(*range(9)), nobodys.get):
     threading.Thread(target=wait, daemon=True).start()
-while queue.statistics().waiting_producers == 0:
+# Wait for the get too, since the items of a queue that nobody has read fail the job.
+while not (queue.statistics().got_total and queue.statistics().waiting_producers):
     time.sleep(0.01)
 print("ends")
 import atexit; atexit.register(os.mkdir, "ended")

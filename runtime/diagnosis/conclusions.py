@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from runtime.base.wait_records import REPEATS
+from runtime.base.wait_records import DRAINING, DRAINING_ADVICE, REPEATS
 from runtime.diagnosis.activity import is_phase_overdue
 from runtime.diagnosis.culprits import describe_culprit
 from runtime.diagnosis.judging import GUESS_NOTE, judge
@@ -37,6 +37,9 @@ def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
     if verdict.verdict in ("busy", "stall") and _is_expected(verdict, stalls, is_in_phase):
         verdict = judge(looks, ())
     if verdict.verdict != "none":
+        waits = [wait for worker in observe_workers(looks).values() for wait in worker.waits]
+        if verdict.verdict != "busy" and any(wait.what.startswith(DRAINING) for wait in waits):
+            verdict.notes = [*verdict.notes, DRAINING_ADVICE]
         return _name_repeated_prompts(verdict, looks)
     if all(worker.step is None for worker in workers):
         # No worker reports steps, so show what the workers are running. Calls and collectives alone

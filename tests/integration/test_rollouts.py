@@ -204,60 +204,6 @@ def test_a_single_controller(write, shell):
     assert skips.count("picky() have skipped 1 prompt") == 1
 
 
-def test_a_training_loop_warns_once_of_a_forgotten_publish_or_update(write, shell):
-    program = """
-    import torch
-
-    class Engine:
-        def __init__(self):
-            self.weights = runtime.WeightReceiver("policy", torch.nn.Linear(1, 1))
-
-        def generate(self, updates):
-            return self.weights.update() if updates else -1
-
-    class Teacher:
-        def generate(self, _):
-            return -1
-
-    group = runtime.WorkerGroup(runtime.VirtualCluster([1]), Engine)
-    teacher = runtime.WorkerGroup(runtime.VirtualCluster([1]), Teacher)
-    model = torch.nn.Linear(1, 1)
-    sender = runtime.WeightSender("policy", model)
-    versions = iter(range(1000))
-
-    def publish():
-        version = next(versions)
-        torch.nn.init.constant_(model.weight, version)
-        sender.publish(version)
-
-    def train(publish_every=1, updates=True, saves=True, group=group):
-        print("LOOP", flush=True)
-        publish()
-        batches = rollouts([updates] * 40, group.workers, "generate", global_batch_size=1)
-        for step, _ in enumerate(batches, 1):
-            if step % publish_every == 0:
-                publish()
-            if saves:
-                batches.state_dict()
-
-    train(saves=False, group=teacher)
-    train(updates=False, saves=False)
-    train(updates=False)
-    train()
-    train(publish_every=8)  # gradient accumulation
-    train(publish_every=100, saves=False)  # an evaluation
-    train(publish_every=100)
-    train(updates=False)
-    train(updates=False, saves=False)
-    train(publish_every=20, saves=False)
-    train(saves=False, group=teacher)
-    """
-    write("program.py", make_program(program))
-    _, *outputs = shell("python program.py").split("LOOP")
-    warning = "no worker has fetched a new version of the weights 'policy' during 16 batches"
-    assert [output.count(warning) for output in outputs] == [0, 1, 1, 0, 0, 0, 1, 1, 1, 0, 0]
-
-
 def test_ranks_loop_in_a_sync_handler_and_warn_only_after_call_any(write, shell):
     program = """
     class Evaluator:

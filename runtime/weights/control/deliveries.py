@@ -34,14 +34,17 @@ def add_wait(
         raise MisuseError(
             f"weights {weights.name!r}: {worker} has published nothing that could be delivered"
         )
+    join_wait(weights, DeliveryWait(sender.set_number, sender.version, request.roles), call)
 
+
+def join_wait(weights: Weights, wait: DeliveryWait, call: CallId) -> None:
+    """Add `call` to the recorded wait that equals `wait`, or else record `wait` with it."""
     for delivery in weights.deliveries:
-        if delivery.set_number == sender.set_number and delivery.roles == request.roles:
+        if delivery.set_number == wait.set_number and delivery.roles == wait.roles:
             delivery.calls.append(call)
             return
-    weights.deliveries.append(
-        DeliveryWait(sender.set_number, sender.version, request.roles, [call])
-    )
+    wait.calls.append(call)
+    weights.deliveries.append(wait)
 
 
 def remove_waits(weights: Weights, peer: str, number: int | None = None) -> None:
@@ -58,6 +61,12 @@ def answer_finished(weights: Weights, roster: Roster) -> list[Effect]:
     effects: list[Effect] = []
     for delivery in list(weights.deliveries):
         progress = DeliveryProgress(weights, roster, delivery)
+        if not delivery.roles:
+            failure = "" if progress.is_published else progress.senders_failure
+            if progress.is_published or failure:
+                weights.deliveries.remove(delivery)
+                effects += [Reply(call, failure) for call in delivery.calls]
+            continue
         while delivery.awaited and not progress.is_awaited(delivery.awaited[-1]):
             delivery.awaited.pop()
         if not delivery.awaited:
@@ -78,7 +87,9 @@ class DeliveryProgress:
         self._weights = weights
         self._roster = roster
         self._delivery = delivery
-        self._senders_failure = self._find_senders_failure()
+        newest = weights.publications.newest
+        self.is_published = newest is not None and newest.number >= delivery.set_number
+        self.senders_failure = self._find_senders_failure()
         self._outcome_by_replica: dict[str, ReplicaDelivery | None] = {}
 
     def is_awaited(self, worker: str) -> bool:
@@ -105,7 +116,7 @@ class DeliveryProgress:
     def _find_outcome(self, worker: str) -> ReplicaDelivery | None:
         replica = self._weights.find_receiving_replica(worker)
         if replica is None:
-            failure = self._find_absence(worker) or self._senders_failure
+            failure = self._find_absence(worker) or self.senders_failure
             return ReplicaDelivery((worker,), failure=failure) if failure else None
         if replica.name not in self._outcome_by_replica:
             self._outcome_by_replica[replica.name] = self._judge_replica(replica)
@@ -141,7 +152,7 @@ class DeliveryProgress:
             # The replica will not fetch this version, and the senders publish no newer one while
             # they wait. So count it as failed.
             return f"version {self._delivery.version} is lower than its min_version"
-        return self._senders_failure
+        return self.senders_failure
 
     def _find_absence(self, worker: str) -> str:
         """Return why a worker cannot be expected to call `update`, or "" if it can."""
@@ -159,8 +170,7 @@ class DeliveryProgress:
         publications = self._weights.publications
         number = self._delivery.set_number
         version = self._delivery.version
-        newest = publications.newest
-        if newest is not None and newest.number >= number:
+        if self.is_published:
             if publications.are_copies_whole:
                 return ""
             return f"not all senders hold version {version} any more"

@@ -148,6 +148,9 @@ def _explain_delivery(weights: Weights, roster: Roster, delivery: DeliveryWait) 
     else:
         awaited_workers = DeliveryProgress(weights, roster, delivery).list_awaited()
         obstacle = _explain_receivers(weights, roster, awaited_workers)
+    if not delivery.roles:
+        why = f"weights {weights.name!r}: the request's caller is ahead; {obstacle.text}"
+        return WaitReason(why, describe_update_wait(weights.name, tuple(obstacle.workers)))
     why = f"weights {weights.name!r}: version {delivery.version} is not delivered: {obstacle.text}"
     return WaitReason(why, describe_delivery_wait(weights.name, tuple(obstacle.workers)))
 

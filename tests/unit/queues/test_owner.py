@@ -314,7 +314,8 @@ async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> 
     ]
     for number, origin in enumerate(origins):
         await queue.owner.put(
-            PutItems(origin.version if origin else 11, origin=origin), items(number)
+            PutItems(origin.version if origin else 11, origin=(origin,) if origin else ()),
+            items(number),
         )
     await queue.get(peer="dead", lease=True)
     queue.owner.handle_loss("dead", "SIGKILL")
@@ -326,7 +327,8 @@ async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> 
 
 async def test_what_a_resume_has_undone_is_dropped_also_after_a_consumer_sent_it_back() -> None:
     queue = Queue()
-    await queue.owner.put(PutItems(11, origin=PublicationId("policy", 12, 11)), items(0))
+    both_policies = (PublicationId("opponent", 12, 11), PublicationId("policy", 12, 11))
+    await queue.owner.put(PutItems(11, origin=both_policies), items(0))
     await queue.put(1, version=11)
     answer = await queue.owner.get(GetItems(1, 9, None, lease=False), "c", 98)
     result, unused = split_payloads(answer, GetResult)

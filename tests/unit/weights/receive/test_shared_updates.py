@@ -1,0 +1,178 @@
+"""Give each request the weights that its caller expects, also with late senders and resumes."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from runtime import MisuseError, PeerLostError, RoleGroup, Timeout, WeightReceiver, WeightSender
+from runtime.datasets.rollouts import collector, ranks
+from runtime.datasets.rollouts.loop import rollouts
+from runtime.weights.receive import shared_updates, update_waits
+from tests.unit.control.threaded_job import WAIT_S, find_wait, wait_until
+from tests.unit.weights.test_receiver import Engine, make_weights
+
+
+@pytest.fixture(autouse=True)
+def _check_often(monkeypatch):
+    monkeypatch.setattr(update_waits, "_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(shared_updates, "_RESUME_CHECK_INTERVAL_S", 0)
+
+
+def publish(job, worker, sender, version):
+    job[worker].run(sender.publish, version, tensors=make_weights(version))
+
+
+def call(job, caller, *args):
+    return job[caller].run(lambda: RoleGroup("near")[0].call("generate", *args))
+
+
+def start_engine(job):
+    engine = Engine(job, "near-0", replica=[0])
+
+    async def generate(min_version=None):
+        return await engine.receiver.update_async(min_version)
+
+    engine.worker.export("generate", generate)
+    return engine
+
+
+@pytest.fixture
+def late_sender(job):
+    """Provide the sender of trainer-1, which is at version 1 while trainer-0 has published 2."""
+    senders = {name: job.open_sender(name, {}) for name in ("trainer-0", "trainer-1")}
+    for name, sender in senders.items():
+        publish(job, name, sender, 1)
+    start_engine(job).update()
+    senders["trainer-0"].publish_async(2, tensors=make_weights(2))
+    return senders["trainer-1"]
+
+
+def test_only_the_request_of_a_sender_that_is_ahead_waits_for_the_others(job, late_sender):
+    ahead = call(job, "trainer-0")
+    find_wait("weights 'policy'")
+    assert call(job, "trainer-1").result(WAIT_S) == call(job, "far-0").result(WAIT_S) == 1
+    assert not ahead.done()
+    publish(job, "trainer-1", late_sender, 2)
+    assert ahead.result(WAIT_S) == 2
+
+
+def test_a_request_fails_if_its_callers_version_will_never_be_complete(job, late_sender):
+    ahead = call(job, "trainer-0")
+    job.kill("trainer-1")
+    with pytest.raises(PeerLostError, match=r"needs version 2 .* a sender was lost"):
+        ahead.result(WAIT_S)
+    assert call(job, "far-0").result(WAIT_S) == 1
+
+
+@pytest.mark.parametrize("resumed_version", [1, 3])
+def test_a_wait_for_the_next_version_ends_at_a_resume(job, resumed_version):
+    sender = job.open_sender("trainer-1", {}, ranks=[1])
+    publish(job, "trainer-1", sender, 3)
+    engine = Engine(job, "near-0", replica=[0])
+    engine.update()
+    waiting = engine.worker.start(engine.update, min_version=4)
+    wait_until(lambda: engine.receiver._updates._running)
+
+    job.kill("trainer-1")
+    publish(job, "trainer-0", job.open_sender("trainer-0", {}, ranks=[0]), resumed_version)
+    assert waiting.result(WAIT_S) == resumed_version
+    with pytest.raises(Timeout):
+        engine.update(min_version=resumed_version + 1, timeout=0.1)
+
+
+def test_a_wait_outlasts_a_resume_if_its_version_was_not_undone_or_its_caller_knows(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    publish(job, "trainer-0", sender, 3)
+    start_engine(job).update()
+    distant = call(job, "trainer-0", 9)
+    find_wait("weights 'policy'")
+    publish(job, "trainer-0", sender, 1)
+    informed = call(job, "trainer-0", 2)
+    assert call(job, "far-0").result(WAIT_S) == 1
+    publish(job, "trainer-0", sender, 2)
+    assert informed.result(WAIT_S) == 2
+    publish(job, "trainer-0", sender, 9)
+    assert distant.result(WAIT_S) == 9
+
+
+def test_two_requests_that_hold_each_others_policy_go_on(job):
+    sides = ("white", "black")
+    senders = [WeightSender(side, make_weights(1), ranks=[0]) for side in sides]
+    models = {side: make_weights(0) for side in sides}
+    receivers = {}
+    for side, sender in zip(sides, senders, strict=True):
+        job.cleanups.callback(sender._publisher._free_copy)
+        job.cleanups.callback(sender._publisher.server.close)
+        receivers[side] = job["near-0"].run(WeightReceiver, side, models[side], replica=[0])
+        job.cleanups.callback(receivers[side]._state.close)
+        sender.publish(1)
+    thinking = []
+
+    async def generate(first, second):
+        versions = {first: await receivers[first].update_async()}
+        thinking.append(first)
+        while len(thinking) < 3:  # noqa: ASYNC110 - another thread changes it
+            await asyncio.sleep(0.01)
+        versions[second] = await receivers[second].update_async()
+        return [models[side]["w"][0].item() - versions[side] for side in sides]
+
+    job["near-0"].export("generate", generate)
+    games = [call(job, "trainer-0", *order) for order in (sides, sides[::-1])]
+    wait_until(lambda: len(thinking) == 2)
+    for sender in senders:
+        sender.publish(2, tensors=make_weights(2))
+    thinking.append("published")
+    assert [game.result(WAIT_S) for game in games] == [[0, 0], [0, 0]]
+
+
+def test_a_half_written_model_answers_nothing_in_the_default_mode(job):
+    class Model(torch.nn.Identity):
+        def load_weights(self, batch):
+            if batch[0][1][0] == 1:
+                raise MemoryError
+
+    model = Model()
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    receiver = job.open_receiver("near-0", load=model.load_weights, replica=[0])
+    publish(job, "trainer-0", sender, 1)
+    with pytest.raises(MemoryError):
+        job["near-0"].run(receiver.update)
+    with pytest.raises(PeerLostError, match="half written"):
+        model(1)
+    publish(job, "trainer-0", sender, 2)
+    assert model(job["near-0"].run(receiver.update)) == 2
+
+
+@pytest.mark.parametrize(
+    ("period", "max_staleness", "is_refused"),
+    [(1, 0, False), (2, 0, True), (2, 1, False), (3, 1, True), (99, 2, True)],
+)
+def test_rollouts_hands_out_nothing_older_than_max_staleness(
+    job, monkeypatch, period, max_staleness, is_refused
+):
+    monkeypatch.setattr(collector.RolloutCollector, "_report", lambda _: None)
+    monkeypatch.setattr(ranks, "identify_launched_rank", lambda: SimpleNamespace(world=1))
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    publish(job, "trainer-0", sender, 0)
+    engine = Engine(job, "near-0", replica=[0])
+
+    async def generate(prompt):
+        if prompt % period == 0:
+            await engine.receiver.update_async()
+        return engine.receiver.version
+
+    def train():
+        options = {"global_batch_size": 1, "max_staleness": max_staleness, "prefetch": 0}
+        batches = rollouts(range(8), RoleGroup("near")[:1], "generate", **options)
+        for step, [version] in enumerate(batches):
+            assert step - version <= max_staleness
+            publish(job, "trainer-0", sender, step + 1)
+
+    engine.worker.export("generate", generate)
+    if is_refused:
+        with pytest.raises(MisuseError, match=r"near-0 has answered .* version 0 .* update\(\)"):
+            train()
+    else:
+        train()

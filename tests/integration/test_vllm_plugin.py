@@ -187,11 +187,10 @@ def check_sleep(llm, publish):
     assert all("sleep(level=2) has discarded them" in answer for answer in generate(llm))
     assert (receiver.update(), generate(llm), llm.events) == (1, [11, 11], ["reset"])
 
-    # After level 1 the engine still has its version, and the trainers may still have the GPU.
+    # After level 1 the engine still has its version, but must be woken all the same.
     llm.collective_rpc("sleep", [1])
     llm.events.clear()
-    assert (receiver.update(), llm.events) == (1, [])
-    llm.collective_rpc("wake_up", [None])
+    assert (receiver.update(), llm.events) == (1, ["wake weights", "reset", "wake all"])
 
 
 def check_failure_in_one_rank(llm):

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.integration.test_stops import GANG, LOOP, PRELUDE
 from tests.support.job import ROOT
 from tests.support.testbed.slurm import cluster, testbed
 from tests.support.testbed.slurm_programs import SAVE_AND_RESUME
@@ -190,3 +191,13 @@ def test_a_program_outlives_a_signal_until_its_job_has_saved(
     cluster.run(f"{scancel} {job}")
     let_save(cluster)
     assert f"ExitCode={code}:0" in cluster.wait_for_state(job, "CANCELLED|FAILED|COMPLETED")
+
+
+@pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("USR1", 138)])
+def test_the_manuals_loop_saves_under_srun_alone_and_is_not_completed(cluster, write, name, code):
+    write("train.py", PRELUDE + GANG + LOOP)
+    job = cluster.submit("-N1 -n2 -w host2 --mem=2G --wrap 'srun python train.py'")
+    wait_for(lambda: len(list(cluster.folder.glob("pid-*"))) == 2, "both ranks", 120)
+    cluster.run(f"scancel --signal={name} {job}.0")
+    assert f"ExitCode={code}:0" in cluster.wait_for_state(job, "FAILED|COMPLETED")
+    assert (cluster.folder / "saved").exists()

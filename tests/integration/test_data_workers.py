@@ -11,7 +11,7 @@ import ctypes, multiprocessing, os, signal, subprocess, sys, time
 from multiprocessing import forkserver
 from runtime.worker.children.data_workers import shield_data_workers
 
-SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
+SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGUSR1)
 
 def end_children_of_each_kind():
     program = subprocess.Popen(["sleep", "100"])

@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from runtime.processes.ports import PortChooser
 from tests.support.needs import need
 
 ROOT = Path(__file__).parents[2]
@@ -25,7 +26,8 @@ import itertools, os, time
 from pathlib import Path
 import runtime
 
-rank = int(os.environ.get("RANK", os.environ.get("OMPI_COMM_WORLD_RANK", 0)))
+names = ["RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID"]
+rank = next((int(os.environ[name]) for name in names if name in os.environ), 0)
 loader, state = itertools.count(), None
 
 def train(batch):
@@ -73,6 +75,10 @@ EXIT_CODES = {
     "SIGTERM to one rank": 143,
     "SIGTERM to all": 143,
     "Ctrl-C": 130,
+    "SIGUSR1 to all": 138,
+    "SIGUSR2 to all": 140,
+    "closed terminal": 129,
+    "shutdown": 143,  # Or 129, if SIGHUP is handled first.
     "stop": 143,
     "killed launcher": -signal.SIGKILL,
 }
@@ -113,8 +119,14 @@ def run_job(folder, way, event):
             starter.terminate()
         elif event == "SIGTERM to one rank":
             os.kill(int(pid_file.name.split("-")[1]), signal.SIGTERM)
-        elif event == "SIGTERM to all":
-            send_signal(processes, signal.SIGTERM)
+        elif event.endswith("to all"):
+            send_signal(processes, signal.Signals[event.split()[0]])
+        elif event == "shutdown":
+            # systemd sends SIGTERM and SIGHUP. Stop all first, so that none ends in between.
+            for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT, signal.SIGHUP):
+                send_signal(processes, number)
+        elif event == "closed terminal":
+            os.killpg(starter.pid, signal.SIGHUP)
         elif event == "Ctrl-C":
             os.killpg(starter.pid, signal.SIGINT)
         elif event == "stop":
@@ -146,21 +158,49 @@ def test_the_manuals_loop_saves_and_does_not_claim_to_have_finished(tmp_path, wa
         need(shutil.which("mpirun"), "Open MPI's mpirun")
     events = list_events(way)
     folders = [tmp_path / str(number) for number in range(len(events))]
-    with ThreadPoolExecutor(3) as executor:
+    with ThreadPoolExecutor(4) as executor:
         ends = list(executor.map(run_job, folders, [way] * len(events), events))
 
     for event, folder, (exit_code, output) in zip(events, folders, ends, strict=True):
         description = f"after {event}, with exit code {exit_code}:\n{output}"
         assert (folder / "saved").exists(), description
+        # After these events, the process that shows the output may be gone.
+        is_cut_off = event in ("killed launcher", "closed terminal", "shutdown")
         if way in ("torchrun", "mpirun"):
             # These choose their own exit code, and mpirun turns Ctrl-C into SIGTERM.
             assert exit_code != 0, description
-            assert re.search("exits with 1(43|30): it was stopped", output), description
+            assert re.search("exits with 1..: it was stopped", output) or is_cut_off, description
         else:
-            # Python reports the end by a `KeyboardInterrupt` as -2.
-            assert exit_code in (EXIT_CODES[event], 128 - EXIT_CODES[event]), description
-            says_so = re.search("stopped|KeyboardInterrupt", output)
-            assert says_so or event == "killed launcher", description
+            codes = [EXIT_CODES[event], 129] if event == "shutdown" else [EXIT_CODES[event]]
+            # Python reports the end by a signal as its negative number.
+            assert exit_code in codes or 128 - exit_code in codes, description
+            assert re.search("stopped|KeyboardInterrupt", output) or is_cut_off, description
+
+
+@pytest.mark.parametrize("command", ["$launch", "peer-runtime restart"], ids=["growth", "restart"])
+def test_the_manuals_loop_saves_before_its_gang_starts_again(write, shell, command):
+    # Only our launcher starts a gang again.
+    write(
+        "train.py", PRELUDE + 'import torch; torch.distributed.init_process_group("gloo")\n' + LOOP
+    )
+    meeting = f"--rdzv-endpoint=127.0.0.1:{PortChooser(None).choose()}"
+    options = f"--nnodes=1:2 {meeting} --rdzv-conf=last_call_timeout=0"
+    script = f"""
+        shopt -s nullglob
+        wait_for_attempt() {{
+            until files=(pid-*-0); [ ${{#files[@]}} = $1 ]; do kill -0 $first; sleep 0.1; done
+        }}
+        launch="peer-runtime launch {options} --timeout=100 train.py"
+        $launch & first=$!
+        wait_for_attempt 1
+        {command} &
+        wait_for_attempt 2
+        test -e saved
+        kill $first
+        wait $first || echo "code $?"
+        wait
+    """
+    assert "code 143" in shell(script)
 
 
 CHECK = """

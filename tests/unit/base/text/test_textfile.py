@@ -14,9 +14,7 @@ from runtime.plan.hosts import parse_hostfile, parse_hosts
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252"]
-)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_encodings_and_line_ends_make_no_difference(encoding, end):
     def saved(text):
         return decode_text(f"# größer\n{text}  # é\n".replace("\n", end).encode(encoding), "f")
@@ -61,6 +59,7 @@ def test_variables_in_an_env_file_are_replaced(line, value):
         (parse_hostfile, b"a,#N/A", "N/A"),
         (parse_hostfile, b"::1 slots=2", "brackets"),
         (parse_hostfile, b"PK\x03\x04\0\0", "workbook"),
+        (parse_hostfile, "a".encode("utf-16"), "f:1: not UTF-8"),
         (parse_env_file, b"\nA=caf\xe9", "f:2: not UTF-8"),
         (parse_env_file, b"A=pa$sword", "single quotes"),
         (parse_env_file, b"A=$(pwd)", "needs a shell"),

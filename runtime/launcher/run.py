@@ -54,7 +54,6 @@ if TYPE_CHECKING:
 def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
-    unused.warn_of_resources(plan.job)
     gains_workers = options.driven or options.as_ray
     # Skip this warning if the job adds actors or worker groups later. They have their own restart
     # settings, which the plan does not show.

@@ -41,8 +41,8 @@ class StageRunner:
         user_loop.restore_on_main_thread()
         return cls()
 
-    def run(self, stage: Callable[..., Any], *args: Any) -> None:
-        """Run a sync or async stage to its end."""
+    def run(self, stage: Callable[..., Any], *args: Any) -> Any:
+        """Run a sync or async stage to its end, and return its result."""
         assert self._loop is not None
         result = stage(*args)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
@@ -51,14 +51,15 @@ class StageRunner:
                 "DataQueue, or yield them from an @rpc method"
             )
         if inspect.iscoroutine(result):
-            self._loop.run_stage(result)
+            return self._loop.run_stage(result)
+        return result
 
-    def run_main_stage(self, stage: Callable[..., Any], *args: Any) -> None:
+    def run_main_stage(self, stage: Callable[..., Any], *args: Any) -> Any:
         """Run the entry's function, or the `run` method of its class."""
         from runtime.calls.loops import user_loop
 
         with user_loop.refuse_tasks():
-            self.run(stage, *args)
+            return self.run(stage, *args)
 
     def adopt_gpu_and_start_tasks(self) -> None:
         """Move the loop to the GPU that the main thread has chosen, and then `start_tasks`."""

@@ -42,6 +42,10 @@ class FailingMembers:
     def __init__(self) -> None:
         self._streaks: dict[tuple[str, str], _FailureStreak] = {}
 
+    def has_failures(self) -> bool:
+        """Return whether any member's last answer to any method was an error."""
+        return bool(self._streaks)
+
     def is_paused(self, member: str, method: str, now: float) -> bool:
         """Return whether calls of `method` should go to other members, if any are not paused."""
         streak = self._streaks.get((member, method))

@@ -16,6 +16,8 @@ PROBE_METHOD = RESERVED_PREFIX + "readiness"
 
 ProbeAnswer = tuple[str, bool, dict[str, int]]
 """Why a process is not ready or "", whether that lasts, and each limited method's concurrency."""
+SHARED_SYNC_LIMIT = 0
+"""Stands for the concurrency of sync methods that set none. They all share one thread."""
 
 
 class Readiness:
@@ -52,5 +54,5 @@ class Readiness:
         for name in self._methods.list_names():
             method = self._methods.find(name)
             if method.concurrency or not method.is_async:
-                concurrency[name] = method.concurrency or 1
+                concurrency[name] = method.concurrency or SHARED_SYNC_LIMIT
         return " and ".join(self._reasons), bool(self._lasting_reasons), concurrency

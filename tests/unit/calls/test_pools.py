@@ -14,7 +14,7 @@ import torch
 from runtime.calls.calling import affinity
 from runtime.calls.discovery.locator import PING
 from runtime.calls.group import RoleGroup
-from runtime.calls.handlers.readiness import PROBE_METHOD
+from runtime.calls.handlers.readiness import PROBE_METHOD, SHARED_SYNC_LIMIT
 from runtime.calls.outstanding import OpenWork
 from runtime.calls.stub import remote
 from runtime.errors import MisuseError, PeerLostError, Timeout
@@ -71,6 +71,107 @@ async def count_ranks(futures):
 
 def now():
     return asyncio.get_running_loop().time()
+
+
+# -- one queue ----------------------------------------------------------------------------------
+
+
+async def test_an_idle_member_takes_the_calls_that_wait(pool):
+    await pool.start(0, 1)
+    group = RoleGroup("w")[:2]
+    long_call = group.call_any("work_alone", 0, 100)
+    short_calls = [group.call_any("work_alone", number, 1) for number in range(1, 12)]
+    assert len(await count_ranks(short_calls)) == 1
+    assert not long_call.done()
+    assert [label for _, label in pool.log][2:] == list(range(2, 12))
+    await long_call
+
+
+async def test_a_member_that_is_busy_with_a_direct_call_has_no_room(pool):
+    await pool.start(0, 1)
+    group = RoleGroup("w")[:2]
+    direct = group[0].call("work_alone", 0, 100)
+    assert await count_ranks([group.call_any("work_alone", 0, 1) for _ in range(9)]) == {1: 9}
+    await direct
+
+
+async def test_a_death_fails_only_the_call_that_had_begun(pool):
+    await pool.start(0, 1)
+    futures = [RoleGroup("w")[:2].call_any("work_alone", 0, 5) for _ in range(12)]
+    await asyncio.sleep(1)
+    await pool.kill(0)
+    results = await asyncio.gather(*futures, return_exceptions=True)
+    assert Counter(map(type, results)) == {PeerLostError: 1, int: 11}
+
+
+async def test_held_calls_fail_when_their_last_member_is_gone(pool):
+    await pool.start(0, 1)
+    futures = [RoleGroup("w")[:2].call_any("work_alone", 0, 5) for _ in range(6)]
+    await asyncio.sleep(1)
+    await pool.kill(0, 1, for_good=True)
+    results = await asyncio.gather(*futures, return_exceptions=True)
+    assert Counter(map(type, results)) == {PeerLostError: 6}
+
+
+async def test_a_held_call_keeps_its_deadline_and_is_waited_for_at_the_end(pool):
+    await pool.start(0)
+    group = RoleGroup("w")[:1]
+    futures = [group.call_any("work_alone", number, 5) for number in range(3)]
+    group.call_any("work_alone", "cancelled").cancel()
+    with pytest.raises(Timeout, match="no worker of its pool has room"):
+        await group.options(timeout=2).call_any("work_alone", "late")
+    work = OpenWork(group._endpoint)
+    while await work.list_outstanding():  # noqa: ASYNC110 - a program's end polls too
+        await asyncio.sleep(0.1)
+    await work.close()
+    assert all(future.done() for future in futures)
+    assert [label for _, label in pool.log] == [0, 1, 2]
+
+
+async def test_a_held_call_that_waits_for_an_argument_lets_others_pass(pool):
+    await pool.start(0, 1)
+    slow = RoleGroup("w")[1].call("work", "slow", 100)
+    group = RoleGroup("w")[:1]
+    dependent = group.call_any("work_alone", slow)
+    await count_ranks([group.call_any("work_alone", "other", 1) for _ in range(5)])
+    assert not slow.done()
+    await dependent
+
+
+async def test_a_direct_call_follows_only_the_held_calls_with_which_it_shares_a_limit(pool):
+    await pool.start(0, 1)
+    group = RoleGroup("w")[:2]
+    futures = [group.call_any("work_alone", "add", 1) for _ in range(8)]
+    await group.call("work", "look")
+    assert not futures[-1].done()
+    await group.call("work_alone", "total")
+    assert all(future.done() for future in futures)
+
+
+async def test_sync_handlers_share_their_members_room(pool):
+    await pool.start(0, 1)
+    for endpoint in pool.endpoints.values():
+
+        async def answer_probe(wait_s):
+            return "", False, dict.fromkeys(["work", "other_work"], SHARED_SYNC_LIMIT)
+
+        endpoint.unexport(PROBE_METHOD)
+        endpoint.export(PROBE_METHOD, answer_probe)
+    group = RoleGroup("w")[:2]
+    long_call = group.call_any("other_work", 0, 100)
+    assert len(await count_ranks([group.call_any("work", 0, 1) for _ in range(9)])) == 1
+    await long_call
+
+
+async def test_held_calls_fill_the_send_windows(pool):
+    await pool.start(0, 1)
+    group = RoleGroup("w")[:2]
+    futures = [group.call_any("work_alone", bytes(4 << 20), 1) for _ in range(12)]
+    await asyncio.sleep(0.5)
+    routes = group._endpoint.caller.routes
+    assert routes.list_full(["w-0", "w-1"]) == ["w-0", "w-1"]
+    await count_ranks(futures)
+    assert not routes.list_full(["w-0", "w-1"])
 
 
 # -- members that are not ready -----------------------------------------------------------------
@@ -148,21 +249,7 @@ async def test_a_call_to_all_members_still_comes_after_the_calls_before_it(pool)
         await asyncio.sleep(5)
     await total
     await count_ranks(futures)
-    assert [label for _, label in pool.log] == ["add", "add", "total"] * 4
-
-
-async def test_a_call_that_has_to_stay_does_not_hold_back_later_ones(pool):
-    group = RoleGroup("w")
-    earlier = [group.call_any("work") for _ in range(4)]
-    total = group.call("work")
-    later = [group.call_any("work") for _ in range(40)]
-    await asyncio.sleep(5)
-    await pool.start(2)
-    assert await count_ranks(later) == {2: 40}
-
-    await pool.start(0, 1, 3)
-    await total
-    assert len(await count_ranks(earlier)) == 4
+    assert [label for _, label in pool.log] == ["add"] * 8 + ["total"] * 4
 
 
 async def test_a_direct_call_that_is_given_up_holds_nothing_back(pool):
@@ -191,7 +278,7 @@ async def test_a_broadcast_is_not_overtaken_by_calls_that_wait(pool, waits_for):
     await loaded
     await count_ranks(futures)
     labels = [label for _, label in pool.log if label != "argument"]
-    assert labels == ["generate", {}] * 3
+    assert labels == ["generate"] * 3 + [{}] * 3
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -230,7 +317,7 @@ async def test_a_waiting_call_keeps_its_deadline_and_can_be_cancelled(pool):
     await asyncio.sleep(5.1)
     assert all(future.done() and isinstance(future.exception(), Timeout) for future in futures)
     assert sorted(label for _, label in pool.log) == [0, 1, 2, 3]
-    assert not group._endpoint.balancer._waiting
+    assert not group._endpoint.balancer._queues
 
 
 async def test_a_retry_does_not_wait_for_its_own_member_to_restart(pool):

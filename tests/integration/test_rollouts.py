@@ -16,7 +16,8 @@ from pytest import raises
 import runtime
 from runtime import MisuseError, RoleGroup, rpc
 from runtime.data import rollouts
-from runtime.datasets.rollouts import collector, retries
+from runtime.datasets.rollouts import calls as prompt_calls
+from runtime.datasets.rollouts import retries
 
 def flatten(batches):
     return [result for batch in batches for result in batch]
@@ -421,7 +422,7 @@ def test_only_the_prompt_that_is_at_fault_is_skipped_when_tools_fail(write, laun
         os.remove("stay down")
 
         tool.call("step", "leave").exception()
-        collector._MAX_UNREACHABLE_S = 1
+        prompt_calls._MAX_UNREACHABLE_S = 1
         with raises(runtime.CallGroupError, match="so a resume goes on"):
             play("gone", "needs the tool")
         print("ok", flush=True)

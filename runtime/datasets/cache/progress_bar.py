@@ -21,7 +21,11 @@ class ProgressBar:
     formats the line: its own bars keep a thread and a lock, which do not suit a process that forks.
     """
 
-    def __init__(self, title: str, total: int) -> None:
+    def __init__(self, title: str, total: int, unit: str = "B", initial: int = 0) -> None:
+        """Count in bytes or in another `unit`. `initial` were done before, and make no rate."""
+        self.postfix = ""
+        self._unit = unit
+        self._initial = initial
         self._title = title
         self._total_bytes = total
         self._done_bytes = 0
@@ -49,12 +53,14 @@ class ProgressBar:
         """Draw the bar, and decide when to draw it next."""
         now = time.monotonic()
         line = tqdm.format_meter(
-            self._done_bytes,
+            self._initial + self._done_bytes,
             self._total_bytes,
             now - self._start_time,
             prefix=self._title,
             ascii=True,
-            unit="B",
+            unit=self._unit,
+            initial=self._initial,
+            postfix=self.postfix,
             unit_scale=True,
         )
         if self._is_terminal:

@@ -1,6 +1,7 @@
 """Provide `runtime.data.rollouts`, a loader whose samples are the results of calls.
 
 Begin with `loop.py`. `window.py` decides which prompts are called, as a pure state machine.
+`calls.py` makes the calls, also for `to_files/`.
 
 Calls begin only while the loop asks for a batch. So a result's *age* is the number of batches that
 were handed out since its call began, and needs no version of the weights. A *position* here counts

@@ -14,6 +14,7 @@ from runtime import MisuseError, RemoteError, RoleGroup, ShardedDataset
 from runtime.calls import context
 from runtime.calls.calling import failing
 from runtime.data import blend
+from runtime.datasets.rollouts import calls as prompt_calls
 from runtime.datasets.rollouts import collector, loop, put_off, ranks, retries, unreachable
 from runtime.errors import NotExposedError, PeerLostError, ValueLostError
 from runtime.wire import codec
@@ -23,7 +24,7 @@ from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, find_wait
 @pytest.fixture
 def job(monkeypatch):
     monkeypatch.setattr(retries, "PAUSE_S", 0.001)
-    monkeypatch.setattr(collector, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(prompt_calls, "_POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(collector, "_skipped_by_loop", defaultdict(dict))
     monkeypatch.setattr(collector, "_skipped_by_method", {})
     monkeypatch.setattr(collector.pulse, "bottlenecks_by_loop", {})
@@ -74,9 +75,9 @@ def test_no_call_outlasts_a_batch_of_roles_that_take_turns(job, monkeypatch):
     iterator = iter(batches)
     next(iterator)
     window = batches._collector._window
-    batches._collector._last_error = ValueError("an earlier prompt has failed")
+    batches._collector._calls._last_error = ValueError("an earlier prompt has failed")
     window.retries.canary = retries.Prompt(2)
-    batches._collector._call([window.retries.canary])
+    batches._collector._calls.start([window.retries.canary])
     assert (next(iterator), running, window.retries.canary) == (["second"], [], None)
 
 
@@ -251,7 +252,7 @@ def test_an_outage_warns_once_and_raises_in_the_end(job, monkeypatch, caplog, er
     def fail(_prompt):
         raise error("the engine is down")
 
-    monkeypatch.setattr(collector, "_CANARIES_BEFORE_ERROR", 8)
+    monkeypatch.setattr(prompt_calls, "_CANARIES_BEFORE_ERROR", 8)
     serve(job, fail)
     with pytest.raises(RemoteError, match=f"no result in {tries} tries"):
         list(make_rollouts())
@@ -273,7 +274,7 @@ def test_a_prompt_that_cannot_reach_its_tool_is_never_skipped(job, monkeypatch, 
     assert caplog.text.count("cannot reach what it needs") == 2
 
     calls.clear()
-    monkeypatch.setattr(collector, "_MAX_UNREACHABLE_S", 0)
+    monkeypatch.setattr(prompt_calls, "_MAX_UNREACHABLE_S", 0)
     with pytest.raises(RemoteError, match="cannot reach what it needs for the prompt 1"):
         list(make_rollouts())
 

@@ -27,12 +27,12 @@ _UNIT_BY_LOOP_ROW = {
     width_loop.AGENTS_CPU: "% of a core",
 }
 _BASELINES = {
-    "runtime, by default": width_fetch.PER_ENGINE,
+    'runtime, with `fetch = "each"`': width_fetch.PER_ENGINE,
     "`dist.broadcast` to all ranks": width_fetch.TO_ALL_RANKS,
     "`dist.broadcast` through one rank": width_fetch.THROUGH_ONE_RANK,
 }
 _BASELINES_OF_CHANGES = {
-    'runtime, with `fetch = "host"`': width_fetch.PER_HOST,
+    "runtime, by default": width_fetch.PER_HOST,
     "`dist.broadcast` through one rank": width_fetch.THROUGH_ONE_RANK,
 }
 _TRAINED_LAYER_SHAPE = (512, 1024)
@@ -91,7 +91,7 @@ def measure_rows(turns: int = 3) -> list[Row]:
 
     rows = [Row(name, steps, name, unit) for name, unit in _UNIT_BY_LOOP_ROW.items()]
     baselines = list(_BASELINES)
-    pause = 'the mean pause of 8 engines on a slow link, with `fetch = "host"`'
+    pause = "the mean pause of 8 engines on a slow link"
     received = "bytes that their host receives for a version"
     rows.append(Row(pause, fetches, width_fetch.PAUSE, "s", baselines))
     rows.append(Row(received, fetches, width_fetch.MODELS, "models", baselines))

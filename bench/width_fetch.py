@@ -15,8 +15,8 @@ WARM_UP_VERSIONS = 2
 
 # The ways in which the weights can reach the engines.
 CHANGES = "changes"
-PER_HOST = "host"
-PER_ENGINE = "default"
+PER_HOST = "default"
+PER_ENGINE = "each"
 TO_ALL_RANKS = "all ranks"
 THROUGH_ONE_RANK = "one rank"
 BROADCASTS = (TO_ALL_RANKS, THROUGH_ONE_RANK)
@@ -70,7 +70,7 @@ def measure_fetch(
         engines=ENGINES,
     )
     roles = [("trainer", trainers), ("engine", ENGINES)]
-    env = {"RUNTIME_WEIGHTS_FETCH": way} if way in (PER_HOST, CHANGES) else {}
+    env = {"RUNTIME_WEIGHTS_FETCH": way} if way in (PER_ENGINE, CHANGES) else {}
     folder = Path(tempfile.mkdtemp(dir=shared_folder))
     width_hosts.run_job(hosts, folder, job_file, roles, env)
 

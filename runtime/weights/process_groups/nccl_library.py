@@ -121,7 +121,14 @@ class NcclCommunicator:
         config.cgaClusterSize = config.minCTAs = _UNSET
         config.maxCTAs = max_channels
         root = _UniqueId.from_buffer_copy(unique_id)
-        _call("ncclCommInitRankConfig", byref(self._handle), size, root, rank, byref(config))
+        try:
+            _call("ncclCommInitRankConfig", byref(self._handle), size, root, rank, byref(config))
+        except RuntimeError:
+            # NCCL returns a handle with the error if its background thread has failed at once.
+            if self._handle:
+                with suppress(RuntimeError):
+                    self.abort()
+            raise
 
     def post(self, messages: Sequence[TensorMessage], stream: Any) -> None:
         """Begin to launch one kernel for all `messages`, so that none of them waits for another."""

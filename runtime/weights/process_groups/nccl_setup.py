@@ -89,14 +89,19 @@ def find_nccl_conflict(members: Sequence[Participant]) -> str:
     uses_cumem_by_host: dict[tuple[str, str], tuple[Participant, bool]] = {}
     for member in members:
         settings = dict(member.nccl_settings)
+        if settings.get("NCCL_COMM_ID"):
+            return f"NCCL_COMM_ID would give all groups one address. Unset it for {member.role}"
         host = (member.host, settings.get("NCCL_HOSTID", ""))
-        uses_cumem = settings.get("NCCL_CUMEM_ENABLE") != "0"
+        # NCCL turns cuMem off for 0, and for any negative value but its default of -2.
+        cumem = settings.get("NCCL_CUMEM_ENABLE", "-2")
+        uses_cumem = cumem == "-2" or not cumem.startswith(("0", "-"))
         other, other_uses_cumem = uses_cumem_by_host.setdefault(host, (member, uses_cumem))
         if uses_cumem != other_uses_cumem:
             odd, usual = (other, member) if uses_cumem else (member, other)
+            value = dict(odd.nccl_settings)["NCCL_CUMEM_ENABLE"]
             return (
-                f"{odd.role} has NCCL_CUMEM_ENABLE=0 and {usual.role} on the same host does not, "
-                "so NCCL cannot connect them. Set that variable for both"
+                f"{odd.role} has NCCL_CUMEM_ENABLE={value} and {usual.role} on the same host does "
+                "not, so NCCL cannot connect them. Set that variable for both"
             )
     return ""
 

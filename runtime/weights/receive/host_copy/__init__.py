@@ -1,8 +1,8 @@
-"""Let a version cross the network once for all receivers of a host, with `fetch = "host"`.
+"""Let a version cross the network once for all receivers of a host.
 
 Receivers that have `load=` and the same plan get the same buckets. The first that wants a
-publication becomes the writer: it receives as any other, and puts each round into the host copy
-before it uses it. Followers read the rounds there, at the same time or minutes later.
+publication becomes the writer: it receives each round into the host copy, and then loads from
+there. Followers read the rounds at the same time or minutes later. The last reader frees the copy.
 
 A follower pins the senders as if it received from them. If its pins have held, the senders' copies
 have not changed since before the writing began. So each round that it has read is right, whatever

@@ -60,7 +60,7 @@ class BlockingRollout:
 
 class SleepingRollout:
     def __init__(self):
-        self.engine = start_engine(enable_memory_saver=True)
+        self.engine = start_engine(enable_memory_saver=True, enable_weights_cpu_backup=True)
         self.policy = SglangWeightReceiver("policy", self.engine)
 
     @runtime.rpc

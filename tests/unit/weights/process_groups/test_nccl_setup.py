@@ -63,12 +63,15 @@ def test_variables_come_before_the_users_file_and_those_of_the_log_are_left_out(
         ({"release": ""}, "the torch of engine comes with no libnccl.so. Install nvidia-nccl-cu13"),
         ({"NCCL_CUMEM_ENABLE": "0"}, "engine has NCCL_CUMEM_ENABLE=0 and trainer on the same host"),
         ({"NCCL_CUMEM_ENABLE": "1"}, ""),
+        ({"NCCL_CUMEM_ENABLE": "-2"}, ""),
+        ({"NCCL_CUMEM_ENABLE": "-1"}, "engine has NCCL_CUMEM_ENABLE=-1"),
+        ({"NCCL_COMM_ID": "node1:4000"}, "NCCL_COMM_ID would give all groups one address"),
         ({"NCCL_CUMEM_ENABLE": "0", "host": "b"}, ""),
         ({"NCCL_CUMEM_ENABLE": "0", "NCCL_HOSTID": "own"}, ""),
         ({"NCCL_BUFFSIZE": "8388608"}, ""),
     ],
 )
-def test_only_releases_and_cumem_within_a_host_rule_nccl_out(engine, conflict):
+def test_only_releases_a_fixed_id_and_cumem_within_a_host_rule_nccl_out(engine, conflict):
     found = nccl_setup.find_nccl_conflict([make_member("trainer"), make_member("engine", **engine)])
     assert found.startswith(conflict) if conflict else not found
 

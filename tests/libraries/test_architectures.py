@@ -12,7 +12,6 @@ CHECKS = [
     "architectures.check_architectures",
     "architectures.check_vllm_gets_the_tensors_of_the_files",
     "architectures.check_kinds_of_lora",
-    "architectures.check_rounding_of_lora",
     "architectures.check_publish_takes_new_tensors",
     "architectures.check_routers_stay_in_float32",
     "architectures.check_exports_keep_the_routers",

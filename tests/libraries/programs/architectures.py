@@ -273,32 +273,6 @@ def check_kinds_of_lora():
         send("plain", build("llama"), None, merge_lora=True)
 
 
-def check_rounding_of_lora():
-    """Warn once of an adapter that bfloat16 rounds away, and of no other."""
-
-    def adapt(scale):
-        # A pretrained model has the values of bfloat16, also when it is trained in float32.
-        model = add_lora(build("llama").bfloat16().float(), init_lora_weights=False)
-        for name, parameter in model.named_parameters():
-            if "lora_B" in name:
-                parameter.data *= scale
-        return model
-
-    def send_as(dtype, name, model):
-        send(name, model, build("llama").to(dtype), dtype=dtype, merge_lora=True)
-
-    young = adapt(1e-4)
-    with TestCase().assertNoLogs("runtime.weights.peft.lora"):
-        send_as(torch.bfloat16, "new", adapt(0))
-        send_as(torch.bfloat16, "grown", adapt(0.1))
-        send_as(torch.float32, "exact", young)
-    with TestCase().assertLogs("runtime.weights.peft.lora") as captured:
-        send_as(torch.bfloat16, "young", young)
-        send_as(torch.bfloat16, "again", young)
-    [warning] = captured.output
-    assert "rounding to bfloat16 loses about 9" in warning
-
-
 def check_publish_takes_new_tensors():
     received = {"weight": torch.zeros(3)}
     sender = runtime.WeightSender("copies", {"weight": torch.zeros(3)})

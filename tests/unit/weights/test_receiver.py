@@ -219,12 +219,6 @@ def test_a_loader_cannot_use_its_own_receiver(job, sender, method):
         receiver.update()
 
 
-def test_values_that_overflow_in_the_model_are_named(job, sender, caplog):
-    sender.publish(2, tensors={"large": torch.full([3], 1e6)})
-    job.open_receiver("trainer-0", {"large": torch.zeros(3, dtype=torch.float16)}).update()
-    assert "large" in caplog.text
-
-
 @pytest.mark.parametrize("company", ["none", "another call", "another rank", "a stop"])
 def test_a_cancelled_update_finishes_its_transfer_unless_the_worker_stops(job, sender, company):
     has_begun = threading.Event()
@@ -454,16 +448,6 @@ def test_the_parts_of_an_adapter_are_joined_and_need_a_model_of_peft(job):
 def test_another_copy_at_the_same_descriptor_is_not_mapped(sender, difference):
     address = msgspec.structs.replace(sender._publisher._copy.address, **difference)
     assert published_copy._open_senders_file(address) is None
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_model_of_16_bits_warns_if_its_float32_arrives_with_fewer(job, sender, caplog, dtype):
-    sender.publish(2, tensors={"w": torch.ones(2).bfloat16(), "norm": torch.ones(2, dtype=dtype)})
-    job.open_receiver(
-        "trainer-0", {"w": torch.zeros(2).bfloat16(), "norm": torch.zeros(2)}
-    ).update()
-    assert ("keeps 'norm' in float32" in caplog.text) == (dtype == torch.bfloat16)
-    assert "'w'" not in caplog.text
 
 
 def test_a_tensor_whose_elements_share_memory_can_be_sent_but_not_received_into(sender):

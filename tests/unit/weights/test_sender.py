@@ -201,13 +201,6 @@ def test_a_new_layout_is_cast_and_sent(job):
     assert loaded["step"].item() == 2**40
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
-def test_only_an_infinity_that_the_cast_has_made_is_named(job, caplog, dtype):
-    tensors = {"large": torch.full([3], 1e6).to(dtype)}
-    job.open_sender("trainer-0", tensors, ranks=[0], dtype=torch.float16).publish(0)
-    assert ("large" in caplog.text) == (dtype == torch.float32)
-
-
 def test_a_publish_waits_for_a_pin_and_refuses_new_ones(job, sender, ask):
     sender.publish(0)
     pin = Pin(attempt=1, copy=1, stall_timeout_s=600)

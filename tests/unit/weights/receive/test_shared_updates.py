@@ -78,6 +78,8 @@ def test_a_wait_for_the_next_version_ends_at_a_resume(job, resumed_version):
     job.kill("trainer-1")
     publish(job, "trainer-0", job.open_sender("trainer-0", {}, ranks=[0]), resumed_version)
     assert waiting.result(WAIT_S) == resumed_version
+    if resumed_version == 1:
+        assert engine.update(min_version=4) == 1, "a queue's backlog names the step again"
     with pytest.raises(Timeout):
         engine.update(min_version=resumed_version + 1, timeout=0.1)
 

@@ -13,10 +13,6 @@ from runtime.status.history import history_files
 
 logger = logging.getLogger(__name__)
 
-_MIN_INTERVAL_S = 2.0
-_MAX_INTERVAL_S = 60.0
-_INTERVAL_PER_AGE = 0.01
-"""A file is stored less often as the job grows older, since less of it is new each time."""
 _LAST_STORE_TIMEOUT_S = 0.5
 """How long a stuck disk may delay the agent's end."""
 
@@ -41,8 +37,7 @@ class HistoryWriter(aio.Service):
         clock = asyncio.get_running_loop().time
         started_at = clock()
         while True:
-            interval_s = (clock() - started_at) * _INTERVAL_PER_AGE
-            await asyncio.sleep(min(max(interval_s, _MIN_INTERVAL_S), _MAX_INTERVAL_S))
+            await asyncio.sleep(history_files.choose_store_interval(clock() - started_at))
             await self._store()
 
     async def _store(self) -> None:

@@ -1,4 +1,4 @@
-"""Declare what the master tells a job's status about weights and checkpoints."""
+"""Declare what the master tells a job's status about weights, checkpoints and reports."""
 
 from __future__ import annotations
 
@@ -34,3 +34,25 @@ class CheckpointStatus(NamedTuple):
     step: int
     path: str
     age_s: float
+
+
+class LastReport(NamedTuple):
+    """The step and the metrics that a worker had reported when it ended."""
+
+    role: str
+    rank: int
+    step: int | None
+    metrics: dict[str, float]
+
+
+def choose_last_report(earlier: LastReport, later: LastReport) -> LastReport:
+    """Return the one of a role's two reports that says best how far the role has come."""
+    # A worker's later process wins even with a lower step, since a restart has lost the others.
+    if earlier.rank == later.rank:
+        return later
+
+    def rate(report: LastReport) -> tuple[bool, int, int]:
+        # Prefer a report with metrics, since many programs report those on one rank only.
+        return bool(report.metrics), report.step or 0, -report.rank
+
+    return max(earlier, later, key=rate)

@@ -1,24 +1,20 @@
-"""Turn one worker's stacks and log into the documents for its panel on the page."""
+"""Turn one worker's stacks into the document for its panel on the page."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
-from runtime.base.text.columns import sanitize
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.stack_clues import runs_user_code, sort_by_interest
 from runtime.diagnosis.verdicts import Verdict
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
-from runtime.status.logfiles import LogPiece
 
-_MAX_LINE_LENGTH = 2000
 _MAX_STACKS = 100
 _MAX_UNFOLDED_STACKS = 3
 
 
-def build_stacks(look: JobLook) -> dict[str, Any]:
+def build_stacks(look: JobLook, job_id: str) -> dict[str, Any]:
     """Return the document `stack.json` from a look at one worker."""
     if not look.workers:
         note = "The worker has no process at the moment."
@@ -35,7 +31,8 @@ def build_stacks(look: JobLook) -> dict[str, Any]:
         if child.stack_problem:
             notes.append(f"{child_name} is {child.process_state}: {child.stack_problem}")
     if len(stacks) > _MAX_STACKS:
-        notes.append(f"{len(stacks) - _MAX_STACKS} more stacks are shown by `peer-runtime stack`.")
+        command = f"peer-runtime stack {job_id}"
+        notes.append(f"{len(stacks) - _MAX_STACKS} more stacks are shown by `{command}`.")
     return {"is_live": True, "stacks": stacks[:_MAX_STACKS], "notes": list(filter(None, notes))}
 
 
@@ -68,25 +65,3 @@ def _describe_stacks(stacks: Sequence[ThreadStack], title_prefix: str) -> list[d
             {"title": title_prefix + title, "frames": stack.frames, "is_open": is_open}
         )
     return descriptions
-
-
-def build_log(pieces: Sequence[LogPiece]) -> list[dict[str, Any]]:
-    """Return the document `log.json`, which has a section for each stream of each attempt."""
-    data_by_file: dict[tuple[int, str], bytearray] = defaultdict(bytearray)
-    for piece in pieces:
-        data_by_file[piece.attempt, piece.stream] += piece.data
-
-    sections = []
-    for (attempt, stream), data in sorted(data_by_file.items(), reverse=True):
-        text = data.decode(errors="backslashreplace").removesuffix("\n")
-        title = f"{stream}, attempt {attempt}" if attempt else stream
-        sections.append({"title": title, "lines": list(map(_clean_line, text.split("\n")))})
-    return sections
-
-
-def _clean_line(line: str) -> str:
-    """Return a line as a terminal would leave it: a progress bar in its last state, no colours."""
-    _, _, last_state = line.rstrip("\r").rpartition("\r")
-    if len(last_state) > _MAX_LINE_LENGTH:
-        last_state = last_state[:_MAX_LINE_LENGTH] + "…"
-    return sanitize(last_state)

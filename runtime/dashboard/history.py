@@ -1,19 +1,19 @@
-"""Turn a job's events and reported metrics into documents, and into its workers' last states."""
+"""Turn a job's events into a document, and into its workers' last states."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Any
 
 from runtime.base.text.phrases import fold_names
+from runtime.dashboard.failures import Failure
 from runtime.job import format_actor_name, parse_actor_name
-from runtime.status.history.curves import Curve, JobCurves
+from runtime.status.history.curves import Curve
 from runtime.status.history.event_log import JobEvent
+from runtime.status.history.recalling import recall_worker_reports
 from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
 from runtime.status.report import describe_cause
-from runtime.status.rollout_metrics import is_rollout_metric
 
 _MAX_EVENT_ROWS = 300
 _MAX_NAME_RANGES = 8
@@ -27,7 +27,7 @@ _TROUBLE_KINDS = (
     "slow rank",
     "gap",
 )
-_LOW_PRIORITY_BY_KIND = {"start": -2, "exit": -2, "death": -1}
+_LOW_PRIORITY_BY_KIND = {"start": -2, "exit": -2, "checkpoint": -2, "death": -1}
 """If there are too many rows, those of the lowest priority are left out. Other kinds have 0."""
 _PHRASE_BY_ROUTINE_KIND = {"start": "have started", "exit": "have ended"}
 """The kinds of events that every worker has. Hundreds of them would bury the others."""
@@ -35,8 +35,8 @@ _STATE_BY_KIND = {"start": "exited", "exit": "exited", "death": "failed"}
 """The state of a worker in an ended job, by the kind of the last event about its process."""
 
 
-def build_events(events: Sequence[JobEvent]) -> dict[str, Any]:
-    """Return the document `events.json`, which has the newest events, with the oldest first."""
+def build_events(events: Sequence[JobEvent], failures: Sequence[Failure] = ()) -> dict[str, Any]:
+    """Return the document `events.json`: the newest events and all failures, oldest first."""
     rows = []
     for kind, run in groupby(events, key=lambda event: event.kind):
         equal_events = list(run)
@@ -51,7 +51,12 @@ def build_events(events: Sequence[JobEvent]) -> dict[str, Any]:
     # oldest are dropped first.
     indexes = sorted(range(len(rows)), key=lambda index: priorities[index])
     shown_rows = [rows[index] for index in sorted(indexes[-_MAX_EVENT_ROWS:])]
-    return {"events": shown_rows, "omitted": len(rows) - len(shown_rows)}
+    return {
+        "events": shown_rows,
+        "omitted": len(rows) - len(shown_rows),
+        "failures": [failure._asdict() for failure in failures],
+        "gaps": list(dict.fromkeys(event.text for event in events if event.kind == "gap")),
+    }
 
 
 def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
@@ -59,45 +64,16 @@ def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
     return {"at": event.at, "kind": event.kind, "text": text, "is_trouble": is_trouble}
 
 
-def build_charts(job_curves: JobCurves) -> dict[str, Any]:
-    """Return the document `curves.json`, which has a chart for each metric of each role.
-
-    The user's metrics come first. The runtime's own are folded away, and are left out while they
-    are always zero.
-    """
-    curves_by_chart: dict[tuple[str, str, str], list[Curve]] = defaultdict(list)
-    for curve in sorted(job_curves.curves, key=lambda curve: (curve.role, curve.rank)):
-        if curve.values:
-            curves_by_chart[curve.role, curve.metric, curve.axis].append(curve)
-
-    user_charts = []
-    runtime_charts = []
-    for (role, metric, axis), curves in curves_by_chart.items():
-        lines = list(map(_build_line, curves))
-        chart = {"role": role, "metric": metric, "axis": axis, "lines": lines}
-        if not is_rollout_metric(metric):
-            user_charts.append(chart)
-        elif any(any(curve.values) for curve in curves):
-            runtime_charts.append(chart | {"is_folded": True})
-
-    notes = list(job_curves.problems)
-    if job_curves.omitted:
-        notes.append("Only the lowest ranks of each role are drawn.")
-    return {"charts": user_charts + runtime_charts, "notes": notes}
-
-
-def _build_line(curve: Curve) -> dict[str, Any]:
-    return {"worker": curve.worker, "points": list(zip(curve.steps, curve.values, strict=True))}
-
-
 def rebuild_roles(
-    job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent]
+    job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent], curves: Sequence[Curve]
 ) -> dict[str, list[WorkerStatus]]:
     """Return the last status of each worker of a job that is over, by role."""
     # Start from the job's record, and apply the job's outcome after the events. Unlike the events,
     # the record and the outcome also cover the hosts whose files cannot be read.
     workers = {
-        format_actor_name(role, rank): _make_ended_worker(role, rank, host.name)
+        format_actor_name(role, rank): _make_ended_worker(role, rank, host.name)._replace(
+            restart_count=host.since.get(format_actor_name(role, rank), 0)
+        )
         for host in job.hosts
         for role, rank in host.ranks
     }
@@ -110,13 +86,25 @@ def rebuild_roles(
                 exit_code=event.exit_code,
                 restart_count=event.incarnation or 0,
                 step=event.step,
+                metrics=event.metrics,
             )
 
     failures = end.outcome.failures if isinstance(end, EndedJob) else ()
     for failure in failures:
         if failure.name in workers:
             worker = workers[failure.name]
-            workers[failure.name] = worker._replace(state="failed", cause=describe_cause(failure))
+            workers[failure.name] = worker._replace(
+                state="failed",
+                cause=describe_cause(failure),
+                restart_count=max(worker.restart_count, failure.incarnation),
+            )
+
+    # A worker that was lost with its host has no event of its exit, and the events of earlier
+    # releases lack the metrics. In both cases, the curves end with the last reports.
+    for report in recall_worker_reports(curves):
+        name = format_actor_name(report.role, report.rank)
+        if name in workers and not workers[name].metrics:
+            workers[name] = workers[name]._replace(step=report.step, metrics=report.metrics)
 
     roles: dict[str, list[WorkerStatus]] = {}
     for worker in sorted(workers.values(), key=lambda worker: worker.rank):

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any
 
 from runtime.base.text.phrases import fold_names
+from runtime.base.text.shell_words import quote_word
 from runtime.base.wait_records import QueueLevel
 from runtime.dashboard.usage import UsageDescriber
 from runtime.diagnosis.slowness.slow_ranks import describe_slow_rank
@@ -52,6 +53,10 @@ class JobSnapshot:
     """Sentences that say which parts could not be fetched."""
     time_notes: Sequence[str] = ()
     """Sentences that say where each role's time has gone."""
+    ending: Sequence[tuple[str, str]] = ()
+    """Labels and texts that say how far an ended job has come, and how it was launched."""
+    log_folder: str = ""
+    """The folder by which commands must name the job, if they cannot find it by its id."""
 
     @property
     def workers(self) -> list[WorkerStatus]:
@@ -69,6 +74,7 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
     status = snapshot.status
     job = {
         "id": status.job_id,
+        "argument": quote_word(snapshot.log_folder or status.job_id),
         "name": status.name or status.job_id,
         "stage": status.stage,
         "stage_age_s": now - status.since if status.since else None,
@@ -99,6 +105,7 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
         "workers": workers,
         "usage": usage.build_table(),
         "highlights": list_highlights(status),
+        "ending": snapshot.ending,
         "waits": _group_waits(waits),
         "queues": [_describe_queue(queue) for queue in snapshot.queues],
     }

@@ -6,21 +6,25 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from runtime.base.wait_records import QueueLevel
-from runtime.dashboard import details, history
+from runtime.base.wall_clock import read_wall_clock
+from runtime.dashboard import charts, details, history, logs
 from runtime.dashboard.cache import AnswerCache, CachedAnswer
+from runtime.dashboard.failures import ErrorReader, Failure, list_failures
 from runtime.dashboard.overview import JobSnapshot
 from runtime.diagnosis.verdicts import Verdict
-from runtime.errors import RuntimeFault
-from runtime.launcher.admin import job_client, log_client
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.launcher.admin import job_client
 from runtime.launcher.admin.host_search import load_learned_hosts
 from runtime.status import screens
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.explaining import explain_end
+from runtime.status.history.history_files import choose_store_interval
+from runtime.status.history.recalling import add_recalled_progress, lacks_progress
 from runtime.status.history.time_shares import describe_times
-from runtime.status.logfiles import LogPiece, LogQuery
+from runtime.status.log_windows import Attempt
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob, WorkerStatus
 
 _STATUS_PAUSE_S = 1.5
@@ -31,10 +35,15 @@ _DETAILS_PAUSE_S = 2.0
 _MAX_QUEUE_SEARCH_PAUSE_S = 60.0
 _ENDED_JOB_PAUSE_S = 20.0
 """An ended job is still asked, because a host may be late with its last events or its answer."""
-_LOG_LINES = 200
+
+FetchFromAttempt = Callable[[JobRecord, Attempt, logs.Query], Awaitable[Any]]
 
 
-_FetchDetail = Callable[[WorkerStatus], Awaitable[Any]]
+class JobHistory(NamedTuple):
+    """The events of a job, and its failures."""
+
+    events: list[JobEvent]
+    failures: list[Failure]
 
 
 class JobReader:
@@ -52,28 +61,71 @@ class JobReader:
         self._queues = AnswerCache(self._fetch_queues, _QUEUE_PAUSE_S)
         self._times = AnswerCache(self._fetch_time_notes, _TIMES_PAUSE_S)
         self._time_notes: list[str] = []
-        self._detail_caches: dict[tuple[_FetchDetail, str], AnswerCache[Any]] = {}
+        self._errors = ErrorReader()
+        self._stacks: dict[str, tuple[object, AnswerCache[Any]]] = {}
+        """By a worker's name, the state of its process, and the stacks in that state."""
         self._workers_by_name: dict[str, WorkerStatus] = {}
         self._final_verdict: Verdict | None = None
         """The verdict on the job once it has ended."""
 
+    async def read_charts(self) -> CachedAnswer[Any]:
+        """Return the document with the charts."""
+        curves = await self.curves.read()
+        if curves.value is None:
+            return curves
+        delay_s = 0.0
+        if self._final_verdict is None:
+            delay_s = choose_store_interval(read_wall_clock() - self._job.started)
+        return CachedAnswer(
+            charts.build_charts(curves.value, delay_s), curves.age_s, curves.problem
+        )
+
     async def read_stack(self, name: str) -> CachedAnswer[Any]:
         """Return the document with one worker's stacks."""
-        return await self._read_detail(self._fetch_stack, name)
+        try:
+            worker = await self._find_worker(name)
+        except RuntimeFault as error:
+            return CachedAnswer(None, problem=str(error))
+        # Never answer with the stacks of a process that has ended since.
+        state = (worker.pid, worker.state, self._final_verdict is None)
+        if name not in self._stacks or self._stacks[name][0] != state:
+            cache = AnswerCache(partial(self._fetch_stack, worker), _DETAILS_PAUSE_S)
+            self._stacks[name] = (state, cache)
+        return await self._stacks[name][1].read()
 
-    async def read_log(self, name: str) -> CachedAnswer[Any]:
-        """Return the document with the last lines that one worker has printed."""
-        return await self._read_detail(self._fetch_log, name)
+    async def read_attempt(self, fetch: FetchFromAttempt, query: logs.Query) -> CachedAnswer[Any]:
+        """Return a document about the attempt of a worker that `query` names.
 
-    async def _read_detail(self, fetch: _FetchDetail, name: str) -> CachedAnswer[Any]:
+        It is not cached, since it comes from files, which costs the job nothing.
+        """
+        try:
+            worker = await self._find_worker(query.get("worker", ""))
+            return CachedAnswer(await fetch(self._job, logs.choose_attempt(worker, query), query))
+        except RuntimeFault as error:
+            return CachedAnswer(None, problem=str(error))
+
+    async def read_error(self, query: logs.Query) -> CachedAnswer[Any]:
+        """Return the document with the traceback of the failure that `query` names."""
+        past = (await self.events.read()).value
+        named = (query.get("worker"), query.get("attempt"))
+        try:
+            # Look among the failures and not the workers, since the role may have been removed.
+            for failure in past.failures if past else ():
+                if (failure.worker, str(failure.attempt)) == named:
+                    error = await self._errors.fetch_error(
+                        self._job, failure.worker, failure.attempt
+                    )
+                    return CachedAnswer(error)
+        except RuntimeFault as problem:
+            return CachedAnswer(None, problem=str(problem))
+        return CachedAnswer(None, problem="the job has no such failure")
+
+    async def _find_worker(self, name: str) -> WorkerStatus:
         if name not in self._workers_by_name:
             await self.snapshot.read()  # The worker may be new.
         if name not in self._workers_by_name:
-            return CachedAnswer(None, problem=f"the job has no worker {name!r}")
-        if (fetch, name) not in self._detail_caches:
-            ask = partial(fetch, self._workers_by_name[name])
-            self._detail_caches[fetch, name] = AnswerCache(ask, _DETAILS_PAUSE_S)
-        return await self._detail_caches[fetch, name].read()
+            raise MisuseError(f"the job has no worker {name!r}")
+        return self._workers_by_name[name]
 
     # The job as a whole
 
@@ -90,7 +142,8 @@ class JobReader:
         else:
             snapshot = await self._complete_ended_job(state)
         self._workers_by_name = {worker.name: worker for worker in snapshot.workers}
-        return replace(snapshot, time_notes=self._time_notes)
+        log_folder = self._job.log_dir if self._job.is_from_log_folder else ""
+        return replace(snapshot, time_notes=self._time_notes, log_folder=log_folder)
 
     async def _complete_running_job(self, status: JobStatus) -> JobSnapshot:
         """Add the verdict and the queues to the status of a job that runs."""
@@ -112,25 +165,32 @@ class JobReader:
     async def _complete_ended_job(self, end: EndedJob | MissingJob) -> JobSnapshot:
         """Rebuild the last state of a job from the files that it has left."""
         if self._final_verdict is None:
+            self._errors.final = end.outcome.failures if isinstance(end, EndedJob) else ()
             for cache in (self.events, self.curves, self._times):
                 cache.expire()
                 cache.pause_s = _ENDED_JOB_PAUSE_S
-        events = (await self.events.read()).value or []
-        roles = history.rebuild_roles(self._job, end, events)
+        past, job_curves = await asyncio.gather(self.events.read(), self.curves.read())
+        events = past.value.events if past.value else []
+        curves = job_curves.value.curves if job_curves.value else []
+        if lacks_progress(end):
+            end = add_recalled_progress(end, events, curves, read_wall_clock())
+        roles = history.rebuild_roles(self._job, end, events, curves)
         status = screens.build_ended_status(self._job, end)._replace(roles=roles)
+        ending = screens.list_progress_rows(end) + screens.list_launch_rows(status)
         self._final_verdict = explain_end(end, events)
-        return JobSnapshot(status, self._final_verdict, self._final_verdict.queues)
+        return JobSnapshot(status, self._final_verdict, self._final_verdict.queues, ending=ending)
 
     # Its history
 
-    async def _fetch_history(self) -> list[JobEvent]:
+    async def _fetch_history(self) -> JobHistory:
         """Return the events, and renew the sentences on the roles' time for the next snapshot.
 
         Both come from the files of all hosts. A snapshot must not wait for a host that is lost.
         """
         events, notes = await asyncio.gather(job_client.fetch_events(self._job), self._times.read())
         self._time_notes = notes.value or []
-        return events
+        failures = list_failures(events, self._errors.final)
+        return JobHistory(events, await self._errors.add_errors(self._job, failures))
 
     async def _fetch_time_notes(self) -> list[str]:
         times = await job_client.fetch_times(self._job)
@@ -163,20 +223,5 @@ class JobReader:
     async def _fetch_stack(self, worker: WorkerStatus) -> dict[str, Any]:
         if self._final_verdict is not None:
             return details.build_recorded_stacks(self._final_verdict, worker.name)
-        return details.build_stacks(await job_client.fetch_look(self._job, [worker.name]))
-
-    async def _fetch_log(self, worker: WorkerStatus) -> list[dict[str, Any]]:
-        pieces: list[LogPiece] = []
-        problems: list[str] = []
-
-        async def collect(host: str, item: LogPiece | RuntimeFault) -> None:
-            if isinstance(item, RuntimeFault):
-                problems.append(f"{host}: {item}")
-            else:
-                pieces.append(item)
-
-        query = LogQuery(worker.role, worker.rank, lines=_LOG_LINES)
-        await log_client.read_logs(self._job, query, collect)
-        if problems and not pieces:
-            raise RuntimeFault("; ".join(problems))
-        return details.build_log(pieces)
+        look = await job_client.fetch_look(self._job, [worker.name])
+        return details.build_stacks(look, self._job.job_id)

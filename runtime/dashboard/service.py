@@ -19,7 +19,7 @@ import msgspec
 from runtime.base.concurrency.loop_thread import LoopThread
 from runtime.base.concurrency.threads import start_daemon
 from runtime.base.wall_clock import read_wall_clock
-from runtime.dashboard import history, prometheus
+from runtime.dashboard import history, logs, prometheus
 from runtime.dashboard.cache import CachedAnswer
 from runtime.dashboard.overview import build_overview
 from runtime.dashboard.reader import JobReader
@@ -47,7 +47,6 @@ class Dashboard:
         self._reader = JobReader(job)
         self._logins = LoginPool()
         self._page_read_at = -math.inf
-        self._is_end_shown = False
         self._job_ended = threading.Event()
         self._outcome_read = threading.Event()
         self._server = PageServer(port, token, self._fetch_document)
@@ -86,40 +85,46 @@ class Dashboard:
             self._page_read_at = time.monotonic()
             self._job_ended.wait(_END_WAIT_S)
         try:
-            future = self._loop_thread.submit(self._build_document(path, query.get("worker", "")))
+            future = self._loop_thread.submit(self._build_document(path, query))
             response: HttpResponse | None = future.result()
         except CancelledError:
             raise Closed("the dashboard was closed") from None
         return response
 
-    async def _build_document(self, path: str, worker: str) -> HttpResponse | None:
+    async def _build_document(self, path: str, query: Mapping[str, str]) -> HttpResponse | None:
         reader = self._reader
         self._logins.use_in_this_task()
         match path:
             case "/overview.json":
                 snapshot = await reader.snapshot.read()
                 self._page_read_at = time.monotonic()
-                self._is_end_shown = snapshot.value is not None and snapshot.value.has_ended
                 answered_at = read_wall_clock() - snapshot.age_s
                 return encode_answer(snapshot, lambda value: build_overview(value, answered_at))
             case "/end.json":
                 has_ended = self._job_ended.is_set()
                 if has_ended:
-                    reader.snapshot.expire()
+                    for cache in (reader.snapshot, reader.events, reader.curves):
+                        cache.expire()
                 return encode_answer(CachedAnswer(has_ended))
+            case "/end-shown.json":
+                # The page has fetched all that it shows of the ended job, so a launcher may exit.
+                self._outcome_read.set()
+                return encode_answer(CachedAnswer(True))
             case "/events.json":
-                events = await reader.events.read()
-                # Note that the page has read the job's outcome. Once it has learned of the job's
-                # end, the events are the last thing that it asks for.
-                if self._is_end_shown:
-                    self._outcome_read.set()
-                return encode_answer(events, history.build_events)
+                past = await reader.events.read()
+                return encode_answer(past, lambda value: history.build_events(*value))
+            case "/error.json":
+                return encode_answer(await reader.read_error(query))
             case "/curves.json":
-                return encode_answer(await reader.curves.read(), history.build_charts)
+                return encode_answer(await reader.read_charts())
             case "/stack.json":
-                return encode_answer(await reader.read_stack(worker))
+                return encode_answer(await reader.read_stack(query.get("worker", "")))
             case "/log.json":
-                return encode_answer(await reader.read_log(worker))
+                return encode_answer(await reader.read_attempt(logs.fetch_ends, query))
+            case "/log-window.json":
+                return encode_answer(await reader.read_attempt(logs.fetch_window, query))
+            case "/log-search.json":
+                return encode_answer(await reader.read_attempt(logs.fetch_match, query))
             case "/metrics":
                 snapshot = await reader.snapshot.read()
                 # If the job could not be asked, leave out the cached values. Prometheus would store

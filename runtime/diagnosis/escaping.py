@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
+from runtime.base.text.columns import UNSAFE_CHARACTER_PATTERN
+
 
 def escape_for_terminal(text: str) -> str:
-    r"""Return `text` as one line in which each unprintable character is spelled out, as "\x1b".
+    r"""Return `text` as one line in which each unsafe character is spelled out, as "\x1b".
 
     That covers control characters, line breaks, marks that change the direction of the text, and
     lone surrogates. Escaping a text twice changes nothing more. For a program's output, whose
@@ -12,10 +16,8 @@ def escape_for_terminal(text: str) -> str:
     """
     if text.isprintable():
         return text
-    return "".join(map(_escape_character, text))
+    return re.sub(UNSAFE_CHARACTER_PATTERN, _escape_character, text)
 
 
-def _escape_character(character: str) -> str:
-    if character.isprintable():
-        return character
-    return character.encode("unicode_escape").decode("ascii")
+def _escape_character(character: re.Match[str]) -> str:
+    return character[0].encode("unicode_escape").decode("ascii")

@@ -21,6 +21,7 @@ from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.launcher import foreign_warnings, per_node, resource_warnings
 from runtime.launcher.assigning import (
+    add_launch_to_record,
     build_assignments,
     build_record,
     describe_withheld_secrets,
@@ -286,6 +287,7 @@ class Launcher:
             await listener(LaunchEvent("message", warning))
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
         record = build_record(links, assignments, settings, plan.launches)
+        record = add_launch_to_record(record, options, self._facts)
         on_invitation = partial(self._accept_invitation, plan)
         listener = partial(self._first_node.pass_on_event, listener)
         return LaunchSession(links, assignments, record, listener, on_invitation)

@@ -15,6 +15,7 @@ from pathlib import PurePath
 from runtime.errors import ConfigError
 from runtime.launcher.command_line.options import LaunchOptions, append_flag
 from runtime.launcher.command_line.overrides import read_job_with_overrides
+from runtime.launcher.command_line.quoting import get_launch_command
 from runtime.launcher.host_selection import choose_hosts, has_named_hosts
 from runtime.plan.plan import Facts
 
@@ -29,7 +30,7 @@ def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
         # Clear --slurm-args in the batch job's command. sbatch has applied them by then, and the
         # launcher in the batch job would warn that they have no effect.
         argv = append_flag(argv, "--slurm-args=")
-    launch_argv = [sys.executable, *_get_launch_command(), *argv]
+    launch_argv = [sys.executable, *get_launch_command(), *argv]
     if options.dry_run and "--dry-run" in launch_argv:
         launch_argv.remove("--dry-run")  # Show the script that a real launch would submit.
     script = f"#!/bin/sh\nexec {shlex.join(launch_argv)}\n"
@@ -60,16 +61,6 @@ def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
         f"`scancel {slurm_id}` ends it; its output is in slurm-{slurm_id}.out "
         "unless --slurm-args say otherwise\n"
     )
-
-
-def _get_launch_command() -> list[str]:
-    """Return Python's arguments that start the launcher in the way that the user did.
-
-    `-m runtime.launch` does not always work, since a project may have its own package `runtime`.
-    """
-    if sys.argv[0].endswith("peer-runtime"):
-        return [sys.argv[0], "launch"]
-    return ["-m", "runtime.launch"]
 
 
 def _build_sbatch_argv(options: LaunchOptions, facts: Facts) -> list[str]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import socket
 from contextlib import suppress
 from dataclasses import asdict
@@ -26,18 +27,25 @@ from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import STUCK_S, find_log_folder, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.proctable import ProcessInfo
-from runtime.status import jobs, logfiles
+from runtime.status import jobs, log_windows, logfiles
 from runtime.status.history import history_files
 from runtime.status.history.metric_history import read_curves
 from runtime.status.history.time_records import read_times
 from runtime.status.messages import (
     AdminEnvelope,
+    AttemptAnswer,
+    AttemptFileRequest,
+    AttemptRequest,
     CurvesAnswer,
     CurvesRequest,
+    ErrorRequest,
     EventsAnswer,
     EventsRequest,
     FileRequest,
     HostRequest,
+    LogEndsRequest,
+    LogFolderRequest,
+    LogSearchRequest,
     LogsRequest,
     NoAgent,
     OutcomeAnswer,
@@ -56,9 +64,7 @@ _REAPER_TIMEOUT_S = 2.0
 """How long the reaper of a killed agent gets to end the agent's descendants."""
 _POLL_INTERVAL_S = 0.02
 _HOST_REQUEST_TAGS = frozenset(map(get_tag, get_args(HostRequest)))
-_LOG_FOLDER_REQUEST_TAGS = frozenset(
-    get_tag(request) for request in (LogsRequest, EventsRequest, CurvesRequest, TimesRequest)
-)
+_LOG_FOLDER_REQUEST_TAGS = frozenset(map(get_tag, get_args(LogFolderRequest)))
 
 
 def main() -> None:
@@ -202,6 +208,27 @@ def _answer_from_files(
             return _answer_with_curves(_locate_history(envelope, request.agent))
         case TimesRequest():
             return _answer_with_times(_locate_history(envelope, request.agent), request.with_runs)
+        case AttemptRequest():
+            return _answer_about_attempt(find_log_folder(envelope.log_dir), request)
+
+
+def _answer_about_attempt(log_folder: str, request: AttemptFileRequest) -> Payload:
+    folder = os.path.join(log_folder, request.attempt.folder)
+    if not os.path.isdir(folder):
+        return AttemptAnswer()
+    if isinstance(request, LogEndsRequest):
+        return AttemptAnswer(is_found=True, windows=log_windows.read_ends(folder))
+    if isinstance(request, ErrorRequest):
+        return AttemptAnswer(is_found=True, error=log_windows.read_error(folder))
+    if not re.fullmatch(log_windows.LOG_NAME_PATTERN, request.file):
+        return Problem(f"{request.file!r} is no log; name one such as stdout.log")
+    if isinstance(request, LogSearchRequest):
+        result = log_windows.search(
+            folder, request.file, request.text, request.offset, backwards=request.backwards
+        )
+        return AttemptAnswer(is_found=True, search=result)
+    window = log_windows.read_window(folder, request.file, request.before, request.after)
+    return AttemptAnswer(is_found=True, windows=[window])
 
 
 def _locate_history(envelope: AdminEnvelope, agent: str) -> history_files.HistoryFiles:

@@ -76,6 +76,8 @@ class LogBatch:
     """The offset up to which each file has been read. Pass this to the next read."""
     more: bool
     """The files hold more output than fits into this batch."""
+    is_cut: bool = False
+    """This is the first batch, and `LogQuery.lines` has left out earlier lines."""
 
 
 class _FileInfo(NamedTuple):
@@ -104,8 +106,10 @@ def read(
     bar_files = [file for file in all_files if file.stream.endswith(BARS_SUFFIX)]
     files = [file for file in all_files if not file.stream.endswith(BARS_SUFFIX)]
     files.sort(key=lambda file: (file.attempt, file.modified_at))
+    is_cut = False
     if positions is None:
         positions = _find_start_positions(folder, files, query.lines)
+        is_cut = any(positions.get(file.path) for file in files)
 
     new_positions = dict(positions)
     pieces: list[LogPiece] = []
@@ -126,7 +130,7 @@ def read(
         if data:
             pieces.append(LogPiece(file.role, file.rank, file.attempt, file.stream, data))
     pieces += _read_changed_bars(folder, bar_files, new_positions)
-    return LogBatch(pieces, new_positions, has_more)
+    return LogBatch(pieces, new_positions, has_more, is_cut)
 
 
 def _find_unread_output(folder: str, name: str, positions: Mapping[str, int]) -> tuple[str, int]:

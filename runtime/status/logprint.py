@@ -1,12 +1,12 @@
 """Prints pieces of log files as whole lines, each with its rank as a prefix or as JSON.
 
-On a terminal it also draws the progress bars of a running job below the lines.
+On a terminal it also draws the progress bars of a running job below the lines. Elsewhere it
+prints their state now and then, and at the end.
 """
 
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from functools import partial
 from typing import NamedTuple, cast
 
 from runtime.processes.stdio.lines import (
-    BAR_SAMPLE_MARK,
+    BAR_SAMPLE_INTERVAL_S,
     BARS_SUFFIX,
     LineFormatter,
     OpenRowSampler,
@@ -28,6 +28,8 @@ from runtime.status.logfiles import LogPiece
 _FIRST_ROLE_COLOUR = 36
 """The first role gets this ANSI colour (cyan). Further roles count down from it."""
 _COLOUR_COUNT = 6
+_BAR_SAMPLE_MARK = b" [in progress]\n"
+_FIRST_BAR_SAMPLE_S = 1.0
 
 
 class _StreamKey(NamedTuple):
@@ -54,7 +56,7 @@ class _OpenLog:
 class LogPrinter:
     """Joins pieces of log files into lines, and passes whole lines to `write`.
 
-    Only a printer that has `measure_terminal` may be given pieces with progress bars.
+    A printer that has `measure_terminal` draws progress bars in place.
     """
 
     def __init__(
@@ -72,13 +74,18 @@ class LogPrinter:
         self._as_json = as_json
         self._measure_terminal = measure_terminal
         self._bars = BarArea()
+        self._unprinted_bars: dict[_StreamKey, LogPiece] = {}
+        """The newest bars of each stream, if they cannot be drawn in place."""
         self._open_logs: dict[_StreamKey, _OpenLog] = {}
         self._role_numbers: dict[str, int] = {}
 
     def show(self, host: str, piece: LogPiece) -> None:
         """Print the lines that this piece completes, or draw the bars that it has."""
         key = _StreamKey(host, piece.role, piece.rank, piece.stream)
-        if piece.stream.endswith(BARS_SUFFIX):
+        is_bars = piece.stream.endswith(BARS_SUFFIX)
+        if is_bars and self._measure_terminal is None:
+            self._unprinted_bars[key._replace(stream=key.stream.removesuffix(BARS_SUFFIX))] = piece
+        elif is_bars:
             self._update_bars(key, piece)
         else:
             log = self._find_or_open_log(key, piece.attempt)
@@ -88,8 +95,12 @@ class LogPrinter:
     async def show_unfinished(self) -> None:
         """Print prompts and other text that gets no line feed, until cancelled."""
         loop = asyncio.get_running_loop()
+        bars_due_at = loop.time() + _FIRST_BAR_SAMPLE_S
         while True:
             await asyncio.sleep(TICK_INTERVAL_S)
+            if self._unprinted_bars and loop.time() >= bars_due_at:
+                bars_due_at = loop.time() + BAR_SAMPLE_INTERVAL_S
+                self._print_bars()
             for key, log in self._open_logs.items():
                 self._print(key, log, log.screen.tick())
                 self._print(key, log, log.sampler.take_bars(loop.time()))
@@ -108,7 +119,18 @@ class LogPrinter:
         """Print the lines that are still unfinished. Return whether there was any output at all."""
         for key, log in self._open_logs.items():
             self._end_log(key, log)
+        self._print_bars()
         return bool(self._open_logs)
+
+    def _print_bars(self) -> None:
+        """Print the state of the bars that have changed, as lines."""
+        for key, piece in self._unprinted_bars.items():
+            log = self._open_logs.get(key)
+            is_current = log is None or log.attempt <= piece.attempt
+            if piece.data and is_current:
+                log = self._find_or_open_log(key, piece.attempt)
+                self._print(key, log, piece.data.replace(b"\n", _BAR_SAMPLE_MARK))
+        self._unprinted_bars.clear()
 
     def _find_or_open_log(self, key: _StreamKey, attempt: int) -> _OpenLog:
         """Return the log of this attempt, and end that of an earlier one."""
@@ -144,10 +166,6 @@ class LogPrinter:
 
     def _print(self, key: _StreamKey, log: _OpenLog, lines: bytes, is_last: bool = False) -> None:
         """Write finished lines, either with a prefix or as one JSON document each."""
-        if self._measure_terminal is not None and BAR_SAMPLE_MARK in lines:
-            # Drop the logged samples of progress bars, since the live bars are drawn below the
-            # lines.
-            lines = _remove_bar_samples(lines)
         text = log.formatter.format_lines(lines, is_last=is_last)
         if not text:
             return
@@ -178,8 +196,3 @@ class LogPrinter:
             colour = _FIRST_ROLE_COLOUR - number % _COLOUR_COUNT
             prefix = f"\x1b[{colour}m{prefix}\x1b[0m"
         return prefix.encode(errors="backslashreplace")
-
-
-def _remove_bar_samples(lines: bytes) -> bytes:
-    kept = [line for line in io.BytesIO(lines) if not line.endswith(BAR_SAMPLE_MARK)]
-    return b"".join(kept)

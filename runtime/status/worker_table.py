@@ -9,6 +9,7 @@ from typing import Any
 
 from runtime.base.text.phrases import GIB, fold_names, format_duration, format_size
 from runtime.errors import join_names
+from runtime.status.last_progress import format_metric
 from runtime.status.records import GpuStatus, WorkerStatus
 from runtime.status.rollout_metrics import is_rollout_metric
 
@@ -64,7 +65,7 @@ def format_worker_cells(workers: Sequence[WorkerStatus]) -> dict[str, str]:
         if is_rollout_metric(name):
             continue  # Other lines of the status show the metrics of `rollouts`.
         values = [worker.metrics.get(name) for worker in workers]
-        metrics.append(f"{name}={format_span(values, _format_metric)}")
+        metrics.append(f"{name}={format_span(values, format_metric)}")
     gpu = [
         format_field("gpu_percent", _format_percent),
         format_field("gpu_memory_bytes", format_size),
@@ -146,10 +147,3 @@ def _format_range(values: Sequence[float], decimals: int) -> str:
 
 def _format_percent(percent: float) -> str:
     return f"{percent:.0f} %"
-
-
-def _format_metric(value: float) -> str:
-    """Round a metric to five digits. Large values are usually counts, and keep all their digits."""
-    if 1e5 <= abs(value) < 1e15:
-        return f"{value:.0f}"
-    return f"{value:.5g}"

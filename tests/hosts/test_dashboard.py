@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+import select
+import socket
+import socketserver
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +19,9 @@ import pytest
 
 from tests.hosts.test_cli import Away
 from tests.integration.test_cli import STEPS
+from tests.support.browser import open_browser
 from tests.support.dashboards import find_url_file
-from tests.support.hosts import Hosts
+from tests.support.hosts import OWN_HOME, Hosts, make_heartbeat_env
 
 GET = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(input()).read())"
 
@@ -68,3 +74,89 @@ def test_the_page_keeps_its_logins_and_says_when_the_job_is_out_of_reach(
     server.terminate()
     server.wait(30)
     hosts.assert_empty(5)
+
+
+TRAINING = """
+import os, time, runtime
+print("the first line of rank", os.environ["RANK"])
+print("a line\\n" * 20_000, flush=True)
+runtime.notify_checkpoint(5, "/data/run")
+for step in range(10_000):
+    runtime.current_worker().report(min(step, 7), loss=0.25)
+    time.sleep(0.2)
+"""
+
+
+@contextmanager
+def forward_port(hosts: Hosts, port: int) -> Iterator[int]:
+    """Forward a port of host1 with `ssh -L` on host3, and give the port for a browser here.
+
+    The browser is outside the hosts' network, so a relay leads it to the socket on which ssh waits.
+    """
+    ssh = hosts.popen("host3", "ssh", "-N", "-L", f"/tmp/page.sock:127.0.0.1:{port}", "host1")
+    path = hosts.path("host3", "/tmp/page.sock")
+    while not path.exists():
+        assert ssh.poll() is None
+        time.sleep(0.1)
+
+    class Relay(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with suppress(OSError), socket.socket(socket.AF_UNIX) as tunnel:
+                tunnel.connect(str(path))
+                other_ends = {tunnel: self.request, self.request: tunnel}
+                while True:
+                    source = select.select(list(other_ends), [], [])[0][0]
+                    data = source.recv(65536)
+                    if not data:
+                        return
+                    other_ends[source].sendall(data)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Relay) as relay:
+        thread = threading.Thread(target=relay.serve_forever, args=(0.05,))
+        thread.start()
+        try:
+            yield relay.server_address[1]
+        finally:
+            relay.shutdown()
+            thread.join()
+            ssh.terminate()
+            ssh.wait(30)
+            path.unlink()
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.usefixtures("own_homes")
+def test_a_browser_follows_two_hosts_through_a_forwarded_port_and_sees_one_lost(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    (tmp_path / "t.py").write_text(TRAINING)
+    env = {"HOME": OWN_HOME, **make_heartbeat_env(6)}
+    launch = ("-m", "runtime.launch", "--detach", "--hosts", "host1,host2", "--hang-timeout", "0")
+    hosts.python("host1", *launch, "t.py", env=env, cwd=tmp_path, timeout=120)
+    argv = (sys.executable, "-m", "runtime", "dashboard", "--port", "8600")
+    server = hosts.popen("host1", *argv, env=env, stdout=subprocess.PIPE)
+    with server.stdout:
+        url_file = find_url_file(server.stdout.readline().decode())
+    url = hosts.path("host1", url_file).read_text().strip()
+
+    with forward_port(hosts, 8600) as port, open_browser() as browser:
+        browser.open(url.replace(":8600/", f":{port}/"))
+        browser.wait_for_text("#job-facts", "2 workers on 2 hosts")
+        browser.wait_for_text(".chart-legend", "default-1")
+        browser.wait_for_text(".readout", "step 7")
+        browser.click('.square[data-worker="default-1"]')
+        browser.wait_for_text("#log", "a line")
+        browser.type("#log input[type=search]", "first line")
+        browser.wait_for_text("#log", "the first line of rank 1")
+
+        hosts.kill("host2")
+        browser.wait_for_text("#log-problem", "This is the log as of")
+        browser.wait_for_text("#verdict h2", "Failed")
+        assert "exit code 69" in browser.read("#job-facts")[0]
+        assert "the first line of rank 1" in browser.read("#log")[0]
+        browser.wait_for_text("#failures", "default-1 has failed")
+        browser.wait_for_text("#failures-note", "the events of host2 cannot be read")
+        browser.wait_for_text("#ending", "default-0: step 7, loss=0.25")
+        assert "default last committed step 5 in /data/run" in browser.read("#ending")[0]
+    server.terminate()
+    server.wait(30)

@@ -110,9 +110,9 @@ def check_hung_job(browser: Browser) -> None:
     assert call.startswith("grader-0: score() for ")
     browser.wait_for_text("#queues", "<i>samples</i>\n3 of 8")
     browser.wait_for_text("#queues", "1 of 5 items dropped")
-    browser.wait_for_text("#curves .problem", "NaN at step")
+    browser.wait_for_text("#curves .problem", "trainer-0: NaN at step 9")
     assert sorted(browser.read("#curves .names")) == [SHOWN_ODD_NAME, "loss"]
-    assert len(browser.read("#curves polyline.first")) == 2
+    assert len(browser.read("#curves canvas")) == 2
     browser.wait_for_text("#events .kind", "verdict")
 
     browser.click('.square[data-worker="grader-0"]')

@@ -79,6 +79,23 @@ class Browser:
     def click(self, selector: str) -> None:
         self.driver.find_element("css selector", selector).click()
 
+    def type(self, selector: str, text: str) -> None:
+        """Replace the text of a field, and press Enter."""
+        field = self.driver.find_element("css selector", selector)
+        field.clear()
+        field.send_keys(text + "\n")
+
+    def scroll(self, selector: str, top: int) -> None:
+        script = "document.querySelector(arguments[0]).scrollTop = arguments[1]"
+        self.driver.execute_script(script, selector, top)
+
+    def point_at(self, selector: str) -> None:
+        """Move the pointer to the middle of an element."""
+        from selenium.webdriver import ActionChains
+
+        element = self.driver.find_element("css selector", selector)
+        ActionChains(self.driver).move_to_element(element).perform()
+
     def press(self, *keys: str) -> None:
         """Press keys by selenium's names for them, such as "TAB"."""
         from selenium.webdriver import ActionChains, Keys

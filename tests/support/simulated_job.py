@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 from runtime.base.wait_records import QueueLevel
 from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsStatus
-from runtime.dashboard import history
+from runtime.dashboard import charts, history
 from runtime.dashboard.cache import CachedAnswer
 from runtime.dashboard.overview import JobSnapshot, build_overview
 from runtime.dashboard.server import PageServer
@@ -118,7 +118,7 @@ def serve_snapshot(snapshot: JobSnapshot) -> Iterator[str]:
     documents = {
         "/overview.json": build_overview(snapshot, time.time()),
         "/events.json": history.build_events(starts),
-        "/curves.json": history.build_charts(_make_curves()),
+        "/curves.json": charts.build_charts(_make_curves()),
     }
 
     def fetch_document(path: str, query: object) -> object:

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 import re
 
+UNSAFE_CHARACTER_PATTERN = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+"""The characters that can steer a terminal or reorder a line, and lone surrogates.
+
+`str.isprintable` would not do. It also rejects the spaces and joiners of other scripts, and all
+characters that are newer than the running Python.
+"""
 _ESCAPE_SEQUENCE_PATTERN = r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-_])"
 
 
@@ -14,20 +20,20 @@ def sanitize(text: str) -> str:
     """
     text = text.encode(errors="backslashreplace").decode()
     text = re.sub(_ESCAPE_SEQUENCE_PATTERN, "", text)
-    return "".join(map(_replace_unprintable, text.expandtabs(4)))
+    return re.sub(rf"(?!\n){UNSAFE_CHARACTER_PATTERN}", "\ufffd", text.expandtabs(4))
 
 
 def count_columns(text: str) -> int:
     """Return how many columns a terminal needs to show `text`."""
     if text.isascii():
         return len(text)
-    from unicodedata import combining, east_asian_width
+    from unicodedata import category, combining, east_asian_width
 
     columns = 0
     for character in text:
         if east_asian_width(character) in "WF":  # These are the wide and full-width characters.
             columns += 2
-        elif not combining(character):
+        elif not combining(character) and category(character) != "Cf":  # Joiners have no width.
             columns += 1
     return columns
 
@@ -54,12 +60,6 @@ def clip(text: str, width: int) -> str:
     if count_columns(text) <= width:
         return text
     return text[: _count_fitting_characters(text, width - 1)] + "…"
-
-
-def _replace_unprintable(character: str) -> str:
-    if character.isprintable() or character == "\n":
-        return character
-    return "\ufffd"
 
 
 def _count_fitting_characters(text: str, width: int) -> int:

@@ -1,30 +1,46 @@
-// Draw the panel of one worker: its state, its stack and the end of its log.
+// Draw the panel of one worker: its state, its stack and its logs.
 
 import { fetchDocument } from "./api.js";
-import { byId, makeBox, makeText, renderIfChanged, setText, setTextOrHide } from "./dom.js";
+import { byId, makeBox, makeText, renderIfChanged, setText } from "./dom.js";
 import { formatBytes, formatCount, formatDuration, formatFrame } from "./format.js";
 import { formatNumber, formatTime, joinFacts } from "./format.js";
+import { refreshLogs, selectLogs, updateLogWorker } from "./logs.js";
 import { CONDITIONS, describeGpus, focusSquare, listSquares } from "./workers.js";
 
 let workersByName = new Map();
 /** The name of the worker whose panel is open, or null. */
 let selectedName = null;
+/** The process whose stack is shown, as `describeProcess` gives it. */
+let processOfStack = null;
+let hasJobEnded = false;
+/** This counts the looks, so that a late answer does not replace a newer one. */
+let lookCount = 0;
 
-export function openDetails(name) {
+/** Open the panel of a worker, with the logs of `attempt`, or else of its last attempt. */
+export function openDetails(name, attempt = null) {
   selectedName = name;
+  // The address names the worker, so that the panel outlasts a reload.
+  history.replaceState(null, "", `#${new URLSearchParams({ worker: name })}`);
   byId("details").hidden = false;
   setText(byId("details-name"), name);
   byId("details-name").focus();
   renderSelection();
-  renderIfChanged(byId("log"), null, () => []);
-  setTextOrHide(byId("log-problem"), "");
+  selectLogs(findSelectedWorker(), attempt);
   refreshStack();
-  refreshLog();
+}
+
+export function reopenDetails() {
+  const name = new URLSearchParams(location.hash.slice(1)).get("worker");
+  if (name !== null) {
+    openDetails(name);
+  }
 }
 
 export function closeDetails() {
   const square = listSquares().find((candidate) => candidate.dataset.worker === selectedName);
   selectedName = null;
+  history.replaceState(null, "", location.pathname);
+  selectLogs(null, null);
   byId("details").hidden = true;
   renderSelection();
   if (square !== undefined) {
@@ -32,10 +48,30 @@ export function closeDetails() {
   }
 }
 
-export function updateDetails(overview) {
+/** Bring the panel up to date. The promise is kept once its stack and its logs are, too. */
+export async function updateDetails(overview) {
   workersByName = new Map(overview.workers.map((worker) => [worker.name, worker]));
-  byId("stack-again").hidden = overview.job.has_ended;
+  hasJobEnded = overview.job.has_ended;
+  byId("stack-again").hidden = hasJobEnded;
   renderSelection();
+  if (selectedName === null) {
+    return;
+  }
+  updateLogWorker(findSelectedWorker());
+  if (describeProcess() !== processOfStack) {
+    await Promise.all([refreshStack(), refreshLogs()]);
+  }
+}
+
+/** Return the selected worker. One that the overview lacks has ended, and its role was removed. */
+function findSelectedWorker() {
+  const removed = { name: selectedName, restart_count: 0, state: "exited", pid: null };
+  return workersByName.get(selectedName) ?? removed;
+}
+
+function describeProcess() {
+  const { pid, state } = findSelectedWorker();
+  return JSON.stringify([pid, state, hasJobEnded]);
 }
 
 function renderSelection() {
@@ -83,19 +119,15 @@ function buildFacts(facts) {
   ]);
 }
 
-/** Fetch a document about the selected worker. Return null if another was selected meanwhile. */
-async function fetchForSelected(path) {
-  const name = selectedName;
-  const answer = await fetchDocument(`${path}?${new URLSearchParams({ worker: name })}`);
-  return name === selectedName ? answer : null;
-}
-
-/** Take a look at the worker. This happens only when the user asks for it. */
+/** Take a look at the worker: when the user asks for it, and when its process has changed. */
 export async function refreshStack() {
+  processOfStack = describeProcess();
+  lookCount += 1;
+  const number = lookCount;
   setText(byId("stack-age"), "");
   byId("stack").replaceChildren(makeText("p", "muted", "Looking…"));
-  const answer = await fetchForSelected("stack.json");
-  if (answer === null) {
+  const answer = await fetchDocument("stack.json", { worker: selectedName });
+  if (number !== lookCount) {
     return;
   }
   const nodes = answer.problem ? [makeText("p", "problem", answer.problem)] : [];
@@ -143,40 +175,4 @@ function buildFrame(frame) {
   const place = makeText("div", frame.is_user ? "place" : "muted", formatFrame(frame));
   place.title = frame.file;
   return makeBox("div", "", [place, frame.code ? makeText("code", "", frame.code) : null]);
-}
-
-export async function refreshLog() {
-  if (selectedName === null || isReadingLog()) {
-    return;
-  }
-  const answer = await fetchForSelected("log.json");
-  if (answer === null) {
-    return;
-  }
-  setTextOrHide(byId("log-problem"), answer.problem);
-  if (answer.data !== null) {
-    renderIfChanged(byId("log"), answer.data, buildLog);
-  }
-}
-
-/** Return whether the user has scrolled back in the log or selected a part. Drawing undoes that. */
-function isReadingLog() {
-  const log = byId("log");
-  const selection = document.getSelection();
-  const hasSelection = !selection.isCollapsed && log.contains(selection.anchorNode);
-  // These boxes count their scroll position from their end.
-  const boxes = [...log.querySelectorAll(".log-lines")];
-  return hasSelection || boxes.some((box) => box.scrollTop < -1);
-}
-
-function buildLog(sections) {
-  if (sections.length === 0) {
-    return [makeText("p", "muted", "This worker has printed nothing.")];
-  }
-  return sections.flatMap(({ title, lines }) => {
-    const text = makeBox("div", "", lines.map((line) => makeText("div", "log-line", line)));
-    const scroller = makeBox("div", "log-lines", [text]);
-    scroller.tabIndex = 0;
-    return [makeText("h4", "muted", title), scroller];
-  });
 }

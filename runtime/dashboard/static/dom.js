@@ -1,6 +1,5 @@
 // Build elements. Names, metrics and log lines come from the job, so they only ever become text.
 
-const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 // Control characters, lone surrogates, and the marks that reverse the direction of writing.
 const INVISIBLE_CHARACTERS = /[\p{Cc}\p{Cs}\u2028-\u202e\u2066-\u2069]/gu;
 
@@ -49,17 +48,20 @@ export function makeBox(tag, className, children) {
   return node;
 }
 
-export function makeSvg(tag, attributes) {
-  const node = document.createElementNS(SVG_NAMESPACE, tag);
-  for (const [name, value] of Object.entries(attributes)) {
-    node.setAttribute(name, value);
-  }
-  return node;
+/** Return an element with lines of a worker's output, which the server has cleaned. */
+export function makeOutput(tag, className, text) {
+  return makeBox(tag, className, [text]);
+}
+
+export function makeButton(className, label, onClick) {
+  const button = makeText("button", `plain-button ${className}`, label);
+  button.addEventListener("click", onClick);
+  return button;
 }
 
 /** Return a button that opens the details of a worker. main.js handles its click. */
-export function makeWorkerLink(name) {
-  const button = makeText("button", "worker-link", name);
+export function makeWorkerLink(name, label = name) {
+  const button = makeText("button", "worker-link", label);
   button.dataset.worker = name;
   return button;
 }

@@ -1,10 +1,14 @@
 // Draw the job's events, with the newest first.
 
+import { formatCommand } from "./api.js";
 import { byId, makeBox, makeText, renderIfChanged } from "./dom.js";
+import { renderFailures } from "./failures.js";
 import { formatCount, formatTime } from "./format.js";
 
 export function renderEvents(eventsDocument) {
-  renderIfChanged(byId("events"), eventsDocument, buildEvents);
+  const { events, omitted } = eventsDocument;
+  renderIfChanged(byId("events"), { events, omitted }, buildEvents);
+  renderFailures(eventsDocument);
 }
 
 function buildEvents({ events, omitted }) {
@@ -13,7 +17,8 @@ function buildEvents({ events, omitted }) {
   }
   const rows = events.map(buildEvent).reverse();
   if (omitted > 0) {
-    const note = `${formatCount(omitted, "earlier event")} can be found in the job's log folder.`;
+    const count = formatCount(omitted, "earlier event");
+    const note = `${count} can be listed with ${formatCommand("why --json")}.`;
     rows.push(makeText("p", "muted", note));
   }
   return rows;

@@ -28,9 +28,27 @@ export function formatNumber(value) {
     return value.toExponential(2);
   }
   if (size >= 1000) {
-    return Math.round(value).toLocaleString("en-US");
+    return value.toLocaleString("en-US", { maximumFractionDigits: size < 1e4 ? 2 : 0 });
   }
   return String(Number(value.toPrecision(4)));
+}
+
+/** Format a value with enough digits to place it within the range from `low` to `high`. */
+export function formatApart(value, low, high) {
+  if (typeof value === "string" || !(low < high)) {
+    return formatNumber(value);
+  }
+  const size = Math.max(Math.abs(low), Math.abs(high));
+  const neededDigits = Math.floor(Math.log10(size)) - Math.floor(Math.log10(high - low)) + 2;
+  if (!(neededDigits > 4)) {
+    return formatNumber(value);
+  }
+  const digits = Math.min(neededDigits, 17);
+  if (size >= 1e15 || size < 1e-3) {
+    return value.toExponential(digits - 1);
+  }
+  const wholeDigits = Math.floor(Math.log10(size)) + 1;
+  return value.toLocaleString("en-US", { maximumSignificantDigits: Math.max(digits, wholeDigits) });
 }
 
 export function formatBytes(bytes) {
@@ -40,7 +58,7 @@ export function formatBytes(bytes) {
     size /= 1024;
     unit += 1;
   }
-  return `${size.toFixed(size < 10 ? 1 : 0)} ${BYTE_UNITS[unit]}`;
+  return `${size.toFixed(size < 10 && unit > 0 ? 1 : 0)} ${BYTE_UNITS[unit]}`;
 }
 
 export function formatCount(count, noun) {

@@ -1,10 +1,13 @@
 // Draw what each role uses, and the job's weights, rollouts, oldest calls and last checkpoints.
+// Of an ended job, draw how far it has come and how it was launched.
 
 import { byId, makeBox, makeText, renderIfChanged } from "./dom.js";
 
-export function renderGlance({ job, usage, highlights }) {
+export function renderGlance({ job, usage, highlights, ending }) {
   byId("usage-section").hidden = usage.length === 0;
   byId("highlights-section").hidden = job.has_ended;
+  byId("ending-section").hidden = ending.length === 0;
+  renderIfChanged(byId("ending"), ending, buildEnding);
   renderIfChanged(byId("usage"), usage, buildUsage);
 
   // The ages change all the time, and drawing them would end the selection of a path.
@@ -12,6 +15,10 @@ export function renderGlance({ job, usage, highlights }) {
   if (selection.isCollapsed || !byId("highlights").contains(selection.anchorNode)) {
     renderIfChanged(byId("highlights"), highlights, buildHighlights);
   }
+}
+
+function buildEnding(rows) {
+  return rows.flatMap(([label, text]) => buildSubject(label, [text]));
 }
 
 function buildUsage(rows) {

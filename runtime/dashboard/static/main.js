@@ -1,12 +1,14 @@
 // Keep the page up to date. Each other script draws one part of it.
 
-import { fetchDocument, repeatWhileVisible, sleep } from "./api.js";
+import { fetchDocument, repeatWhileVisible, setJobArgument, sleep } from "./api.js";
 import { renderCurves } from "./curves.js";
-import { closeDetails, openDetails, refreshLog, refreshStack, updateDetails } from "./details.js";
+import { closeDetails, openDetails, refreshStack, reopenDetails } from "./details.js";
+import { updateDetails } from "./details.js";
 import { byId, setText, setTextOrHide } from "./dom.js";
 import { renderEvents } from "./events.js";
 import { formatCount, formatDuration, joinFacts } from "./format.js";
 import { renderGlance } from "./glance.js";
+import { handleAttemptChoice, refreshLogs } from "./logs.js";
 import { renderVerdict } from "./verdict.js";
 import { renderQueues, renderWaits } from "./waits.js";
 import { moveFocusByKey, renderWorkers } from "./workers.js";
@@ -23,30 +25,44 @@ let lastOverview = null;
 async function refreshOverview() {
   const answer = await fetchDocument("overview.json");
   overviewProblem = answer.problem;
+  const isFirst = lastOverview === null;
   const hadEnded = hasEnded();
-  if (answer.data !== null) {
-    answeredAt = Date.now() - answer.age_s * 1000;
-    lastOverview = answer.data;
-    renderOverview(answer.data);
+  // An answer that was overtaken by the one with the job's end must not revive the job.
+  if (answer.data === null || (hadEnded && !answer.data.job.has_ended)) {
+    renderFreshness();
+    return;
   }
+  answeredAt = Date.now() - answer.age_s * 1000;
+  lastOverview = answer.data;
+  setJobArgument(answer.data.job.argument);
+  renderOverview(answer.data);
   renderFreshness();
-  if (hasEnded() && !hadEnded) {
-    // A launcher's server ends as soon as it has sent the last events.
-    await refreshPart("curves", renderCurves);
-    await refreshPart("events", renderEvents);
+  const panelUpdate = updateDetails(answer.data);
+  if (isFirst) {
+    reopenDetails();
   }
+  const parts = hasEnded() && !hadEnded ? refreshHistory() : null;
+  await Promise.all([panelUpdate, parts]);
 }
 
-/** Fetch the outcome before the launcher ends, also in a hidden tab. */
+function refreshHistory() {
+  return Promise.all([refreshPart("curves", renderCurves), refreshPart("events", renderEvents)]);
+}
+
+/** Fetch all that the page shows once more before a launcher ends, also in a hidden tab. */
 async function watchForEnd() {
-  while (!hasEnded()) {
+  for (;;) {
     const answer = await fetchDocument("end.json"); // The server holds this for some seconds.
     if (answer.data === true) {
-      await refreshOverview();
-    } else if (answer.data === null) {
+      break;
+    }
+    if (answer.data === null) {
       await sleep(HISTORY_PAUSE_S);
     }
   }
+  await refreshOverview();
+  await Promise.allSettled([refreshLogs(), refreshHistory()]);
+  await fetchDocument("end-shown.json");
 }
 
 function hasEnded() {
@@ -60,7 +76,6 @@ function renderOverview(overview) {
   renderGlance(overview);
   renderWaits(overview.waits, overview.job.has_ended);
   renderQueues(overview.queues);
-  updateDetails(overview);
 }
 
 function renderHeader({ job, workers, headline }) {
@@ -119,21 +134,25 @@ async function refreshPart(name, render) {
 document.addEventListener("click", (event) => {
   const button = event.target.closest("[data-worker]");
   if (button !== null) {
-    openDetails(button.dataset.worker);
+    const { worker, attempt } = button.dataset;
+    openDetails(worker, attempt === undefined ? null : Number(attempt));
   }
 });
 document.addEventListener("keydown", (event) => {
-  if (event.key === "Escape") {
+  // In a search field that has text, the key only empties the field.
+  const emptiesField = event.target.matches("input[type=search]:not(:placeholder-shown)");
+  if (event.key === "Escape" && !emptiesField) {
     closeDetails();
   }
 });
 byId("workers").addEventListener("keydown", moveFocusByKey);
 byId("details-close").addEventListener("click", closeDetails);
 byId("stack-again").addEventListener("click", refreshStack);
+byId("log-attempt").addEventListener("change", handleAttemptChoice);
 
 repeatWhileVisible(refreshOverview, OVERVIEW_PAUSE_S);
 repeatWhileVisible(() => refreshPart("curves", renderCurves), HISTORY_PAUSE_S);
 repeatWhileVisible(() => refreshPart("events", renderEvents), HISTORY_PAUSE_S);
-repeatWhileVisible(refreshLog, HISTORY_PAUSE_S);
+repeatWhileVisible(refreshLogs, OVERVIEW_PAUSE_S);
 watchForEnd();
 setInterval(renderFreshness, 1000);

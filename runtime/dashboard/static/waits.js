@@ -1,5 +1,6 @@
 // Draw who waits for whom, and how full the queues are.
 
+import { formatCommand } from "./api.js";
 import { byId, makeBox, makeText, makeWorkerLink, renderIfChanged, setText } from "./dom.js";
 import { formatDuration, formatFrame, joinFacts } from "./format.js";
 
@@ -14,7 +15,7 @@ export function renderWaits(waits, hasJobEnded) {
 function buildWaits(waits) {
   const rows = waits.slice(0, MAX_WAITS).map(buildWait);
   if (waits.length > MAX_WAITS) {
-    const advice = `and ${waits.length - MAX_WAITS} more; \`peer-runtime why --json\` lists all`;
+    const advice = `and ${waits.length - MAX_WAITS} more; ${formatCommand("why --json")} lists all`;
     rows.push(makeText("p", "muted", advice));
   }
   return rows;

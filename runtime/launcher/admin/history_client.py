@@ -14,6 +14,7 @@ from typing import Generic, TypeVar
 
 from runtime.base.messages import Request
 from runtime.base.version import VERSION
+from runtime.base.wall_clock import read_wall_clock
 from runtime.errors import RuntimeFault
 from runtime.launcher.admin.admin_client import (
     MAX_CONCURRENT_LOGINS,
@@ -30,6 +31,7 @@ from runtime.status import jobs
 from runtime.status.history.curves import JobCurves, join_curves, select_curves
 from runtime.status.history.event_log import JobEvent, merge_events, parse_events
 from runtime.status.history.history_files import name_agent
+from runtime.status.history.recalling import EndT, add_recalled_progress, lacks_progress
 from runtime.status.history.time_records import JobTimes
 from runtime.status.messages import (
     CurvesAnswer,
@@ -44,13 +46,13 @@ from runtime.status.records import JobHost, JobRecord
 T = TypeVar("T", EventsAnswer, CurvesAnswer, TimesAnswer)
 
 
-async def fetch_events(job: JobRecord) -> list[JobEvent]:
+async def fetch_events(job: JobRecord, *, only_here: bool = False) -> list[JobEvent]:
     """Return the job's events, with the oldest first.
 
     A host whose events cannot be read gives one event of the kind "gap", which says why.
     """
     collector = _FileCollector(job, EventsRequest)
-    await collector.run()
+    await collector.run(only_here=only_here)
     if not collector.answers and job.version != VERSION:
         text = f"no event log was found; the job's version, {job.version}, may keep none"
         return [JobEvent("gap", text, at=job.started)]
@@ -69,10 +71,10 @@ async def fetch_events(job: JobRecord) -> list[JobEvent]:
     return events
 
 
-async def fetch_metrics(job: JobRecord) -> JobCurves:
+async def fetch_metrics(job: JobRecord, *, only_here: bool = False) -> JobCurves:
     """Return curves of what the lowest ranks of each role have reported."""
     collector = _FileCollector(job, CurvesRequest)
-    await collector.run()
+    await collector.run(only_here=only_here)
     answers = collector.answers.values()
     joined = join_curves(curve for answer in answers for curve in answer.curves)
     curves, omitted_count = select_curves(joined)
@@ -102,6 +104,20 @@ async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
     return JobTimes(files, problems)
 
 
+async def recall_progress(job: JobRecord, end: EndT, *, only_here: bool = True) -> EndT:
+    """Return a job's end with the last reports and checkpoints that a lost host has left out.
+
+    They come from the job's history. By default no other host is asked, since a lost one would
+    keep the caller waiting.
+    """
+    if not lacks_progress(end):
+        return end
+    events, curves = await asyncio.gather(
+        fetch_events(job, only_here=only_here), fetch_metrics(job, only_here=only_here)
+    )
+    return add_recalled_progress(end, events, curves.curves, read_wall_clock())
+
+
 def _describe_only_host(job: JobRecord, subject: str) -> str:
     """Say that the history of an embedded job comes from the one host that its record leads to."""
     return f"the {subject} are only those of {job.hosts[0].name}; --host shows another host's"
@@ -118,12 +134,14 @@ class _FileCollector(Generic[T]):
         self.answers: dict[str, T] = {}
         """By the agent's name, the answer for each file that was found."""
 
-    async def run(self) -> None:
-        """Find as many of the files as possible."""
+    async def run(self, *, only_here: bool = False) -> None:
+        """Find as many of the files as possible or, with `only_here`, those on this machine."""
         self._job = await load_learned_hosts(self._job)
         here = self._job.hosts[0]._replace(machine=socket.gethostname())
         with suppress(RuntimeFault):
             await self._ask_host(here, self._list_missing_hosts())
+        if only_here:
+            return
         if self._list_missing_hosts() or self._job.is_open:
             with suppress(RuntimeFault):
                 await self._ask_host_that_knows_job()
@@ -137,7 +155,7 @@ class _FileCollector(Generic[T]):
     def list_problems(self) -> list[tuple[JobHost, str]]:
         """Return each host whose file was not found, with the reason."""
         missing = self._list_missing_hosts()
-        return [(host, self._problems[_name_agent_of(host)]) for host in missing]
+        return [(host, self._problems.get(_name_agent_of(host), "not asked")) for host in missing]
 
     def _list_missing_hosts(self) -> list[JobHost]:
         return [host for host in self._job.hosts if _name_agent_of(host) not in self.answers]

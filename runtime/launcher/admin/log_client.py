@@ -36,22 +36,36 @@ ShowLogCallback = Callable[[str, LogPiece | RuntimeFault], Awaitable[None]]
 
 
 async def read_logs(
-    job: JobRecord, query: LogQuery, show: ShowLogCallback, *, follow: bool = False
+    job: JobRecord,
+    query: LogQuery,
+    show: ShowLogCallback,
+    *,
+    follow: bool = False,
+    on_cut: Callable[[], None] = lambda: None,
 ) -> None:
-    """Pass the workers' output to `show`. With `follow`, go on until the job has ended."""
+    """Pass the workers' output to `show`. With `follow`, go on until the job has ended.
+
+    `on_cut` is called for each host on which the query leaves out earlier lines.
+    """
     job.refuse_if_embedded()
-    await _LogCollector(job, query, show, follow).run()
+    await _LogCollector(job, query, show, follow, on_cut).run()
 
 
 class _LogCollector:
     """Reads a job's logs from all its hosts, including hosts that join meanwhile."""
 
     def __init__(
-        self, job: JobRecord, query: LogQuery, show: ShowLogCallback, follow: bool
+        self,
+        job: JobRecord,
+        query: LogQuery,
+        show: ShowLogCallback,
+        follow: bool,
+        on_cut: Callable[[], None],
     ) -> None:
         self._job = job
         self._query = query
         self._show = show
+        self._on_cut = on_cut
         # Never follow a job that is known only from its log folder. The folder does not show
         # whether the job still runs, so we would not know when to stop.
         self._is_following = follow and not job.is_from_log_folder
@@ -182,6 +196,8 @@ class _LogCollector:
                     was_following = self._is_following
                     batch = await admin.ask(LogsRequest(query, positions, source.ranks))
                     positions = batch.positions
+                    if batch.is_cut:
+                        self._on_cut()
                     for piece in batch.pieces:
                         await self._show_piece_unless_duplicate(source, piece)
                     if batch.more:

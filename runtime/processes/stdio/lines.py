@@ -16,14 +16,11 @@ from runtime.processes.stdio.screen import Screen, remove_escape_sequences
 BARS_SUFFIX = ".bars"
 """The ending of the file beside a stream's log that has its current progress bars."""
 
-BAR_SAMPLE_MARK = b" [in progress]\n"
-"""In a log file, this ends a line that has the state of a bar which was still running."""
-
 _LINE_CONTINUES_MARK = b" [line continues]\n"
 
 _SAMPLE_DELAY_S = 1.0
 """A bar that ends sooner, or text that gets its line feed sooner, is only shown when finished."""
-_BAR_SAMPLE_INTERVAL_S = 30.0
+BAR_SAMPLE_INTERVAL_S = 30.0
 
 _TAIL_BYTES = 64 * 1024
 
@@ -132,7 +129,7 @@ class OpenRowSampler:
             self._bars_due_at = math.inf
             return b""
         self._bars_due_at = min(self._bars_due_at, now + _SAMPLE_DELAY_S)
-        if now < max(self._bars_due_at, self._bars_taken_at + _BAR_SAMPLE_INTERVAL_S):
+        if now < max(self._bars_due_at, self._bars_taken_at + BAR_SAMPLE_INTERVAL_S):
             return b""
         self._last_bars = bars
         self._bars_taken_at = now

@@ -1,7 +1,8 @@
 """Copy one output stream of a worker to its log file and to the launcher's console.
 
 Both get the lines that are finished (`screen.py`). Rows that are still open, such as progress bars,
-are shown in place if the console is a terminal. Files and pipes get a sample of them now and then.
+are shown in place if the console is a terminal. A pipe gets a sample of them now and then.
+The log gets each bar once, when it has ended. Until then the bar is in a file beside the log.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from time import monotonic
 from typing import Protocol
 
 from runtime.base.concurrency.aio import wait_for_first, wait_until_readable
-from runtime.processes.stdio.lines import BAR_SAMPLE_MARK, LineFormatter, OpenRowSampler, OutputTail
+from runtime.processes.stdio.lines import LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.stdio.logfile import BufferedLogFile
 from runtime.processes.stdio.probe_lines import ProbeLineFilter
 from runtime.processes.stdio.ptys import PROMPT_ANSWERED, TerminalSize, resize_pty
@@ -185,9 +186,8 @@ class StreamCopier:
                 self._update_bars_file()
                 await self._write_to_file(self._screen.get_unfinished_text(), is_open=True)
 
-            bars = self._sampler.take_bars(now)
-            await self._write_to_file(bars.replace(b"\n", BAR_SAMPLE_MARK))
             if not self._is_terminal:
+                bars = self._sampler.take_bars(now)
                 text = self._sampler.take_text(now)
                 self._text_on_console = text or self._text_on_console
                 self._write_to_console(bars or text, is_last=True)
@@ -199,6 +199,8 @@ class StreamCopier:
                 shown_lines = self._probe_lines.filter(lines)
                 self._tail.feed(shown_lines)
                 await self._write_to_file(lines)
+                if self._bars_in_file and not self._screen.has_open_rows:
+                    self._update_bars_file()  # Otherwise readers would see an ended bar twice.
                 # Do not repeat text that the console has already shown while the line was
                 # unfinished, which can happen at the stream's end.
                 if lines != self._text_on_console:

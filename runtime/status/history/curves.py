@@ -6,16 +6,17 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from math import isfinite
-from typing import Literal, Protocol, TypeVar
+from math import inf, isfinite
+from typing import Literal, NamedTuple
 
 from msgspec import field
 from msgspec.structs import replace
 
 from runtime.base.messages import Payload
+from runtime.status.extremes import find_extremes
 
 MAX_POINTS = 600
 """The most points of a curve that is read."""
@@ -25,6 +26,14 @@ _RANKS_PER_ROLE = 4
 """Of the workers of a role that report a metric, so many are read, the lowest ranks first."""
 
 Axis = Literal["step", "report"]
+
+
+class CurvePoint(NamedTuple):
+    """One value of a curve."""
+
+    epoch: int
+    step: int
+    value: float
 
 
 class Curve(Payload, omit_defaults=False):
@@ -37,11 +46,18 @@ class Curve(Payload, omit_defaults=False):
     axis: Axis
     """What `steps` holds: the reported steps or, if there were none, the count of the reports."""
     steps: list[int]
-    """The position of each point, in ascending order."""
+    """The position of each point. Within an epoch, it never decreases."""
     values: list[float]
     """The value of each point. It may be NaN or infinite."""
     incarnation: int = 0
     """The last of the worker's processes that has added to the curve."""
+    epochs: list[int] = field(default_factory=list)
+    """For each point, how often the steps had begun anew. It is empty if they never have."""
+
+    def list_points(self) -> list[CurvePoint]:
+        """Return the points in the order in which they were reported."""
+        epochs = self.epochs or [0] * len(self.steps)
+        return list(map(CurvePoint, epochs, self.steps, self.values))
 
 
 class JobCurves(Payload, omit_defaults=False):
@@ -54,34 +70,45 @@ class JobCurves(Payload, omit_defaults=False):
     """A sentence for each host whose curves cannot be read."""
 
 
-class _NamedCurve(Protocol):
-    """What `select_curves` needs to know of a curve."""
-
-    worker: str
-    role: str
-    rank: int
-    metric: str
-
-
-CurveT = TypeVar("CurveT", bound=_NamedCurve)
-
-
-def select_curves(curves: Iterable[CurveT]) -> tuple[list[CurveT], int]:
-    """Return the curves of the lowest ranks, and how many others were left out."""
+def select_curves(curves: Iterable[Curve]) -> tuple[list[Curve], int]:
+    """Return the curves of the lowest ranks and those with extremes, and how many others exist."""
     by_rank = sorted(curves, key=lambda curve: (curve.rank, curve.role))
-    rank_counts: Counter[tuple[str, str]] = Counter()
-    places_and_curves = []
+    curves_by_chart: dict[tuple[str, str], list[Curve]] = defaultdict(list)
     for curve in by_rank:
-        place = rank_counts[curve.role, curve.metric]
-        rank_counts[curve.role, curve.metric] += 1
-        if place < _RANKS_PER_ROLE:
-            places_and_curves.append((place, curve))
+        curves_by_chart[curve.role, curve.metric].append(curve)
 
-    # Put the lowest rank of every metric first, then the second lowest, and so on. The cut at
-    # `MAX_CURVES` then drops additional ranks before it drops a whole metric.
+    places_and_curves = []
+    for chart in curves_by_chart.values():
+        lowest_ranks = range(min(len(chart), _RANKS_PER_ROLE))
+        indices = dict.fromkeys([0, *_find_extreme_curves(chart), *lowest_ranks])
+        places_and_curves += [(place, chart[index]) for place, index in enumerate(indices)]
+
+    # Put the first curve of every metric first, then the second, and so on. The cut at `MAX_CURVES`
+    # then drops additional ranks before it drops a whole metric.
     places_and_curves.sort(key=lambda pair: pair[0])
     selected = [curve for _, curve in places_and_curves[:MAX_CURVES]]
     return selected, len(by_rank) - len(selected)
+
+
+def _find_extreme_curves(curves: Sequence[Curve]) -> list[int]:
+    """Return which curves have the first value that is not finite, the highest and the lowest."""
+    first_bad_places = []
+    highest_values = []
+    lowest_values = []
+    for index, curve in enumerate(curves):
+        finite = []
+        for position in find_extremes(curve.values):
+            if isfinite(curve.values[position]):
+                finite.append(curve.values[position])
+            else:
+                epoch = curve.epochs[position] if curve.epochs else 0
+                first_bad_places.append((epoch, curve.steps[position], index))
+        highest_values.append(max(finite, default=-inf))
+        lowest_values.append(min(finite, default=inf))
+    indices = [index for _, _, index in sorted(first_bad_places)[:1]]
+    indices.append(highest_values.index(max(highest_values)))
+    indices.append(lowest_values.index(min(lowest_values)))
+    return indices
 
 
 def join_curves(curves: Iterable[Curve]) -> list[Curve]:
@@ -102,48 +129,74 @@ def _continue_curve(earlier: Curve, later: Curve) -> Curve:
     """Join two pieces of a curve. Where both have a step, the later one counts."""
     if earlier.axis != later.axis:
         return earlier if earlier.axis == "step" else later
+    points = earlier.list_points()
     if later.axis == "report":
-        steps = earlier.steps + [earlier.steps[-1] + 1 + count for count in later.steps]
-        values = earlier.values + later.values
+        first_count = earlier.steps[-1] + 1
+        points += [point._replace(step=first_count + point.step) for point in later.list_points()]
     else:
-        kept_count = bisect_left(earlier.steps, later.steps[0])
-        steps = earlier.steps[:kept_count] + later.steps
-        values = earlier.values[:kept_count] + later.values
-    steps, values = thin_points(steps, values, MAX_POINTS)
-    return replace(later, steps=steps, values=values)
+        kept_count, first_epoch = locate_restart(points, later.steps[0])
+        del points[kept_count:]
+        points += [point._replace(epoch=first_epoch + point.epoch) for point in later.list_points()]
+    epochs, steps, values = map(list, zip(*thin_points(points, MAX_POINTS), strict=True))
+    return replace(later, steps=steps, values=values, epochs=epochs if epochs[-1] else [])
 
 
-def thin_points(
-    steps: Sequence[int], values: Sequence[float], limit: int
-) -> tuple[list[int], list[float]]:
+def locate_restart(points: Sequence[CurvePoint], step: int) -> tuple[int, int]:
+    """Return how many points outlast a restart that goes on at `step`, and its epoch.
+
+    The restart repeats the steps of the last epoch from there on, so their points are replaced.
+    """
+    last = points[-1]
+    epoch_start = bisect_left(points, (last.epoch,))
+    # An epoch that has come as far as the one before it may be complete. Keep it, since showing an
+    # epoch twice does less harm than hiding one.
+    may_be_complete = epoch_start > 0 and last.step >= points[epoch_start - 1].step
+    if may_be_complete and step <= points[epoch_start].step:
+        return len(points), last.epoch + 1
+    return bisect_left(points, (last.epoch, step)), last.epoch
+
+
+def thin_points(points: Sequence[CurvePoint], limit: int) -> list[CurvePoint]:
     """Return at most `limit` of a curve's points, chosen so that the curve keeps its shape.
 
-    The steps are cut into stretches of equal length. Each keeps its lowest and its highest value,
-    so that a spike stays visible. The curve's first and last points stay, too.
+    Each epoch is cut into stretches of equal length. A stretch keeps its lowest and its highest
+    value, and its first that is not finite. The ends of the curve stay, and while there is room,
+    those of each epoch. With more epochs than there is room for, neighbours share a stretch.
     """
-    if len(steps) <= limit:
-        return list(steps), list(values)
+    if len(points) <= limit:
+        return list(points)
+    values = [point.value for point in points]
+    epochs = _split_into_stretches([point.epoch for point in points])
+    ends = {0, len(points) - 1}
+    if 4 * len(epochs) <= limit:
+        ends.update(index for epoch in epochs for index in (epoch[0], epoch[-1]))
 
     # Make the length of a stretch a power of two. If a curve is thinned again later, each new
     # stretch then consists of whole earlier stretches.
-    most_stretches = (limit - 2) // 2
-    stretch_length = 1
-    while steps[-1] // stretch_length - steps[0] // stretch_length >= most_stretches:
-        stretch_length *= 2
+    step_count = sum(points[epoch[-1]].step - points[epoch[0]].step for epoch in epochs)
+    step_bits = (2 * step_count // limit).bit_length()
+    most_step_bits = max(point.step for point in points).bit_length()
+    epoch_bits = 0
+    while True:
+        keys = [(point.epoch >> epoch_bits, point.step >> step_bits) for point in points]
+        kept = set(ends)
+        for stretch in _split_into_stretches(keys):
+            extremes = find_extremes(values[stretch.start : stretch.stop])
+            kept.update(stretch[index] for index in extremes)
+        if len(kept) <= limit:
+            return [points[index] for index in sorted(kept)]
+        if step_bits < most_step_bits:
+            step_bits += 1
+        else:
+            epoch_bits += 1
 
-    kept = {0, len(steps) - 1}
-    for _, stretch in groupby(range(len(steps)), lambda index: steps[index] // stretch_length):
-        kept.update(_choose_points_of_stretch(list(stretch), values))
-    indices = sorted(kept)
-    return [steps[index] for index in indices], [values[index] for index in indices]
 
-
-def _choose_points_of_stretch(indices: list[int], values: Sequence[float]) -> list[int]:
-    """Return the two points that tell most. The first that is not finite replaces the lowest."""
-    finite = [index for index in indices if isfinite(values[index])]
-    if not finite:
-        return indices[:1]
-    highest = max(finite, key=values.__getitem__)
-    if len(finite) < len(indices):
-        return [highest, next(index for index in indices if not isfinite(values[index]))]
-    return [highest, min(finite, key=values.__getitem__)]
+def _split_into_stretches(keys: Sequence[object]) -> list[range]:
+    """Return the indices of each run of equal keys."""
+    stretches = []
+    start = 0
+    for _, run in groupby(keys):
+        stop = start + len(list(run))
+        stretches.append(range(start, stop))
+        start = stop
+    return stretches

@@ -10,9 +10,10 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from runtime.base.messages import decode
+from runtime.base.text.phrases import fold_names, format_duration
 from runtime.base.user_program.user_code import is_user_file
 from runtime.control.failures import HOST_LOST, Death
-from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, MAX_NAME_RANGES, Culprit, Verdict
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.status.history.event_log import JobEvent
@@ -37,7 +38,7 @@ def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdi
     if not outcome.code:
         return Verdict("none", summary=outcome.summary)
 
-    stall = _find_last_stall(events)
+    stall = _find_last_stall(events, end.at if isinstance(end, EndedJob) else None)
     if outcome.failures:
         return _explain_failure(outcome, stall)
     if stall is not None:
@@ -56,15 +57,33 @@ def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdi
     )
 
 
-def _find_last_stall(events: Sequence[JobEvent]) -> Verdict | None:
+def _find_last_stall(events: Sequence[JobEvent], ended_at: float | None) -> Verdict | None:
     """Return the last verdict that the job stands still, unless it has got over that since."""
     stall = None
+    seen_at = 0.0
     for event in events:
         if event.kind == "verdict" and event.verdict is not None:
             stall = event.verdict if event.verdict.verdict in _STALL_VERDICTS else None
+            seen_at = event.at
         elif stall is not None and _ends_stall(event, stall):
             stall = None
-    return stall
+    if stall is None or ended_at is None:
+        return stall
+    return _extend_stall(stall, max(0.0, ended_at - seen_at))
+
+
+def _extend_stall(stall: Verdict, added_s: float) -> Verdict:
+    """Return a stall with the times of the job's end. It was logged only when it was new."""
+    waits = [replace(wait, seconds=wait.seconds + added_s) for wait in stall.waits]
+    seconds = stall.seconds + added_s
+    summary = stall.summary
+    if stall.verdict not in DEADLOCK_KINDS:
+        names = stall.roles or [culprit.worker for culprit in stall.culprits]
+        who = fold_names(names, MAX_NAME_RANGES) or "the job"
+        summary = f"no progress in {who} for {format_duration(seconds)}"
+    if stall.verdict == "busy":
+        summary += f"; at first: {stall.summary}"
+    return replace(stall, waits=waits, seconds=seconds, summary=summary)
 
 
 def _ends_stall(event: JobEvent, stall: Verdict) -> bool:

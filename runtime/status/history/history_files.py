@@ -15,6 +15,10 @@ from urllib.parse import quote
 
 from runtime.processes import disks
 
+_MIN_INTERVAL_S = 2.0
+_MAX_INTERVAL_S = 60.0
+_INTERVAL_PER_AGE = 0.01
+
 
 class HistoryFiles(NamedTuple):
     """The paths of one agent's files."""
@@ -38,6 +42,12 @@ def locate_history_files(log_folder: str, agent: str) -> HistoryFiles:
         curves=f"{stem}.curves.msgpack",
         times=f"{stem}.times.msgpack",
     )
+
+
+def choose_store_interval(age_s: float) -> float:
+    """Return the seconds between two versions of the curves or the times, in a job of this age."""
+    # Store less often as the job grows older, since less of a file is new each time.
+    return min(max(age_s * _INTERVAL_PER_AGE, _MIN_INTERVAL_S), _MAX_INTERVAL_S)
 
 
 def make_history_folder(path: str) -> None:

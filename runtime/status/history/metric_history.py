@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import struct
 from array import array
-from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -21,14 +20,17 @@ from runtime.status.history.curves import (
     MAX_POINTS,
     Axis,
     Curve,
+    CurvePoint,
+    locate_restart,
     select_curves,
     thin_points,
 )
 from runtime.status.progress import MAX_METRICS, ReportedPoint
 
-_FORMAT_VERSION = 1
+_FORMAT_VERSION = 2
+"""Format 2 has added epochs, and several points at one step. Format 1 is a special case of it."""
 MAX_POINTS_PER_WORKER = 8192
-"""The points that a worker's metrics share. Each takes 16 bytes."""
+"""The points that a worker's metrics share. Each takes 16 bytes, or 24 with epochs."""
 _MAX_ENDED_WORKERS = 512
 """The most workers that have ended and keep their curves. A driver may make new ones for ever."""
 
@@ -44,6 +46,7 @@ class _StoredCurve(Payload):
     incarnation: int
     steps: bytes
     values: bytes
+    epochs: bytes = b""
 
 
 class _StoredFormat(Payload):
@@ -65,41 +68,50 @@ class _GrowingCurve:
         self.axis: Axis = "report"
         self.steps = array("Q")
         self.values = array("d")
+        self.epochs = array("Q")
         self.incarnation = 0
         self._earlier_report_count = 0
         """How often the worker's earlier processes have reported the metric without a step."""
+        self._first_epoch: int | None = None
+        """The epoch in which the current process has begun, once it has reported a step."""
 
     def extend(self, points: Sequence[ReportedPoint], incarnation: int) -> None:
-        """Add points. One whose step is not new replaces the points from that step on."""
+        """Add points. Those of a restarted worker replace the steps that it repeats."""
         if incarnation != self.incarnation and self.steps:
             self._earlier_report_count = self.steps[-1] + 1
+            self._first_epoch = None
         self.incarnation = incarnation
-        for number, step, value in points:
+        for number, step, value, epoch in points:
             if step is None:
                 if self.axis == "step":
                     # Skip the point. The curve is by step, and a restarted worker has not reported
                     # its step yet.
                     continue
                 step = self._earlier_report_count + number
-            elif self.axis == "report":
-                self.axis = "step"
-                self._drop_points_from(0)
-            if self.steps and step <= self.steps[-1]:
-                self._drop_points_from(step)
+            elif self._first_epoch is None:
+                self._begin_steps_of_process(step)
             self.steps.append(step)
             self.values.append(value)
+            self.epochs.append((self._first_epoch or 0) + epoch)
 
     def thin(self, limit: int) -> None:
         """If there are more than `limit` points, drop enough to leave room for a while."""
         if len(self.steps) > limit:
-            steps, values = thin_points(self.steps, self.values, limit * 3 // 4)
-            self.steps = array("Q", steps)
-            self.values = array("d", values)
+            self._set_points(thin_points(self._list_points(), limit * 3 // 4))
 
-    def _drop_points_from(self, step: int) -> None:
-        index = bisect_left(self.steps, step)
-        del self.steps[index:]
-        del self.values[index:]
+    def _begin_steps_of_process(self, step: int) -> None:
+        points = self._list_points() if self.axis == "step" else []
+        kept_count, self._first_epoch = locate_restart(points, step) if points else (0, 0)
+        self._set_points(points[:kept_count])
+        self.axis = "step"
+
+    def _list_points(self) -> list[CurvePoint]:
+        return list(map(CurvePoint, self.epochs, self.steps, self.values))
+
+    def _set_points(self, points: Sequence[CurvePoint]) -> None:
+        self.epochs = array("Q", [point.epoch for point in points])
+        self.steps = array("Q", [point.step for point in points])
+        self.values = array("d", [point.value for point in points])
 
 
 class MetricHistory:
@@ -156,11 +168,10 @@ def read_curves(content: bytes) -> tuple[list[Curve], int]:
     """Select curves of one agent's file, as `select_curves` does. Raise `WireError`."""
     try:
         version = msgspec.msgpack.decode(content, type=_StoredFormat).format
-        if version != _FORMAT_VERSION:
+        if version > _FORMAT_VERSION:
             raise WireError(f"the file has format {version}, which only a later version reads")
         stored = msgspec.msgpack.decode(content, type=_StoredCurves)
-        selected, omitted_count = select_curves(stored.curves)
-        return [_unpack_curve(curve) for curve in selected], omitted_count
+        return select_curves(_unpack_curve(curve) for curve in stored.curves if curve.steps)
     except (msgspec.DecodeError, struct.error) as error:
         raise WireError(f"the file is damaged: {error}") from None
 
@@ -176,6 +187,7 @@ def _pack_curve(info: ActorInfo, metric: str, curve: _GrowingCurve) -> _StoredCu
         incarnation=curve.incarnation,
         steps=struct.pack(f"<{count}Q", *curve.steps),
         values=struct.pack(f"<{count}d", *curve.values),
+        epochs=struct.pack(f"<{count}Q", *curve.epochs) if curve.epochs[-1] else b"",
     )
 
 
@@ -190,4 +202,5 @@ def _unpack_curve(stored: _StoredCurve) -> Curve:
         steps=list(struct.unpack(f"<{count}Q", stored.steps)),
         values=list(struct.unpack(f"<{count}d", stored.values)),
         incarnation=stored.incarnation,
+        epochs=list(struct.unpack(f"<{count}Q", stored.epochs)) if stored.epochs else [],
     )

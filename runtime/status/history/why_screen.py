@@ -14,7 +14,7 @@ from runtime.base.messages import encode
 from runtime.base.text.columns import clip, count_columns, wrap
 from runtime.base.text.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
-from runtime.diagnosis.screens import WIDTH, format_why
+from runtime.diagnosis.screens import MAX_SLOW_RANKS, WIDTH, format_why
 from runtime.diagnosis.verdicts import Verdict
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.loop_limits import NOTABLE_SHARE
@@ -22,8 +22,9 @@ from runtime.status.history.non_finite import fold_non_finite_events
 from runtime.status.history.time_records import JobTimes
 from runtime.status.history.time_shares import build_time_document, describe_times
 from runtime.status.records import EndedJob, JobRecord, MissingJob
+from runtime.status.screens import format_copyable_rows, list_progress_rows, to_json_data
 
-_ROUTINE_KINDS = ("start", "exit", "end", "gap")
+_ROUTINE_KINDS = ("start", "exit", "checkpoint", "end", "gap")
 _ALWAYS_SHOWN_KINDS = ("not finite", "thread died")
 """These harm a job without stopping it, so the first of each kind is shown however old it is."""
 _MAX_SHOWN_EVENTS = 10
@@ -47,6 +48,7 @@ class WhyAnswer(NamedTuple):
 def build_document(answer: WhyAnswer) -> dict[str, Any]:
     """Return the document of `why --json`: the verdict's fields, and those about the job."""
     end = answer.end
+    known = end.outcome if isinstance(end, EndedJob) else end
     non_finite = [
         {
             "worker": event.worker,
@@ -64,6 +66,8 @@ def build_document(answer: WhyAnswer) -> dict[str, Any]:
         "name": answer.job.name,
         "stage": "running" if end is None else end.stage,
         "exit_code": end.code if isinstance(end, EndedJob) else None,
+        "last_reports": to_json_data(known.last_reports) if known else [],
+        "checkpoints": to_json_data(known.last_checkpoints) if known else [],
         "non_finite": non_finite,
         "time": build_time_document(answer.times),
         "events": [encode(_drop_waits(event)) for event in answer.events],
@@ -81,11 +85,15 @@ def format_answer(answer: WhyAnswer) -> str:
     """Return the text of `why`, without a line break at its end."""
     lines = [format_why(answer.verdict, f"job {answer.job.job_id} ({answer.job.name})")]
 
+    progress_rows = list_progress_rows(answer.end) if answer.end else []
+    if progress_rows:
+        lines += ["", *format_copyable_rows(progress_rows)]
+
     time_lines = format_times(answer.times, min_lost_share=0)
     if time_lines:
         lines += ["", *time_lines]
 
-    events = _list_notable_events(answer.events)
+    events = _list_notable_events(_drop_repeated_slow_ranks(answer.events, answer.verdict))
     if events:
         lines += ["", "events"]
         lines += _format_events(events)
@@ -129,6 +137,18 @@ def _wrap_between_shares(text: str, width: int) -> list[str]:
         else:
             lines.append(share)
     return [part for line in lines for part in wrap(line, width)]
+
+
+def _drop_repeated_slow_ranks(events: Sequence[JobEvent], verdict: Verdict) -> list[JobEvent]:
+    """Keep only the last event about each slow rank, and none about those of the verdict."""
+    named = {rank.worker for rank in verdict.slow_ranks[:MAX_SLOW_RANKS]}
+    last_events = {event.worker: event for event in events if event.kind == "slow rank"}
+    return [
+        event
+        for event in events
+        if event.kind != "slow rank"
+        or (event.worker not in named and event is last_events[event.worker])
+    ]
 
 
 def _list_notable_events(events: Sequence[JobEvent]) -> list[JobEvent]:

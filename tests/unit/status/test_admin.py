@@ -50,6 +50,7 @@ async def test_the_requests_of_the_released_version_get_the_answers_that_it_read
         "pieces": [["t", 0, 0, "stdout", b"\xff\n"]],
         "positions": {"attempt_0/t/0/stdout.log": 6, "attempt_0/t/0/stdout.log head": ANY},
         "more": False,
+        "is_cut": True,  # Older versions ignore this field.
     }
     assert await ask(host, op="left", within=0) == {"left": []}
     assert await ask(host, op="stop", reason="", force=False) == {"gone": True}

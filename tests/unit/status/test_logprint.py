@@ -51,12 +51,12 @@ def test_as_json_each_line_is_a_document() -> None:
     assert lines[0] == {"host": "h1", "role": "t", "rank": 0, "attempt": 2, "stream": "stderr"}
 
 
-def test_on_a_terminal_the_bars_of_a_running_job_are_drawn_in_place_of_their_samples(
+def test_on_a_terminal_the_bars_of_a_running_job_are_drawn_in_place(
     tmp_path: Path,
 ) -> None:
     folder = tmp_path / "attempt_0" / "t" / "0"
     folder.mkdir(parents=True)
-    (folder / "stderr.log").write_bytes(b"note\n10% [in progress]\n")
+    (folder / "stderr.log").write_bytes(b"note\n")
     (folder / "stderr.bars").write_bytes(b"20%\n")
     query = LogQuery(streams=("stderr", "stderr.bars"))
     out: list[bytes] = []
@@ -74,3 +74,14 @@ def test_on_a_terminal_the_bars_of_a_running_job_are_drawn_in_place_of_their_sam
     (folder / "stderr.bars").unlink()
     ended_bars = read(str(tmp_path), query, batch.positions).pieces
     assert ended_bars == [piece(b"", stream="stderr.bars")]
+
+
+def test_without_a_terminal_a_running_bar_is_printed_once_and_an_ended_one_is_not() -> None:
+    out: list[bytes] = []
+    printer = LogPrinter(out.append)
+    for data, stream in [(b"10%", "stderr"), (b"20%", "stderr"), (b"1/2", "stdout")]:
+        printer.show("", piece(data + b"\n", stream=f"{stream}.bars"))
+    printer.show("", piece(b"2/2\n", stream="stdout"))
+    printer.show("", piece(b"", stream="stdout.bars"))
+    assert printer.end()
+    assert out == [b"[t 0] 2/2\n", b"[t 0] 20% [in progress]\n"]

@@ -87,10 +87,10 @@ def test_a_metric_has_points_only_at_the_steps_at_which_it_was_reported(spec: Wo
             worker.report(accuracy=step / 4)
     points, _ = reader.read_news()
     assert points.keys() == {"loss", "accuracy"}
-    assert points["accuracy"] == [(0, 0, 0.0), (1, 400, 100.0), (2, 800, 200.0)]
-    assert points["loss"] == [(step, step, step / 2) for step in range(1000 - 256, 1000)]
+    assert points["accuracy"] == [(0, 0, 0.0, 0), (1, 400, 100.0, 0), (2, 800, 200.0, 0)]
+    assert points["loss"][-256:] == [(step, step, step / 2, 0) for step in range(1000 - 256, 1000)]
     worker.report(1000, loss=7)
-    assert reader.read_news() == ({"loss": [(1000, 1000, 7.0)]}, [])
+    assert reader.read_news() == ({"loss": [(1000, 1000, 7.0, 0)]}, [])
 
 
 def test_a_point_of_another_writer_is_not_taken_for_a_metrics_own(spec: WorkerSpec) -> None:
@@ -99,7 +99,7 @@ def test_a_point_of_another_writer_is_not_taken_for_a_metrics_own(spec: WorkerSp
     parent.write(1, {"loss": 1.0})
     forked_child.write(1, {"rows": 64})
     parent.write(2, {"loss": 2.0})
-    assert ProgressReader(spec).read_news() == ({"loss": [(1, 2, 2.0)]}, [])
+    assert ProgressReader(spec).read_news() == ({"loss": [(1, 2, 2.0, 0)]}, [])
 
 
 def test_the_most_metrics_with_the_longest_names_all_fit(spec: WorkerSpec) -> None:
@@ -130,3 +130,33 @@ def test_the_first_metric_beyond_the_limit_is_named_once(
     progress.write(3, {"later_loss": 2})
     (message,) = caplog.messages
     assert "'late_loss' and any further ones are dropped" in message
+
+
+@pytest.mark.parametrize("step_count", [300, 40_000])
+def test_a_loop_that_outruns_the_agent_keeps_the_ends_and_extremes_of_each_epoch(
+    spec: WorkerSpec, step_count: int
+) -> None:
+    progress = ProgressFile(spec)
+    odd_values = {77: 50.0, 78: math.inf, 79: -50.0}
+    for epoch in range(3):
+        for step in range(step_count):
+            progress.write(step, {"loss": odd_values.get(step, epoch + 1 / (step + 1))})
+    points = ProgressReader(spec).read_news()[0]["loss"]
+    assert [point.number for point in points] == sorted({point.number for point in points})
+    places = {(point.epoch, point.step) for point in points}
+    for epoch in range(3):
+        assert {(epoch, step) for step in (0, 77, 78, 79, step_count - 1)} <= places
+
+
+def test_each_metric_counts_its_own_epochs(spec: WorkerSpec) -> None:
+    worker = Worker(spec)
+    for epoch in range(2):
+        for step in range(2):
+            worker.report(10 + 2 * epoch + step, loss=1)
+            worker.report(loss=2)
+        for step in range(2):
+            worker.report(step, eval_loss=1)
+        worker.report(accuracy=1)
+    points, _ = ProgressReader(spec).read_news()
+    epochs = {name: [point.epoch for point in points[name]] for name in points}
+    assert epochs == {"loss": [0] * 8, "eval_loss": [0, 0, 1, 1], "accuracy": [0, 1]}

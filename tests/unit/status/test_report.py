@@ -6,7 +6,7 @@ import os
 import signal
 from dataclasses import replace
 from datetime import datetime
-from unicodedata import combining, east_asian_width
+from unicodedata import category, combining, east_asian_width
 
 import pytest
 from hypothesis import given
@@ -186,10 +186,12 @@ def test_progress_names_who_is_waited_for() -> None:
 
 
 def shown_width(line: str) -> int:
-    return sum(2 if east_asian_width(c) in "WF" else 0 if combining(c) else 1 for c in line)
+    visible = [c for c in line if category(c) != "Cf"]
+    return sum(2 if east_asian_width(c) in "WF" else 0 if combining(c) else 1 for c in visible)
 
 
-_TEXT = st.text(st.characters(exclude_categories=["Cs"]))
+# Unassigned characters are left out, since Python before 3.12 gives them a wrong width.
+_TEXT = st.text(st.characters(exclude_categories=["Cs", "Cn"]))
 _FAILURE = st.builds(
     died,
     role=st.text("abc", min_size=1, max_size=60),
@@ -224,7 +226,7 @@ def test_no_line_is_wider_than_the_terminal_and_nothing_controls_it(
     text = format_failure_box(outcome, width)
     lines = [line for line in text.split("\n") if not line.startswith("logs ")]
     assert all(shown_width(line) <= max(40, width) for line in lines)
-    assert all(c.isprintable() or c == "\n" for c in text)
+    assert not {"Cc", "Cs", "Zl", "Zp"} & set(map(category, text.replace("\n", "")))
 
 
 def test_lines_that_torch_gave_the_rank_to_are_not_shown_twice() -> None:

@@ -136,8 +136,70 @@ def test_a_file_of_format_1_is_read() -> None:
 
 @pytest.mark.parametrize(
     ("content", "words"),
-    [(b"", "damaged"), (b"\x82\xa6for", "damaged"), (b"\x81\xa6format\x02", "later version")],
+    [(b"", "damaged"), (b"\x82\xa6for", "damaged"), (b"\x81\xa6format\x03", "later version")],
 )
 def test_a_file_that_cannot_be_read_is_refused(content: bytes, words: str) -> None:
     with pytest.raises(WireError, match=words):
         read_curves(content)
+
+
+def make_epochs(epoch_count: int, step_count: int) -> list[ReportedPoint]:
+    """Return points whose value is their epoch, plus a little noise."""
+    dice = random.Random(0)
+    return [
+        ReportedPoint(0, step, epoch + dice.random() / 2, epoch)
+        for epoch in range(epoch_count)
+        for step in range(step_count)
+    ]
+
+
+@pytest.mark.parametrize(("epoch_count", "step_count"), [(3, 5000), (200, 50), (5000, 2)])
+def test_a_thinned_curve_keeps_its_epochs_while_they_fit(epoch_count: int, step_count: int) -> None:
+    points = make_epochs(epoch_count, step_count)
+    points[777] = points[777]._replace(value=-9.0)
+    points[778] = points[778]._replace(value=math.inf)
+    history = MetricHistory()
+    for start in range(0, len(points), 100):
+        history.add(describe_worker(), 0, {"loss": points[start : start + 100]})
+    [curve] = read_all(history)
+    kept = curve.list_points()
+    assert len(kept) <= MAX_POINTS
+    for point in (points[0], points[777], points[778], points[-1]):
+        assert (point.epoch, point.step, point.value) in kept
+    assert len(set(curve.epochs)) >= min(epoch_count, 100)
+    if epoch_count < MAX_POINTS / 2:
+        assert set(curve.epochs) == set(range(epoch_count))
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize(
+    ("point_count", "first_step", "expected"),
+    [
+        (7, 1, [(0, 0), (0, 1), (0, 2), (0, 3), (1, 0), (1, 1)]),
+        (8, 0, [(epoch, step) for epoch in (0, 1) for step in range(4)] + [(2, 0)]),
+    ],
+)
+def test_a_restart_replaces_only_steps_of_an_unfinished_epoch(
+    point_count: int, first_step: int, expected: list[tuple[int, int]], has_moved: bool
+) -> None:
+    hosts = [MetricHistory(), MetricHistory()]
+    hosts[0].add(describe_worker(), 0, {"loss": make_epochs(2, 4)[:point_count]})
+    hosts[has_moved].add(describe_worker(), 1, {"loss": make_points([first_step], 9.0)})
+    [curve] = join_curves(read_all(hosts[0]) + read_all(hosts[1]))
+    assert [point[:2] for point in curve.list_points()] == expected
+    assert curve.values[-1] == 9
+
+
+def test_several_values_at_one_step_all_stay() -> None:
+    history = MetricHistory()
+    points = [ReportedPoint(number, 4, value) for number, value in enumerate([1.0, 50.0, 2.0])]
+    history.add(describe_worker(), 0, {"loss": points})
+    assert read_all(history)[0].values == [1, 50, 2]
+
+
+def test_a_high_rank_is_read_if_it_has_an_extreme() -> None:
+    history = MetricHistory()
+    for rank in range(16):
+        value = {9: 50.0, 11: math.nan, 13: -50.0}.get(rank, 1.0)
+        history.add(describe_worker(rank), 0, {"loss": make_points([1], value)})
+    assert sorted(curve.rank for curve in read_all(history)) == [0, 1, 2, 3, 9, 11, 13]

@@ -1,6 +1,6 @@
 """The order of the dashboard's charts, and which are left out."""
 
-from runtime.dashboard.history import build_charts
+from runtime.dashboard.charts import build_charts
 from runtime.status.history.curves import Curve, JobCurves
 
 

@@ -1,0 +1,103 @@
+// Show the logs of one attempt of the worker whose panel is open.
+
+import { fetchDocument } from "./api.js";
+import { byId, makeText, renderIfChanged, setTextOrHide } from "./dom.js";
+import { formatTime } from "./format.js";
+import { LogView } from "./log_view.js";
+
+/** The worker whose logs are shown, as the overview describes it, or null. */
+let worker = null;
+/** The attempt that the user has chosen. With null, each new attempt is shown. */
+let chosenAttempt = null;
+let shownAttempt = null;
+let viewsByFile = new Map();
+/** When the logs were last fetched, in seconds since the epoch. */
+let fetchedAt = null;
+/** These count the requests, so that a late answer does not replace a newer one. */
+let askedCount = 0;
+let answeredCount = 0;
+
+/** Show the logs of a worker, or of none. `attempt` may be null. */
+export function selectLogs(newWorker, attempt) {
+  chosenAttempt = attempt;
+  shownAttempt = null;
+  answeredCount = askedCount;
+  clearViews();
+  setTextOrHide(byId("log-problem"), "");
+  setTextOrHide(byId("log-note"), "");
+  updateLogWorker(newWorker);
+  refreshLogs();
+}
+
+export function updateLogWorker(newWorker) {
+  worker = newWorker;
+  const count = worker === null ? 0 : Math.max(worker.restart_count, chosenAttempt ?? 0) + 1;
+  const select = byId("log-attempt");
+  select.hidden = count < 2;
+  renderIfChanged(select, count, () => {
+    const labels = Array.from({ length: count }, (_, number) => `attempt ${number}`);
+    return labels.map((label) => makeText("option", "", label));
+  });
+  select.selectedIndex = shownAttempt ?? chosenAttempt ?? count - 1;
+}
+
+export function handleAttemptChoice() {
+  selectLogs(worker, byId("log-attempt").selectedIndex);
+}
+
+export async function refreshLogs() {
+  if (worker === null) {
+    return;
+  }
+  // A restart must not take away the lines that the user is reading.
+  const isReading = [...viewsByFile.values()].some((view) => !view.isFollowing);
+  const attempt = isReading ? shownAttempt : chosenAttempt;
+  const query = attempt === null ? { worker: worker.name } : { worker: worker.name, attempt };
+  askedCount += 1;
+  const number = askedCount;
+  const answer = await fetchDocument("log.json", query);
+  if (number <= answeredCount) {
+    return;
+  }
+  answeredCount = number;
+  if (answer.data === null) {
+    const age = fetchedAt === null ? "" : `This is the log as of ${formatTime(fetchedAt)}. `;
+    setTextOrHide(byId("log-problem"), age + answer.problem);
+    viewsByFile.forEach((view) => view.update(view.end, false));
+    return;
+  }
+  setTextOrHide(byId("log-problem"), "");
+  const hasEnded = ["exited", "failed"].includes(worker.state);
+  renderLogs(answer.data, answer.data.attempt >= worker.restart_count && !hasEnded);
+  fetchedAt = Date.now() / 1000;
+}
+
+function renderLogs({ attempt, is_found, logs }, isLive) {
+  const files = new Set(logs.map((log) => log.file));
+  if (attempt !== shownAttempt) {
+    clearViews();
+    shownAttempt = attempt;
+    byId("log-attempt").selectedIndex = attempt;
+  }
+  for (const [file, view] of viewsByFile) {
+    if (!files.has(file)) {
+      view.update({ file, start: 0, end: 0, size: 0, parts: [], bars: "" }, isLive);
+    }
+  }
+  logs.forEach((log, index) => {
+    if (!viewsByFile.has(log.file)) {
+      const view = new LogView({ worker: worker.name, attempt, file: log.file });
+      viewsByFile.set(log.file, view);
+      byId("log").insertBefore(view.node, byId("log").children[index] ?? null);
+    }
+    viewsByFile.get(log.file).update(log, isLive);
+  });
+  const note = is_found ? "This attempt has printed nothing." : "No log of this attempt was found.";
+  setTextOrHide(byId("log-note"), viewsByFile.size === 0 ? note : "");
+}
+
+function clearViews() {
+  viewsByFile = new Map();
+  fetchedAt = null;
+  byId("log").replaceChildren();
+}

@@ -1,20 +1,25 @@
 """Cut the sequences in a micro-batch of dynamic batching, and leave its other columns whole.
 
-A column counts as a sequence if it is as wide as the token ids. An image or a sound may have that
-width by chance, which shows in its width in other batches.
+Unless the program lists the sequences, a column counts as one if it is as wide as the token ids.
+Other data may have that width too. Integers show that by what lies behind the cut, and an image or
+a sound by its width in other batches.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
+import numpy as np
+import torch
+
 from runtime.base.logs import warn_once
-from runtime.cluster.columns import is_pandas, is_tensordict, truncate
+from runtime.cluster.columns import is_pandas, is_tensordict, split_into_columns, truncate
 from runtime.cluster.jagged import is_jagged
+from runtime.errors import MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +44,15 @@ _width_matches: defaultdict[tuple[Any, ...], set[bool]] = defaultdict(set)
 class SequenceCutter:
     """Cuts the micro-batches of `batch`, whose column `input_key` has the sequences in `dim`."""
 
-    def __init__(self, batch: Mapping[str, Any], input_key: str, dim: int) -> None:
+    def __init__(
+        self, batch: Mapping[str, Any], input_key: str, dim: int, listed: Collection[str] | None
+    ) -> None:
+        for name in listed or ():
+            if name not in batch:
+                hint = suggest_name(str(name), list(map(str, batch)), quoted=True)
+                raise MisuseError(f"sequence_keys has {name!r}, which is no column{hint}")
+        self._batch = batch
+        self._listed = listed
         self._input_key = input_key
         self._dim = dim
         self._width = batch[input_key].shape[dim]
@@ -47,6 +60,8 @@ class SequenceCutter:
 
     def cut(self, name: str, column: Any, length: int) -> Any:
         """Return a column cut to `length` if it holds sequences, and else as it is."""
+        if self._listed is not None and name not in (*self._listed, self._input_key):
+            return column
         if is_tensordict(column) and column.ndim <= self._dim:
             return column.named_apply(partial(self._cut_entry, name, length), nested_keys=True)
         return self._cut_entry(name, length, (), column)
@@ -58,19 +73,62 @@ class SequenceCutter:
             return value
         if is_jagged(value):
             return value
+        has_width = value.shape[self._dim] == self._width
+        if column in (self._listed or ()):
+            return truncate(value, self._dim, length) if has_width else value
         # Leave the columns of images whole, unless the input itself is such a column. Then the
         # images' patches are the sequences, and their masks must be cut with them.
         if path[-1] in _IMAGE_NAMES and self._input_key not in _IMAGE_NAMES:
             return value
 
-        has_width = value.shape[self._dim] == self._width
         matches = _width_matches[self._batch_kind, path]
         matches.add(has_width)
         if len(matches) > 1:
             self._warn_of_chance(path)
         if not has_width:
             return value
+        self._refuse_to_cut_off_values(path, value, length)
         return truncate(value, self._dim, length)
+
+    def _refuse_to_cut_off_values(self, path: tuple[Any, ...], value: Any, length: int) -> None:
+        """Raise `MisuseError` if `value` has integers behind `length` that are not padding."""
+        if is_tensordict(value):
+            for key, entry in split_into_columns(value).items():
+                self._refuse_to_cut_off_values((*path, key), entry, length)
+            return
+        if self._dim == 0 or length >= self._width or not _has_integers(value):
+            return
+        tail = self._take_tail(value, length)
+        # Try a single pad value first, which is both the usual case and the fastest comparison.
+        if 0 in tail.shape or (tail == tail[0, 0]).all():
+            return
+        if (tail == tail[:, :1]).all() or self._is_tail_of_all_rows(path, tail, length):
+            return
+        name = ".".join(map(str, path))
+        raise MisuseError(
+            f"dynamic batching cuts these rows to {length} positions, but {name!r} has more than "
+            "padding behind those. If it is padded on the left, pad on the right. Otherwise list "
+            "the columns to cut in dynamic_batching_args, as in "
+            f"'sequence_keys': [{self._input_key!r}, 'attention_mask']. The others stay whole"
+        )
+
+    def _is_tail_of_all_rows(self, path: tuple[Any, ...], tail: Any, length: int) -> bool:
+        """Return whether the rows of `tail` end as the first and the last row of the shard do."""
+        column = self._batch[path[0]]
+        for key in path[1:]:
+            column = column.get(key)
+        # A single row has no other to be compared with, so accept only the positions themselves.
+        if len(column) == 1:
+            return bool(tail.flatten().tolist() == list(range(length, self._width)))
+        outer_rows = (column[:1], column[-1:])
+        return all((tail == self._take_tail(row, length)).all() for row in outer_rows)
+
+    def _take_tail(self, value: Any, length: int) -> Any:
+        """Return a view of what lies behind the cut, with the sequence as dimension 1."""
+        # Compare with numpy where possible, which takes a fraction of torch's time on one core.
+        if type(value) is torch.Tensor and value.is_cpu:
+            value = value.numpy()
+        return value.swapaxes(1, self._dim)[:, length:]
 
     def _warn_of_chance(self, path: tuple[Any, ...]) -> None:
         name = ".".join(map(str, path))
@@ -80,3 +138,12 @@ class SequenceCutter:
             "its width differs from that in other batches. If it has no value for each token, "
             "keep it whole as a list of its rows: list(tensor)",
         )
+
+
+def _has_integers(value: Any) -> bool:
+    """Return whether `value` is a dense tensor or an array of integers or booleans."""
+    if isinstance(value, np.ndarray):
+        return value.dtype.kind in "biu"
+    if not isinstance(value, torch.Tensor) or value.layout != torch.strided or value.is_meta:
+        return False
+    return not (value.is_floating_point() or value.is_complex())

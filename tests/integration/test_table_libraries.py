@@ -77,7 +77,18 @@ def test_tensordicts_are_columns():
     assert (again["turns"], again["policy"]) == (rollouts["turns"], ["v4", "v4"])
     assert batch.to_device("meta")["rollouts"]["extra", "logprobs"].is_meta
 
-    (shard,), order = batch.shard_by_batch_size(1, dynamic_batching_args=LIMITS)
+    (shard,), _ = batch.shard_by_batch_size(
+        1, dynamic_batching_args=LIMITS | {"sequence_keys": ["ids"]}
+    )
+    for micro_batch in shard.make_microbatch_iterator_with_dynamic_shapes():
+        assert micro_batch["rollouts"]["ids"].shape[1] == 4
+    padded = BatchedDataDict(batch, ids=torch.zeros(2, 4))
+    (shard,), _ = padded.shard_by_batch_size(1, dynamic_batching_args=LIMITS)
+    with pytest.raises(MisuseError, match=r"'rollouts\.ids' has more than padding"):
+        list(shard.make_microbatch_iterator_with_dynamic_shapes())
+
+    limits = LIMITS | {"sequence_keys": ["ids", "rollouts"]}
+    (shard,), order = batch.shard_by_batch_size(1, dynamic_batching_args=limits)
     micro = list(shard.make_microbatch_iterator_with_dynamic_shapes())
     joined = BatchedDataDict.from_batches(micro, {("rollouts", "ids"): -1}).reorder_data(order)
     assert joined["rollouts"]["ids"].tolist() == [[0, 1, 2], [4, -1, -1]]

@@ -1,9 +1,10 @@
 """Dynamic batching cuts sequences, and leaves images and lists whole."""
 
+import numpy as np
 import pytest
 import torch
 
-from runtime import BatchedDataDict
+from runtime import BatchedDataDict, MisuseError
 from runtime.base.logs import warn_once
 from runtime.cluster import sequences
 
@@ -50,3 +51,38 @@ def test_a_list_of_rows_stays_whole():
 def test_features_of_tokens_are_cut_quietly_under_any_name(caplog):
     assert cut(8, image_embeds=torch.rand(2, 8, 3))["image_embeds"].shape == (1, 2, 3)
     assert not caplog.text
+
+
+def cut_pairs(second, shard_count=1, **settings):
+    """Return the shapes of `second` in the micro-batches of a row of two tokens and one of six."""
+    ids = torch.tensor([[5, 6, 0, 0, 0, 0], [1, 2, 3, 4, 5, 6]])
+    batch = BatchedDataDict(ids=ids, second=second, lengths=[2, 6])
+    limits = {"max_tokens_per_microbatch": 6, "input_key": "ids", "input_lengths_key": "lengths"}
+    shards, _ = batch.shard_by_batch_size(shard_count, dynamic_batching_args=limits | settings)
+    return sorted(
+        micro_batch["second"].shape[1]
+        for shard in shards
+        for micro_batch in shard.get_batch(0).make_microbatch_iterator_with_dynamic_shapes()
+    )
+
+
+@pytest.mark.parametrize("shard_count", [1, 2])
+@pytest.mark.parametrize("convert", [torch.tensor, np.array])
+def test_only_padding_is_cut_from_integers(convert, shard_count):
+    labels = [[5, 6, -100, -100, -100, -100], [1, 2, 3, 4, 5, 6]]
+    for padded in (labels, [list(range(6))] * 2):
+        assert cut_pairs(convert(padded), shard_count) == [2, 6]
+
+    rejected = [[1, 2, 3, 4, 5, 6], [5, 6, 0, 0, 0, 0]]
+    left_padded = [[0, 0, 0, 0, 5, 6], [1, 2, 3, 4, 5, 6]]
+    for tokens in map(convert, (rejected, left_padded)):
+        with pytest.raises(MisuseError, match=r"'second' has more than padding.*sequence_keys"):
+            cut_pairs(tokens, shard_count)
+        assert cut_pairs(tokens, shard_count, sequence_keys=["ids"]) == [6, 6]
+        assert cut_pairs(tokens, shard_count, sequence_keys=["second"]) == [2, 6]
+
+
+@pytest.mark.parametrize(("keys", "words"), [("second", "a list"), (["secnod"], "'second'")])
+def test_a_wrong_list_of_sequences_is_refused(keys, words):
+    with pytest.raises(MisuseError, match=words):
+        cut_pairs(torch.ones(2, 6), sequence_keys=keys)

@@ -1,7 +1,7 @@
 """Tell whether a loader of accelerate, Lightning or torch is reading a dataset.
 
 They announce themselves in no way, and may read through a dataset of the user's, so only the call
-stack shows them. It is looked at once for each loop, and in dynamic mode once for each shard.
+stack shows them. It is looked at once for each loop, and in dynamic mode twice for each shard.
 """
 
 from __future__ import annotations
@@ -23,6 +23,11 @@ _DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
 _READ_AHEAD_CLASS_NAME = "DataLoaderShard"
 _TORCH_FETCH_NAME = "_IterableDatasetFetcher.fetch"
 _LIGHTNING_FETCH_NAME = "_PrefetchDataFetcher.__next__"
+_TRAINER_MODULES = {
+    "transformers.trainer",
+    "lightning.pytorch.trainer.trainer",
+    "pytorch_lightning.trainer.trainer",
+}
 
 
 def refuse_second_sharding(cursor: Cursor) -> None:
@@ -52,6 +57,17 @@ def is_called_by_accelerate() -> bool:
     if "accelerate" not in sys.modules:
         return False
     return bool(_list_calling_classes() & {_DISPATCHING_CLASS_NAME, _READ_AHEAD_CLASS_NAME})
+
+
+def is_accelerator_made() -> bool:
+    """Return whether the program has made an `Accelerator`."""
+    state = sys.modules.get("accelerate.state")
+    return state is not None and bool(state.is_initialized())
+
+
+def is_called_by_trainer() -> bool:
+    """Return whether the caller runs for the Trainer of transformers or of Lightning."""
+    return not _TRAINER_MODULES.isdisjoint(_list_calling_modules())
 
 
 def is_loader_holding_samples() -> bool:

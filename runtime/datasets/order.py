@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from runtime.base.hashing import stable_hash
-from runtime.datasets.permutation import mix_bits
+from runtime.datasets.permutation import Permutation, mix_bits
 
 
 @lru_cache(8)
@@ -46,6 +46,19 @@ class Window:
         """Return the numbers in the dataset of the samples at these positions."""
         start = self.positions.start
         return [self.numbers.item(position - start) for position in positions]
+
+
+@dataclass(frozen=True, eq=False)
+class WholeWindow:
+    """All shards, shuffled together. Unlike a `Window`, it takes no time or memory to make."""
+
+    places: range
+    positions: range
+    permutation: Permutation
+
+    def find_numbers(self, positions: Sequence[int]) -> list[int]:
+        """Return the numbers in the dataset of the samples at these positions."""
+        return self.permutation.look_up(positions)
 
 
 class EpochOrder:
@@ -100,6 +113,13 @@ class EpochOrder:
         if self._seed is not None:
             numbers = numbers[_sort_by_hash(len(numbers), self._seed, self.epoch, first)]
         return Window(places, positions, numbers)
+
+    def make_whole_window(self) -> WholeWindow:
+        """Return the window of all shards."""
+        assert self._seed is not None
+        total = self.find_start(len(self.shards))
+        permutation = Permutation(total, self._seed, self.epoch)
+        return WholeWindow(range(len(self.shards)), range(total), permutation)
 
     def _list_numbers(self, place: int) -> NDArray[np.int64]:
         first = self.shards[place] * self._size

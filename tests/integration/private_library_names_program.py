@@ -77,7 +77,7 @@ def check_accelerate_without_its_function(patch):
     patch.setattr(accelerate.utils, "gather", accelerate.utils.gather.__wrapped__)
     with expect_off("prepare_data_loader", accelerating):
         accelerating.wrap_accelerate()
-    dataset = runtime.data.loader(SAMPLES, batch_size=2).dataset
+    dataset = runtime.ShardedDataset(SAMPLES)
     with expect_refusal("accelerate", "prepare_data_loader"):
         list(accelerate.data_loader.IterableDatasetShard(dataset))
 

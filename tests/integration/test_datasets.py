@@ -58,8 +58,11 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("mode", ["ordered", "dynamic"])
+# Dynamic mode refuses a plain `DataLoader`, which reads ahead.
+@pytest.mark.parametrize(
+    ("way", "mode"),
+    [(way, "ordered") for way in WAYS] + [(way, "dynamic") for way in WAYS if way != "plain"],
+)
 def test_a_resume_goes_on_at_the_right_sample(way, mode):
     source = WAYS[way](dataset := ShardedDataset("n", mode=mode))
     epochs = flat(source), flat(source)

@@ -18,7 +18,7 @@ def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
         if "TORCHELASTIC_RUN_ID" in os.environ and "RUNTIME_ROLE" not in os.environ:
             runtime.init()
         registry = runtime.DatasetRegistry()
-        registry.register("all", "hub", "jsonl")
+        registry.register("all", "hub", "jsonl", split="all", seed=1)
         registry.register("train", "hub", "jsonl", split="train", shuffle=True)
         both = runtime.data.blend(["train", range(100, 106)], [0.7, 0.3], shuffle=True)
         loader = runtime.data.loader(both, global_batch_size=4, num_workers=1)
@@ -39,7 +39,7 @@ def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
         shell(f"{torchrun} --nproc-per-node 2 train.py resume"),
     ]
     for output in outputs:
-        assert output.count("dataset 'all': its files are of several splits") == 1, output
+        assert output.count("dataset 'all': seed=1 has no effect") == 1, output
         assert output.count("dataset 'train': 14 samples in 1 file (train.jsonl); left") == 1
         assert output.count("an epoch of the blend has 20 samples") == 1
     batches = " ".join(re.findall(r"saw \[(.*)\]", "".join(outputs)))
@@ -57,7 +57,7 @@ def test_braces_and_splits_on_s3(s3):
 
     assert read("hub", split="train") == read("hub/train/{00..11}.txt") == keys[:12]
     assert read("hub/*/0*.txt", split="test") == keys[12:]
-    assert read("hub/{train,test}") == keys
+    assert read("hub/{train,test}", split="all") == keys
     with pytest.raises(DatasetError, match=r"lacks 1 of its 13 members: s3://.*/12\.txt"):
         read("hub/train/{00..12}.txt")
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from runtime.datasets.order import Window
+from runtime.datasets.order import WholeWindow, Window
 
 _AHEAD_BYTES = 32 << 20
 _MAX_AHEAD_SAMPLES = 32_768
@@ -22,7 +22,7 @@ _SAMPLES_BEFORE_PREDICTING = 128
 class ReadAhead:
     """Follows the reads of one window, whose samples have about `sample_bytes` each."""
 
-    def __init__(self, window: Window, sample_bytes: int) -> None:
+    def __init__(self, window: Window | WholeWindow, sample_bytes: int) -> None:
         self._window = window
         self._ahead_samples = min(_MAX_AHEAD_SAMPLES, _AHEAD_BYTES // max(1, sample_bytes))
         self._fetched_blocks = _count_fetched_blocks()

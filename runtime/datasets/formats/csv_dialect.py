@@ -41,13 +41,21 @@ class _Reading(NamedTuple):
 
 
 def split_rows(
-    lines: Iterable[str], delimiter: str, quoting: bool, kept_width: int | None = None
+    lines: Iterable[str],
+    delimiter: str,
+    quoting: bool,
+    kept_width: int | None = None,
+    *,
+    skips_spaces: bool = False,
 ) -> Iterator[list[str]]:
     """Yield the rows. Spreadsheets leave empty ones, so those need `kept_width` cells to count."""
     if csv.field_size_limit() < LONGEST_ROW:
         csv.field_size_limit(LONGEST_ROW)
     rule: Any = csv.QUOTE_MINIMAL if quoting else csv.QUOTE_NONE
-    for row in csv.reader(lines, delimiter=delimiter, quoting=rule, strict=True):
+    rows = csv.reader(
+        lines, delimiter=delimiter, quoting=rule, skipinitialspace=skips_spaces, strict=True
+    )
+    for row in rows:
         if row and (len(row) == kept_width or not is_empty(row)):
             yield row
 

@@ -1,10 +1,9 @@
-"""Read text in any encoding and with any line ends, and keep count of rows and bytes."""
+"""Read text with any line ends, and keep count of rows and bytes."""
 
 from __future__ import annotations
 
 import codecs
 import io
-import json
 import re
 from collections.abc import Iterator
 
@@ -16,10 +15,8 @@ LONGEST_ROW = 64 << 20
 BLANK = " \t\r\n\ufeff\x1a\xa0"
 """The characters that count as blank: white space, the byte order mark and DOS's end mark."""
 
-_ENCODINGS_WITH_BOM = ("utf-8", "utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
-"""The encodings that a byte order mark reveals. utf-32-le precedes utf-16-le: they begin alike."""
-
 _LINE_END_DETECTION_BYTES = 1 << 16
+_ENCODING_ADVICE = "save it as UTF-8, or register it with encoding=, such as 'cp1252' or 'utf-16'"
 
 
 class _BorrowedText(io.TextIOWrapper):
@@ -35,28 +32,39 @@ def open_text(scan: FileScan, start: int | None) -> tuple[io.TextIOWrapper, int]
     Wrong bytes become surrogates, so they fail when their row is encoded again to measure it.
     """
     if start is None:
-        scan.decoding["encoding"], start = _detect_encoding(scan)
+        scan.decoding["encoding"], start = _read_byte_order_mark(scan)
     scan.file.seek(start)
     return _BorrowedText(scan.file, scan.decoding["encoding"], "surrogateescape", newline=""), start
 
 
-def _detect_encoding(scan: FileScan) -> tuple[str, int]:
-    """Return the file's encoding, and the length of its byte order mark."""
-    head = scan.read_head(4)
-    for encoding in _ENCODINGS_WITH_BOM:
-        byte_order_mark = "\ufeff".encode(encoding)
-        if head.startswith(byte_order_mark):
-            return encoding, len(byte_order_mark)
+def _read_byte_order_mark(scan: FileScan) -> tuple[str, int]:
+    """Return the codec for `encoding=` or UTF-8, and the length of the file's byte order mark.
 
-    declared_encoding = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name
-    if declared_encoding.startswith("utf"):
-        return json.detect_encoding(head), 0
-    return declared_encoding, 0
+    Rows are decoded one by one, so the codec must neither expect nor write such a mark.
+    """
+    head = scan.read_head(4)
+    if head.startswith(codecs.BOM_UTF8):
+        return "utf-8", len(codecs.BOM_UTF8)
+
+    encoding = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name.removesuffix("-sig")
+    if not encoding.startswith(("utf-16", "utf-32")):
+        # Refuse wide characters here, since a parser would only report them as wrong syntax.
+        if b"\0" in head or head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            raise scan.make_error(f"is not {encoding}; {_ENCODING_ADVICE}", 1)
+        return encoding, 0
+
+    has_byte_order = encoding.endswith(("-le", "-be"))
+    byte_orders = [encoding] if has_byte_order else [f"{encoding}-le", f"{encoding}-be"]
+    for codec in byte_orders:
+        mark = "\ufeff".encode(codec)
+        if head.startswith(mark):
+            return codec, len(mark)
+    return byte_orders[0], 0
 
 
 def _detect_cr_line_ends(scan: FileScan) -> bool:
     """Return whether most lines at the file's beginning end with a CR alone."""
-    encoding, _ = _detect_encoding(scan)
+    encoding, _ = _read_byte_order_mark(scan)
     head = scan.read_head(_LINE_END_DETECTION_BYTES).decode(encoding, "replace")
     lone_returns = len(re.findall(r"\r(?![\r\n])", head))
     return lone_returns > head.count("\n")
@@ -64,11 +72,7 @@ def _detect_cr_line_ends(scan: FileScan) -> bool:
 
 def make_encoding_error(scan: FileScan, row: int) -> DatasetError:
     """Return the error for a row that is not in the file's encoding."""
-    if scan.decoding["encoding"].startswith(("utf-16", "utf-32")):
-        advice = "if it is text at all, save it as UTF-8"
-    else:
-        advice = "save it as UTF-8, or register it with encoding=, such as 'cp1252'"
-    return scan.make_error(f"is not {scan.decoding['encoding']}; {advice}", row)
+    return scan.make_error(f"is not {scan.decoding['encoding']}; {_ENCODING_ADVICE}", row)
 
 
 class LineReader:
@@ -96,7 +100,7 @@ class LineReader:
                 self.row = next_row
                 self.end += len(line.encode(encoding))
                 if "\0" in line:
-                    raise self.make_error("has zero bytes; is this text?")
+                    raise self.make_error(f"has zero bytes. If it is text, {_ENCODING_ADVICE}")
                 if len(line) == LONGEST_ROW:
                     raise self.make_error(f"has more than {LONGEST_ROW >> 20} MiB; is this text?")
                 if self.ends_with_cr or line[-1] == "\n":

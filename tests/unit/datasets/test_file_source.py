@@ -65,7 +65,7 @@ def test_the_order_is_the_released_one(folder, shard_size, mix, seed, epoch):
 def test_the_order_with_the_default_sizes_is_the_released_one(tmp_path):
     write_numbers(tmp_path, a=range(175_001))
     DatasetRegistry().register("d", tmp_path, "jsonl", shuffle=True, seed=42)
-    samples = list(ShardedDataset("d", 2, batch_size=512, rank=3, world_size=64))
+    samples = list(ShardedDataset("d", 2, mix=16, batch_size=512, rank=3, world_size=64))
     assert hashlib.sha256(str(samples).encode()).hexdigest()[:16] == "6cab8ed86d72c6a7"
 
 
@@ -76,7 +76,7 @@ def test_a_released_position_goes_on(folder):
     assert list(dataset) == RELEASED_REST
 
 
-def test_swapped_middle_files_void_a_position_and_an_edited_one_warns(tmp_path, caplog):
+def test_swapped_or_edited_middle_files_void_a_position(tmp_path):
     def open_anew(name):
         DatasetRegistry().register(name, tmp_path, "jsonl")
         return ShardedDataset(name)
@@ -89,5 +89,5 @@ def test_swapped_middle_files_void_a_position_and_an_edited_one_warns(tmp_path, 
         open_anew("swapped").load_state_dict(state)
 
     write_numbers(tmp_path, b=[2], c=[9])
-    open_anew("edited").load_state_dict(state)
-    assert "was edited since this position was saved" in caplog.text
+    with pytest.raises(MisuseError, match="a file that was edited"):
+        open_anew("edited").load_state_dict(state)

@@ -5,9 +5,8 @@ from itertools import islice
 import pytest
 from torch.utils.data import DataLoader
 
-from runtime import DatasetRegistry, ShardedDataset, ShardIterator
+from runtime import DatasetRegistry, MisuseError, ShardedDataset, ShardIterator
 from runtime.base import waits
-from runtime.base.logs import warn_once
 from runtime.coordinator import links
 from runtime.datasets.loading import loader
 
@@ -56,7 +55,7 @@ def reset_first(dataset):
 
 
 @pytest.mark.parametrize(
-    ("make_loader", "is_told"),
+    ("make_loader", "is_refused"),
     [
         (lambda dataset: DataLoader(dataset, 2), True),
         (lambda dataset: DataLoader(dataset, 3), True),  # Only its last batch is at risk.
@@ -67,12 +66,23 @@ def reset_first(dataset):
         (reset_first, False),
     ],
 )
-def test_a_shard_that_is_done_before_its_batch_is_told_once(make_loader, is_told, caplog):
-    warn_once.cache_clear()
-    batches = make_loader(ShardedDataset("rows", mode="dynamic"))
+def test_no_shard_is_done_before_the_loop_has_its_samples(make_loader, is_refused):
+    dataset = ShardedDataset("rows", mode="dynamic")
+    batches = make_loader(dataset)
+    if is_refused:
+        with pytest.raises(MisuseError, match=r"runtime\.data\.loader\("):
+            next(iter(batches))
+        dataset.close()
+        batches = loader(ShardedDataset("rows", mode="dynamic"), 2)
     assert [int(sample) for batch in batches for sample in batch] == SAMPLES
-    assert len(caplog.messages) == is_told
-    assert ("runtime.data.loader(" in caplog.text) == is_told
+
+
+def test_a_look_consumes_nothing_and_a_loop_inside_another_is_refused():
+    batches = loader(ShardedDataset("rows", mode="dynamic"), 3, collate_fn=list)
+    assert next(iter(batches)) == SAMPLES[:3]
+    assert [sample for batch in batches for sample in batch] == SAMPLES
+    with pytest.raises(MisuseError, match="has taken samples from this one"):
+        [list(islice(batches, 2)) for _ in batches]
 
 
 def test_each_acknowledged_shard_counts_as_progress():

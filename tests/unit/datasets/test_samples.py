@@ -208,7 +208,8 @@ def test_a_resume_and_a_second_registration_read_nothing_again(tmp_path):
     assert sample == next(samples)
 
 
-@pytest.mark.parametrize("ending", FORMATS)
+# In a compressed file any edit changes the end, and is refused.
+@pytest.mark.parametrize("ending", [ending for ending in FORMATS if ending != "jsonl.gz"])
 def test_an_edit_that_keeps_size_and_time_gives_no_stale_sample(tmp_path, ending):
     path = register(tmp_path, ending)
     dataset = ShardedDataset("d")
@@ -230,7 +231,7 @@ def test_an_edit_that_keeps_size_and_time_gives_no_stale_sample(tmp_path, ending
     assert list(ShardedDataset("d")) == edited
 
 
-def test_rows_that_move_in_mid_epoch_are_told_and_new_permissions_are_not(tmp_path, caplog):
+def test_rows_that_move_in_mid_epoch_are_refused_and_new_permissions_are_not(tmp_path, caplog):
     path = register(tmp_path, "jsonl")
     samples = iter(ShardedDataset("d"))
     next(samples)
@@ -239,9 +240,10 @@ def test_rows_that_move_in_mid_epoch_are_told_and_new_permissions_are_not(tmp_pa
     assert not caplog.messages
 
     write_rows(path, ROWS[::-1])
-    list(samples)
-    (message,) = caplog.messages
-    assert "rows.jsonl was written while it is being read" in message
+    with pytest.raises(DatasetError, match="rows would be repeated or missed"):
+        list(samples)
+    with pytest.raises(DatasetError, match="rows would be repeated or missed"):
+        ShardedDataset("d")
 
 
 def test_an_only_line_is_one_sample_if_other_files_have_lists_as_samples(tmp_path, caplog):
@@ -261,9 +263,10 @@ def test_an_only_line_is_one_sample_if_other_files_have_lists_as_samples(tmp_pat
 
 def test_an_edit_that_changes_the_number_of_samples_is_refused(tmp_path):
     path = tmp_path / "lines.txt"
-    path.write_text("a\nb\n")
+    unchanged_end = "line\n" * 1000
+    path.write_text(f"{unchanged_end}a\nb\n{unchanged_end}")
     DatasetRegistry().register("d", path, "text")
-    path.write_text("a b\n")
+    path.write_text(f"{unchanged_end}a b\n{unchanged_end}")
     with pytest.raises(DatasetError, match=r"lines\.txt has changed.*another number of samples"):
         list(ShardedDataset("d"))
 

@@ -28,11 +28,11 @@ def find(paths, format="jsonl", split=None, **options):
 
 
 @pytest.mark.parametrize("paths", [".", "*/*.jsonl", "test train", "{test,train}/*.jsonl"])
-def test_mixed_splits_of_folders_and_patterns_warn(paths):
+def test_mixed_splits_of_folders_and_patterns_are_refused(paths):
     write("train/0.jsonl test/0.jsonl")
-    names, warnings = find(paths)
-    assert names == "test/0.jsonl train/0.jsonl"
-    assert "several splits" in warnings
+    names = "test/0.jsonl train/0.jsonl"
+    with pytest.raises(DatasetError, match=r"several splits.*split='train'"):
+        find(paths)
     assert find(paths, split="train") == ("train/0.jsonl", "")
     for both in ("all", "train+test", ["train", "test"]):
         assert find(paths, split=both) == (names, "")
@@ -42,7 +42,8 @@ def test_files_of_no_split():
     write("a/data.jsonl b/data.jsonl b/train.jsonl c/data.jsonl c/test.jsonl")
     assert find("a", split="train") == ("a/data.jsonl", "")
     assert find("b") == ("b/data.jsonl b/train.jsonl", "")
-    assert "no split (data.jsonl), test (test.jsonl)" in find("c")[1]
+    with pytest.raises(DatasetError, match=r"no split \(data.jsonl\), test \(test.jsonl\)"):
+        find("c")
     names, warnings = find("b", split="train")
     assert names == "b/train.jsonl"
     assert "no split are left out: data.jsonl" in warnings
@@ -63,10 +64,11 @@ def test_a_split_that_is_not_there_is_refused():
         find("a", split="train[:10%]")
 
 
-def test_several_configs_warn_unless_they_are_named():
+def test_several_configs_are_refused_unless_they_are_named():
     write("main/train-00000-of-00001.jsonl socratic/train-00000-of-00001.jsonl")
-    names, warnings = find(".", split="train")
-    assert "several configs, and all are taken: main, socratic" in warnings
+    with pytest.raises(DatasetError, match="several configs: main, socratic"):
+        find(".", split="train")
+    names = "main/train-00000-of-00001.jsonl socratic/train-00000-of-00001.jsonl"
     assert find("main socratic", split="train") == (names, "")
 
 
@@ -85,7 +87,15 @@ def test_a_saved_dataset_gives_the_files_that_its_state_lists():
         find("hard", "arrow")
 
 
-@pytest.mark.parametrize("near", ["b.json", "b.jsonl.1", "b.jsonl.zstd", "b.jsonl.lz4"])
+@pytest.mark.parametrize("other", ["b.json", "b.jsonl.zstd"])
+def test_data_with_another_ending_is_not_left_out(other):
+    write(f"a.jsonl {other}")
+    with pytest.raises(DatasetError, match=f"may be data too: {other}"):
+        find(".")
+    assert find("*.jsonl") == ("a.jsonl", "")
+
+
+@pytest.mark.parametrize("near", ["b.jsonl.1", "b.jsonl.lz4"])
 def test_a_near_ending_is_left_out_with_a_warning(near):
     write(f"a.jsonl {near} a.jsonl.md5 dataset_info.json README.md")
     names, warnings = find(".")
@@ -102,17 +112,27 @@ def test_files_that_are_named_one_by_one_are_taken_quietly():
 def test_json_files_count_where_there_is_no_jsonl():
     write("a.json b.json.gz dataset_infos.json")
     assert find(".") == ("a.json b.json.gz", "")
-    assert "no data are read as samples: dataset_infos.json" in find("*.json")[1]
+    with pytest.raises(DatasetError, match=r"no data: dataset_infos\.json"):
+        find("*.json")
 
 
-def test_doubtful_files_are_taken_with_a_warning():
-    write("v2/a.txt README.txt b.txt b.txt.gz")
+@pytest.mark.parametrize(
+    ("other", "words"),
+    [("README.txt", "no data: README.txt"), ("b.txt.gz", "twice.*b.txt, b.txt.gz")],
+)
+def test_doubtful_files_are_refused_unless_they_are_named(other, words):
+    write(f"b.txt {other}")
+    with pytest.raises(DatasetError, match=words):
+        find(".", "text")
+    assert find(f"b.txt {other}", "text") == (f"b.txt {other}", "")
+
+
+def test_a_link_to_data_is_refused_and_a_file_that_is_listed_twice_counts_once():
+    write("v2/a.txt")
     Path("latest").symlink_to("v2")
-    names, warnings = find(". b.txt", "text")
-    assert names == "README.txt b.txt b.txt.gz latest/a.txt v2/a.txt"
-    assert "read as samples: README.txt" in warnings
-    assert "b.txt, b.txt.gz; latest/a.txt, v2/a.txt" in warnings
-    assert "listed more than once count once: b.txt" in warnings
+    with pytest.raises(DatasetError, match=r"latest/a\.txt, v2/a\.txt"):
+        find(".", "text")
+    assert "listed more than once count once: a.txt" in find("v2 v2/a.txt", "text")[1]
 
 
 def test_every_member_of_a_brace_pattern_must_be_there():

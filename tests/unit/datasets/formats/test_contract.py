@@ -39,10 +39,23 @@ def test_any_way_of_saving_gives_the_same_rows(tmp_path, cells, delimiter, end, 
         line = io.StringIO()
         csv.writer(line, delimiter=delimiter).writerow(row)
         lines.append(line.getvalue()[:-2])
-    assert read(tmp_path, end.join(lines).encode(encoding), "CSV") == rows
+    options = {} if encoding.startswith("utf-8") else {"encoding": encoding}
+    assert read(tmp_path, end.join(lines).encode(encoding), "CSV", quoting=True, **options) == rows
     lines = [json.dumps(row, ensure_ascii=False) for row in rows]
-    assert read(tmp_path, end.join(lines).encode(encoding), "jsonl") == rows
-    assert read(tmp_path, end.join(lines).encode(encoding), "text") == lines
+    assert read(tmp_path, end.join(lines).encode(encoding), "jsonl", **options) == rows
+    assert read(tmp_path, end.join(lines).encode(encoding), "text", **options) == lines
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl", "text"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+def test_another_encoding_needs_its_option(tmp_path, format, encoding):
+    with pytest.raises(DatasetError, match="encoding="):
+        read(tmp_path, '"größer"\n"b"\n'.encode(encoding), format)
+
+
+def test_the_byte_order_mark_tells_the_order_of_utf_16(tmp_path):
+    data = "\ufeffa\nü\n".encode("utf-16-be")
+    assert read(tmp_path, data, "text", encoding="utf-16") == ["a", "ü"]
 
 
 @pytest.mark.parametrize(

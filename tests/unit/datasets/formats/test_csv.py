@@ -3,6 +3,7 @@
 import csv
 import io
 import random
+from contextlib import nullcontext
 
 import pandas as pd
 import pytest
@@ -16,9 +17,9 @@ def texts(rows):
     return [row["text"] for row in rows]
 
 
-def test_rows_that_quotes_join_are_told(read, caplog):
-    assert len(read(SWALLOWING, "a.tsv")) == 2
-    assert "a.tsv, row 3: a quote makes one sample of all lines up to row 5" in caplog.text
+def test_rows_that_quotes_join_are_refused(read):
+    with pytest.raises(DatasetError, match=r"row 3: a quote makes one sample of all .* row 5"):
+        read(SWALLOWING, "a.tsv")
 
 
 @pytest.mark.parametrize(
@@ -31,8 +32,9 @@ def test_rows_that_quotes_join_are_told(read, caplog):
     ],
 )
 def test_rows_joined_between_commas_are_told_from_prose(read, caplog, rows, is_told):
-    read(b"label,text\n" + rows, "a.csv")
-    assert ("a quote makes one sample" in caplog.text) == is_told
+    with pytest.raises(DatasetError, match="a quote makes one") if is_told else nullcontext():
+        read(b"label,text\n" + rows, "a.csv")
+    assert not caplog.text
 
 
 def test_the_option_quoting_settles_it(read, caplog):
@@ -132,6 +134,9 @@ def test_what_a_writer_has_written_is_read_back(read, caplog, write, delimiter):
         is_ambiguous = data.count(b"\n") > 200 or "3,5" in kinds[0]
         is_hidden = len(names) == 1 and delimiter != "," and is_ambiguous
         options = {"delimiter": delimiter} if is_hidden else {}
+        # Lines of a quoted cell that have the delimiter look like rows that a stray quote joins.
+        if delimiter != "," and any("\n" in cell for cells in kinds for cell in cells):
+            options["quoting"] = True
         caplog.clear()
         expected = [dict(zip(names, row, strict=True)) for row in rows]
         assert read(data, "a.csv", **options) == expected, seed
@@ -234,22 +239,36 @@ def test_empty_rows_can_be_kept(read, caplog, write, delimiter):
 
 @pytest.mark.parametrize("delimiter", [",", ";", "\t", "|"])
 @pytest.mark.parametrize("header", ["id, label", '"id", label', "id,  label,"])
-def test_spaces_after_delimiters_stay_in_the_values_and_are_told_once(
-    read, caplog, delimiter, header
-):
+def test_spaces_after_delimiters_give_the_rows_of_the_clean_file(read, caplog, delimiter, header):
     data = f"{header}\n1, yes\n2, no\n".replace(",", delimiter).encode()
-    assert read(data, "a.csv") == [{"id": "1", "label": " yes"}, {"id": "2", "label": " no"}]
-    (message,) = caplog.messages
-    assert "keep such spaces, as in ' yes'" in message
-    assert "value.strip()" in message
+    assert read(data, "a.csv") == [{"id": "1", "label": "yes"}, {"id": "2", "label": "no"}]
+    assert not caplog.text
 
 
-def test_quotes_after_spaces_are_told_to_be_text(read, caplog):
-    assert read(b'"id", "label"\n"1", "yes"\n', "a.csv") == [{"id": "1", '"label"': ' "yes"'}]
-    (message,) = caplog.messages
-    assert "spaces, and the quotes after them" in message
-    with pytest.raises(DatasetError, match="A quote after a space is text"):
-        read(b'id, text\n1, plain\n2, plain\n3, "yes, it is"\n', "a.csv")
+def test_quotes_after_spaces_are_quotes(read):
+    assert read(b'"id", "label"\n"1", " yes"\n', "a.csv") == [{"id": "1", "label": " yes"}]
+    rows = read(b'id, text\n1, plain\n2, plain\n3, "yes, it is"\n', "a.csv")
+    assert texts(rows) == ["plain", "plain", "yes, it is"]
+
+
+@pytest.mark.parametrize("delimiter", ",;")
+def test_a_tsv_with_another_delimiter_needs_its_option(read, delimiter):
+    data = f"id{delimiter}text\n1{delimiter}so\n".encode()
+    with pytest.raises(DatasetError, match=f"has no tab.*delimiter='{delimiter}'"):
+        read(data, "a.tsv")
+    assert read(data, "a.tsv", delimiter=delimiter) == [{"id": "1", "text": "so"}]
+    assert len(read(data, "a.tsv", delimiter="\t")[0]) == 1
+    assert texts(read(b"text\nso, it is\nbye\n", "a.tsv")) == ["so, it is", "bye"]
+
+
+@pytest.mark.parametrize(
+    "heading", [b"Our report\n\n", b'Our report\n""\n', b"# Our report\n", b"```csv\n"]
+)
+def test_a_heading_above_a_single_column_is_refused_unless_it_is_confirmed(read, heading):
+    data = heading + b"text\none\ntwo\n"
+    with pytest.raises(DatasetError, match=r"row 1: .*may be a heading.*columns="):
+        read(data, "a.csv")
+    assert len(read(data, "a.csv", columns=[heading.decode().split("\n")[0]])) == 3
 
 
 @pytest.mark.parametrize(

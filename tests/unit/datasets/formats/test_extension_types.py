@@ -64,11 +64,10 @@ def test_tensors_get_their_shape(read_table, permutation):
     ]
 
 
-@pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"decode": False}, 0)])
-def test_json_stays_text_unless_it_is_asked_for(read_table, caplog, options, warnings):
-    assert read_table(make_tools_table("[1]"), **options) == [{"n": 1, "tools": "[1]"}]
-    assert len(caplog.messages) == warnings
-    assert all("['tools']" in text and "decode=True" in text for text in caplog.messages)
+@pytest.mark.parametrize(("options", "tools"), [({}, [1]), ({"decode": False}, "[1]")])
+def test_json_is_decoded_unless_text_is_asked_for(read_table, caplog, options, tools):
+    assert read_table(make_tools_table("[1]"), **options) == [{"n": 1, "tools": tools}]
+    assert not caplog.text
 
 
 def test_a_column_that_is_left_out_is_not_named(read_table, caplog):

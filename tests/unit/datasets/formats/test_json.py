@@ -37,7 +37,7 @@ def test_the_items_of_an_array_keep_their_types_and_keys(read, caplog, format, i
     ],
 )
 def test_each_layout_gives_its_rows(read, caplog, text, options):
-    assert read(text.encode("utf-16"), "a.jsonl", **options) == ROWS
+    assert read(text.encode("utf-16"), "a.jsonl", encoding="utf-16", **options) == ROWS
     assert not caplog.text
 
 

@@ -80,4 +80,7 @@ def test_warnings_beyond_the_fifth_are_only_counted(caplog, count, rest):
     "sample", [{"columns": 2, "data": "text"}, {"columns": ["a"], "data": [[1]], "question": "?"}]
 )
 def test_a_sample_that_only_resembles_a_data_frame_stays_whole(read, sample):
-    assert read(json.dumps(sample).encode(), "a.json") == [sample]
+    data = json.dumps(sample).encode()
+    assert read(data, "a.jsonl") == read(data, "a.json", lines=True) == [sample]
+    with pytest.raises(DatasetError, match=r"whole file is one JSON object.*lines=True"):
+        read(data, "a.json")

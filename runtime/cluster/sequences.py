@@ -58,6 +58,25 @@ class SequenceCutter:
         self._width = batch[input_key].shape[dim]
         self._batch_kind = (frozenset(batch), input_key, dim)
 
+    def refuse_to_cut_off_tokens(self, mask: Any, length: int) -> None:
+        """Raise `MisuseError` if the attention `mask` shows that a cut would drop tokens."""
+        has_width = getattr(mask, "shape", ())[1:] == (self._width,) and not is_pandas(mask)
+        if not has_width or self._dim != 1 or length >= self._width or not len(mask):
+            return
+        # Look behind the cut first, so that the rest is not read if the padding is on the right.
+        # Of integers, `cut` checks all that lies there, so their last position is enough.
+        is_checked_by_cut = self._listed is None and _has_integers(mask)
+        tail = mask[:, -1] if is_checked_by_cut else mask[:, length:]
+        if tail.max() <= 0:
+            return
+        keeps_padding = (mask[:, :length] == 0).any(1)
+        drops_tokens = (mask[:, length:] > 0).any(1)
+        if (keeps_padding & drops_tokens).any():
+            raise MisuseError(
+                f"dynamic batching cuts these rows to {length} positions, but 'attention_mask' "
+                "shows tokens behind those: pad on the right"
+            )
+
     def cut(self, name: str, column: Any, length: int) -> Any:
         """Return a column cut to `length` if it holds sequences, and else as it is."""
         if self._listed is not None and name not in (*self._listed, self._input_key):

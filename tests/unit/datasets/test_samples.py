@@ -350,7 +350,8 @@ def test_a_large_conversion_without_a_cache_is_refused(tmp_path, cache, monkeypa
         register(tmp_path, "jsonl.gz")
 
 
-def test_many_small_files_need_few_descriptors(tmp_path):
+def test_many_small_files_need_few_descriptors(tmp_path, monkeypatch):
+    monkeypatch.setattr(fetching, "_MAX_OPEN_FILES", 128)
     for number in range(200):
         (tmp_path / f"{number}.txt").write_text(f"{number}\n")
     before = len(os.listdir("/proc/self/fd"))

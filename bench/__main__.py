@@ -25,6 +25,7 @@ PARTS = {
     "coordination": "bench.coordination",
     "hosts": "bench.hosts",
     "rollouts": "bench.rollouts",
+    "map": "bench.mapping",
     "batches": "bench.batches",
     "busy": "bench.busy",
     "long-run": "bench.long_run",

@@ -12,9 +12,12 @@ from bench import common, offline
 
 MONARCH = "Monarch 0.7"
 RAY = "Ray 2.60"
+RAY_DATA = "Ray Data 2.61"
 XOSCAR = "xoscar 0.12"
 _REQUIREMENTS = {
     "ray": "ray==2.60.0",
+    # Without aiohttp, Ray Data cannot resume from its checkpoint.
+    "ray-data": "ray[data]==2.61.0 aiohttp",
     "torchmonarch": "torchmonarch==0.7.0",
     "xoscar": "xoscar==0.12.2",
 }
@@ -24,10 +27,12 @@ def prepare_python(package: str) -> str:
     """Return the Python of the environment for `package`, which is installed at first use."""
     folder = _locate_folder(package)
     python = str(folder / "bin" / "python")
-    if not any(folder.glob(f"lib/*/site-packages/{package}-*.dist-info")):
+    distribution = package.partition("-")[0]
+    if not any(folder.glob(f"lib/*/site-packages/{distribution}-*.dist-info")):
         print(f"  installing {_REQUIREMENTS[package]} into {folder}", file=sys.stderr)
         subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-        install = [python, "-m", "pip", "install", "--quiet", _REQUIREMENTS[package], "numpy"]
+        requirements = [*_REQUIREMENTS[package].split(), "numpy"]
+        install = [python, "-m", "pip", "install", "--quiet", *requirements]
         subprocess.run(install, check=True, stdout=sys.stderr)
     return python
 

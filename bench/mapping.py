@@ -122,7 +122,7 @@ def measure_rows(turns: int = 1) -> list[Row]:
     count = timing.scale_count(5120)
     many = timing.scale_count(1_000_000)
     clean, rays = compare(measure_clean_run, count, [64], turns)
-    killed, rays_killed = compare(measure_killed_run, count, [64, 32], turns)
+    killed, rays_killed = compare(measure_killed_run, count, [32], turns)
     idle, rays_idle = compare(measure_rows_without_work, many, [1000, 10_000], turns)
     return [
         Row("the engines' slots in use", clean, "busy", "% busy", rays),

@@ -47,7 +47,11 @@ def write(block_size: int) -> None:
         size=work.ENGINES, max_tasks_in_flight_per_actor=_BLOCKS_PER_ACTOR
     )
     results = inputs.map_batches(
-        RayEngine, batch_size=block_size, compute=pool, max_concurrency=_BLOCKS_PER_ACTOR
+        RayEngine,
+        batch_size=block_size,
+        compute=pool,
+        max_concurrency=_BLOCKS_PER_ACTOR,
+        num_cpus=1,
     )
     results.write_json(os.path.abspath("out"))
 

@@ -1,0 +1,221 @@
+"""Map inputs to files in a job of threads: failures, resumes, edits and second writers."""
+
+import asyncio
+import json
+import tracemalloc
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+
+from runtime import MisuseError, RoleGroup
+from runtime.calls.calling import failing
+from runtime.data import map_to_files
+from runtime.datasets.map_source import MapSource
+from runtime.datasets.rollouts import calls as prompt_calls
+from runtime.datasets.rollouts import retries
+from runtime.datasets.to_files import mapping
+from runtime.datasets.to_files.checksum import digest_input
+from runtime.datasets.to_files.output import FinishedInput, OutputFolder
+from runtime.errors import DatasetError
+from runtime.storage.folder import FolderStore
+from tests.unit.control.threaded_job import ThreadedJob
+
+
+@pytest.fixture
+def job(monkeypatch):
+    monkeypatch.setattr(retries, "PAUSE_S", 0.001)
+    monkeypatch.setattr(failing, "_MAX_PAUSE_S", 0.001)
+    monkeypatch.setattr(prompt_calls, "_POLL_INTERVAL_S", 0.001)
+    with ThreadedJob(driver=1, engine=1) as job:
+        yield job
+
+
+@pytest.fixture
+def run(job, tmp_path):
+    """Return a function that maps inputs with a handler. It notes the calls in `run.calls`."""
+
+    async def generate(value):
+        run.calls.append(value)
+        return run.handler(value)
+
+    def run(inputs, handler=lambda value: {"value": value}, **options):
+        run.calls = []
+        run.handler = handler
+        map_to_files(inputs, RoleGroup("engine"), "generate", tmp_path, **options)
+
+    job["engine-0"].export("generate", generate)
+    return run
+
+
+def read_rows(folder):
+    lines = [line for part in folder.glob("*.jsonl") for line in part.read_bytes().splitlines()]
+    return sorted(map(json.loads, lines), key=lambda row: row["input_index"])
+
+
+def list_indexes(folder):
+    return [row["input_index"] for row in read_rows(folder)]
+
+
+def test_a_result_gives_one_row_or_several_or_none(run, job, tmp_path):
+    results = [{"a": np.arange(2), "input_index": 9}, None, [{"a": torch.ones(1)}, {"a": "é"}], []]
+    run(range(4), results.__getitem__)
+    assert [(row["input_index"], row["a"]) for row in read_rows(tmp_path)] == [
+        (0, [0, 1]),
+        (2, [1.0]),
+        (2, "é"),
+    ]
+    metrics = job["driver-0"].metrics
+    assert [metrics[f"map/{name}"] for name in ("done", "failed", "left", "left_s")] == [4, 0, 0, 0]
+    assert metrics["map/per_s"] > 0
+    run(range(4))
+    assert run.calls == []
+
+
+def test_bad_inputs_in_a_row_cost_one_line_and_only_they_are_called_again(run, tmp_path, caplog):
+    bad = range(20, 60)
+
+    def answer(value):
+        return {"value": 1 / (value not in bad)}
+
+    for launch in range(2):
+        with pytest.raises(DatasetError, match="40 of 80 inputs, with the index 20, 21") as end:
+            run(range(80), answer, calls_per_worker=8)
+        assert isinstance(end.value.__cause__, ZeroDivisionError)
+        assert list_indexes(tmp_path) == [*range(20), *range(60, 80)]
+        assert len(caplog.messages) == launch + 1
+    assert set(run.calls) == set(bad)
+
+    run([*range(20), *["mended"] * 40, *range(60, 80)])
+    assert run.calls == ["mended"] * 40
+    assert list_indexes(tmp_path) == list(range(80))
+
+
+@pytest.mark.parametrize("result", ["text", {"value": b"bytes"}, {"value": "\ud800"}])
+def test_a_result_that_is_no_row_fails_only_its_input(run, tmp_path, result):
+    with pytest.raises(DatasetError, match="with the index 1\\.") as end:
+        run(range(3), lambda value: result if value == 1 else {})
+    assert "cannot be written as JSON" in str(end.value.__cause__)
+    assert list_indexes(tmp_path) == [0, 2]
+
+
+@pytest.mark.parametrize("error", [RuntimeError, ConnectionError])
+def test_an_outage_fails_no_input_and_does_not_run_through_them(run, tmp_path, monkeypatch, error):
+    monkeypatch.setattr(mapping, "_MAX_FAILING_INPUTS", 10)
+    failures = Counter()
+
+    def answer(value):
+        if len(run.calls) > 20 and failures.total() < 60:
+            failures[value] += 1
+            raise error
+        return {}
+
+    run(range(200), answer, calls_per_worker=4)
+    assert list_indexes(tmp_path) == list(range(200))
+    assert max(value for value in failures if failures[value] > 1) < 40  # Others were test calls.
+
+
+def test_a_handler_without_a_return_finishes_nothing(run, tmp_path):
+    with pytest.raises(MisuseError, match="lack a `return`"):
+        run(range(5), lambda _: None)
+    run(range(5))
+    assert list_indexes(tmp_path) == list(range(5))
+
+
+def test_appended_inputs_are_mapped_and_edited_ones_are_refused(run, tmp_path):
+    inputs = [{"text": f"question {number}"} for number in range(300)]
+    run(inputs[:200])
+    run(inputs)
+    assert run.calls == inputs[200:]
+    rows = read_rows(tmp_path)
+    for changed, words in [
+        ([*inputs[:137], {"text": "question 731"}, *inputs[138:]], "input 137 was edited"),
+        (inputs[::-1], "several inputs"),
+        (inputs[:250], "several inputs"),
+    ]:
+        with pytest.raises(MisuseError, match=words):
+            run(changed)
+        assert (run.calls, read_rows(tmp_path)) == ([], rows)
+
+
+def test_a_digest_depends_on_the_content_alone():
+    def make_values():
+        tensors = [torch.arange(3), torch.arange(1, 4).bfloat16(), {1: torch.ones(2)}]
+        return [*tensors, np.arange(3.0), np.arange(1.0, 4), {"a", "b"}, 1 << 70, "\ud800", 1j, 2j]
+
+    digests = [digest_input(0, value) for value in make_values()]
+    assert digests == [digest_input(0, value) for value in make_values()]
+    assert len(set(digests)) == len(digests)
+    assert digest_input(0, {"a": 1, "b": 2}) == digest_input(0, {"b": 2, "a": 1})
+
+
+def open_output(folder):
+    return OutputFolder(FolderStore(folder), MapSource(range(9), None))
+
+
+def finish(*positions):
+    return [
+        FinishedInput(position, digest_input(position, position), b"%d\n" % position)
+        for position in positions
+    ]
+
+
+def test_of_two_writers_only_one_gets_the_next_part(tmp_path):
+    first, second = open_output(tmp_path), open_output(tmp_path)
+    first.commit(finish(0))
+    second.commit(finish(0))  # A writer cannot tell an equal part from its own, and need not.
+    first.commit(finish(2))
+    with pytest.raises(MisuseError, match="another process writes"):
+        second.commit(finish(1, 2))
+    assert list(open_output(tmp_path).ledger.list_unfinished(4)[0]) == [1, 3]
+
+
+def test_a_folder_of_format_1_resumes(tmp_path):
+    (tmp_path / "part-000000.jsonl").write_text("1\n")
+    (tmp_path / ".progress").mkdir()
+    digest = 0x2E58F6733ACA92EE0D0EAAC3A250BCBF
+    record = {"format": 1, "position": 2, "owed": [0], "checksum": [digest] * 2}
+    (tmp_path / ".progress/000000-4355a46b19d348dc2f57c046f8ef63d4").write_text(json.dumps(record))
+    assert list(open_output(tmp_path).ledger.list_unfinished(3)[0]) == [0, 2]
+
+
+def test_a_damaged_or_foreign_folder_is_refused(tmp_path):
+    (tmp_path / "notes.txt").touch()
+    with pytest.raises(MisuseError, match="has other files"):
+        open_output(tmp_path)
+    (tmp_path / "notes.txt").unlink()
+    output = open_output(tmp_path)
+    for position in range(3):
+        output.commit(finish(position))
+    (tmp_path / "part-000002.jsonl").write_text("edited\n")
+    with pytest.raises(MisuseError, match="no record of part-000002"):
+        open_output(tmp_path)
+    (tmp_path / "part-000001.jsonl").unlink()
+    with pytest.raises(MisuseError, match="lacks part-000001"):
+        open_output(tmp_path)
+    (tmp_path / "part-000002.jsonl").unlink()
+    assert list(open_output(tmp_path).ledger.list_unfinished(3)[0]) == [1, 2]
+
+
+def test_memory_does_not_grow_behind_a_call_that_hangs(job, tmp_path, monkeypatch):
+    monkeypatch.setattr(mapping, "_MAX_PART_INPUTS", 50)
+    last_has_come = asyncio.Event()
+    sizes = {}
+
+    async def generate(number):
+        if number in (500, 1999):
+            sizes[number], _ = tracemalloc.get_traced_memory()
+        if number == 1999:
+            last_has_come.set()
+        if number == 0:
+            await last_has_come.wait()
+        return {}
+
+    job["engine-0"].export("generate", generate)
+    tracemalloc.start()
+    try:
+        map_to_files(range(2000), RoleGroup("engine"), "generate", tmp_path, calls_per_worker=8)
+    finally:
+        tracemalloc.stop()
+    assert sizes[1999] - sizes[500] < 1500 * 80  # A `Prompt` alone takes twice as much.

@@ -28,7 +28,7 @@ def get_writer():
 job = JobBuilder().config({"path": PATH})
 job.role("engine").run(Engine).total(2).not_driver()
 job.role("writer").run(write)
-with runtime.start(job.build()) as run:
+with runtime.start(job.build(), preload="none") as run:
     until(lambda: get_writer().metrics.get("map/done") == 100)
     assert get_writer().metrics["map/left"] == 100
     until(lambda: any("0 failed, 100 left" in line for line in run.logs("writer")))

@@ -61,7 +61,7 @@ class ProgressBar:
             unit=self._unit,
             initial=self._initial,
             postfix=self.postfix,
-            unit_scale=True,
+            unit_scale=self._unit == "B",
         )
         if self._is_terminal:
             # Go back to the line's start, and erase what is left of the last drawing.

@@ -17,7 +17,7 @@ class MapDisplay:
     def __init__(self, title: str, total: int, resumed: int) -> None:
         self._total = total
         self._resumed = resumed
-        self._bar = ProgressBar(title, total, unit=" inputs", initial=resumed)
+        self._bar = ProgressBar(title, total, unit="input", initial=resumed)
         self._started_at = time.monotonic()
         self._next_update_at = 0.0
 

@@ -97,7 +97,8 @@ def measure_loop(hosts: Hosts, shared_folder: Path, loop: Loop) -> dict[str, flo
     roles += [("engine", loop.engines_per_host)] * loop.hosts_per_role
     # In the folder of an earlier run, the job would resume from that run's checkpoint.
     folder = Path(tempfile.mkdtemp(dir=shared_folder))
-    width_hosts.run_job(hosts, folder, job_file, roles, env={})
+    # Let each engine fetch for itself, so that all process groups exist before the steady steps.
+    width_hosts.run_job(hosts, folder, job_file, roles, env={"RUNTIME_WEIGHTS_FETCH": "each"})
 
     trainers = count_steady_step(folder, "trainer", loop)
     engines = count_steady_step(folder, "engine", loop)

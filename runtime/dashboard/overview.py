@@ -90,7 +90,7 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
     versions = _list_versions_by_worker(status)
     workers = [
         {
-            **worker._as_full_dict(),
+            **worker._asdict(),
             "condition": conditions[worker.name],
             "gpu_bars": usage.describe_gpus(worker),
             "versions": versions.get(worker.name, []),

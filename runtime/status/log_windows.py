@@ -55,7 +55,7 @@ class LogWindow(Payload):
     """The progress bars that have not ended, which follow the log's last line."""
 
 
-class SearchResult(Payload):
+class LogSearchResult(Payload):
     """What one request has found of a text."""
 
     size: int
@@ -138,7 +138,7 @@ def _read_bars(folder: str, name: str) -> bytes:
     return b""
 
 
-def search(folder: str, name: str, text: str, offset: int, *, backwards: bool) -> SearchResult:
+def search(folder: str, name: str, text: str, offset: int, *, backwards: bool) -> LogSearchResult:
     """Look for the first `text` that begins at `offset` or later, or for the last one before it.
 
     Upper and lower case are alike.
@@ -152,7 +152,7 @@ def search(folder: str, name: str, text: str, offset: int, *, backwards: bool) -
             start = max(0, offset - _SEARCH_BLOCK_BYTES) if backwards else offset
             end = offset if backwards else min(size, offset + _SEARCH_BLOCK_BYTES)
             if start == end:
-                return SearchResult(size)
+                return LogSearchResult(size)
             block = os.pread(file.fileno(), end - start + overlap, start).lower()
             found = None
             for match in pattern.finditer(block):
@@ -162,9 +162,9 @@ def search(folder: str, name: str, text: str, offset: int, *, backwards: bool) -
                 if not backwards:
                     break
             if found is not None:
-                return SearchResult(size, (start + found.start(), start + found.end()))
+                return LogSearchResult(size, (start + found.start(), start + found.end()))
             offset = start if backwards else end
-    return SearchResult(size, resume_at=offset)
+    return LogSearchResult(size, resume_at=offset)
 
 
 def _compile_search(text: str) -> re.Pattern[bytes]:

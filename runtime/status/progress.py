@@ -116,7 +116,7 @@ class _Ring:
                 self._coarser.add(landmark)
 
 
-class _Metric:
+class _ReportedMetric:
     """What a worker remembers of one metric. Without room on the disk, it has no `ring`."""
 
     __slots__ = ("epoch", "index", "name", "rewind_count", "ring", "step")
@@ -153,7 +153,7 @@ class ProgressFile:
 
     def __init__(self, spec: WorkerSpec) -> None:
         self._path = _get_progress_file_path(spec)
-        self._metrics_by_name: dict[str, _Metric] = {}
+        self._metrics_by_name: dict[str, _ReportedMetric] = {}
         """Each metric, by its shortened name."""
         self._adding_metric = threading.RLock()
 
@@ -204,7 +204,7 @@ class ProgressFile:
         }
         write_record(self._mapped_file, 0, msgpack.packb(progress))
 
-    def _add_metric(self, name: str, value: float) -> _Metric | None:
+    def _add_metric(self, name: str, value: float) -> _ReportedMetric | None:
         """Return the metric for a name that is not known yet, or None if there are too many."""
         stored_name = _shorten_name(name)
         with self._adding_metric:
@@ -220,7 +220,7 @@ class ProgressFile:
                 self._counts.append(0)
                 self._metrics[stored_name] = value
                 ring = self._make_rings(stored_name, index)
-                self._metrics_by_name[stored_name] = _Metric(stored_name, index, ring)
+                self._metrics_by_name[stored_name] = _ReportedMetric(stored_name, index, ring)
             return self._metrics_by_name[stored_name]
 
     def _make_rings(self, name: str, index: int) -> _Ring | None:
@@ -235,7 +235,7 @@ class ProgressFile:
             ring = _Ring(self._mapped_file, _locate_ring(index, level), crc32(name.encode()), ring)
         return ring
 
-    def _add_point(self, metric: _Metric, step: int | None, value: float) -> None:
+    def _add_point(self, metric: _ReportedMetric, step: int | None, value: float) -> None:
         index = metric.index
         # Note a value that is not finite only if it differs from the last one. A metric that has
         # been infinite from its start, such as a best loss, has not diverged. NaN differs even from

@@ -26,7 +26,7 @@ _MAX_UNFOLDED = 3
 """So many failures come with their tracebacks. The page asks for any other when it is unfolded."""
 
 
-class FailedAttempt(NamedTuple):
+class FailureRow(NamedTuple):
     """One failed attempt of a worker."""
 
     worker: str
@@ -37,21 +37,21 @@ class FailedAttempt(NamedTuple):
     """The document `error.json`, if it has been fetched."""
 
 
-def list_failures(events: Sequence[JobEvent], final: Sequence[Death]) -> list[FailedAttempt]:
+def list_failures(events: Sequence[JobEvent], final: Sequence[Death]) -> list[FailureRow]:
     """Return each failed attempt once, with the oldest first. `final` have ended the job."""
-    failures: dict[tuple[str, int], FailedAttempt] = {}
+    failures: dict[tuple[str, int], FailureRow] = {}
     # A restart names its cause too. That covers the workers of a lost host, and the early deaths
     # that a long event log has dropped.
     for kind in ("restart", "death"):
         for event in events:
             if event.kind == kind and event.worker:
                 key = (event.worker, event.incarnation or 0)
-                failures[key] = FailedAttempt(*key, event.at, event.text)
+                failures[key] = FailureRow(*key, event.at, event.text)
     last_event_at = events[-1].at if events else 0.0
     for death in final:
         key = (death.name, death.incarnation)
         text = f"{death.name} has failed: {describe_cause(death)}"
-        failures.setdefault(key, FailedAttempt(*key, death.at or last_event_at, text))
+        failures.setdefault(key, FailureRow(*key, death.at or last_event_at, text))
     return sorted(failures.values(), key=lambda failure: failure.at)
 
 
@@ -64,11 +64,9 @@ class ErrorReader:
         self._tracebacks: dict[tuple[str, int], dict[str, Any]] = {}
         """Those of the unfolded failures, which need not be fetched again."""
 
-    async def add_errors(
-        self, job: JobRecord, failures: Sequence[FailedAttempt]
-    ) -> list[FailedAttempt]:
+    async def add_errors(self, job: JobRecord, failures: Sequence[FailureRow]) -> list[FailureRow]:
         """Return the failures, with errors for the first failure of each of the last attempts."""
-        causes: dict[tuple[str, int], FailedAttempt] = {}
+        causes: dict[tuple[str, int], FailureRow] = {}
         for failure in failures:
             causes.setdefault((parse_actor_name(failure.worker).role, failure.attempt), failure)
         keys = [(failure.worker, failure.attempt) for failure in causes.values()]

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Any
 
 from runtime.base.text.phrases import fold_names
-from runtime.dashboard.failures import FailedAttempt
+from runtime.dashboard.failures import FailureRow
 from runtime.job import format_actor_name, parse_actor_name
 from runtime.status.history.curves import Curve
 from runtime.status.history.event_log import JobEvent
@@ -35,9 +35,7 @@ _STATE_BY_KIND = {"start": "exited", "exit": "exited", "death": "failed"}
 """The state of a worker in an ended job, by the kind of the last event about its process."""
 
 
-def build_events(
-    events: Sequence[JobEvent], failures: Sequence[FailedAttempt] = ()
-) -> dict[str, Any]:
+def build_events(events: Sequence[JobEvent], failures: Sequence[FailureRow] = ()) -> dict[str, Any]:
     """Return the document `events.json`: the newest events and all failures, oldest first."""
     rows = []
     for kind, run in groupby(events, key=lambda event: event.kind):

@@ -12,7 +12,7 @@ from runtime.base.wait_records import QueueLevel
 from runtime.base.wall_clock import read_wall_clock
 from runtime.dashboard import charts, details, history, logs
 from runtime.dashboard.cache import AnswerCache, CachedAnswer
-from runtime.dashboard.failures import ErrorReader, FailedAttempt, list_failures
+from runtime.dashboard.failures import ErrorReader, FailureRow, list_failures
 from runtime.dashboard.overview import JobSnapshot
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import MisuseError, RuntimeFault
@@ -43,7 +43,7 @@ class JobHistory(NamedTuple):
     """The events of a job, and its failures."""
 
     events: list[JobEvent]
-    failures: list[FailedAttempt]
+    failures: list[FailureRow]
 
 
 class JobReader:

@@ -35,7 +35,6 @@ WITHOUT_CONSTRUCTOR = {
     "FutureSequence",
     "Leased",
     "MultiWorkerFuture",
-    "Node",
     "RoleActor",
     "Run",
     "SaveHandle",
@@ -56,7 +55,6 @@ HIDDEN_MEMBERS_BY_CLASS = {
     "MegatronOptimizerState": ".*",
     "MegatronRandomState": ".*",
     "MultiWorkerFuture": FUTURE_INTERNALS,
-    "Node": ".*",
     "RuntimeCheckpointIO": ".*",
 }
 # These stand on the page for other systems, so that nobody takes them for the way to save a model.

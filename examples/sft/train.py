@@ -22,7 +22,6 @@ from examples.common.report import Curve, Progress
 from examples.sft.data import make_loader
 from examples.sft.evaluate import Evaluation
 from examples.sft.model import GPT, compute_loss, hash_weights
-from examples.sft.older_outputs import restore_older_output
 from examples.sft.settings import Settings
 from runtime import CheckpointManager, Future, RandomState, RoleGroup, current_worker
 
@@ -51,7 +50,7 @@ def main(config: dict[str, Any]) -> None:
     resume = settings.resume or current_worker().actor_info.restart_count > 0
     if not resume:
         delete_earlier_run(checkpoints)
-    elif not restore_older_output(checkpoints, state):  # In a copy of your own, write `else`.
+    else:
         with suppress(FileNotFoundError):  # Nothing has been saved yet.
             checkpoints.restore(state)
 

@@ -233,10 +233,8 @@ def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:
 
     Libraries and shared memory do not count.
     """
-    role = spec.job.roles[spec.info.role]
-    # Programs for version 0.1 could give a role a limit only as an extra resource.
-    limit = role.memory_limit or role.resource.extra.get("memory_limit")
-    if not limit or not isinstance(limit, int | float):
+    limit = spec.job.roles[spec.info.role].memory_limit
+    if not limit:
         return ""
     import psutil
 
@@ -247,4 +245,4 @@ def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:
     used = memory.rss - memory.shared
     if used <= limit:
         return ""
-    return f"killed at {used >> 20} MiB, above its memory_limit of {int(limit) >> 20} MiB"
+    return f"killed at {used >> 20} MiB, above its memory_limit of {limit >> 20} MiB"

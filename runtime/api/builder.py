@@ -104,7 +104,7 @@ class JobBuilder:
         table["collocation"] = table["collocation"] + self._expand_collocations_of_all()
         table["roles"] = {name: self._build_role_table(name, problems) for name in self._roles}
         job = parse_job_table(table, problems)
-        unused.warn_of_resources(job)
+        unused.refuse_unenforced_resources(job)
         return replace(job, config=config)
 
     # -- the job ------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ class JobBuilder:
         """Say what each worker needs. `accelerator` counts GPUs, and may be a fraction.
 
         Without `accelerator`, a role that is not collocated sees every GPU of its host.
-        `cpu` (cores), `memory` and `disk` (MiB) are only recorded, with a warning.
+        Nothing else is reserved, so `cpu`, `memory` and `disk` are refused.
         """
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 

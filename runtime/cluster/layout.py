@@ -1,7 +1,7 @@
 """Work out from a group's bundles where each rank runs, and which GPUs and variables it gets.
 
-By default a worker has a `CUDA_VISIBLE_DEVICES` of its own, with its GPU first, since programs rely
-on `cuda:0` being theirs.
+By default a worker has a `CUDA_VISIBLE_DEVICES` of its own, with its GPU first, so that `cuda:0`
+is its own, as in an actor of Ray.
 """
 
 from __future__ import annotations

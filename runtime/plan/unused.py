@@ -1,37 +1,29 @@
-"""Warn, once in a process, of a job's settings that promise something and have no effect.
-
-Labels such as `dl_type` promise nothing, and get no warning.
-"""
+"""Check for the settings of a job that promise something and would have no effect."""
 
 from __future__ import annotations
 
 import logging
 
 from runtime.base.logs import warn_once
+from runtime.errors import ConfigError
 from runtime.job import JobSpec
 
 log = logging.getLogger(__name__)
 
-_UNENFORCED_RESOURCES = ("cpu", "memory", "disk")
-"""The resources that a role may ask for, and that nothing reserves or limits."""
+_UNENFORCED_RESOURCES = ("cpu", "memory", "disk", "extra")
+"""The resources that nothing reserves or limits. Stored jobs may still have them."""
 
 
-def warn_of_resources(job: JobSpec) -> None:
-    """Warn if a role asks for resources that are neither reserved nor limited."""
-    resources = [role.resource for role in job.roles.values()]
-    asked = []
-    for kind in _UNENFORCED_RESOURCES:
-        if any(getattr(resource, kind) for resource in resources):
-            asked.append(kind)
-    if not asked:
-        return
-    message = (
-        f"resource {', '.join(asked)}: no effect. Workers are placed by slots and by "
-        "`accelerator`; nothing else is reserved or limited"
-    )
-    if "memory" in asked:
-        message += ". To limit a worker's memory, give its role a `memory_limit`"
-    warn_once(log, message)
+def refuse_unenforced_resources(job: JobSpec) -> None:
+    """Raise `ConfigError` if a role asks for resources that are neither reserved nor limited."""
+    for role in job.roles.values():
+        asked = [kind for kind in _UNENFORCED_RESOURCES if getattr(role.resource, kind)]
+        if asked:
+            raise ConfigError(
+                f"roles.{role.name}.resource: remove {', '.join(asked)}, since nothing but "
+                "`accelerator` is reserved. Place workers with `per_group`, and limit their "
+                "memory with `memory_limit`"
+            )
 
 
 def warn_of_hang_action(job: JobSpec, on_hang: str) -> None:

@@ -29,8 +29,6 @@ class CompiledScript(NamedTuple):
     """The `__main__` in which it is going to run."""
     rpc_names: frozenset[str]
     """The top-level functions that its source decorates with `rpc`."""
-    has_own_node: bool
-    """True if the source mentions `Node.from_env`, and so runs the node in a loop of its own."""
 
     def run(self) -> None:
         """Execute the code in its `__main__`, on the calling thread."""
@@ -67,7 +65,7 @@ def prepare_script(entry: Entry) -> CompiledScript:
         code = compile(source, path, "exec", dont_inherit=True)
     main = install_empty_main()
     vars(main).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
-    return _build_compiled_script(code, main, source)
+    return CompiledScript(code, main, find_rpc_names(source))
 
 
 def prepare_module(entry: Entry) -> CompiledScript:
@@ -133,15 +131,7 @@ def _compile_module(module_spec: ModuleSpec, entry: Entry) -> CompiledScript:
     get_data = getattr(module_spec.loader, "get_data", None)
     if get_data and module_spec.has_location:
         source = get_data(module_spec.origin)
-    return _build_compiled_script(code, main, source)
-
-
-def _build_compiled_script(
-    code: types.CodeType, main: types.ModuleType, source: bytes
-) -> CompiledScript:
-    return CompiledScript(
-        code, main, rpc_names=find_rpc_names(source), has_own_node=b"Node.from_env" in source
-    )
+    return CompiledScript(code, main, find_rpc_names(source))
 
 
 # -- what the source declares -----------------------------------------------------------------

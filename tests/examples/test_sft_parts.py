@@ -5,18 +5,13 @@ The job itself: tests/examples/test_sft.py.
 
 from __future__ import annotations
 
-import io
-
 import pytest
 import torch
 
 from examples.sft import data, train
 from examples.sft.evaluate import make_printable
 from examples.sft.model import GPT, compute_loss, generate, hash_weights
-from examples.sft.older_outputs import restore_older_output
 from examples.sft.settings import FAST, Settings
-from runtime import CheckpointCorrupt, CheckpointManager, RandomState
-from runtime.checkpoint.format.layout import name_manifest
 
 TINY = Settings(**{**FAST, "steps": 10, "warmup": 2})  # type: ignore[arg-type]
 
@@ -103,53 +98,6 @@ def test_the_learning_rate_rises_and_then_falls_to_a_tenth() -> None:
     assert max(paces) == pytest.approx(1.0, abs=0.03)
     assert paces[100] == pytest.approx(0.1)
     assert sorted(paces[10:], reverse=True) == paces[10:]
-
-
-def make_state(seed):
-    model = torch.nn.Linear(2, 2)
-    optimizer = torch.optim.AdamW(model.parameters())
-    data = torch.nn.Linear(1, 1)  # It stands for the loader, as an object with a state.
-    objects = {"model": model, "optimizer": optimizer, "data": data}
-    return objects | {"random": RandomState(), "seed": seed, "step": 0}
-
-
-@pytest.mark.parametrize("form", ["bytes", "torch's generator", "all generators"])
-def test_the_outputs_of_earlier_versions_resume(tmp_path, form):
-    checkpoints = CheckpointManager(tmp_path)
-    old = make_state(seed=3)
-    del old["step"]
-    if form != "all generators":
-        old["random"] = torch.get_rng_state()
-    if form == "bytes":
-        state_dicts = {name: old[name].state_dict() for name in ("model", "optimizer")}
-        buffer = io.BytesIO()
-        torch.save(state_dicts | {"seed": 3, "step": 7, "random": old["random"]}, buffer)
-        checkpoints.save_sync(buffer.getvalue(), 7)
-    else:
-        checkpoints.save(old, 7)
-    drawn = torch.rand(1)
-
-    new = make_state(seed=0)
-    assert restore_older_output(checkpoints, new)
-    assert (new["step"], new["seed"]) == (7, 3)
-    assert new["model"].weight.equal(old["model"].weight)
-    assert torch.rand(1) == drawn
-
-    checkpoints.save(new, 8)
-    assert not restore_older_output(checkpoints, new)
-
-
-def test_a_damaged_manifest_is_not_taken_for_an_earlier_version(tmp_path):
-    checkpoints = CheckpointManager(tmp_path)
-    state = make_state(seed=3)
-    for step in (7, 8):
-        checkpoints.save(state | {"step": step}, step)
-    checkpoints.wait_sync()
-    (tmp_path / name_manifest(8)).write_bytes(b"damaged")
-
-    assert not restore_older_output(checkpoints, state)
-    with pytest.raises(CheckpointCorrupt, match="ckpt rm"):
-        checkpoints.restore(state)
 
 
 # What one sees

@@ -148,36 +148,19 @@ def test_scripts_call_each_other_and_all_their_functions_appear_together(
     assert sorted(_lines(job)) == sorted(expected), job.describe()
 
 
-def test_a_module_may_run_the_node_in_its_own_loop(write: Write, launch: Launch) -> None:
+def test_a_script_serves_its_functions_whatever_words_it_has(write: Write, launch: Launch) -> None:
     write(
-        "app/main.py",
+        "main.py",
         """
-        import asyncio, threading
-        import runtime
-        from runtime import MisuseError, RoleGroup, rpc
+        from runtime import RoleGroup, rpc  # GpuNode.from_env()
         @rpc
-        async def where(): return threading.current_thread().name
-        async def main():
-            async with runtime.Node.from_env() as node:
-                print(await RoleGroup("default").call(where))
-                await runtime.barrier_async("end")
-                try:
-                    runtime.Node.from_env()
-                except MisuseError as error:
-                    print("refused:", "already" in str(error))
-            try:
-                runtime.barrier("late")
-            except MisuseError as error:
-                print("late:", "has been closed" in str(error))
-        asyncio.run(main())
+        def ping(): return "pong"
+        print(RoleGroup("default").call(ping).result())
         """,
     )
-    write("app/__init__.py", "")
-    job = launch("--nproc-per-node", "2", "-m", "app.main")
+    job = launch("main.py")
     assert job.wait() == 0, job.describe()
-    assert sorted(_lines(job)) == sorted(
-        ["['MainThread', 'MainThread']", "refused: True", "late: True"] * 2
-    )
+    assert _lines(job) == ["['pong']"]
 
 
 def test_a_plain_script_starts_no_thread_and_loads_no_zmq(write: Write, launch: Launch) -> None:

@@ -37,7 +37,7 @@ def test_every_public_name_can_be_had(name: str) -> None:
 def test_the_design_s_names_are_there() -> None:
     promised = {
         *("rpc", "export_rpc_method", "export_rpc_instance", "create_rpc_proxy", "RoleGroup"),
-        *("RoleActor", "Future", "current_worker", "Node", "barrier", "barrier_async", "kv"),
+        *("RoleActor", "Future", "current_worker", "barrier", "barrier_async", "kv"),
         *("members", "members_async", "master", "master_async", "CheckpointManager"),
         *("FutureSequence", "Whole", "remote", "UserRpcProxy"),
         *("RuntimeFault", "MisuseError", "PeerLostError", "RemoteError", "Timeout"),

@@ -1,4 +1,4 @@
-"""Read TOML with hints for the usual mistakes, and write TOML keys and values."""
+"""Read TOML, and write TOML keys and values."""
 
 from __future__ import annotations
 
@@ -10,24 +10,10 @@ from typing import Any
 from runtime.errors import ConfigError
 
 _MAX_SHOWN_CHARACTERS = 120
-_HINT_BY_PATTERN = {
-    r"\xa0": "replace the no-break space by a plain one",
-    r"[“”„‘’]": "write straight quotes",
-    r'^".*=.*"[,;\t]*$|[,;]$': (
-        "a spreadsheet may have added quotes or separators; save it from a text editor"
-    ),
-    r"\b(True|False|TRUE|FALSE)\b": "write true and false in lower case",
-    r"\\": "text with backslashes goes in single quotes",
-    r"^[\w.-]+\s*:": "write key = value",
-    r"=\s*\d+,\d": "numbers have a decimal point and no comma",
-    r"=\s*(?!true|false)[A-Za-z/.~]": "text goes in quotes",
-    r"^[^=\[]+$": "comments begin with #",
-}
-"""The first pattern that matches a wrong line gives the hint for it."""
 
 
 def parse_toml(text: str, source: str) -> dict[str, Any]:
-    """Parse the file `source`. Raise a `ConfigError` that shows the wrong line, with a hint."""
+    """Parse the file `source`. Raise a `ConfigError` that shows the wrong line."""
     import tomllib  # Imported late, since most launches read no TOML.
 
     try:
@@ -36,7 +22,7 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
         message = f"{source}: this is not TOML: {error}"
         line = _find_invalid_line(text, error)
         if line:
-            message += f" in {line!r}{_choose_syntax_hint(line)}"
+            message += f" in {line!r}"
         raise ConfigError(message) from None
 
 
@@ -46,13 +32,6 @@ def _find_invalid_line(text: str, error: Exception) -> str:
     position = re.search(r"at line (\d+)", str(error))
     index = int(position[1]) - 1 if position else -1
     return text.split("\n")[index][:_MAX_SHOWN_CHARACTERS].strip(" ")
-
-
-def _choose_syntax_hint(line: str) -> str:
-    for pattern, hint in _HINT_BY_PATTERN.items():
-        if re.search(pattern, line):
-            return f": {hint}"
-    return ""
 
 
 def format_pairs(table: Mapping[Any, Any]) -> list[str]:

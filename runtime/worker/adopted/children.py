@@ -1,27 +1,20 @@
-"""Tell the child of a rank of torchrun, srun or mpirun that its `runtime.init()` is misplaced.
+"""Refuse `runtime.init()` in the child of a rank of torchrun, srun or mpirun.
 
 A process that multiprocessing spawns imports the script again, and inherits the variables that
-describe its parent's rank. If every rank has one such child at a time, the children of torchrun's
-ranks form a second job, in which each has its parent's rank. Programs rely on that, so a child is
-only warned, unless it is certain that it cannot join.
+describe its parent's rank. It would wait for other ranks, or form a second job with their children.
 """
 
 from __future__ import annotations
 
-import fcntl
-import logging
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
-from runtime.errors import MisuseError, RendezvousError
+from runtime.errors import MisuseError
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
 from runtime.processes.jobdir import find_in_job_dirs, locate_job_dir
 from runtime.worker.torchrun_env import ExternalRank
-
-logger = logging.getLogger(__name__)
 
 ADVICE = 'If multiprocessing has started it, call runtime.init() below `if __name__ == "__main__"`'
 
@@ -38,32 +31,13 @@ def remove_mark(spec: WorkerSpec) -> None:
         _locate_own_mark(spec).unlink()
 
 
-@contextmanager
-def check_for_parent_rank(me: ExternalRank) -> Iterator[None]:
-    """Warn, or raise `MisuseError`, if an ancestor is the rank `me`. The block joins the job."""
+def refuse_child_of_rank(me: ExternalRank) -> None:
+    """Raise `MisuseError` if an ancestor of this process is the rank `me`."""
     # Skip the check in a job of one rank, where a child has no other ranks to wait for.
-    mark = _find_mark_of_ancestor(me) if me.world_size > 1 else None
-    if mark is None:
-        yield
-        return
-
-    problem = f"this process is a child of rank {me.rank}, and no rank itself. {ADVICE}"
-    if not me.store.is_served:
-        # Refuse, since the children of the ranks cannot form a job of their own. The child of rank
-        # 0 would have to serve the store, and the real rank 0 already has that port.
-        raise MisuseError(problem)
-    with mark.open() as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise MisuseError(problem) from None  # Another child is joining as the same rank.
-        logger.warning(
-            "%s. This call succeeds only if each other rank has such a child too", problem
+    if me.world_size > 1 and _find_mark_of_ancestor(me) is not None:
+        raise MisuseError(
+            f"this process is a child of rank {me.rank}, and no rank itself. {ADVICE}"
         )
-        try:
-            yield
-        except RendezvousError as error:
-            raise RendezvousError(problem, error.missing) from None
 
 
 def _locate_own_mark(spec: WorkerSpec) -> Path:

@@ -34,7 +34,7 @@ per_group = 2
 nnodes = 2
 nproc_per_node = 2
 env = { A = "1" }
-resource = { cpu = 1, memory = 1024, accelerator = 1 }
+resource = { accelerator = 1 }
 restart = { policy = "never", max = 2 }
 comm_auto_setup_process_group = false
 comm_pre_check = false
@@ -74,8 +74,7 @@ def test_the_builder_and_a_file_say_the_same():
         .nnodes(2)
         .nproc_per_node(2)
         .env({"A": "1"})
-        .resource({"cpu": 1})
-        .resource(memory=1024, accelerator=1)
+        .resource({"accelerator": 1})
         .restart(max=2, policy="never")
         .end()
         .actor("pkg.mod", "Actor")

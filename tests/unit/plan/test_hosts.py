@@ -115,9 +115,9 @@ def test_host_files_of_all_dialects_are_read() -> None:
     ]
 
 
-def test_slots_may_have_a_point_and_a_row_of_other_titles_is_called_that() -> None:
-    assert parse_hostfile("host,slots\na,8.0\nb,\n", "hosts.csv") == (Host("a", 8), Host("b"))
-    assert "titles and comments begin with #" in file_refused("host,slots,remarks")[0]
+def test_no_line_of_a_host_file_is_taken_for_a_title() -> None:
+    assert parse_hostfile("nodes\nhosts 2\n", "f") == (Host("nodes"), Host("hosts", 2))
+    assert "titles and comments begin with #" in file_refused("host,slots")[0]
 
 
 def test_every_wrong_line_of_a_host_file_is_named() -> None:

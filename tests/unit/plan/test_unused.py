@@ -1,9 +1,10 @@
-"""Settings that promise something and have no effect are warned of once; labels are not."""
+"""Settings that promise something and have no effect are refused or warned of; labels are not."""
 
 import pytest
 
 from runtime.api.builder import JobBuilder
 from runtime.base.logs import warn_once
+from runtime.errors import ConfigError
 from runtime.plan.unused import warn_of_hang_action
 
 
@@ -12,14 +13,11 @@ def forget_earlier_warnings():
     warn_once.cache_clear()
 
 
-def test_resources_that_are_not_reserved_are_named_once(caplog):
+def test_resources_that_are_not_reserved_are_refused():
     builder = JobBuilder().dl_type("RL").run("m:f").resource(accelerator=1)
     builder.build()
-    assert caplog.messages == []
-    builder.resource(cpu=2, memory=64).build()
-    builder.build()
-    [message] = caplog.messages
-    assert message.startswith("resource cpu, memory: no effect")
+    with pytest.raises(ConfigError, match="remove cpu, memory, since"):
+        builder.resource(cpu=2, memory=64).build()
 
 
 @pytest.mark.parametrize(

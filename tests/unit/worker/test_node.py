@@ -74,6 +74,13 @@ class Host:
         return str(members[rank].state)
 
 
+@asynccontextmanager
+async def join(node):
+    async with node:
+        await node.join()
+        yield node
+
+
 @pytest.fixture(autouse=True)
 def _slot_as_it_was() -> Iterator[None]:
     yield
@@ -89,7 +96,7 @@ async def host() -> AsyncIterator[Host]:
 
 
 async def test_a_node_joins_its_job_and_leaves_it(host: Host) -> None:
-    async with host.node(0) as node:
+    async with join(host.node(0)) as node:
         assert node.joined
         assert await host.state_of(0) == "running"
         assert [m.id for m in await runtime.members_async()] == ["trainer-0", "trainer-1"]
@@ -133,7 +140,7 @@ async def test_joining_later_happens_once_and_not_before_its_time(host: Host) ->
 
 
 async def test_the_running_node_is_what_public_functions_use(host: Host) -> None:
-    async with host.node(0) as node:
+    async with join(host.node(0)) as node:
         assert context.get_current().endpoint is node.endpoint
         with pytest.raises(Timeout, match="trainer-1"):
             await runtime.barrier_async("start", timeout=3)
@@ -143,7 +150,7 @@ async def test_the_running_node_is_what_public_functions_use(host: Host) -> None
 
 
 async def test_a_second_node_in_one_process_is_refused(host: Host) -> None:
-    async with host.node(0) as first:
+    async with join(host.node(0)) as first:
         with pytest.raises(MisuseError, match="running node already"):
             await host.node(1).start()
         assert context.get_current().endpoint is first.endpoint
@@ -151,14 +158,14 @@ async def test_a_second_node_in_one_process_is_refused(host: Host) -> None:
 
 async def test_functions_declared_for_export_are_exported_by_a_node_of_ones_own(host: Host) -> None:
     before = _declare()
-    async with host.node(0) as node:
+    async with join(host.node(0)) as node:
         after = _declare()
         assert {before, after} <= set(node.endpoint.list_exports())
         assert await node.endpoint.call("trainer-0", after, (1,)) == 2
 
 
 async def test_a_lost_peer_is_told_by_name_and_cause(host: Host) -> None:
-    async with host.node(0) as node:
+    async with join(host.node(0)) as node:
         death = ReportExit("trainer-1.00000000", cause="SIGKILL", code=137, error={"final": True})
         await ask_own(host.agent, death)
         with pytest.raises(PeerLostError, match="SIGKILL"):
@@ -170,7 +177,7 @@ async def test_a_node_without_a_control_plane_says_so_and_closes_in_time() -> No
     loop = asyncio.get_running_loop()
     node = host.node(0)
     with pytest.raises((PeerLostError, Timeout, Closed)):
-        async with asyncio.timeout(60), node:
+        async with asyncio.timeout(60), join(node):
             pass
     began = loop.time()
     await node.close()
@@ -178,20 +185,8 @@ async def test_a_node_without_a_control_plane_says_so_and_closes_in_time() -> No
     assert context.get_installed() is None
 
 
-async def test_from_env_needs_a_worker(host: Host) -> None:
-    context.set_unclaimed_spec(None)
-    with pytest.raises(MisuseError, match=r"runtime\.launch"):
-        Node.from_env()
-
-
-async def test_from_env_is_refused_where_the_node_runs_already(host: Host) -> None:
-    async with host.node(0):
-        with pytest.raises(MisuseError, match="peer thread"):
-            Node.from_env()
-
-
 async def test_a_start_that_is_refused_leaves_the_running_node_and_its_hooks(host: Host) -> None:
-    async with host.node(0) as first:
+    async with join(host.node(0)) as first:
         context.start_on_first_use(None, "still this text")
         with pytest.raises(MisuseError):
             await host.node(1).start()

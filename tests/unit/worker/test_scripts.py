@@ -31,13 +31,6 @@ def test_the_functions_that_a_script_will_declare_are_known_before_it_runs(
     assert scripts.find_rpc_names(source) == names
 
 
-def test_a_script_that_makes_its_own_node_is_recognised(tmp_path: Path) -> None:
-    path = write(tmp_path, "ep_own.py", "from runtime import Node\n# Node.from_env()")
-    assert scripts.prepare_script(Entry("script", str(path))).has_own_node
-    path = write(tmp_path, "ep_plain.py", "settings = Settings.from_env()")
-    assert not scripts.prepare_script(Entry("script", str(path))).has_own_node
-
-
 def test_a_module_that_raises_while_its_package_is_imported_shows_that(tmp_path: Path) -> None:
     write(tmp_path, "ep_pack/__init__.py", "import ep_not_installed")
     write(tmp_path, "ep_pack/main.py", "")

@@ -38,7 +38,6 @@ from torch.distributed.checkpoint.planner import (
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from runtime.base.logs import advisory
 from runtime.base.tensors.geometry import Box
 from runtime.base.tensors.local_shards import LocalShard, is_sharded
 from runtime.checkpoint.catalog import Catalog
@@ -248,26 +247,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
             raise CheckpointError(
                 f"the ranks see different checkpoints ({', '.join(sorted(folders))}): name the step"
             )
-        self._warn_of_unread_moments(plans)
         return plans
-
-    @advisory
-    def _warn_of_unread_moments(self, plans: list[LoadPlan]) -> None:
-        """Warn if an optimizer's `param_groups` are read, but no rank reads its saved `state`.
-
-        torch reads only the keys that its target has, and a new optimizer's state has none.
-        """
-        read_names = {item.storage_index.fqn for plan in plans for item in plan.items}
-        read_paths = [self._items[name].torch_path for name in read_names]
-        saved_paths = [item.torch_path for item in self._items.values()]
-        resumed = _find_parents("param_groups", read_paths) & _find_parents("state", saved_paths)
-        if resumed - _find_parents("state", read_paths):
-            log.warning(
-                "dcp.load leaves out the moments that step %d has for an optimizer, since a new "
-                "optimizer has no keys for them: call manager.restore(state) instead, or save and "
-                "load what torch.distributed.checkpoint.state_dict.get_state_dict() returns",
-                self._manifest["step"],
-            )
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
         """Plan all items of this rank, read them together, and give them to the planner."""
@@ -360,11 +340,6 @@ def _find_partial_tensor(plan: SavePlan) -> str | None:
         if planned_elements[name] < total:
             return name
     return None
-
-
-def _find_parents(key: str, paths: list[Path]) -> set[Path]:
-    """Return the paths of the dicts in which one of `paths` takes `key`."""
-    return {path[:depth] for path in paths for depth, part in enumerate(path) if part == key}
 
 
 def _make_storage_metadata(node: Any) -> TensorStorageMetadata | BytesStorageMetadata:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -16,8 +15,7 @@ from runtime.control.commits.messages import (
     NotifyCheckpoint,
 )
 from runtime.control.public import ask_async, ask_sync
-
-log = logging.getLogger(__name__)
+from runtime.errors import MisuseError
 
 
 @pickle_by_public_name
@@ -90,7 +88,7 @@ def make_notification(
     """
     path = os.fspath(path)
     if not path:
-        log.warning("notify_checkpoint has no path: give the folder or address of the checkpoint")
+        raise MisuseError("notify_checkpoint has no path: give the checkpoint's folder or address")
     if size is not None:
         size = check_int("size", size, 0)
     step = check_int("step", step, 0)

@@ -16,8 +16,6 @@ from runtime.base.annotations import read_signature
 HOOKS = ("open", "flush", "close")
 """The optional methods of an operator, which its task calls without arguments."""
 
-_CONTAINER_TYPES = (list, dict, set)
-
 
 def is_callable_object(operator: Any) -> bool:
     """Return whether `operator` can be called, but is no function or class and has no `execute`."""
@@ -49,27 +47,3 @@ def has_hook(operator: Any, name: str) -> bool:
     except ValueError:
         pass  # The method is a builtin without a signature, so assume that it needs no arguments.
     return True
-
-
-class AttributeSnapshot:
-    """An object's attributes at one moment, with the lengths of its lists, dicts and sets."""
-
-    def __init__(self, operator: Any) -> None:
-        self._operator = operator
-        self._values = dict(getattr(operator, "__dict__", {}))
-        self._lengths = {
-            name: len(value)
-            for name, value in self._values.items()
-            if isinstance(value, _CONTAINER_TYPES)
-        }
-
-    def list_changed(self) -> list[str]:
-        """Return the attributes that were replaced, or changed their length, since the snapshot."""
-        current = AttributeSnapshot(self._operator)
-        changed = []
-        for name, value in current._values.items():
-            is_replaced = value is not self._values.get(name)
-            is_resized = current._lengths.get(name) != self._lengths.get(name)
-            if is_replaced or is_resized:
-                changed.append(name)
-        return changed

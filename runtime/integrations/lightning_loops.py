@@ -1,4 +1,4 @@
-"""Have Lightning's loops go on where a checkpoint was saved, and warn where they cannot.
+"""Have Lightning's loops go on where a checkpoint was saved.
 
 Lightning infers that place from its counters of epochs and batches, each of which goes through
 `ready`, `started`, `processed` and `completed`. What it does then depends on the hook that has
@@ -10,19 +10,15 @@ That is any resume within an epoch, and with `max_steps` also one after it.
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 from lightning.pytorch import Trainer
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DistributedSampler
 
 from runtime.base import private_names
-from runtime.base.logs import advisory
 from runtime.datasets.cursors import OrderedCursor
 from runtime.datasets.loading import ShardedLoader
 from runtime.datasets.trainer import find_progress
-
-log = logging.getLogger(__name__)
 
 _RESUMING = private_names.Feature(
     "exact resuming",
@@ -32,7 +28,6 @@ _RESUMING = private_names.Feature(
 _RESUMING_NAMES = (
     "fit_loop._data_fetcher.length",
     "fit_loop.epoch_loop._batches_that_stepped",
-    "fit_loop.epoch_loop._should_check_val_fx",
 )
 
 
@@ -127,54 +122,3 @@ def rewind_counters_after_epoch(trainer: Trainer) -> None:
         counter.completed -= 1
     if _RESUMING.finds(trainer, *_RESUMING_NAMES):
         trainer.fit_loop.epoch_loop._batches_that_stepped -= 1  # This is the loggers' step.
-
-
-def is_at_end_of_short_epoch(trainer: Trainer) -> bool:
-    """Return whether our loader has given an epoch's last batch, and Lightning expects more."""
-    progress = find_progress(trainer.train_dataloader)
-    batches = trainer.fit_loop.epoch_loop.batch_progress
-    epochs = trainer.fit_loop.epoch_progress.current
-    is_within_epoch = epochs.processed < epochs.started and not batches.is_last_batch
-    expects_more = is_within_epoch and batches.current.ready < trainer.num_training_batches
-    return progress is not None and expects_more and progress.cursor.is_spent()
-
-
-def is_before_validation(trainer: Trainer) -> bool:
-    """Return whether a batch is ending, and a validation is to follow it."""
-    epoch_loop = trainer.fit_loop.epoch_loop
-    batches = epoch_loop.batch_progress.current
-    if batches.completed == batches.processed or not _RESUMING.finds(trainer, *_RESUMING_NAMES):
-        return False
-    return bool(epoch_loop._should_check_val_fx(trainer.fit_loop._data_fetcher))
-
-
-@advisory
-def warn_of_repeated_samples(trainer: Trainer) -> None:
-    """Warn if the training resumes within an epoch, with a loader that has no saved position."""
-    loader = trainer.train_dataloader
-    batches = trainer.fit_loop.epoch_loop.batch_progress
-    read_count = batches.current.ready
-    is_within_epoch = 0 < read_count < trainer.num_training_batches and not batches.is_last_batch
-    if trainer.ckpt_path is None or not is_within_epoch or not isinstance(loader, DataLoader):
-        return
-    parts = (loader, loader.dataset, loader.sampler, loader.batch_sampler)
-    if not any(hasattr(part, "load_state_dict") for part in parts):
-        log.warning(
-            "the training resumes after %d batches of an epoch, but a plain DataLoader begins that "
-            "epoch anew, so samples are repeated or left out. runtime.data.loader(dataset, ...) "
-            "goes on at the next sample",
-            read_count,
-        )
-
-
-@advisory
-def warn_of_lost_gradients(trainer: Trainer) -> None:
-    """Warn if the training resumes between two batches of one optimizer step."""
-    read_count = trainer.fit_loop.epoch_loop.batch_progress.current.ready
-    pending_count = read_count % trainer.accumulate_grad_batches
-    if pending_count and trainer.fit_loop.restarting and _has_batches_left(trainer):
-        log.warning(
-            "the checkpoint was saved within an optimizer step, so the gradients of %d of its "
-            "batches are lost: make val_check_interval a multiple of accumulate_grad_batches",
-            pending_count,
-        )

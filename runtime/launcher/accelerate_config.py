@@ -175,16 +175,15 @@ def _add_plain_process(options: LaunchOptions, launch: AccelerateLaunch) -> Laun
 
     With that variable, libraries would set up a process group and use only one GPU.
     """
-    finding = "accelerate starts one process with these settings"
-    remedy = "for several, give --multi_gpu or a distributed config, or write -n N"
     _, most_nodes = options.nnodes or (1, 1)
     if options.nnodes is None and slurm.uses_allocation(options, os.environ):
         most_nodes = len(slurm.list_step_nodes(os.environ))
     has_several_machines = launch.num_machines > 1 or most_nodes > 1
     if has_several_machines or has_named_hosts(options) or options.launcher == slurm.NAME:
-        raise ConfigError(f"{finding}, on this machine; {remedy}")
-    if launch.num_processes > 1:
-        log.warning("runtime: %s, and so does this launcher; %s", finding, remedy)
+        raise ConfigError(
+            "accelerate starts one process with these settings, on this machine; for several, "
+            "give --multi_gpu or a distributed config, or write -n N"
+        )
 
     assert options.entry is not None  # `parse_options` refuses a launch without one.
     role = RoleSpec(

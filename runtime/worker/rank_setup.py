@@ -20,9 +20,8 @@ from typing import TYPE_CHECKING, Literal
 from runtime.base import gpu
 from runtime.base.concurrency.threads import run_with_timeout
 from runtime.base.imports import get_imported
-from runtime.base.logs import advisory
 from runtime.errors import RendezvousError, RuntimeFault
-from runtime.plan.devices import MASK_VARIABLE, VIRTUAL_LOCAL_RANK_VARIABLE, parse_mask
+from runtime.plan.devices import MASK_VARIABLE, VIRTUAL_LOCAL_RANK_VARIABLE
 from runtime.worker import process_group
 from runtime.worker.gpu_probe import is_driver_unusable, sees_gpus
 
@@ -48,7 +47,6 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
     Raises `RendezvousError` when the ranks do not come together, and `RuntimeFault` when the node
     check fails.
     """
-    _warn_of_absent_gpus(spec)
     if not (spec.init_process_group or spec.node_check):
         if spec.job.roles[spec.info.role].rank_based_gpu_selection:
             select_gpu(spec)
@@ -108,29 +106,6 @@ class HandlerGpu:
                 select_gpu(self._spec)
             self._must_choose_gpu = False
         gpu.apply_to_thread()
-
-
-@advisory
-def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
-    """Warn if this worker's mask names GPUs that its host, which has some, does not have."""
-    mask = spec.env.get(MASK_VARIABLE)
-    if not mask:
-        return
-    # In an elastic role, warn only in local rank 0, since its ranks on one host normally share one
-    # CUDA_VISIBLE_DEVICES. With --virtual-local-rank they do not, and only that rank's GPU is
-    # checked.
-    if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
-        return
-    installed = gpu.count_installed()
-    if installed and parse_mask(mask, installed) != parse_mask(mask):
-        logger.warning(
-            "%s=%s names GPUs that %s does not have: it has %d, numbered from 0. Workers that "
-            "are given those see no GPU",
-            MASK_VARIABLE,
-            mask,
-            spec.info.host,
-            installed,
-        )
 
 
 def _set_up_gpu_and_group(spec: WorkerSpec) -> None:

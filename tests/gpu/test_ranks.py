@@ -209,13 +209,6 @@ def test_a_job_for_the_cpu_leaves_the_gpus_alone(one_role):
     assert findings(job)["trainer-1"] == {"backend": "gloo", "started": False}
 
 
-def test_a_mask_that_names_absent_gpus_gets_a_warning(one_role):
-    need_standin("for a host that has no third GPU")
-    job = one_role(2, top='global_env = { CUDA_VISIBLE_DEVICES = "0,1,2" }')
-    assert job.wait(170) == 0, job.describe()
-    assert "CUDA_VISIBLE_DEVICES=0,1,2 names GPUs that" in job.err, job.describe()
-
-
 def test_more_ranks_than_gpus_are_refused_with_what_to_do(one_role):
     need_standin("for a host that has no second GPU")
     job = one_role(1, restart="gang", top='global_env = { CUDA_VISIBLE_DEVICES = "0,1" }')

@@ -4,12 +4,8 @@ import re
 
 # A launched process has the first format, and a program with `logging.basicConfig()` the second.
 WARNING = re.compile(r"(?:warning|error) runtime[\w.]*: .*|(?:WARNING|ERROR):runtime.*")
-CAUSED_BY_THE_MACHINE = re.compile(
-    # Eight stand-in GPUs really have too few cores on a small machine.
-    r"workers share \d+ CPU"
-    # The stand-in GPU comes with the CPU build of torch, which has no NCCL.
-    r"|\+cpu has no function that dumps it for nccl"
-)
+# The stand-in GPU comes with the CPU build of torch, which has no NCCL.
+CAUSED_BY_THE_MACHINE = re.compile(r"\+cpu has no function that dumps it for nccl")
 
 
 def assert_quiet(output):

@@ -295,7 +295,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--no-local-rank --use-env",
-            "the script needs no --local_rank: do not warn, and with --as-deepspeed pass none",
+            "with --as-deepspeed, pass no --local_rank to the script",
             dest="expects_local_rank",
             switch_value=False,
         ),

@@ -108,8 +108,3 @@ def check_crashes():
     fit("extended", max_steps=6, limit_val_batches=0)
     extended = fit("extended", max_steps=15, limit_val_batches=0)
     assert extended == crash_and_resume([], max_steps=15, limit_val_batches=0)[6:]
-
-    with tiny.expect_warning("gradients of 1 of its", rank=0):
-        crash_and_resume([2], val_check_interval=3, accumulate_grad_batches=2)
-    with tiny.expect_warning("leaves that validation out", rank=0):
-        crash_and_resume([5], every=4)

@@ -139,30 +139,6 @@ def check_dropout_after_a_stop_at_an_epochs_end():
     assert fit_with_dropout("seeds") == expected
 
 
-def check_warnings():
-    def fit_with_plain_loader(*callbacks):
-        trainer = make_stoppable_trainer("plain", *callbacks, max_epochs=1)
-        loader = torch.utils.data.DataLoader(range(ROWS), batch_size=2)
-        trainer.fit(Regression(), loader, loader, ckpt_path="last")
-
-    with tiny.expect_warning("plain DataLoader", rank=None), pytest.raises(SystemExit):
-        fit_with_plain_loader(SignalAt("on_train_batch_start", 0))
-    with tiny.expect_warning("after 2 batches of an epoch, but a plain", rank=0):
-        fit_with_plain_loader()
-
-    # The loader has six batches, so the second epoch gets only two.
-    short = {"limit_train_batches": 4}
-    assert stop(make_stoppable_trainer("short", SignalAt("on_train_batch_start", 2), **short)) == 3
-    with tiny.expect_warning("adds batches to that epoch", rank=0):
-        fit(make_stoppable_trainer("short", **short), ckpt_path="last")
-
-    # A regular save at an epoch's end comes before the scheduler's step.
-    fit(make_stoppable_trainer("plateau", max_epochs=1), RegressionWithPlateau())
-    with tiny.expect_warning("has taken 0 of 1 steps", rank=0):
-        trainer = make_stoppable_trainer("plateau", max_epochs=2)
-        fit(trainer, RegressionWithPlateau(), ckpt_path="last")
-
-
 def check_stops():
     limits = {"epochs": {}, "steps": {"max_epochs": -1, "max_steps": 8}}
     for name, limit in limits.items():
@@ -180,7 +156,6 @@ def check_stops():
     check_resume("our-format", "on_train_batch_start", 4, saved_step=5, **ours)
     check_dropout_and_averaged_weights()
     check_dropout_after_a_stop_at_an_epochs_end()
-    check_warnings()
 
     with pytest.raises(runtime.MisuseError, match="add ModelCheckpoint"):
         fit(make_trainer(callbacks=[RuntimeLightningCallback()], enable_checkpointing=False))

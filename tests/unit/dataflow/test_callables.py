@@ -55,22 +55,15 @@ def test_an_open_and_a_ctx_that_mean_something_else_are_left_alone(env):
     assert items == ["mine a"]
 
 
-@pytest.mark.parametrize("changes", [False, True])
-def test_an_object_without_hooks_is_shared_and_warned_of_if_it_changes(env, caplog, changes):
+def test_an_object_without_hooks_is_shared(env):
     class Model:
-        def __init__(self):
-            self.seen = set()
-
         def __call__(self, item):
-            if changes:
-                self.seen.add(item)
             return id(self)
 
     model = Model()
     items = env.from_collection(range(2)).map(model, parallelism=2).collect()
     env.submit()
     assert items == [id(model)] * 2
-    assert ("changed its seen" in caplog.text) == changes
 
 
 def test_a_name_that_does_not_reach_the_class_is_refused(env):

@@ -95,10 +95,9 @@ def test_a_variable_of_the_command_line_wins(line):
     assert plan_workers(line)[0].env["FSDP_VERSION"] == "1"
 
 
-def test_a_config_that_is_not_distributed_gives_one_plain_process(caplog):
+def test_a_config_that_is_not_distributed_gives_one_plain_process():
     (worker,) = plan_workers("", is_distributed=False)
     assert "RANK" not in worker.env
-    assert "accelerate starts one process" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -222,14 +222,16 @@ def test_wrong_arguments_are_refused(tmp_path):
             call()
 
 
-def test_an_export_joins_the_tensors_that_ranks_have_inside_a_list(tmp_path, caplog):
+def test_an_export_joins_the_tensors_that_ranks_have_inside_a_list_or_refuses(tmp_path):
     weight = torch.ones(1)
-    assert not save(
-        tmp_path, {"layers": [{"a": weight}]}, {"layers": [{"b": weight}, {"c": weight}]}
-    )
-    CheckpointManager(tmp_path).export(tmp_path / "out.pt")
-    assert torch.load(tmp_path / "out.pt", weights_only=True) == {"layers": [{"a": 1, "b": 1}]}
-    assert "state['layers'][1]['c'] of rank 1 is left out" in caplog.text
+    first = {"layers": [{"a": weight}], "more": [{}]}
+    second = {"layers": [{"b": weight}], "more": [{}, {"c": weight}]}
+    assert not save(tmp_path, first, second)
+    checkpoints = CheckpointManager(tmp_path)
+    checkpoints.export(tmp_path / "out.pt", key="layers")
+    assert torch.load(tmp_path / "out.pt", weights_only=True) == [{"a": 1, "b": 1}]
+    with pytest.raises(CheckpointError, match=r"\['c'\] of rank 1 has no place"):
+        checkpoints.export(tmp_path / "all.pt")
 
 
 def test_step_0_is_a_step_like_any_other(tmp_path):

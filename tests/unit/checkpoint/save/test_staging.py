@@ -234,6 +234,16 @@ def test_an_export_joins_the_tensors_that_ranks_have_inside_a_list_or_refuses(tm
         checkpoints.export(tmp_path / "all.pt")
 
 
+def test_wait_and_delete_block_where_no_event_loop_runs(tmp_path):
+    checkpoints = CheckpointManager(tmp_path)
+    checkpoints.save({"w": torch.zeros(1)}, 1)
+    checkpoints.wait()
+    assert list(tmp_path.glob("*.json"))
+    checkpoints.delete(1)
+    assert not list(tmp_path.glob("*.json"))
+    assert asyncio.run(checkpoints.wait()) is None
+
+
 def test_step_0_is_a_step_like_any_other(tmp_path):
     async def use_async_methods():
         await checkpoints.save_async(b"data", 0)

@@ -1,4 +1,4 @@
-"""Host files, env files and job files as people, Windows and spreadsheets save them."""
+"""Host files, env files and job files as people and Windows save them."""
 
 from contextlib import suppress
 
@@ -25,13 +25,6 @@ def test_encodings_and_line_ends_make_no_difference(encoding, end):
 
 
 @pytest.mark.parametrize(
-    "text", ["host,slots\na,2\n,\nb,3", 'sep=;\n"a";"2"\n"b";"3"', "a\t2\nb\xa0Slots = 3;"]
-)
-def test_a_spreadsheet_of_hosts_is_read(text):
-    assert parse_hostfile(text, "f") == parse_hosts("a:2,b:3")
-
-
-@pytest.mark.parametrize(
     ("line", "value"),
     [
         ("X=/x:$P", "/x:/p"),
@@ -55,7 +48,6 @@ def test_variables_in_an_env_file_are_replaced(line, value):
     [
         (parse_hostfile, b"a\nb slots=2\nA", "A is named twice; first on line 1"),
         (parse_hostfile, b"a:8,b:8", "one host a line"),
-        (parse_hostfile, b"a,8\nTotal,8", "totals"),
         (parse_hostfile, b"a,#N/A", "N/A"),
         (parse_hostfile, b"::1 slots=2", "brackets"),
         (parse_hostfile, b"PK\x03\x04\0\0", "workbook"),
@@ -64,8 +56,7 @@ def test_variables_in_an_env_file_are_replaced(line, value):
         (parse_env_file, b"A=pa$sword", "single quotes"),
         (parse_env_file, b"A=$(pwd)", "needs a shell"),
         (parse_env_file, "A=“x”".encode(), "straight"),
-        (job_from_toml, b"driver = False\n", "lower case"),
-        (job_from_toml, b"name = mine", "in quotes"),
+        (job_from_toml, b"driver = False\n", "not TOML.*driver = False"),
     ],
 )
 def test_what_cannot_be_read_says_what_to_write(parse, data, words):

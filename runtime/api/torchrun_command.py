@@ -27,7 +27,6 @@ _JOB_OPTION_PREFIXES = (
     "entry",
     "env",
     "expects_local_rank",
-    "has_dropped_separator",
     "ignored_flags",
     "init_process_group",
     "job_id",

@@ -149,8 +149,6 @@ class Launcher:
                 await self._first_node.ask_to_return(plan_launch(self.options, self._facts))
             if self._first_node.welcome_back is not None:
                 outcome = await self._run_session(listener)
-            if outcome is not None and outcome.failures:
-                foreign_warnings.warn_of_dropped_separator(self.options)
             return outcome
         except TimeoutError:
             if self._outcome_before_session is None:

@@ -82,7 +82,6 @@ def apply_rules_of_torchrun(
         hides_options = next_word.startswith("--") or re.fullmatch("-[A-Za-z]+", next_word)
         if program[1:2] == ["--"] and (hides_options or values.get("as_torchrun")):
             del program[1]
-            values["has_dropped_separator"] = program[1:2] != ["--"]
         if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
             values.setdefault("python", env["PYTHON_EXEC"])
 
@@ -123,23 +122,13 @@ def imitate_torchrun(values: dict[str, Any], env: Mapping[str, str], problems: l
 # DeepSpeed
 
 
-def apply_rules_of_deepspeed(
-    values: dict[str, Any], program: list[str], spellings: Collection[str]
-) -> None:
-    """Pass `--local_rank` with `--as-deepspeed`. Otherwise note whether a line seems to lack that.
+def apply_rules_of_deepspeed(values: dict[str, Any], program: list[str]) -> None:
+    """Pass `--local_rank` with `--as-deepspeed`.
 
     No other flag implies it. They all are ours too, and our scripts may reject that argument.
     """
-    if values.get("as_deepspeed"):
-        if program and values.get("expects_local_rank", True):
-            program.insert(1, f"--local_rank={LOCAL_RANK_MACRO}")
-        return
-
-    has_its_spelling = "--num-gpus" in spellings or "--num-nodes" in spellings
-    chooses_hosts = "hostfile" in values or "include" in values or "exclude" in values
-    has_its_config = any(word.startswith("--deepspeed") for word in program)
-    if has_its_spelling or (chooses_hosts and has_its_config):
-        values.setdefault("expects_local_rank", True)
+    if values.get("as_deepspeed") and program and values.get("expects_local_rank", True):
+        program.insert(1, f"--local_rank={LOCAL_RANK_MACRO}")
 
 
 # accelerate

@@ -9,9 +9,10 @@ from typing import Any
 
 from runtime.errors import ConfigError, suggest_name
 from runtime.job.validation import raise_problems
-from runtime.launcher import per_node, slurm
 from runtime.launcher.command_line.flags import FLAGS_BY_NAME, Flag
 from runtime.launcher.command_line.options import PER_ROLE_FLAGS, LaunchOptions, parse_options
+from runtime.launcher.launch_kind import decide_launch_kind
+from runtime.plan.plan import LaunchKind
 
 _OPTIONS_WITHOUT_KEYWORD = (
     "help",
@@ -88,13 +89,14 @@ def _format_flag(keyword: str, flag: Flag, value: Any) -> list[str]:
 
 def _refuse_command_only_launches(options: LaunchOptions) -> None:
     """Refuse a per-node launch and a submission to Slurm, which only the command can do."""
-    if per_node.is_selected(options, os.environ):
+    launch_kind = decide_launch_kind(options, os.environ)
+    if launch_kind is LaunchKind.PER_NODE:
         raise ConfigError(
             "PET_NNODES (or RUNTIME_NNODES) says that this is one of several nodes, each of which "
             "would start a job of its own: run `peer-runtime launch` on each, and call "
             "runtime.add_roles in a worker; or unset it"
         )
-    if slurm.needs_submission(options, os.environ):
+    if launch_kind is LaunchKind.SUBMISSION:
         raise ConfigError(
             'launcher="slurm": run this program inside an allocation (salloc, sbatch)'
         )

@@ -24,6 +24,7 @@ from runtime.config import read_config
 from runtime.errors import ConfigError
 from runtime.launcher import slurm
 from runtime.launcher.facts import gather_facts
+from runtime.plan.plan import LaunchKind
 from runtime.storage.paths import is_url, resolve_address
 
 _EXIT_FAILED = 1
@@ -67,15 +68,15 @@ def run(arguments: argparse.Namespace) -> int:
 def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
     """Read the options. Return None in a task of `srun` that leaves the check to the first one."""
     options = read_launch_options(arguments, os.environ)
-    if slurm.needs_submission(options, os.environ):
+    facts = gather_facts(options)
+    if facts.launch_kind is LaunchKind.SUBMISSION:
         raise ConfigError("--launcher slurm: run the check inside an allocation (salloc, sbatch)")
-    if slurm.is_follower(options, os.environ):
+    if slurm.is_follower(options, facts):
         return None
     if is_url(arguments.storage):
         # Resolve the address only to refuse an unsupported kind of storage before any host is
         # contacted.
         resolve_address(arguments.storage, None, read_config().storage, None, None)
-    facts = gather_facts(options)
     return Surveyor(options, facts, arguments.step_timeout, print_notice, arguments.storage)
 
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from runtime.errors import ConfigError
 from runtime.job import WITNESS, JobSpec
-from runtime.launcher import per_node, slurm, slurm_gpus
+from runtime.launcher import slurm, slurm_gpus
 from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.command_line.overrides import read_job_with_overrides
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
-from runtime.plan.plan import Facts, Host
+from runtime.plan.plan import Facts, Host, LaunchKind
 
 
 def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
@@ -61,7 +61,7 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     """Return the hosts of `--hosts`, the host file or the allocation, or else this machine."""
     if options.chosen_hosts:
         return options.chosen_hosts
-    uses_allocation = slurm.uses_allocation(options, facts.env)
+    uses_allocation = facts.launch_kind is LaunchKind.ALLOCATION
     if uses_allocation:
         hosts = slurm.list_allocated_hosts(options, facts)
     elif options.hosts is not None:
@@ -81,7 +81,7 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
 
     # In a per-node launch, use this machine's real name. "localhost" would mean nothing to the
     # other nodes.
-    if per_node.is_selected(options, facts.env) and facts.own_names:
+    if facts.launch_kind is LaunchKind.PER_NODE and facts.own_names:
         hosts = (replace(hosts[0], name=facts.own_names[0]),)
     # Turn --nproc-per-node into this node's slots. Without slots, a role of the job file is spread
     # over the nodes only if it asks for devices or sets `nnodes`, or if the job sets `node_num`.
@@ -142,7 +142,7 @@ def _select_hosts_with_workers(
     """Return the hosts that the command line's single role uses, with their slots if known."""
     fewest_nodes, _ = options.nnodes or (1, 1)
     if fewest_nodes > len(hosts):
-        may_hosts_join = options.join_timeout or per_node.is_selected(options, facts.env)
+        may_hosts_join = options.join_timeout or facts.launch_kind is LaunchKind.PER_NODE
         if not may_hosts_join:
             raise ConfigError(_explain_too_few_hosts(options, fewest_nodes, hosts))
     if options.standalone and len(hosts) > 1:

@@ -38,7 +38,7 @@ from runtime.plan import unused
 from runtime.plan.entries import check_plan
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.hosts import HostFailure
-from runtime.plan.plan import Facts, Host, Plan
+from runtime.plan.plan import Facts, Host, LaunchKind, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.spawn import StartAgent
@@ -213,35 +213,38 @@ class Launcher:
         assert self._session is not None
         self._session.hold(held)
 
+    @property
+    def _is_per_node(self) -> bool:
+        return self._facts.launch_kind is LaunchKind.PER_NODE
+
     async def _set_up_session(self, listener: EventListener) -> LaunchSession:
         """Join an existing job or prepare a new one, up to the point where agents get the job."""
-        is_per_node = per_node.is_selected(self.options, self._facts.env)
-        if is_per_node and self.options.iface:
+        if self._is_per_node and self.options.iface:
             from runtime.launcher.connections.addresses import resolve_own_names
 
             self.options = replace(self.options, iface=await resolve_own_names(self.options.iface))
-        if is_per_node or self.options.join is not None:
-            session = await self._join_job(listener, is_per_node)
+        if self._facts.launch_kind in (LaunchKind.PER_NODE, LaunchKind.JOINING):
+            session = await self._join_job(listener)
             if session is not None:
                 return session
         self._facts = await self._first_node.store_key_files()
         if self.options.job_id:
-            is_id_shared = is_per_node and not self.options.slurm_step
+            is_id_shared = self._is_per_node and not self.options.slurm_step
             await self._claim_job_id(listener, is_id_shared)
         if self.options.detach:
             # The agent outlives us, so it must not hold our standard error open.
             log_fd = await self._open_agent_log()
             self._start_local_agent = partial(spawn.start_agent, stderr=log_fd)
-        return await self._start_job(listener, is_per_node)
+        return await self._start_job(listener)
 
-    async def _join_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession | None:
+    async def _join_job(self, listener: EventListener) -> LaunchSession | None:
         """Return the session of a joining host, or None if this node must start the job itself."""
         from runtime.launcher import joining
         from runtime.launcher.connections.dial import dial_all
 
         options = self.options
         facts = self._facts
-        plan = plan_launch(options, facts) if is_per_node else None
+        plan = plan_launch(options, facts) if self._is_per_node else None
         welcome = self._first_node.welcome_back or await joining.request_welcome(
             options, facts, plan, listener, self._open_files
         )
@@ -249,7 +252,7 @@ class Launcher:
         self.welcome = welcome
         if welcome is None:
             return None
-        if is_per_node:
+        if self._is_per_node:
             options = await joining.adopt_role(options, welcome, listener)
         if options.role != self.options.role:
             plan = plan_launch(options, facts)
@@ -259,12 +262,12 @@ class Launcher:
         self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)
         return await joining.build_session(options, facts, welcome, plan, self._links[0], listener)
 
-    async def _start_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession:
+    async def _start_job(self, listener: EventListener) -> LaunchSession:
         """Return the session of a new job, with a link to each of its hosts."""
         options = self.options
         hosts = choose_hosts(options, self._facts)
         settings = build_dial_settings(options, hosts, self._facts, self.config)
-        expects_others = is_per_node or options.join_timeout is not None
+        expects_others = self._is_per_node or options.join_timeout is not None
         is_alone = len(hosts) == 1 and hosts[0].local and not expects_others
         if is_alone:
             # Skip the handshake. It tells nothing new about this machine, and would make us wait
@@ -274,13 +277,13 @@ class Launcher:
         else:
             plan = await self._dial_and_plan(hosts, settings, listener)
 
-        missing_hosts = per_node.describe_missing_hosts(options, plan, self._facts.env)
+        missing_hosts = per_node.describe_missing_hosts(options, plan, self._facts)
         if missing_hosts:
             await listener(LaunchEvent("message", missing_hosts))
         links = self._links
         addresses = None
         if not is_alone:
-            addresses = await self._choose_addresses(plan, settings, is_per_node)
+            addresses = await self._choose_addresses(plan, settings)
         for warning in addresses.warnings if addresses else ():
             await listener(LaunchEvent("message", warning))
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
@@ -299,13 +302,11 @@ class Launcher:
             self._session.stop(STOPPED, reason, force=True)
             self._session = None
 
-    async def _choose_addresses(
-        self, plan: Plan, settings: DialSettings, is_per_node: bool
-    ) -> ChosenAddresses | None:
+    async def _choose_addresses(self, plan: Plan, settings: DialSettings) -> ChosenAddresses | None:
         """Return the hosts' addresses, or None if the job needs no network."""
         options = self.options
         links = self._links
-        if is_per_node:
+        if self._is_per_node:
             from runtime.launcher.joining import choose_first_address
 
             return await choose_first_address(links[0], options, plan.begin.settings)

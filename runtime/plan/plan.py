@@ -6,6 +6,7 @@ incarnations. The agent adds those when it starts a worker (`worker_env.py`, `wo
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -67,6 +68,21 @@ class Plan:
     """
 
 
+class LaunchKind(enum.Enum):
+    """Who starts a job's hosts. `launcher/launch_kind.py` decides that, once for each launch."""
+
+    HOSTS = enum.auto()
+    """This launcher starts the hosts that the user has named, or only this machine."""
+    ALLOCATION = enum.auto()
+    """This launcher starts the nodes of the Slurm allocation that it runs in."""
+    SUBMISSION = enum.auto()
+    """This launcher has `sbatch` make an allocation, and run another launcher in it."""
+    PER_NODE = enum.auto()
+    """Each node has a launcher of its own, as with torchrun."""
+    JOINING = enum.auto()
+    """This launcher adds its machine to a running job."""
+
+
 @dataclass(frozen=True)
 class Facts:
     """What the launcher has found out about its surroundings. Planning looks at nothing else."""
@@ -90,6 +106,7 @@ class Facts:
     """By name, the `CUDA_VISIBLE_DEVICES` of those hosts."""
     lost: frozenset[str] = frozenset()
     """The hosts that could not be reached."""
+    launch_kind: LaunchKind = LaunchKind.HOSTS
     slurm_job: str = ""
     """The line of `scontrol show job` about the allocation that we run in, or "" if unknown."""
     slurm_version: str = ""

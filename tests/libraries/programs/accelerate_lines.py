@@ -21,6 +21,7 @@ from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 from runtime.plan.worker_env import WorkerStart, make_worker_env
+from tests.support.facts import add_launch_kind
 
 CONFIGS = files("trl") / "accelerate_configs"
 LINES = [
@@ -56,7 +57,8 @@ def plan_ours(line):
     """Return the variables of each rank, for hosts that inherit nothing of accelerate's."""
     options = parse_options([*line.split(), "train.py"], {})
     answer = AccelerateLaunch(**describe_launch(list_accelerate_arguments(options)))
-    plan = prepare_plan(apply_accelerate_launch(options, answer), Facts("job"))
+    options = apply_accelerate_launch(options, answer)
+    plan = prepare_plan(options, add_launch_kind(Facts("job"), options))
     inherited = {name: value for name, value in os.environ.items() if "ACCELERATE" not in name}
     start = WorkerStart()
     return [select(make_worker_env(worker.env, inherited, start)) for worker in plan.launches]

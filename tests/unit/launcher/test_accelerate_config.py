@@ -12,8 +12,10 @@ from runtime.launcher.accelerate_config import (
     apply_accelerate_launch,
 )
 from runtime.launcher.command_line.options import parse_options
+from runtime.launcher.launch_kind import decide_launch_kind
 from runtime.launcher.prepare import prepare_plan
-from runtime.plan.plan import Facts
+from runtime.plan.plan import Facts, LaunchKind
+from tests.support.facts import add_launch_kind
 
 ANSWER = AccelerateLaunch(
     env={"FSDP_VERSION": "2", "MASTER_ADDR": "127.0.0.1"},
@@ -34,7 +36,9 @@ def apply(line, **answer):
 
 
 def plan_workers(line, env=None, **answer):
-    return prepare_plan(apply(line, **answer), Facts("job", files=FILES, env=env or {})).launches
+    options = apply(line, **answer)
+    facts = Facts("job", files=FILES, env=env or {})
+    return prepare_plan(options, add_launch_kind(facts, options)).launches
 
 
 @pytest.mark.parametrize(
@@ -66,7 +70,7 @@ def test_an_allocation_gives_as_many_nodes_as_the_config_has_machines(machines, 
 
 def test_machines_meet_at_the_main_process():
     options = apply("", num_machines=2, machine_rank=1, main_process_ip="a", main_process_port=1234)
-    assert per_node.is_selected(options, {})
+    assert decide_launch_kind(options, {}) is LaunchKind.PER_NODE
     assert per_node.get_endpoint(options) == ("a", 1234)
     assert (per_node.get_node_rank(options), options.nproc_per_node) == (1, 2)
 

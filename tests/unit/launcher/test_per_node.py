@@ -8,8 +8,10 @@ from runtime.agent.rendezvous import seal_line, unseal_line
 from runtime.errors import ConfigError
 from runtime.launcher import per_node
 from runtime.launcher.command_line.options import parse_options
+from runtime.launcher.launch_kind import decide_launch_kind
 from runtime.launcher.prepare import prepare_plan
-from runtime.plan.plan import Facts
+from runtime.plan.plan import Facts, LaunchKind
+from tests.support.facts import add_launch_kind
 
 
 def options(line, **env):
@@ -30,7 +32,8 @@ def options(line, **env):
 )
 def test_nodes_meet_where_torchruns_would(line, at):
     said = options(line, PET_NNODES="1:2")
-    assert (per_node.get_endpoint(said) if per_node.is_selected(said, {}) else None) == at
+    is_per_node = decide_launch_kind(said, {}) is LaunchKind.PER_NODE
+    assert (per_node.get_endpoint(said) if is_per_node else None) == at
 
 
 @pytest.mark.parametrize(
@@ -82,5 +85,6 @@ def test_what_would_not_become_one_job_is_refused_on_every_node(line, words):
         own_names=("a",),
         files={"j.toml": '[roles.t]\nentry="t.py"\nkind="elastic"\nnnodes="1:2"\nnproc_per_node=1'},
     )
+    said = parse_options(f"--rdzv-endpoint a {line}".split(), {})
     with pytest.raises(ConfigError, match=words):
-        prepare_plan(parse_options(f"--rdzv-endpoint a {line}".split(), {}), facts)
+        prepare_plan(said, add_launch_kind(facts, said))

@@ -15,6 +15,7 @@ from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.prepare import build_dial_settings, prepare_plan
 from runtime.plan.plan import Facts, Host
 from runtime.plan.worker_env import WorkerStart, make_worker_env
+from tests.support.facts import add_launch_kind
 
 BATCH = {
     "SLURM_JOB_ID": "7",
@@ -30,8 +31,16 @@ def options(**given: object) -> LaunchOptions:
     return replace(RUN, **given)  # type: ignore[arg-type]
 
 
+def make_facts(chosen, env):
+    return add_launch_kind(Facts("job", own_names=("gpu01",), env=env), chosen)
+
+
+def is_follower(chosen, env):
+    return slurm.is_follower(chosen, make_facts(chosen, env))
+
+
 def hosts(env: dict[str, str], **given: object) -> list[tuple[str, int | None, bool]]:
-    facts = Facts("job", own_names=("gpu01",), env=env)
+    facts = make_facts(options(**given), env)
     return [(h.name, h.slots, h.local) for h in choose_hosts(options(**given), facts)]
 
 
@@ -123,10 +132,10 @@ def test_task_counts_that_do_not_fit_the_nodes_are_refused(text: str) -> None:
 
 def test_of_the_tasks_of_a_step_the_first_one_launches() -> None:
     tasks = [{**TASK, "SLURM_PROCID": number} for number in "012"]
-    assert [slurm.is_follower(RUN, env) for env in tasks] == [False, True, True]
-    assert not any(slurm.is_follower(options(standalone=True), env) for env in tasks)
-    assert not slurm.is_follower(RUN, BATCH)
-    assert not slurm.is_follower(RUN, {})
+    assert [is_follower(RUN, env) for env in tasks] == [False, True, True]
+    assert not any(is_follower(options(standalone=True), env) for env in tasks)
+    assert not is_follower(RUN, BATCH)
+    assert not is_follower(RUN, {})
 
 
 def test_a_task_with_a_share_of_its_node_reaches_even_that_by_srun() -> None:
@@ -134,7 +143,7 @@ def test_a_task_with_a_share_of_its_node_reaches_even_that_by_srun() -> None:
 
 
 def test_a_worker_does_not_hear_which_task_its_agent_is() -> None:
-    facts = Facts("job", own_names=("gpu01",), env=TASK)
+    facts = make_facts(RUN, TASK)
     plan = prepare_plan(RUN, facts)
     env = make_worker_env(
         plan.launches[0].env, {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, WorkerStart()
@@ -165,16 +174,16 @@ def test_a_worker_does_not_hear_which_task_its_agent_is() -> None:
 def test_srun_carries_what_is_in_the_allocation_unless_ssh_is_wanted(
     given: dict[str, object], env: dict[str, str], carrier: str
 ) -> None:
-    facts = Facts("job", own_names=("gpu01",), env=env)
     chosen = options(**given)
+    facts = make_facts(chosen, env)
     assert (
         build_dial_settings(chosen, choose_hosts(chosen, facts), facts, Config()).carrier == carrier
     )
 
 
 def test_a_job_that_srun_carries_cannot_be_left_alone() -> None:
-    facts = Facts("job", own_names=("gpu01",), env=BATCH)
     chosen = options(detach=True)
+    facts = make_facts(chosen, BATCH)
     with pytest.raises(ConfigError, match="--detach: what srun starts ends with the launcher"):
         build_dial_settings(chosen, choose_hosts(chosen, facts), facts, Config())
 

@@ -14,7 +14,7 @@ from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.connections.remote_shell import build_remote_argv
 from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.prepare import build_dial_settings
-from runtime.plan.plan import Facts, Host
+from runtime.plan.plan import Facts, Host, LaunchKind
 
 RUN = LaunchOptions(entry=Entry("script", "train.py"))
 SALLOC = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]"}
@@ -27,7 +27,8 @@ UNEQUAL = (
 
 
 def make_facts(env: dict[str, str], slurm_job: str = UNEQUAL, version: str = "24.11.5") -> Facts:
-    return Facts("job", own_names=("n1",), env=env, slurm_job=slurm_job, slurm_version=version)
+    known = {"env": env, "slurm_job": slurm_job, "slurm_version": version}
+    return Facts("job", launch_kind=LaunchKind.ALLOCATION, own_names=("n1",), **known)
 
 
 def describe_job(counts: list[int]) -> str:

@@ -12,6 +12,7 @@ from runtime.launcher import joining, per_node, slurm, slurm_step, step_key
 from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
+from tests.support.facts import add_launch_kind
 
 
 def make_task_env(task, *, nodes="n[1-3]", tasks=3, tasks_per_node=1, step=0, **more):
@@ -37,7 +38,8 @@ def complete(line, env):
 
 def plan_job(line, env):
     facts = Facts("job", own_names=(env["SLURMD_NODENAME"],), env=env)
-    return prepare_plan(complete(line, env), facts).begin
+    options = complete(line, env)
+    return prepare_plan(options, add_launch_kind(facts, options)).begin
 
 
 @pytest.mark.parametrize(
@@ -58,7 +60,8 @@ def test_the_tasks_of_a_step_meet_at_its_first_node_in_slurms_order(line):
     ((host, _),) = {per_node.get_endpoint(options) for options in launches}
     assert host == "n1"
     assert [options.rdzv_conf["is_host"] for options in launches] == ["1", "0", "0"]
-    assert not any(map(slurm.is_follower, launches, envs))
+    for options, env in zip(launches, envs, strict=True):
+        assert not slurm.is_follower(options, add_launch_kind(Facts("job", env=env), options))
     for task, env in enumerate(envs):
         setup = plan_job(line, env)
         (node,) = setup.nodes
@@ -123,7 +126,8 @@ def test_a_job_file_finds_the_slots_that_slurm_has_given(gpus, slots):
     env = make_task_env(1, **gpus)
     options = slurm_step.complete_options(parse_options(["--job", "j.toml"], env), env)
     files = {"j.toml": '[roles.train]\nkind = "elastic"\nentry = "t.py"\ntotal = 3\n'}
-    plan = prepare_plan(options, Facts("job", own_names=("n2",), env=env, files=files))
+    facts = Facts("job", own_names=("n2",), env=env, files=files)
+    plan = prepare_plan(options, add_launch_kind(facts, options))
     assert [node.slots for node in plan.begin.nodes] == [slots]
 
 

@@ -8,13 +8,14 @@ from runtime.launcher.command_line.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 from runtime.plan.worker_env import WorkerStart, make_worker_env
+from tests.support.facts import add_launch_kind
 
 
 def list_envs(line, **env):
     """Return each worker's variables, for a launch on a machine with four GPUs."""
     options = slurm_step.complete_options(parse_options(line.split(), env), env)
     facts = Facts("job", env=env, gpu_count=4, files={"hosts": "a slots=2\nb slots=1"})
-    launches = prepare_plan(options, facts).launches
+    launches = prepare_plan(options, add_launch_kind(facts, options)).launches
     return [make_worker_env(launch.env, env, WorkerStart()) for launch in launches]
 
 

@@ -13,6 +13,7 @@ from runtime.launcher.connections import addresses
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 from runtime.plan.worker_env import WorkerStart, make_worker_env
+from tests.support.facts import add_launch_kind
 
 PARSER = get_args_parser()
 ACTIONS = [
@@ -102,7 +103,7 @@ def test_our_torchrun_starts_only_its_own_node_and_reads_the_line_as_torchs_does
 
     allocation = {"SLURM_JOB_NODELIST": "a,b", "SLURM_GPUS_ON_NODE": "8"}
     options = slurm_step.complete_options(options, allocation)
-    plan = prepare_plan(options, Facts("job", env=allocation))
+    plan = prepare_plan(options, add_launch_kind(Facts("job", env=allocation), options))
     assert [launch.info.host for launch in plan.launches] == ["localhost"]
 
     under_srun = parse("--as-torchrun --nnodes 2 t.py", SLURM_STEP_NODELIST="a,b")

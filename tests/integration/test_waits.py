@@ -101,7 +101,7 @@ def run_rank_0():
         return runtime.RoleGroup("t")[1].call("score", sample).result()
 
     with expect("prefetch", "call: t.score() on t-1"):
-        list(runtime.ShardedDataset("numbers").map(ask_for_score).prefetch(2))
+        list(runtime.ShardedDataset("numbers", world_size=2).map(ask_for_score).prefetch(2))
 
     from torch.utils.data import DataLoader
 

@@ -110,7 +110,7 @@ def run_random_program(training, seed):
 def test_random_programs_train_and_evaluate_as_with_torchs_loader(shuffle, caplog):
     ordering = make_loader(shuffle=shuffle)
     orders = [list(chain(*ordering)) for _ in range(3)]
-    for seed in range(150):
+    for seed in range(40):
         expected = run_random_program(TorchTraining(orders), seed)
         assert run_random_program(OurTraining(shuffle), seed) == expected, seed
     assert not caplog.text

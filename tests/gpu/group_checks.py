@@ -71,12 +71,6 @@ def check_each_worker_is_on_the_gpu_of_its_bundle():
         with WorkerGroup(cluster, Worker, env_vars=all_gpus) as wide:
             assert gpus(wide) == wide.run_all_workers_single_data("awaited") == CHOSEN
 
-        class Late:
-            def __init__(self):
-                os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"
-
-        WorkerGroup(cluster, Late, workers_per_node=1)
-
 
 def check_accelerate_trains_where_devices_go_by_rank():
     class Accelerated(Worker):

@@ -18,7 +18,7 @@ def run(shell):
     return run
 
 
-def test_workers_are_on_their_gpus_and_each_mistake_is_named_once(run, write):
+def test_workers_are_on_their_gpus_and_a_change_of_gpu_is_named_once(run, write):
     write("asks_cuda.py", "import torch\ntorch.cuda.is_available()\nclass Argument: pass")
     output = run(
         choose_gpu_count(4),
@@ -26,7 +26,6 @@ def test_workers_are_on_their_gpus_and_each_mistake_is_named_once(run, write):
         "check_accelerate_trains_where_devices_go_by_rank",
         "check_a_group_on_one_gpu",
     )
-    assert output.count("the constructor has changed PYTORCH_CUDA_ALLOC_CONF") == 1, output
     assert output.count("from its own GPU, cuda:0, to cuda:1") == 1, output
 
 

@@ -14,6 +14,7 @@ import tempfile
 import traceback
 from concurrent.futures import ProcessPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -78,14 +79,11 @@ class ReceiverWithoutJob(SglangWeightReceiver):
         self._manager = SimpleNamespace(model_config=model_config)
         self._converter = FileNameConverter(model_config.hf_config)
         self._tensors = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-        self._state = SimpleNamespace(checks=SimpleNamespace(warn_of_unknown_names=refuse_names))
 
     def list_layers(self):
-        return self._group_by_layer(self._take_tensors())
-
-
-def refuse_names(unknown_names):
-    assert not unknown_names
+        # Fail where the receiver would only warn of tensors that the model does not know.
+        with mock.patch("runtime.integrations.sglang.warn_once", side_effect=AssertionError):
+            return self._group_by_layer(self._take_tensors())
 
 
 def make_arguments(name, folder):

@@ -58,6 +58,17 @@ def test_only_the_request_of_a_sender_that_is_ahead_waits_for_the_others(job, la
     assert ahead.result(WAIT_S) == 2
 
 
+def test_a_request_through_an_agent_waits_for_the_version_of_the_agents_caller(job, late_sender):
+    async def play():
+        return await RoleGroup("near")[:1].call_any("generate")
+
+    job["far-0"].export("play", play)
+    ahead = job["trainer-0"].run(lambda: RoleGroup("far")[0].call("play"))
+    find_wait("weights 'policy'")
+    publish(job, "trainer-1", late_sender, 2)
+    assert ahead.result(WAIT_S) == 2
+
+
 def test_a_request_fails_if_its_callers_version_will_never_be_complete(job, late_sender):
     ahead = call(job, "trainer-0")
     job.kill("trainer-1")

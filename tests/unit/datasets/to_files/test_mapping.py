@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from runtime import MisuseError, RoleGroup
+from runtime import DatasetRegistry, MisuseError, RoleGroup
 from runtime.calls.calling import failing
 from runtime.data import map_to_files
 from runtime.datasets.map_source import MapSource
@@ -114,6 +114,23 @@ def test_an_outage_fails_no_input_and_does_not_run_through_them(run, tmp_path, m
     run(range(200), answer, calls_per_worker=4)
     assert list_indexes(tmp_path) == list(range(200))
     assert max(value for value in failures if failures[value] > 1) < 40  # Others were test calls.
+
+
+def test_the_index_of_a_row_is_its_line_in_files_that_are_registered_as_shuffled(
+    run, tmp_path, tmp_path_factory
+):
+    path = tmp_path_factory.mktemp("inputs") / "numbers.jsonl"
+    path.write_text("".join(f"{number}\n" for number in range(20)))
+    DatasetRegistry().register("numbers", path, "jsonl", shuffle=True, shard_size=3)
+    run("numbers")
+    assert [row["value"] for row in read_rows(tmp_path)] == list(range(20))
+
+
+def test_parts_of_one_row_are_registered_quietly(run, tmp_path, caplog):
+    for count in (1, 2):
+        run(range(count), lambda value: {"tokens": [value]})
+    DatasetRegistry().register("parts", tmp_path, "jsonl")
+    assert not caplog.text
 
 
 def test_a_handler_without_a_return_finishes_nothing(run, tmp_path):

@@ -155,7 +155,7 @@ class SequenceCutter:
             log,
             f"dynamic batching cuts {name!r} whenever it is as wide as {self._input_key!r}, but "
             "its width differs from that in other batches. If it has no value for each token, "
-            "keep it whole as a list of its rows: list(tensor)",
+            "list the columns to cut as 'sequence_keys' in dynamic_batching_args",
         )
 
 

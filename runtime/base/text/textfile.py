@@ -1,4 +1,4 @@
-"""Read the text files that users bring, as editors, Windows and spreadsheets save them."""
+"""Read the text files that users bring: UTF-8, with any line ends."""
 
 from __future__ import annotations
 

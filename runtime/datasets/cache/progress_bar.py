@@ -1,4 +1,4 @@
-"""Show a progress bar for the one-time work on a dataset's files."""
+"""Show a progress bar for the work on a dataset's files, or on the inputs of a map."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LOG_INTERVAL_S = 30.0
 
 
 class ProgressBar:
-    """Shows on stderr how many of `total` bytes are done, unless the work ends within moments.
+    """Shows on stderr how many of `total` units are done, unless the work ends within moments.
 
     A terminal gets one line that is drawn again, and a log gets a new line now and then. tqdm only
     formats the line: its own bars keep a thread and a lock, which do not suit a process that forks.
@@ -27,9 +27,9 @@ class ProgressBar:
         self._unit = unit
         self._initial = initial
         self._title = title
-        self._total_bytes = total
-        self._done_bytes = 0
-        self._done_bytes_by_task: dict[object, int] = {}
+        self._total = total
+        self._done = 0
+        self._done_by_task: dict[object, int] = {}
         self._start_time = time.monotonic()
         self._next_draw_time = self._start_time + _INITIAL_DELAY_S
         self._is_shown = False
@@ -43,9 +43,9 @@ class ProgressBar:
             self._draw(is_last=True)
 
     def report(self, task: object, done: int) -> None:
-        """Note how many bytes of one task are done. A task that begins again counts only once."""
-        self._done_bytes += done - self._done_bytes_by_task.get(task, 0)
-        self._done_bytes_by_task[task] = done
+        """Note how many units of one task are done. A task that begins again counts only once."""
+        self._done += done - self._done_by_task.get(task, 0)
+        self._done_by_task[task] = done
         if time.monotonic() >= self._next_draw_time:
             self._draw(is_last=False)
 
@@ -53,8 +53,8 @@ class ProgressBar:
         """Draw the bar, and decide when to draw it next."""
         now = time.monotonic()
         line = tqdm.format_meter(
-            self._initial + self._done_bytes,
-            self._total_bytes,
+            self._initial + self._done,
+            self._total,
             now - self._start_time,
             prefix=self._title,
             ascii=True,

@@ -1,7 +1,10 @@
 """Generate the reference in `docs/api/` from the source. Run `python -m docs.reference`.
 
-A page lists its names in tables, one row for each. This fills in the rows' summaries, and writes
-the names' signatures and docstrings below the page's `MARKER`.
+A page lists its names in tables, one row for each, and their members in a comment. This fills in
+the rows' summaries, and writes the signatures and docstrings below the page's `MARKER`.
+
+What a page shows is promised to users, so it shows no member that it does not list. `__init__`
+stands for the signature of a class.
 """
 
 import argparse
@@ -21,51 +24,13 @@ from runtime.launcher.command_line.help import format_full_help
 PAGES = sorted(ROOT.glob("docs/api/*.md"))
 MARKER = "<!-- `python -m docs.reference` generates the rest of this page from the source. -->"
 ROW = re.compile(r"(?m)^\| \[[^\]]*\]\(#(runtime\.[\w.]+)\).*$")
+MEMBER_LIST = re.compile(r"(?m)^(runtime\.[\w.]+): (.*)$")
 
 MAX_SUMMARY_LENGTH = 100  # Of a longer first paragraph, only the first sentence is taken.
 MAX_SIGNATURE_LENGTH = 88
 SECTION = re.compile(r"(?m)^(Args|Raises):\n((?: {4}.*\n?)+)")
 SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 
-# Users get these objects from the runtime, and never construct them.
-WITHOUT_CONSTRUCTOR = {
-    "CallStream",
-    "Dispatcher",
-    "Future",
-    "FutureSequence",
-    "Leased",
-    "MultiWorkerFuture",
-    "RoleActor",
-    "Run",
-    "SaveHandle",
-    "Stream",
-    "TaskContext",
-    "UserRpcProxy",
-    "Worker",
-}
-# Only the runtime, an event loop or another library calls these methods.
-FUTURE_INTERNALS = "take_error|close|send|settle|set_running_or_notify_cancel|throw"
-HIDDEN_MEMBERS_BY_CLASS = {
-    "CallGroupError": "derive",
-    "CoordinatorService": "serve|spawn",
-    "DeepSpeedState": ".*",
-    "Future": FUTURE_INTERNALS,
-    "FutureSequence": FUTURE_INTERNALS,
-    "MegatronModelState": ".*",
-    "MegatronOptimizerState": ".*",
-    "MegatronRandomState": ".*",
-    "MultiWorkerFuture": FUTURE_INTERNALS,
-    "RuntimeCheckpointIO": ".*",
-}
-# These stand on the page for other systems, so that nobody takes them for the way to save a model.
-METHODS_FOR_BYTES = (
-    "save_sync",
-    "load",
-    "load_sync",
-    "load_latest",
-    "load_latest_sync",
-    "load_checkpoint",
-)
 # These settings act only if the user sets them, so the value in the source is no default.
 UNSET_BY_DEFAULT = ("interval_steps",)
 
@@ -78,9 +43,7 @@ def generate_page(page: Path) -> str:
     elif page.name == "settings.md":
         blocks = list(format_settings())
     else:
-        blocks = [block for path in ROW.findall(head) for block in format_entry(path)]
-    if page.name == "other-systems.md":
-        blocks += format_methods_for_bytes()
+        blocks = list(format_entries(head))
     head = ROW.sub(lambda row: format_row(row[1]), head)
     if not blocks:
         return f"{head}\n"
@@ -106,14 +69,31 @@ def describe_name(name: str, definition: Definition) -> str:
     return definition.docstring
 
 
-def format_entry(path: str) -> Iterator[str]:
-    """Yield the Markdown blocks that describe a name and its members."""
+def read_member_lists(head: str) -> dict[str, list[str]]:
+    return {path: names.split() for path, names in MEMBER_LIST.findall(head)}
+
+
+def format_entries(head: str) -> Iterator[str]:
+    """Yield the entries of a page's rows, and then the members of classes of other pages."""
+    member_lists = read_member_lists(head)
+    for path in ROW.findall(head):
+        yield from format_entry(path, member_lists.pop(path, []))
+    for path, member_names in member_lists.items():
+        definition = find_definition(path)
+        yield f"## More of `{definition.name}`"
+        yield f"These members of {collect_entry_links()[definition.node]} serve ported programs."
+        yield from format_members(path, member_names)
+
+
+def format_entry(path: str, member_names: list[str]) -> Iterator[str]:
+    """Yield the Markdown blocks that describe a name and these of its members."""
     name = path.rpartition(".")[2]
     definition = find_definition(path)
     is_alias = definition.name != name and not definition.is_instance
     yield f'<a id="{path}"></a>'
     yield f"## `{name}`"
-    if definition.name == name:
+    has_signature = "__init__" in member_names or not isinstance(definition.node, ast.ClassDef)
+    if definition.name == name and has_signature:
         yield from format_signature(definition)
     yield format_docstring(describe_name(name, definition))
     source_link = f"[Source](../../{definition.file.relative_to(ROOT)})"
@@ -122,20 +102,22 @@ def format_entry(path: str) -> Iterator[str]:
         return
 
     # Link to a base class that has its own entry, so that each member is printed only once.
-    members = list_shown_members(definition)
     for base in definition.find_bases():
-        base_link = collect_entry_links().get(base.node)
-        base_members = {(each.name, each.docstring) for each in list_shown_members(base)}
-        own_members = [each for each in members if (each.name, each.docstring) not in base_members]
-        if base_link and len(own_members) < len(members):
-            yield f"It inherits the methods and attributes of {base_link}."
-            members = own_members
+        if base.node in collect_classes_with_members():
+            yield f"It inherits the methods and attributes of {collect_entry_links()[base.node]}."
     yield source_link
+    yield from format_members(path, [name for name in member_names if name != "__init__"])
 
-    for member in members:
-        is_for_bytes = name == "CheckpointManager" and member.name in METHODS_FOR_BYTES
-        if not is_for_bytes:
-            yield from format_member(path, member)
+
+@cache
+def collect_classes_with_members() -> set[ast.stmt]:
+    """Return the classes of which some page shows more than the signature."""
+    return {
+        find_definition(path).node
+        for page in PAGES
+        for path, names in read_member_lists(page.read_text()).items()
+        if names != ["__init__"]
+    }
 
 
 @cache
@@ -150,35 +132,16 @@ def collect_entry_links() -> dict[ast.stmt, str]:
     return links
 
 
-def format_member(class_path: str, member: Definition) -> Iterator[str]:
+def format_members(class_path: str, names: list[str]) -> Iterator[str]:
     class_name = class_path.rpartition(".")[2]
-    yield f'<a id="{class_path}.{member.name}"></a>'
-    yield f"### `{class_name}.{member.name}`"
-    yield from format_signature(member)
-    yield format_docstring(member.docstring)
-
-
-def format_methods_for_bytes() -> Iterator[str]:
-    path = "runtime.CheckpointManager"
-    members = find_definition(path).find_members()
-    yield "## Methods for bytes"
-    yield (
-        f"These methods of [`CheckpointManager`](checkpoint.md#{path}) store data that you have "
-        "serialized yourself. Its `save_async` takes bytes too."
-    )
-    for name in METHODS_FOR_BYTES:
-        yield from format_member(path, members[name])
-
-
-def list_shown_members(definition: Definition) -> list[Definition]:
-    hidden = HIDDEN_MEMBERS_BY_CLASS.get(definition.name, "")
-    if definition.file.name == "errors.py":
-        hidden += "|reason"  # All errors have it, and their base class says so.
-    return [
-        member
-        for name, member in definition.find_members().items()
-        if member.docstring and not name.startswith("_") and not re.fullmatch(hidden, name)
-    ]
+    members = find_definition(class_path).find_members()
+    for name in names:
+        member = members[name]
+        assert member.docstring, f"{class_name}.{name} needs a docstring"
+        yield f'<a id="{class_path}.{name}"></a>'
+        yield f"### `{class_name}.{name}`"
+        yield from format_signature(member)
+        yield format_docstring(member.docstring)
 
 
 def format_docstring(docstring: str) -> str:
@@ -214,8 +177,6 @@ def format_signature(definition: Definition) -> Iterator[str]:
 
 
 def format_constructor(definition: Definition) -> str:
-    if definition.name in WITHOUT_CONSTRUCTOR:
-        return ""
     members = definition.find_members()
     if definition.file.name == "errors.py" and "reason" in members:
         bases = ", ".join(map(ast.unparse, definition.node.bases))

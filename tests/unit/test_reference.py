@@ -64,8 +64,9 @@ def test_a_printed_signature_has_the_parameters_of_the_real_object(path):
     assert printed == set(real) - {"self"}
 
 
-def test_a_class_links_to_its_base_and_prints_only_its_own_members():
-    entry = "\n".join(reference.format_entry("runtime.integrations.sglang.SglangWeightReceiver"))
+def test_a_class_links_to_its_base_and_prints_only_the_listed_members():
+    path = "runtime.integrations.sglang.SglangWeightReceiver"
+    entry = "\n".join(reference.format_entry(path, ["update", "update_async"]))
     assert "(weights.md#runtime.WeightReceiver)" in entry
     assert re.findall(r"### `\w+\.(\w+)`", entry) == ["update", "update_async"]
 

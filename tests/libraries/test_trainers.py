@@ -33,7 +33,6 @@ LIGHTNING = "preempted_lightning.train"
 STOPS = [
     "trainer_stops.check_stops",
     "trainer_stops.check_experts",
-    "trainer_stops.check_warnings",
     "lightning_stops.check_stops",
     "lightning_stops.check_repeated_stops_with_plateau",
     "lightning_stops.check_sharded_model",

@@ -11,13 +11,14 @@ import math
 
 from runtime import config
 from runtime.datasets.index import Index
-from runtime.datasets.samples import MAX_PRECACHED_BYTES
 from runtime.storage.paths import is_url
 
 DEFAULT_MIX = 16
 """How many shards are shuffled together if not all are."""
 
 _MAX_BYTES = 8 << 30
+_MAX_PRECACHED_BYTES = 2 << 30
+"""`samples.py` caches so much at once. It may change that, but this number decides the order."""
 _PARQUET_GROWTH = 4
 """About how many times larger a parquet file is in the cache. Its footer does not tell."""
 _TYPICAL_BATCH_SIZE = 256
@@ -30,7 +31,7 @@ def can_mix_all(index: Index) -> bool:
         return False
     # With `total_samples` there is no scan, so nothing is known of row groups and compression.
     if not index.firsts:
-        return file_bytes <= MAX_PRECACHED_BYTES
+        return file_bytes <= _MAX_PRECACHED_BYTES
 
     cache_bytes = config.read_config().dataset.cache_limit_gib << 30
     is_remote = is_url(index.files[0])
@@ -39,7 +40,7 @@ def can_mix_all(index: Index) -> bool:
         return max(index.copy_bytes, file_bytes if is_remote else 0) <= cache_bytes
     if file_bytes * _PARQUET_GROWTH > cache_bytes:
         return False
-    is_precached = not is_remote and file_bytes <= MAX_PRECACHED_BYTES
+    is_precached = not is_remote and file_bytes <= _MAX_PRECACHED_BYTES
     return is_precached or _has_cheap_first_batch(index)
 
 

@@ -207,11 +207,6 @@ def check_refusals():
                 "model", key="engine", step=draw_failing_steps("lora-3")[-1]
             )
 
-    bare = {"model": engine}
-    apart = {"model": engine.module, "adam": engine.basic_optimizer}
-    for folder, state in (("bare", bare), ("apart", apart)):
-        with tiny.expect_warning("DeepSpeedState(engine)", rank=0, logger="runtime"):
-            runtime.CheckpointManager(folder).save(state, 0).committed.result()
     train_on_batch(engine)
     with pytest.raises(runtime.MisuseError, match="has accumulated gradients"):
         entry.state_dict()

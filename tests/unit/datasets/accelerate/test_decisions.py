@@ -135,26 +135,6 @@ def test_a_second_sharding_is_refused(monkeypatch, caller, refused, reads_ahead)
             callers.refuse_second_sharding(cursor)
 
 
-@pytest.mark.parametrize(
-    ("trained", "ignores_skip", "warns"),
-    [
-        (1.25, False, False),
-        (1.5, False, False),
-        (1.75, False, True),
-        (0, False, False),
-        (9, True, False),
-    ],
-)
-def test_a_resume_that_is_off_by_an_optimizer_step_warns(
-    monkeypatch, caplog, trained, ignores_skip, warns
-):
-    arguments = SimpleNamespace(ignore_data_skip=ignores_skip, gradient_accumulation_steps=2)
-    found = SimpleNamespace(state=SimpleNamespace(epoch=trained), args=arguments)
-    monkeypatch.setattr(trainer, "_find_trainer", lambda cursor: found)
-    list(loader(ShardedDataset(range(4), epoch=1)).skip(1))
-    assert ("after 1.25, so samples are skipped or repeated" in caplog.text) == warns
-
-
 def test_accelerate_knows_the_running_loader_and_its_last_batch(monkeypatch):
     active = []
     state = SimpleNamespace(

@@ -74,7 +74,7 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(folders, "_BYTES_BETWEEN_SPACE_CHECKS", 1)
     monkeypatch.setattr(folders, "time", clock)
     monkeypatch.setattr(samples, "time", clock)
-    monkeypatch.setattr(samples, "MAX_PRECACHED_BYTES", 0)
+    monkeypatch.setattr(samples, "_MAX_PRECACHED_BYTES", 0)
     monkeypatch.setattr(scans, "_MAX_SMALL_DATASET_BYTES", 0)
     monkeypatch.setattr(os, "utime", touch)
     monkeypatch.setattr(parts.WholeFile, "_write", write_and_note)
@@ -151,7 +151,7 @@ def test_a_restart_unpacks_the_sources_that_fit_together(
 def test_small_sources_are_cached_before_the_first_read_only_if_they_fit_together(
     host, make_corpus, monkeypatch
 ):
-    monkeypatch.setattr(samples, "MAX_PRECACHED_BYTES", LIMIT_BYTES)
+    monkeypatch.setattr(samples, "_MAX_PRECACHED_BYTES", LIMIT_BYTES)
     indexes = [make_corpus(name, 3).scan() for name in ("first", "second")]
     host.evict_all()
     for index in indexes:

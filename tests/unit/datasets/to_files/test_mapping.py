@@ -4,6 +4,7 @@ import asyncio
 import json
 import tracemalloc
 from collections import Counter
+from datetime import datetime
 
 import numpy as np
 import pytest
@@ -18,7 +19,7 @@ from runtime.datasets.rollouts import retries
 from runtime.datasets.to_files import mapping
 from runtime.datasets.to_files.checksum import digest_input
 from runtime.datasets.to_files.output import FinishedInput, OutputFolder
-from runtime.errors import DatasetError
+from runtime.errors import DatasetError, PeerLostError
 from runtime.storage.folder import FolderStore
 from tests.unit.control.threaded_job import ThreadedJob
 
@@ -71,6 +72,38 @@ def test_a_result_gives_one_row_or_several_or_none(run, job, tmp_path):
     assert metrics["map/per_s"] > 0
     run(range(4))
     assert run.calls == []
+
+
+def test_a_timestamp_of_a_dataset_is_written_as_text(run, tmp_path):
+    run([{"asked": datetime(2024, 5, 1, 12)}], lambda row: row)
+    assert read_rows(tmp_path)[0]["asked"] == "2024-05-01T12:00:00"
+
+
+def test_a_call_with_a_timeout_does_not_wait_behind_another(job, tmp_path, monkeypatch):
+    open_counts = []
+    take_answered = prompt_calls.PromptCalls.take_answered
+
+    def count_open_calls(calls, **options):
+        open_counts.append(len(calls.in_flight))
+        return take_answered(calls, **options)
+
+    monkeypatch.setattr(prompt_calls.PromptCalls, "take_answered", count_open_calls)
+    job["engine-0"].export("generate", lambda _: {})
+    map_to_files(range(20), RoleGroup("engine").options(timeout=600), "generate", tmp_path)
+    assert max(open_counts) == 1
+
+
+def test_the_one_warning_is_not_spent_on_a_lost_worker(run, caplog):
+    errors = [ValueError("too long"), PeerLostError("the engine was killed")]
+
+    def answer(_):
+        if errors:
+            raise errors.pop()
+        return {}
+
+    run([0], answer)
+    [warning] = caplog.messages
+    assert "too long" in warning
 
 
 def test_bad_inputs_in_a_row_cost_one_line_and_only_they_are_called_again(run, tmp_path, caplog):

@@ -5,7 +5,10 @@ import itertools
 import json
 import os
 import random
+import resource
+import select
 import shutil
+from collections import OrderedDict
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +18,7 @@ import pyarrow.parquet
 import pytest
 
 from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
+from runtime.base import limits
 from runtime.calls import identity
 from runtime.datasets.cache import fetching, parts, scans
 from runtime.datasets.files import read_ahead
@@ -359,3 +363,18 @@ def test_many_small_files_need_few_descriptors(tmp_path, monkeypatch):
     dataset = ShardedDataset("d", batch_size=100)
     assert sorted(map(int, dataset)) == list(range(200))
     assert len(os.listdir("/proc/self/fd")) - before <= 130
+
+
+def test_a_thousand_open_parts_leave_descriptors_for_select(tmp_path, monkeypatch):
+    limits.raise_open_file_limit()
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 4096:
+        pytest.skip("the hard limit of open files is too low")
+    monkeypatch.setattr(fetching, "_MAX_OPEN_FILES", 1200)
+    monkeypatch.setattr(fetching, "_open_files", OrderedDict())
+    path = tmp_path / "part"
+    path.write_bytes(b"sample")
+    files = [fetching._open_cached(str(path), owner) for owner in range(1200)]
+    assert all(os.pread(file.descriptor, 6, 0) == b"sample" for file in files)
+    assert not any(os.get_inheritable(file.descriptor) for file in files)
+    with path.open() as programs_file:
+        assert select.select([programs_file], [], [], 0)[0]

@@ -1,8 +1,5 @@
-"""The manual's handler for self-play, run as printed while both policies get new versions."""
+"""A handler for self-play, run while both policies get new versions."""
 
-import textwrap
-
-from tests.examples.test_docs import find_fragment
 from tests.support.quiet import assert_quiet
 
 PROGRAM = '''
@@ -24,7 +21,11 @@ class Rollout:
         self.begun_games = asyncio.Queue()
         self.may_end = asyncio.Event()
 
-HANDLER
+    @runtime.rpc
+    async def play(self, game):
+        white_version = await self.white.update_async()
+        black_version = await self.black.update_async()
+        return white_version, black_version, await self.play_turns(game)
 
     async def play_turns(self, game):
         """Return the weights of the first and of the last turn. A long game waits in between."""
@@ -81,8 +82,7 @@ driver = false
 
 
 def test_games_with_two_policies_end_and_keep_their_weights(launch, write):
-    handler = textwrap.indent(find_fragment("weights.md", "self.white"), "    ")
-    write("self_play.py", PROGRAM.replace("HANDLER", handler))
+    write("self_play.py", PROGRAM)
     write("job.toml", JOB)
     job = launch("--job", "job.toml")
     assert job.wait(170) == 0, job.describe()

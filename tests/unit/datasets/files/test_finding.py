@@ -42,7 +42,9 @@ def test_files_of_no_split():
     write("a/data.jsonl b/data.jsonl b/train.jsonl c/data.jsonl c/test.jsonl")
     assert find("a", split="train") == ("a/data.jsonl", "")
     assert find("b") == ("b/data.jsonl b/train.jsonl", "")
-    with pytest.raises(DatasetError, match=r"no split \(data.jsonl\), test \(test.jsonl\)"):
+    with pytest.raises(
+        DatasetError, match=r"no split \(data.jsonl\), test \(test.jsonl\)\. Give a"
+    ):
         find("c")
     names, warnings = find("b", split="train")
     assert names == "b/train.jsonl"

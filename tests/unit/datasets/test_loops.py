@@ -23,6 +23,15 @@ def evaluate(batches, count=None):
         return list(islice(batches, count))
 
 
+def train(batches):
+    weight = torch.ones((), requires_grad=True)
+    trained = []
+    for batch in batches:
+        (weight * 2).backward()
+        trained.append(batch)
+    return trained
+
+
 class TorchTraining:
     """Trains with torch's loader. One iterator lasts an epoch, and a resume skips batches."""
 
@@ -154,8 +163,75 @@ def test_an_evaluation_that_breaks_begins_anew_or_is_refused():
     assert list(islice(batches, 2)) == BATCHES[:2]
     with pytest.raises(MisuseError, match=r"torch\.no_grad.*set_epoch"):
         list(batches)
+
+
+def test_a_training_that_breaks_goes_on_in_the_epoch_that_it_has_set():
+    batches = make_loader()
+    batches.set_epoch(0)
+    assert list(islice(batches, 2)) == BATCHES[:2]
     batches.set_epoch(0)
     assert list(batches) == BATCHES[2:]
+
+
+@pytest.mark.parametrize("count", [3, None])
+@pytest.mark.parametrize("position", [0, 8])
+def test_the_first_set_epoch_undoes_the_loops_before_it(count, position):
+    batches = make_loader()
+    if position:
+        batches.load_state_dict(batches.state_dict() | {"position": position})
+    list(islice(batches, count))
+    batches.set_epoch(0)
+    assert train(batches) == BATCHES[position // 4 :]
+
+
+@pytest.mark.parametrize("count", [3, None])
+def test_a_training_that_lacks_the_samples_of_an_idle_loop_is_refused(count):
+    batches = make_loader(shuffle=True)
+    list(islice(batches, count))
+    assert batches.epoch < 2
+    with pytest.raises(MisuseError, match=r"without training.*torch\.no_grad"):
+        train(batches)
+
+
+@pytest.mark.parametrize("count", [3, None])
+def test_an_idle_loop_between_epochs_is_refused_also_after_a_save(count):
+    batches = make_loader(shuffle=True)
+    assert batches.epoch == 0
+    train(batches)
+    list(islice(batches, count))
+    batches.state_dict()
+    with pytest.raises(MisuseError, match="without training"):
+        train(batches)
+
+
+def test_the_empty_loop_after_a_resume_is_not_idle():
+    batches = make_loader()
+    batches.load_state_dict(batches.state_dict() | {"position": len(ALL)})
+    batches.set_epoch(0)
+    assert train(batches) == []
+    assert batches.epoch == 1
+    assert train(batches) == BATCHES
+
+
+def test_an_idle_loop_that_costs_the_training_nothing_is_allowed():
+    batches = make_loader()
+    list(batches)
+    assert train(batches) == BATCHES
+
+    # This training skips its first batch, and breaks.
+    batches = make_loader(shuffle=True)
+    train(islice(batches, 1, 3))
+    assert len(train(batches)) == len(BATCHES) - 3
+
+
+def test_a_save_after_one_batch_counts_a_training_step_but_no_look():
+    batches = make_loader()
+    train(batches)
+    next(iter(batches))
+    assert batches.state_dict()["position"] == 0
+    assert train(islice(batches, 1)) == BATCHES[:1]
+    assert batches.state_dict()["position"] == 4
+    assert train(batches) == BATCHES[1:]
 
 
 def test_an_inference_without_gradients_counts_epochs_and_resumes():

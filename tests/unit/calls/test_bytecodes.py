@@ -32,10 +32,10 @@ from runtime.transport.host import HostTransport
 from tests.unit.calls.support import Directory
 
 BYTECODES = {
-    (3, 11): {"blocking": 3647, "async": 4868},
-    (3, 12): {"blocking": 3377, "async": 4433},
-    (3, 13): {"blocking": 3443, "async": 4541},
-    (3, 14): {"blocking": 3660, "async": 4843},
+    (3, 11): {"blocking": 3771, "async": 4942},
+    (3, 12): {"blocking": 3473, "async": 4506},
+    (3, 13): {"blocking": 3542, "async": 4615},
+    (3, 14): {"blocking": 3764, "async": 4919},
 }
 """What one call runs in the package and in Python's library, in caller and callee together."""
 

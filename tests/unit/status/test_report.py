@@ -224,9 +224,13 @@ def test_no_line_is_wider_than_the_terminal_and_nothing_controls_it(
     outcome: Outcome, width: int
 ) -> None:
     text = format_failure_box(outcome, width)
+    assert not {"Cc", "Cs", "Zl", "Zp"} & set(map(category, text.replace("\n", "")))
+
+    # Errors, output and paths are never wrapped, so that users can copy them.
+    failures = tuple(replace(each, error={}, last_lines=()) for each in outcome.failures)
+    text = format_failure_box(replace(outcome, failures=failures), width)
     lines = [line for line in text.split("\n") if not line.startswith("logs ")]
     assert all(shown_width(line) <= max(40, width) for line in lines)
-    assert not {"Cc", "Cs", "Zl", "Zp"} & set(map(category, text.replace("\n", "")))
 
 
 def test_lines_that_torch_gave_the_rank_to_are_not_shown_twice() -> None:

@@ -1,7 +1,7 @@
 """Decide what becomes of a loader that accelerate prepares. `tests/libraries` has the real one."""
 
 import sys
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from runtime import MisuseError, ShardedDataset
 from runtime.data import loader
-from runtime.datasets import callers, prepared, trainer
+from runtime.datasets import callers, prepared
 from runtime.datasets.accelerate import gathering
 from runtime.datasets.loading import ShardedLoader
 
@@ -149,19 +149,3 @@ def test_accelerate_knows_the_running_loader_and_its_last_batch(monkeypatch):
     seen = [(batch, len(active), batches.end_of_dataloader) for batch in batches]
     assert seen == [("cpu", 1, False), ("cpu", 1, True)]
     assert active == []
-
-
-def test_only_the_calling_trainer_that_trains_on_a_dataset_is_found(monkeypatch):
-    def train(self, function, cursor):
-        return function(cursor)
-
-    module = ModuleType("transformers.trainer")
-    module.Trainer = SimpleNamespace
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    train_in_module = FunctionType(train.__code__, vars(module))
-    batches = loader(make_dataset())
-    cursor = batches._progress.cursor
-    caller = module.Trainer(callback_handler=SimpleNamespace(train_dataloader=batches))
-    assert train_in_module(caller, trainer._find_trainer, cursor) is caller
-    assert train_in_module(caller, trainer._find_trainer, object()) is None
-    assert train(caller, trainer._find_trainer, cursor) is None

@@ -32,7 +32,7 @@ _SCALED_CONSTANTS = [
     (parquet, "_READ_BYTES", 4000),
     (parquet_size, "_TRIAL_ROWS", 1),
     (parts, "_HEAD_AND_TAIL_BYTES", 16),
-    (samples, "MAX_PRECACHED_BYTES", 2 * GB),
+    (samples, "_MAX_PRECACHED_BYTES", 2 * GB),
     (scans, "_MAX_SMALL_DATASET_BYTES", GB // 4),
     (scans, "_MIN_PARQUET_BLOCK_ROWS", 1),
 ]

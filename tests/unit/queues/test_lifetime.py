@@ -132,6 +132,16 @@ def test_a_reader_closes_for_all_and_fails_nobody(job, owner, queue, other):
     assert not job.failures
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_a_refusal_is_unread_only_if_no_thread_waits_for_it(owner, queue, is_blocking):
+    put = queue._start_put("abcdef", None, None, None, is_blocking=is_blocking)
+    owner.get()
+    owner.close()
+    wait_until(put.done)
+    assert (put._unread is None) == is_blocking
+    assert isinstance(put.exception(), Closed)
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_close_in_finally_counts_only_once_the_error_is_caught(queue, other, is_async):
     def fail():

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
-import stat
 from contextlib import suppress
 from urllib.parse import urlsplit
 
 from runtime.errors import ConfigError
-from runtime.processes.private_files import create_private_file
+from runtime.processes.private_files import create_private_file, is_private_file
 from runtime.transport.security import Security
-
-logger = logging.getLogger(__name__)
 
 PEER = "@coordinator.0"
 """The name of every coordinator's endpoint."""
@@ -50,18 +46,21 @@ def get_key_path() -> str:
 
 
 def read_key() -> Security:
-    """Read the key file. Raise `OSError` if that fails, and `ConfigError` if it holds no key."""
+    """Read the key file. Raise `OSError` if that fails, and `ConfigError` for an unfit file."""
     path = get_key_path()
-    with open(path, encoding="utf-8-sig") as file, suppress(ValueError):
-        key_pair = bytes.fromhex(file.read(1024))
-        if len(key_pair) == 2 * _KEY_BYTES:
-            _warn_if_key_is_exposed(os.fstat(file.fileno()).st_mode)
-            public_key = key_pair[:_KEY_BYTES]
-            secret_key = key_pair[_KEY_BYTES:]
-            return Security(public_key, secret_key, frozenset([public_key]))
-    raise ConfigError(
-        f"{path} is not the key of a coordinator, which makes that file itself if there is none"
-    )
+    key_pair = b""
+    with open(path, encoding="utf-8-sig") as file:
+        with suppress(ValueError):
+            key_pair = bytes.fromhex(file.read(1024))
+        if len(key_pair) != 2 * _KEY_BYTES:
+            raise ConfigError(
+                f"{path} is not the key of a coordinator, which makes that file itself if there is "
+                "none"
+            )
+        _refuse_exposed_key(file.fileno(), path)
+    public_key = key_pair[:_KEY_BYTES]
+    secret_key = key_pair[_KEY_BYTES:]
+    return Security(public_key, secret_key, frozenset([public_key]))
 
 
 def read_or_create_key() -> Security:
@@ -77,13 +76,12 @@ def read_or_create_key() -> Security:
     return read_key()
 
 
-def _warn_if_key_is_exposed(mode: int) -> None:
-    # Only warn, and do not refuse the key. Kubernetes mounts secrets with mode 0644, in containers
+def _refuse_exposed_key(descriptor: int, path: str) -> None:
+    # Accept a key on a read-only mount. Kubernetes mounts secrets so, with mode 0644, in containers
     # that have no other user.
-    if mode & 0o077:
-        logger.warning(
-            "the coordinator's key has mode %04o, and whoever reads it can run code in the "
-            "coordinator and its workers: chmod 600 %s",
-            stat.S_IMODE(mode),
-            get_key_path(),
+    is_mounted_secret = os.fstatvfs(descriptor).f_flag & os.ST_RDONLY
+    if not is_private_file(descriptor) and not is_mounted_secret:
+        raise ConfigError(
+            "other users can read the coordinator's key, and so run code in the coordinator and "
+            f"its workers: chmod 600 {path}"
         )

@@ -1,7 +1,10 @@
 """The address of a coordinator, and the file with its key."""
 
+import os
 import stat
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -79,10 +82,16 @@ def test_a_worker_makes_no_key(key_file):
     assert not key_file.exists()
 
 
-def test_a_key_that_others_can_read_is_used_with_a_warning(key_file, caplog):
-    key = access.read_or_create_key()
-    assert caplog.messages == []
-    key_file.chmod(0o644)
-    assert access.read_key() == key
-    assert "mode 0644" in caplog.text
-    assert f"chmod 600 {key_file}" in caplog.text
+def test_a_key_is_refused_if_others_can_read_it(monkeypatch):
+    with tempfile.NamedTemporaryFile(dir="/tmp") as file:
+        file.write(b"ab" * 64)
+        file.flush()
+        monkeypatch.setenv("COORDINATOR_KEY_FILE", file.name)
+        key = access.read_key()
+        os.chmod(file.name, 0o644)
+        with pytest.raises(ConfigError, match=f"chmod 600 {file.name}"):
+            access.read_key()
+
+        # Kubernetes mounts a secret with this mode, on a read-only file system.
+        monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_flag=os.ST_RDONLY))
+        assert access.read_key() == key

@@ -90,7 +90,6 @@ def test_a_shell_script_gets_our_ray_and_gives_its_variables_and_exit_code(
     env = {"CHANGED": "40", "DELETED": "1"}
     job = launch("--as-ray", "--no-python", "bash", "run.sh", env=env)
     assert job.wait(120) == 3, job.describe()
-    assert "CUDA_VISIBLE_DEVICES was set after the job had started" in job.err, job.describe()
     job.assert_nothing_left()
 
 
@@ -243,6 +242,26 @@ def test_only_the_path_gives_our_ray_and_several_workers_are_refused(
     assert "import-path" not in found
     refusal = shell("peer-runtime launch --as-ray --nproc-per-node 2 program.py", code=2)
     assert "--nproc-per-node: cannot be used with --as-ray" in refusal
+
+
+def test_a_late_mask_is_refused_if_the_job_has_more_gpus(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "program.py",
+        """
+        import os, pytest, ray, runtime
+
+        os.environ["CUDA_VISIBLE_DEVICES"] = "1"
+        with pytest.raises(runtime.MisuseError, match="set it before `peer-runtime launch`"):
+            ray.init()
+        os.environ["CUDA_VISIBLE_DEVICES"] = "0,1"
+        ray.init()
+        assert ray.cluster_resources()["GPU"] == 2
+        """,
+    )
+    job = launch("--as-ray", "--hosts", "localhost:2", "program.py")
+    assert job.wait(120) == 0, job.describe()
 
 
 def test_the_program_runs_once_and_its_actors_use_all_hosts(

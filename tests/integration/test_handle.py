@@ -165,6 +165,14 @@ def test_a_job_ends_while_the_programs_output_is_not_read(program):
     """)
 
 
+def test_a_program_that_ends_before_its_submitted_job_fails(program):
+    text = "JobBuilder().run(lambda: time.sleep(600)).build().submit(blocking=False)"
+    job = program(text, wait=False)
+    assert job.wait(150) == 1, job.describe()
+    assert "unfinished: call the run's wait() or stop()" in job.err, job.describe()
+    job.assert_nothing_left()
+
+
 def test_code_of_a_cell_keeps_its_source_and_reaches_spawned_processes(program):
     job = program("""
         import inspect, linecache, logging, multiprocessing

@@ -1,12 +1,12 @@
-"""A line of an env file gives what bash gives, or it is named."""
+"""A line with `export` in an env file gives what bash gives, or it is refused."""
 
 import random
 import subprocess
+from contextlib import suppress
 
 import pytest
 
 from runtime import ConfigError
-from runtime.base.logs import warn_once
 from runtime.launcher.command_line.envfile import parse_env_file
 
 OUTER_ENV = {"P": "/p", "HOME": "/home/me"}
@@ -41,21 +41,15 @@ def read_with_bash(lines, folder):
     return done.stdout.split("\0")[:-1]
 
 
-def test_each_line_that_bash_reads_differently_is_named(tmp_path, caplog):
+def test_each_line_that_bash_reads_differently_is_refused(tmp_path):
     chance = random.Random(0)
     values = {}
     for _ in range(1500):
         quote = chance.choice(["", "", '"', "'"])
         text = "".join(chance.choices(PIECES, k=chance.randint(1, 4)))
-        line = f"{chance.choice(['', 'export '])}X={quote}{text}{quote}".strip()
-        warn_once.cache_clear()
-        caplog.clear()
-        try:
-            value = parse_env_file(line, "f", OUTER_ENV)["X"]
-        except ConfigError:
-            continue
-        if not caplog.text:
-            values[line] = value
+        line = f"export X={quote}{text}{quote}".strip()
+        with suppress(ConfigError):
+            values[line] = parse_env_file(line, "f", OUTER_ENV)["X"]
 
     assert len(values) > 300
     for line, expected in zip(values, read_with_bash(values, tmp_path), strict=True):
@@ -67,18 +61,16 @@ def test_each_line_that_bash_reads_differently_is_named(tmp_path, caplog):
     [
         'export X=/opt/lib:"$P"',
         'export X="/opt/bin":"$P"',
-        "X=~/triton",
+        "export X=~/triton",
         "export X=`uname`",
         "export X=INFO B=1",
-        "X=INFO; B=1",
+        "export X=INFO; B=1",
         "export X=-O2 -g",
     ],
 )
-def test_the_warning_has_the_number_of_the_line(line, caplog):
-    warn_once.cache_clear()
-    parse_env_file(f"# first\n{line}", "cluster.env", OUTER_ENV)
-    (warning,) = caplog.messages
-    assert warning.startswith("cluster.env:2: X ")
+def test_the_refusal_has_the_number_of_the_line(line):
+    with pytest.raises(ConfigError, match=r"cluster\.env:2: X: a shell would"):
+        parse_env_file(f"# first\n{line}", "cluster.env", OUTER_ENV)
 
 
 @pytest.mark.parametrize(
@@ -90,11 +82,10 @@ def test_the_warning_has_the_number_of_the_line(line, caplog):
         "export X=${P:+$P:}/a~b",
         'X={"k": ["v", "$P"]}',
         "X=-O2 -g",
+        "X=https://host/?a=1&b=2",
         "X = 1",
         "X=^lo,docker*",
     ],
 )
-def test_other_lines_get_no_warning(line, caplog):
-    warn_once.cache_clear()
-    parse_env_file(line, "f", OUTER_ENV)
-    assert not caplog.text
+def test_other_lines_are_read(line):
+    assert parse_env_file(line, "f", OUTER_ENV)["X"]

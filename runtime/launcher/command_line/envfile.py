@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections import ChainMap
 from collections.abc import Mapping
 
-from runtime.base.logs import warn_once
 from runtime.job.validation import ENV_NAME, IDENTITY_ENV, raise_problems
-
-log = logging.getLogger(__name__)
 
 _DOLLAR_EXPANSION_PATTERN = r"""(?x)
       \\(?P<escaped>\$)                              # \$
@@ -40,13 +36,9 @@ _SHELL_SYNTAX = {
     r"\\": "remove a backslash. Put the value in quotes instead",
     r"(^|:|:[-+])~[\w.+-]*($|[/:}])": "replace ~ by a home folder. Write $HOME, or the path",
     r"[;&|<>()]": "take one of ;&|<>() for an operator. Keep only NAME=VALUE on the line",
-}
-_SHELL_SYNTAX_AFTER_EXPORT = {
-    **_SHELL_SYNTAX,
     r"^(\$\{[^}]*\}|\$(?!\{)|[^\s$])*\s": "end the value at its first space. Leave out the rest",
     r"(?<!\$)\{[^{}]*(,|\.\.)[^{}]*\}": "expand its braces. Write the value that you mean",
 }
-"""Without `export`, words after a space would be a command, so the line is not for a shell."""
 
 
 def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) -> dict[str, str]:
@@ -56,8 +48,8 @@ def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) ->
     quotes, `$NAME`, `${NAME}`, `${NAME:+if set}` and `${NAME:-default}` are expanded from earlier
     lines, or else from `outer_env`.
 
-    Raise one `ConfigError` that names each wrong line. Warn of each line that a shell would read
-    differently.
+    Raise one `ConfigError` that names each wrong line. A line with `export` is meant for a shell,
+    so it is also wrong if a shell would read it differently.
     """
     env: dict[str, str] = {}
     visible_env = ChainMap(env, dict(outer_env))
@@ -74,18 +66,11 @@ def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) ->
             if name in IDENTITY_ENV:
                 raise ValueError(f"{name} is set by the launcher and cannot be chosen")
             env[name] = _parse_value(name, value, visible_env)
+            is_for_shell = line.split()[0] == "export"
+            if is_for_shell and not _is_json_container(env[name]):
+                _refuse_shell_syntax(name, value)
         except ValueError as error:
             problems.append(f"{source}:{line_number}: {error}")
-            continue
-
-        difference = _find_shell_syntax(value, is_exported=line.split()[0] == "export")
-        if difference and not _is_json_container(env[name]):
-            # The value is left out, since it may be a secret.
-            warn_once(
-                log,
-                f"{source}:{line_number}: {name} is taken as it is written, but a shell would "
-                f"{difference}. If it is meant as written, put it in single quotes",
-            )
     raise_problems(problems)
     return env
 
@@ -113,20 +98,30 @@ def _parse_value(name: str, text: str, env: Mapping[str, str]) -> str:
     return value
 
 
-def _find_shell_syntax(text: str, *, is_exported: bool) -> str | None:
+def _refuse_shell_syntax(name: str, text: str) -> None:
+    difference = _find_shell_syntax(text)
+    if difference:
+        # Leave the value out of the message, since it may be a secret.
+        raise ValueError(
+            f"{name}: a shell would {difference}. If it is meant as written, put it in single "
+            "quotes, or leave out `export`"
+        )
+
+
+def _find_shell_syntax(text: str) -> str | None:
     """Return what a shell would do with a value, if `_parse_value` does not do the same."""
     quoted = re.fullmatch(_QUOTED_VALUE_PATTERN, text.strip())
     if quoted and quoted["quote"] == "'":
         return _SHELL_SYNTAX["'"] if "'" in quoted["text"] else None
 
-    # Mask the escapes that `_parse_value` handles as a shell does, so that they cause no warning:
+    # Mask the escapes that `_parse_value` handles as a shell does, so that they are accepted:
     # \$, and within quotes also \". They do not count if their backslash is itself escaped.
     if quoted:
         value = re.sub(r'(?<!\\)\\["$]', "_", quoted["text"])
         syntax = _SHELL_SYNTAX_IN_QUOTES
     else:
         value = re.sub(r"(?<!\\)\\\$", "_", re.split(r"\s#", text)[0].rstrip())
-        syntax = _SHELL_SYNTAX_AFTER_EXPORT if is_exported else _SHELL_SYNTAX
+        syntax = _SHELL_SYNTAX
     for pattern, difference in syntax.items():
         if re.search(pattern, value):
             return difference

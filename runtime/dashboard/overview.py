@@ -138,7 +138,9 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]
     notes += snapshot.problems
     notes += snapshot.time_notes
-    summary = "" if verdict.summary == title.lower() else verdict.summary
+    # The title stands before the summary, so "failed after 2 restarts" must not repeat it.
+    first_word, _, rest = verdict.summary.partition(" ")
+    summary = rest if first_word == title.lower() else verdict.summary
     return {"title": title, "tone": tone, "summary": summary, "notes": notes}
 
 

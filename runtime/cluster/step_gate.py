@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import logging
 import math
 import time
 from collections import deque
@@ -31,8 +30,6 @@ from runtime.calls.references.arguments import ON_ARGUMENT_FAILURE
 from runtime.cluster.collectives import CollectiveCounts, count_collectives
 from runtime.cluster.messages import PauseAnswer, StepReport
 from runtime.errors import WorkerFailureError
-
-log = logging.getLogger(__name__)
 
 TICKET_KEYWORD = "__step__"
 """The keyword argument that carries a call's `Ticket`."""
@@ -93,7 +90,6 @@ class StepGate:
         """Why calls are refused, once the ranks are out of step."""
         self._last_call_before_refusal: float = 0
         """The last call that the program made before it knew that the ranks are out of step."""
-        self._warned_methods: set[str] = set()
 
         self._running_calls: set[_CountedCall] = set()
         self._collective_counts_by_step: dict[float, CollectiveCounts | None] = {}
@@ -108,7 +104,7 @@ class StepGate:
     def wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return `method` with this gate before it."""
         if is_generator_function(method):
-            return self._wrap_generator(name, method)
+            return self._wrap_generator(method)
         is_sync = not inspect.iscoroutinefunction(method)
         self._is_sync_by_method[name] = is_sync
 
@@ -121,10 +117,8 @@ class StepGate:
                 result = method(*args, **kwargs)
                 self._refuse_collectives_in_rescue(call)
                 return result
-            except BaseException as error:
+            except BaseException:
                 self._note_step_failure(ticket, holds_above=0)
-                if ticket == _NO_TICKET:
-                    self._warn_of_failure_outside_step(name, error)
                 raise
             finally:
                 self._end_counting_collectives(call)
@@ -138,12 +132,10 @@ class StepGate:
                 result = await method(*args, **kwargs)
                 self._refuse_collectives_in_rescue(call)
                 return result
-            except BaseException as error:
+            except BaseException:
                 # Hold only the calls that come after this one. It may have overtaken earlier sync
                 # calls, and the other ranks may be waiting for those to run here.
                 self._note_step_failure(ticket, holds_above=ticket.number)
-                if ticket == _NO_TICKET:
-                    self._warn_of_failure_outside_step(name, error)
                 raise
             finally:
                 self._end_counting_collectives(call)
@@ -152,7 +144,7 @@ class StepGate:
         wrapper = call_sync if is_sync else call_async
         return functools.update_wrapper(wrapper, method)
 
-    def _wrap_generator(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_generator(self, method: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a generator method so that its start is held back or refused like any call.
 
         A stream is not a step itself.
@@ -160,21 +152,13 @@ class StepGate:
 
         def iterate_sync(*args: Any, **kwargs: Any) -> Iterator[Any]:
             self._wait_for_turn(_NO_TICKET)
-            try:
-                yield from method(*args, **kwargs)
-            except Exception as error:
-                self._warn_of_failure_outside_step(name, error)
-                raise
+            yield from method(*args, **kwargs)
 
         async def iterate_async(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
             await self._wait_for_turn_async(_NO_TICKET)
-            try:
-                async with aclosing(method(*args, **kwargs)) as items:
-                    async for item in items:
-                        yield item
-            except Exception as error:
-                self._warn_of_failure_outside_step(name, error)
-                raise
+            async with aclosing(method(*args, **kwargs)) as items:
+                async for item in items:
+                    yield item
 
         wrapper = iterate_sync if inspect.isgeneratorfunction(method) else iterate_async
         return functools.update_wrapper(wrapper, method)
@@ -288,19 +272,6 @@ class StepGate:
         """
         ticket = Ticket(*kwargs.get(TICKET_KEYWORD, _NO_TICKET))
         self._note_step_failure(ticket, holds_above=ticket.number)
-
-    def _warn_of_failure_outside_step(self, name: str, error: BaseException) -> None:
-        """Warn once for each method. Only the caller knows whether other ranks have this call."""
-        is_new = isinstance(error, Exception) and name not in self._warned_methods
-        if is_new and self._has_process_group():
-            self._warned_methods.add(name)
-            log.warning(
-                "%s() has failed in rank %d of a process group, in a call that is not kept in "
-                "step. If other ranks have begun a collective in it, later collectives give wrong "
-                "values: make the group anew",
-                name,
-                self._rank,
-            )
 
     def _end_counting_collectives(self, call: _CountedCall | None) -> None:
         """Record the end of a call, and remember how many collectives a step has begun."""

@@ -87,17 +87,14 @@ def load_renamed_weights(trainer: Any, checkpoint: Path) -> bool:
             checkpoint, dtype=widest_dtype, output_loading_info=True
         )
     except TypeError as error:
-        problem = (
-            f"Trainer has not loaded {len(left_out)} tensors from {checkpoint}, such as "
-            f"{next(iter(left_out))!r}, and neither can from_pretrained ({error}): let "
-            f"{type(model).__name__} take all its arguments from its config"
-        )
         parameters = model.named_parameters()
         if any(parameter.requires_grad and name in left_out for name, parameter in parameters):
-            raise MisuseError(problem) from error
-        # Only warn, since the tensors are all frozen, and so may well have the right values
-        # already.
-        log.warning("%s", problem)
+            raise MisuseError(
+                f"Trainer has not loaded {len(left_out)} tensors from {checkpoint}, such as "
+                f"{next(iter(left_out))!r}, and neither can from_pretrained ({error}): let "
+                f"{type(model).__name__} take all its arguments from its config"
+            ) from error
+        # Go on as Trainer does, since frozen tensors have not changed in the training.
         return False
 
     # Skip the tensors that the files do not have under any name. In `converted` they have random

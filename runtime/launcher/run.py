@@ -60,7 +60,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     # settings, which the plan does not show.
     if not gains_workers:
         unused.warn_of_hang_action(plan.job, options.on_hang)
-    resource_warnings.warn_of_allocation(options, plan, facts)
+    resource_warnings.warn_of_replaced_mask(options, plan, facts)
     foreign_warnings.warn_of_differences(options, facts)
     plan = check_plan(plan, facts.cwd)
     return replace(plan, uses_runtime=plan.uses_runtime or gains_workers)

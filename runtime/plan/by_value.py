@@ -11,12 +11,12 @@ import enum
 import functools
 import io
 import itertools
-import logging
 import multiprocessing
 import os
 import pickle
 import sys
 import uuid
+from contextlib import suppress
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from types import CellType, CodeType, FunctionType, ModuleType
@@ -45,8 +45,6 @@ from runtime.plan.code.fingerprints import (
 )
 from runtime.plan.code.modules import Deferred, is_found_under_own_name
 from runtime.wire import values
-
-log = logging.getLogger(__name__)
 
 _ReduceTuple = tuple[Any, ...]
 _Fingerprints = dict[str, Fingerprint]
@@ -214,11 +212,10 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Reduce a part of an OmegaConf config together with the resolvers that it calls."""
         sendable = {}
         for name, resolver in resolvers.find_used_resolvers(node).items():
-            try:
+            # Leave out a resolver that cannot be sent. The receiver may have registered it itself,
+            # and OmegaConf raises there otherwise.
+            with suppress(UnsendableError):
                 self._fingerprinter.take(resolver, f"the OmegaConf resolver {name!r}")
-            except UnsendableError as error:
-                resolvers.warn_of_unsendable_resolver(name, str(error))
-            else:
                 sendable[name] = resolver
         if not sendable:
             return NotImplemented
@@ -443,10 +440,10 @@ def _reduce_for_child_process(value: Any) -> Any:
     pickler = _ChildPickler(stream) if is_worker else _CopyingPickler(stream)
     try:
         pickler.dump(value)
-    except Exception as error:
+    except Exception:
         if not can_go_by_name:
             raise
-        _warn_that_child_uses_inherited_code(value.__qualname__, str(error))
+        # A forked child then uses the definition as it was at the fork, as in plain Python.
         return NotImplemented
     return pickle.loads, (stream.getvalue(),)
 
@@ -457,13 +454,3 @@ def _has_inherited_all_received_code(child: Any) -> bool:
     # every child.
     method = getattr(child, "_start_method", "unknown") or multiprocessing.get_start_method()
     return method == "fork" and child not in arrivals.outdated_children
-
-
-@functools.cache
-def _warn_that_child_uses_inherited_code(name: str, reason: str) -> None:
-    log.warning(
-        "%s cannot be sent to a child process (%s). A forked child uses it as it was at the fork: "
-        "if the program has sent or changed it since, make the pool anew",
-        name,
-        reason,
-    )

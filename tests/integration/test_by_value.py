@@ -25,12 +25,11 @@ def run_program(write, launch, tmp_path):
 def test_the_program_changes_globals_and_the_worker_keeps_its_own_state(run_program):
     job = run_program("state")
     assert "the global UNSEEDED" not in job.err
-    assert job.err.count("Counter.__call__ or its globals, and another worker has passed") == 1
 
 
 def test_files_loaded_by_hand_late_folders_and_pools_work_at_every_step(run_program):
     job = run_program("files_and_pools")
-    assert job.err.count("uses_handle cannot be sent to a child process") == 1
+    assert "WARNING" not in job.err
 
 
 def test_tensorclasses_resolvers_and_decorators_of_libraries_arrive(run_program):

@@ -166,26 +166,3 @@ def test_a_finished_job_fails_if_a_service_is_killed_while_it_writes_bytes(write
     job = launch("--shutdown-timeout=1", "--job", job_file)
     assert job.wait() == 1, job.describe()
     assert "the job has ended before step 3 was written" in job.err, job.describe()
-
-
-@pytest.mark.parametrize("agrees", [False, True])
-def test_ranks_that_stop_in_different_steps_are_told_what_to_call(write, shell, agrees):
-    program = f"""
-        import os, time
-        import torch, torch.distributed as dist
-        import runtime
-
-        worker = runtime.current_worker()
-        assert not worker.should_stop
-        dist.init_process_group("gloo")
-        if {agrees}:
-            worker.agree_to_stop()
-        dist.barrier()
-        os.kill(os.getpid(), 15)
-        while not worker.should_stop:
-            time.sleep(0.01)
-        if dist.get_rank() == 1:
-            dist.all_reduce(torch.ones(1))
-        """
-    output = shell(f"peer-runtime launch -n 2 {write('train.py', program)} || true")
-    assert ("call agree_to_stop() instead" in output) is not agrees

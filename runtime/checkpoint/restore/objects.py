@@ -14,11 +14,6 @@ from runtime.base.tensors.tensor_shards import list_tensor_shards
 from runtime.checkpoint.format.index import SCALARS, MisfitError, Path, format_path, is_flat_list
 from runtime.checkpoint.snapshot import find_stateful
 
-OPTIMIZER_ADVICE = (
-    "put each optimizer itself into the state, in place of its state_dict() or of an object that "
-    "wraps it"
-)
-
 
 class Template(dict[Any, Any]):
     """Those entries of a dict that are restored in place.

@@ -12,7 +12,6 @@ call.
 from __future__ import annotations
 
 import functools
-import logging
 import multiprocessing
 import sys
 import weakref
@@ -24,8 +23,6 @@ from typing import Any, NamedTuple
 
 from runtime.plan.code import variables
 from runtime.plan.code.fingerprints import Fingerprint
-
-log = logging.getLogger(__name__)
 
 _ORIGIN_AND_HASHES_KEY = "__runtime_arrival__"
 """The key under which the globals of a received function keep their origin and their hashes."""
@@ -302,9 +299,8 @@ def _update_class_from_other_worker(
         if own.digests.get(name) == edition.digests.get(name):
             continue
         if _uses_shared_globals(vars(cls).get(name)):
-            # Keep this process's method. The other worker's copy would bring that worker's globals
-            # along, and so use its model, for example, in place of ours.
-            _warn_of_kept_method(f"{cls.__qualname__}.{name}")
+            # Keep this process's method, as plain pickle does. The other worker's copy would bring
+            # that worker's globals along, and so use its model, for example, in place of ours.
             continue
         # Forget the attribute's digest, so that this forwarded copy is replaced when the program
         # that drives the job next sends the class.
@@ -323,16 +319,6 @@ def _uses_shared_globals(member: Any) -> bool:
         if record is not None and shares_globals(function, record[0]):
             return True
     return False
-
-
-@functools.cache
-def _warn_of_kept_method(name: str) -> None:
-    log.warning(
-        "the program has changed %s or its globals, and another worker has passed that on. This "
-        "worker keeps the old ones, since the method uses a variable that is assigned with "
-        "`global`: send the object from the program, or keep the value in the object",
-        name,
-    )
 
 
 def _is_transferred_definition(value: Any) -> bool:

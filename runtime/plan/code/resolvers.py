@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import functools
 import importlib
-import logging
 import re
 from collections.abc import Callable
 from typing import Any
 
 from runtime.base.private_names import Feature
-
-log = logging.getLogger(__name__)
 
 _RESOLVER_CALL_PATTERN = re.compile(r"\$\{\s*([\w.-]+)\s*:")
 
@@ -30,17 +27,6 @@ def is_omegaconf_node_type(kind: type) -> bool:
     """Return whether objects of `kind` are parts of an OmegaConf config."""
     return any(
         base.__module__ == "omegaconf.base" and base.__name__ == "Node" for base in kind.__mro__
-    )
-
-
-@functools.cache
-def warn_of_unsendable_resolver(name: str, reason: str) -> None:
-    """Warn once that a config travels without one of its resolvers."""
-    log.warning(
-        "a config uses the OmegaConf resolver %r, which cannot be sent: %s. Call "
-        "OmegaConf.resolve(config) first, or register the resolver in the worker",
-        name,
-        reason,
     )
 
 

@@ -283,10 +283,3 @@ def check_refusals():
 
     with expect_refusal("ReadingMore, which has its own _load_optimizer_and_scheduler"):
         train(ReadingMore(tiny.make_model(), trainer.args, train_dataset=trainer.train_dataset))
-
-    class Average(TrainerCallback):
-        def on_save(self, args, state, control, **_):
-            pass
-
-    with tiny.expect_warning("lacks whatever Average saves in on_save", rank=0):
-        train(make_trainer("plain", callbacks=[Average()], max_steps=6))

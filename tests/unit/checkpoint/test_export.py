@@ -109,11 +109,10 @@ def test_stages_with_equal_names_are_refused(out, capsys):
     assert "different tensors at state['weight']" in capsys.readouterr().err
 
 
-def test_buffers_that_differ_are_rank_0_s_and_matrices_are_refused_for_a_folder(caplog):
+def test_buffers_that_differ_are_rank_0_s_and_matrices_are_refused_for_a_folder():
     states = [{"a": {"mean": torch.rand(3)}, "b": {"weight": torch.rand(3, 3)}} for _ in range(2)]
     save_ranks(*states)
     assert_same(export("a/", "--key", "a"), states[0]["a"])
-    assert "differ between the ranks" in caplog.text
     assert_same(export("b.safetensors", "--key", "b"), states[0]["b"])
     assert run_export("b/", "--key", "b")
 

@@ -193,21 +193,6 @@ def test_a_wrong_option_is_refused_before_a_job_is_started(options, words):
         WorkerGroup(VirtualCluster([1]), "models:Policy", **options)
 
 
-@pytest.mark.parametrize(
-    ("options", "words"),
-    [
-        ({"load_balancing_strategy": "round_robin"}, ["add enable_load_balancing=True"]),
-        ({"load_balancing_strategy": "random", "enable_load_balancing": True}, []),
-        ({"max_restarts": 5, "restart_on_failure": True}, []),
-    ],
-)
-def test_an_option_without_effect_warns_once(options, words, caplog):
-    with pytest.raises(MisuseError, match="memory_limit"):  # It is checked last.
-        WorkerGroup(VirtualCluster([1]), "models:Policy", memory_limit="much", **options)
-    assert len(caplog.messages) == len(words)
-    assert all(word in caplog.text for word in words)
-
-
 def test_with_async_communication_an_error_that_nobody_reads_is_logged(ranks, monkeypatch, caplog):
     logged = queue.SimpleQueue()
     monkeypatch.setattr("runtime.cluster.group._LOG_UNSEEN_ERROR_AFTER_S", 0)

@@ -114,17 +114,6 @@ def test_an_error_in_a_call_to_one_rank_holds_nothing(ranks, start):
     assert send(ranks, "next", to=[0, 2]).result(PATIENCE_S) == ["next"] * 2
 
 
-@pytest.mark.parametrize(("counts", "warning_count"), [({}, 1), (None, 0)])
-def test_an_error_in_a_call_that_is_no_step_is_warned_of_once_in_a_process_group(
-    caplog, counts, warning_count
-):
-    step = StepGate(lambda _: counts).wrap("step", Member(0, counts).step)
-    for _ in range(2):
-        with pytest.raises(ValueError, match="by another worker"):
-            step("by another worker", fails=[0])
-    assert caplog.text.count("step() has failed in rank 0 of a process group") == warning_count
-
-
 def test_a_rank_that_never_finishes_counts_as_stuck_when_a_restart_is_asked_for(ranks, start):
     start(counts={})
     failing = send(ranks, "first", fails=[0], waits=[1])

@@ -2,7 +2,6 @@
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 
 import pytest
 
@@ -35,7 +34,6 @@ def test_the_programs_own_handler_is_called_and_put_back(own_handler_calls):
 def test_a_listener_that_does_not_watch_leaves_sigterm_fatal_in_a_worker(monkeypatch):
     class Worker:
         read_count = 0
-        _stop_request = SimpleNamespace(is_agreed_among_ranks=False)
 
         @property
         def should_stop(self):
@@ -51,7 +49,6 @@ def test_a_listener_that_does_not_watch_leaves_sigterm_fatal_in_a_worker(monkeyp
 
     stop_signal.watch()
     assert stop_signal.has_arrived
-    assert worker._stop_request.is_agreed_among_ranks
     stop_signal.unwatch()
 
 

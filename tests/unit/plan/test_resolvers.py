@@ -33,13 +33,9 @@ def test_the_own_resolver_replaces_a_received_one_but_not_another_own(way):
         register("where", lambda: "again")
 
 
-def test_a_config_travels_without_a_resolver_that_cannot_be_sent(caplog):
+def test_a_config_travels_without_a_resolver_that_cannot_be_sent():
     lock = threading.Lock()
     BaseContainer._resolvers["locked"] = lambda *_: lock.locked()
     config = OmegaConf.create({"busy": "${locked:}", "rate": 0.1})
-    resolvers.warn_of_unsendable_resolver.cache_clear()
-
-    for _ in range(2):
-        arrived = OmegaConf.to_container(load(dump(config)))
-        assert arrived == {"busy": "${locked:}", "rate": 0.1}
-    assert caplog.text.count("resolver 'locked', which cannot be sent") == 1
+    arrived = OmegaConf.to_container(load(dump(config)))
+    assert arrived == {"busy": "${locked:}", "rate": 0.1}

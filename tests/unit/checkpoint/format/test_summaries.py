@@ -230,7 +230,7 @@ def test_equal_geometries_under_other_names_fill_no_hole(tmp_path):
     assert "no shard has element" in save(tmp_path, {"v": make_rows(0, 2)}, {"w": make_rows(1, 2)})
 
 
-def test_replicas_with_equal_bytes_in_another_order_are_told_apart(tmp_path, caplog):
+def test_replicas_with_equal_bytes_in_another_order_are_told_apart(tmp_path):
     states = []
     for rank in range(4):
         shards = [Cut((2, 2), (None, 0)).make_shard(WHOLE + shift, rank) for shift in (0, 100)]
@@ -239,7 +239,6 @@ def test_replicas_with_equal_bytes_in_another_order_are_told_apart(tmp_path, cap
     store = FolderStore(tmp_path)
     restored = StateRestorer(store, manifests.read(store, 1), 3, 5).restore(None)
     assert restored["model"]["w"].equal(WHOLE)
-    assert "though they are replicas" in caplog.text
 
 
 def test_a_damaged_summary_is_found_by_verify_and_by_a_restore_that_needs_it(tmp_path):

@@ -184,9 +184,3 @@ def test_an_optimizer_is_refused_if_its_parameter_is_another_shard_now(tmp_path)
     restore(tmp_path, make_state(0), 0, 2)
     with pytest.raises(CheckpointError, match="in its place"):
         restore(tmp_path, make_state(2), 0, 2)
-
-
-def test_the_warning_of_plain_shards_names_the_remedy(tmp_path, caplog):
-    assert not save(tmp_path, {"w": MATRIX[:2]}, {"w": MATRIX[2:]})
-    restore(tmp_path, None)
-    assert "TensorShard(local, offset, shape)" in caplog.text

@@ -72,13 +72,13 @@ def test_wrapped_optimizers_get_sharded_moments(checkpoints, caplog, mesh, kind)
     assert not caplog.messages
 
 
-def test_a_restore_names_an_optimizer_that_is_hidden(checkpoints, caplog, mesh):  # noqa: F811
+def test_torch_refuses_a_step_with_the_whole_moments_of_a_hidden_optimizer(checkpoints, mesh):  # noqa: F811
     state = build_sharded(Copying, mesh)
     train(state)
     checkpoints.save(state, 1).committed.result()
-    checkpoints.restore(build_sharded(Copying, mesh))
-    (message,) = caplog.messages
-    assert "put each optimizer itself into the state" in message
+    restored = checkpoints.restore(build_sharded(Copying, mesh))
+    with pytest.raises(RuntimeError, match="DTensor"):
+        train(restored)
 
 
 @pytest.mark.parametrize("is_saved_wrapped", [False, True])

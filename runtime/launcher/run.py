@@ -61,7 +61,9 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     if not gains_workers:
         unused.warn_of_hang_action(plan.job, options.on_hang)
     resource_warnings.warn_of_replaced_mask(options, plan, facts)
-    foreign_warnings.warn_of_differences(options, facts)
+    foreign_warnings.warn_of_ignored_options(options)
+    if options.as_deepspeed:
+        foreign_warnings.refuse_unread_deepspeed_files(options, facts)
     plan = check_plan(plan, facts.cwd)
     return replace(plan, uses_runtime=plan.uses_runtime or gains_workers)
 

@@ -24,7 +24,7 @@ from bench.weights_model import (
 from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
 from runtime.integrations.vllm.slices import RankSlices
 from runtime.weights.planning.layouts import RankLayout
-from runtime.weights.receive.loader_use import NamedTensors
+from runtime.weights.receive.destinations import NamedTensors
 
 # These are the bytes of the other comparisons, in matrices as wide as those of an 8B model.
 WIDTH = 4096

@@ -5,7 +5,6 @@ A world of n ranks is the first n threads. The arguments are the first seed and 
 random cases, which run after the `check_…` functions. It prints how often each outcome occurred.
 """
 
-import contextlib
 import itertools
 import json
 import logging
@@ -482,47 +481,33 @@ def check_fsdp2_over_uneven_and_interleaved_shards(folder, rank):
     assert threading.get_ident() not in warned_threads
 
 
-@contextlib.contextmanager
-def expect_guess(guess):
-    """Assert that some rank warns of this guess about the rows in the block, and of no other."""
-    barrier.wait()
-    local_shards._logged_guesses.clear()
-    barrier.wait()
-    yield
-    barrier.wait()
-    assert local_shards._logged_guesses == {guess} - {None}
-
-
 def check_fsdp2s_placements_from_distribute_tensor(folder, rank):
     _, mesh = join_mesh(Layout(1, (3, 2), False), rank)
     fused = _StridedShard(0, split_factor=2)
     whole = torch.arange(36.0)
     state = {"weight": distribute(whole, mesh, [fused, fused])}
-    with expect_guess(local_shards._GUESSED_LITERAL):
-        for piece, view in locate_tensors(state, writable=True).list_views():
-            assert view.equal(whole[piece.box.slices()])
-        save_together(folder / "literal", rank, 6, state)
+    for piece, view in locate_tensors(state, writable=True).list_views():
+        assert view.equal(whole[piece.box.slices()])
+    save_together(folder / "literal", rank, 6, state)
 
     module = shard_in_two_dimensions(whole * 0, mesh, fused)
     assert module.weight.placements == state["weight"].placements
     optimizer = torch.optim.SGD(module.parameters(), lr=0, momentum=0.5)
     trainer = {"model": module, "optimizer": optimizer}
-    with expect_guess(None):
-        warned_threads.discard(threading.get_ident())
-        assert restore(folder / "literal", 0, 1, None)["weight"].equal(whole)
-        restore(folder / "literal", rank, 6, module)
-        module.weight.grad = module.weight.detach().clone()
-        optimizer.step()
-        save_together(folder / "fsdp", rank, 6, trainer)
-        restore(folder / "fsdp", rank, 6, trainer)
-        saved = restore(folder / "fsdp", 0, 1, None)
-        assert saved["model"]["weight"].equal(whole)
-        assert saved["optimizer"]["state"][0]["momentum_buffer"].equal(whole)
-        assert threading.get_ident() not in warned_threads
+    warned_threads.discard(threading.get_ident())
+    assert restore(folder / "literal", 0, 1, None)["weight"].equal(whole)
+    restore(folder / "literal", rank, 6, module)
+    module.weight.grad = module.weight.detach().clone()
+    optimizer.step()
+    save_together(folder / "fsdp", rank, 6, trainer)
+    restore(folder / "fsdp", rank, 6, trainer)
+    saved = restore(folder / "fsdp", 0, 1, None)
+    assert saved["model"]["weight"].equal(whole)
+    assert saved["optimizer"]["state"][0]["momentum_buffer"].equal(whole)
+    assert threading.get_ident() not in warned_threads
 
-    with expect_guess(local_shards._GUESSED_FSDP):
-        save_together(folder / "copy", rank, 6, module.weight.detach().clone())
-        assert restore(folder / "copy", 0, 1, None).equal(whole)
+    save_together(folder / "copy", rank, 6, module.weight.detach().clone())
+    assert restore(folder / "copy", 0, 1, None).equal(whole)
 
 
 def check_shards_that_were_saved_with_wrong_offsets(folder, rank):

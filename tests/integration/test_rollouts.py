@@ -200,12 +200,11 @@ def test_a_single_controller(write, shell):
     assert [line for line in healthy.splitlines() if not line.startswith("runtime: ")] == []
     assert faults.count('raise ConnectionRefusedError("the engine is down")') == 1
     assert faults.count("Agent.outage() fails for every prompt. The loop waits") == 1
-    assert faults.count("Does it lack a `return`?") == 1
     assert "is skipped" not in faults
     assert skips.count("picky() have skipped 1 prompt") == 1
 
 
-def test_ranks_loop_in_a_sync_handler_and_warn_only_after_call_any(write, shell):
+def test_ranks_loop_in_a_sync_handler_unless_call_any_has_started_it(write, shell):
     program = """
     class Evaluator:
         @rpc
@@ -216,14 +215,11 @@ def test_ranks_loop_in_a_sync_handler_and_warn_only_after_call_any(write, shell)
     with runtime.start(job.build(), preload="torch,pytest") as run:
         evaluators = run.group("evaluator")
         assert evaluators.call("evaluate").result() == [[[0, 1], [2, 3]]] * 2
-        assert not any("call_any" in line for line in run.logs("evaluator"))
-        for _ in range(2):
-            calls = [evaluators.call_any("evaluate") for _ in evaluators]
-            assert [call.result() for call in calls] == [[[0, 1], [2, 3]]] * 2
+        with raises(runtime.MisuseError, match="call_any has sent evaluate.* to this worker alone"):
+            evaluators.call_any("evaluate").result()
     """
     write("program.py", make_program(program))
-    output = shell("python program.py")
-    assert output.count("call_any has sent evaluate() to this worker alone") == 2
+    shell("python program.py")
 
 
 JOB = """
@@ -307,7 +303,6 @@ def test_a_gang(write, shell):
     assert re.findall(r"warning .*", healthy) == []
     assert output.count("NameError: name 'undefined' is not defined (raised in agent-") == 2
     assert re.search(r"(?m)^\[trainer 0\] +return undefined$", output)  # a traceback, line by line
-    assert re.findall(r"trainer (\d).*slice of a batch of 2 rollouts is empty", output) == ["2"]
     status = " ".join(shell("cat status.txt").split())
     assert re.search(r"trainer-0: held\(\): 1 in flight, the oldest for .* \(position 2\)", status)
 

@@ -364,7 +364,6 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
     assert job.wait(timeout=170) == 0, job.describe()
     (delivery,) = [line for line in job.out.splitlines() if "delivery" in line]
     assert "rollout-0" in delivery
-    assert "vLLM has ignored these tensors of the weights 'policy'" in job.err
     assert "vLLM's process EngineCore has died" in job.err
     assert job.out.count("the engine is shut down") == 2
     job.assert_nothing_left()

@@ -1,15 +1,14 @@
 """Find the plain memory behind a tensor, a DTensor or a tensor subclass.
 
 FSDP2 and `distribute_tensor` cut uneven or interleaved tensor-parallel shards differently, and a
-DTensor does not record which has cut it. FSDP2's parameters, their entries in a `state_dict()` and
-their optimizer's state get FSDP2's rows. So does, with a warning, any tensor that is cut like a
-parameter of a living FSDP2 model. Any other gets the rows of `distribute_tensor`, with a warning.
+DTensor does not record which has cut it. A tensor that is cut like a parameter of a living FSDP2
+model gets that parameter's rows, as torch assumes in any operation between the two. Any other gets
+the rows of `distribute_tensor`, as `full_tensor()` assumes.
 """
 
 from __future__ import annotations
 
 import functools
-import logging
 import sys
 import weakref
 from collections.abc import Iterable, Sequence
@@ -20,8 +19,6 @@ from runtime.base import private_names, torch_versions
 from runtime.base.tensors import fsdp_groups
 from runtime.base.tensors.geometry import Box, Tile, list_splits, locate_shard, order_as_fsdp
 from runtime.errors import MisuseError
-
-logger = logging.getLogger(__name__)
 
 WRAPPED_MODULE_ATTRIBUTES = {
     "DistributedDataParallel": "module",
@@ -35,20 +32,7 @@ TENSOR_SHARD_MESH = "TensorShard"
 
 _READING_SHARDS = "saving, restoring or sending a DTensor"
 
-_GUESSED_FSDP = (
-    "%s is cut like a parameter of FSDP2, so it is taken to hold that parameter's rows, as a copy "
-    "does. If distribute_tensor() has made it, it holds other rows: give it other placements. To "
-    "avoid this warning, pass the module or the optimizer itself"
-)
-_GUESSED_LITERAL = (
-    "%s is taken to hold the rows that distribute_tensor() gives for its placements. If it comes "
-    "from FSDP2, it holds other rows: keep its model alive in this process. To avoid this warning, "
-    "give it other placements"
-)
-
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
-_logged_guesses: set[str] = set()
-_fsdp_storages = weakref.WeakSet[Any]()
 
 
 class LocalShard(NamedTuple):
@@ -140,12 +124,10 @@ def _require_readable_layout(tensor: Any) -> None:
         private_names.require(_READING_SHARDS, "torch", tensor, "_spec.shard_order")
 
 
-def find_local_shard(tensor: Any, label: str, verb: str, *, warns: bool = True) -> LocalShard:
+def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes.
 
-    The error calls the tensor `label`, and advises what to `verb` instead, such as "save". It
-    `warns` once if it has to guess the rows. An optimizer's state has those of its parameter, and
-    so needs no warning of its own.
+    The error calls the tensor `label`, and advises what to `verb` instead, such as "save".
     """
     if not is_sharded(tensor):
         return LocalShard.whole(_get_dense_tensor(tensor, label, verb))
@@ -154,12 +136,9 @@ def find_local_shard(tensor: Any, label: str, verb: str, *, warns: bool = True) 
         raise MisuseError(f"{label} is a DTensor with a pending sum: redistribute() it first")
     _require_readable_layout(tensor)
     try:
-        tiles, literal_tiles, guess = locate_tiles(tensor)
+        tiles, literal_tiles = locate_tiles(tensor)
     except ValueError as error:
         raise MisuseError(f"{label}: {error}: redistribute() it first") from None
-    if warns and guess and guess not in _logged_guesses and not _is_fsdp_parameter(tensor):
-        _logged_guesses.add(guess)
-        logger.warning(guess, label)
 
     local = _get_dense_tensor(tensor._local_tensor, label, verb)
     if tensor.device_mesh.get_coordinate() is None:
@@ -198,10 +177,10 @@ class ShardFinder:
         self._found: dict[tuple[int, Any], tuple[Any, LocalShard]] = {}
         """By the id of a DTensor's spec and its local shape: that spec, and the first shard."""
 
-    def find(self, tensor: Any, label: str, verb: str, *, warns: bool = True) -> LocalShard:
+    def find(self, tensor: Any, label: str, verb: str) -> LocalShard:
         """Do `find_local_shard`."""
         if not is_sharded(tensor):
-            return find_local_shard(tensor, label, verb, warns=warns)
+            return find_local_shard(tensor, label, verb)
         # Key the cache by the identity of the spec, which torch often shares between tensors of one
         # layout. Comparing specs with `==` would ignore fields that we depend on.
         key = (id(tensor._spec), tensor._local_tensor.shape)
@@ -209,10 +188,9 @@ class ShardFinder:
             _, shard = self._found[key]
             return shard._replace(local=_get_dense_tensor(tensor._local_tensor, label, verb))
 
-        shard = find_local_shard(tensor, label, verb, warns=warns)
-        # Do not cache a shard whose rows may have been guessed, since the next tensor may need a
-        # warning. Nor cache an empty shard: outside of the mesh, the local tensor must be ignored.
-        if shard.literal_tiles is None and shard.local.numel():
+        shard = find_local_shard(tensor, label, verb)
+        # Do not cache an empty shard: outside of the mesh, the local tensor must be ignored.
+        if shard.local.numel():
             self._found[key] = (tensor._spec, shard)
         return shard
 
@@ -223,8 +201,6 @@ class ShardLocation(NamedTuple):
     tiles: list[Tile]
     literal_tiles: list[Tile] | None = None
     """As in `LocalShard`."""
-    guess: str = ""
-    """The warning to give, if the tensor is none of FSDP2's parameters."""
 
 
 def locate_tiles(tensor: Any) -> ShardLocation:
@@ -255,8 +231,8 @@ def locate_tiles(tensor: Any) -> ShardLocation:
         return ShardLocation(fsdp_tiles, literal_tiles)
 
     if any(_is_cut_alike(parameter, tensor) for parameter in fsdp_groups.iter_all_parameters()):
-        return ShardLocation(fsdp_tiles, literal_tiles, _GUESSED_FSDP)
-    return ShardLocation(literal_tiles, literal_tiles, _GUESSED_LITERAL)
+        return ShardLocation(fsdp_tiles, literal_tiles)
+    return ShardLocation(literal_tiles, literal_tiles)
 
 
 def _is_cut_alike(parameter: Any, tensor: Any) -> bool:
@@ -268,17 +244,6 @@ def _is_cut_alike(parameter: Any, tensor: Any) -> bool:
         return False
     cut_dims = [placement.dim for placement in tensor.placements if hasattr(placement, "dim")]
     return all(parameter.shape[dim] == tensor.shape[dim] for dim in cut_dims)
-
-
-def _is_fsdp_parameter(tensor: Any) -> bool:
-    """Return whether a DTensor has the memory of one of FSDP2's parameters."""
-    storage = find_storage(tensor)
-    if storage not in _fsdp_storages:
-        # Cache the storages of all parameters at once. Otherwise each tensor of a model would
-        # search through all the parameters again.
-        storages = map(find_storage, fsdp_groups.iter_all_parameters())
-        _fsdp_storages.update(found for found in storages if found is not None)
-    return storage in _fsdp_storages
 
 
 def _count_elements(tiles: Sequence[Tile]) -> int:

@@ -7,7 +7,6 @@ the worker, since a caller that forgot to name it would silently get the base mo
 from __future__ import annotations
 
 import json
-import logging
 import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -24,8 +23,6 @@ from runtime.errors import MisuseError, join_names
 from runtime.integrations.vllm.rank_weights import RankWeights
 from runtime.weights.messages import WeightSample
 from runtime.weights.peft.base_samples import check_same_base, sample_files
-
-logger = logging.getLogger(__name__)
 
 _LORA_ID = 1_000_000_000
 """vLLM counts the ids of its own entries from 1."""
@@ -111,12 +108,6 @@ class LoraEntry:
             config.load_config.download_dir,
         )
         check_same_base(found, in_files)
-        if not found:
-            logger.warning(
-                "it cannot be checked that %s is the adapter's base model, since it has no local "
-                "safetensors with the trainer's names: compare both sides' log-probabilities",
-                config.model_config.model,
-            )
 
     def _check_all_layers_are_applied(self) -> None:
         """Refuse an adapter of which vLLM has skipped some layers, as it does without a word."""

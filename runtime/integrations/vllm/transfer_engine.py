@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import torch
@@ -11,23 +10,17 @@ import vllm
 from runtime.base.tensors.local_shards import is_wrapper
 from runtime.errors import MisuseError
 from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
-from runtime.integrations.vllm.versions import describe_unknown_version
 from runtime.weights.checksums import take_samples
 
-logger = logging.getLogger(__name__)
+try:
+    from vllm.device_allocator import get_mem_allocator_instance
+    from vllm.distributed.weight_transfer.base import WeightTransferEngine, WeightTransferInitInfo
+    from vllm.utils.nccl import unpinned_nccl_env
 
-# Warn before the imports below, since they may well fail with an unknown version of vLLM.
-if _problem := describe_unknown_version(vllm.__version__):
-    logger.warning("%s. If it starts, compare its log-probabilities with the trainer's", _problem)
-
-from vllm.device_allocator import get_mem_allocator_instance  # noqa: E402
-from vllm.distributed.weight_transfer.base import (  # noqa: E402
-    WeightTransferEngine,
-    WeightTransferInitInfo,
-)
-from vllm.utils.nccl import unpinned_nccl_env  # noqa: E402
-
-from runtime.integrations.vllm.reloading import Reloader  # noqa: E402
+    from runtime.integrations.vllm.reloading import Reloader
+except ImportError as error:
+    error.add_note(f"peer-runtime supports vLLM 0.32 to 0.36, and this is {vllm.__version__}.")
+    raise
 
 
 class PeerRuntimeTransferEngine(WeightTransferEngine):  # type: ignore[misc]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import difflib
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from runtime.base.tensors.geometry import Box
 from runtime.base.tensors.tensor_names import PLAIN_FLOATS
 from runtime.base.text.phrases import fold_names
-from runtime.errors import MisuseError
+from runtime.errors import MisuseError, join_names
 from runtime.weights.planning.layouts import RankLayout, StackedLayout, TensorKind, TensorLayout
 
 _Mention = tuple[int, int, bool]
@@ -82,6 +82,14 @@ class OfferIndex:
     def holdings(self) -> Mapping[str, TensorHolding]:
         """Return who offers each name, in the order in which the names first appear."""
         return self._by_name
+
+    def list_parameters(self) -> list[str]:
+        """Return the offered names that are not those of buffers."""
+        return [
+            name
+            for name, holding in self._by_name.items()
+            if not all(holder.is_buffer for holder in holding.holders)
+        ]
 
     def name_holders(self, name: str) -> str:
         """Return the names of the sources that offer a tensor, for a message."""
@@ -221,21 +229,26 @@ class OfferIndex:
         return f"{text}: publish it, or give the receiver a dict without it"
 
 
-def find_dropped_parameters(index: OfferIndex, wanted: RankLayout) -> list[str]:
-    """List the offered parameters that a receiver lacks, although it has a layer that holds them.
+def refuse_dropped_tensors(offered: Iterable[str], wanted: Collection[str], receiver: str) -> None:
+    """Raise `MisuseError` if `receiver` has a layer, but not all that is offered for that layer.
 
     Such are adapters, biases and scales, without which the layer computes something else. Whole
     layers that the receiver lacks, such as a value head or another pipeline stage, do not count.
     """
-    wanted_names = {tensor.name for tensor in wanted}
-    wanted_layers = {name.rpartition(".")[0] for name in wanted_names}
+    layers = {name.rpartition(".")[0] for name in wanted}
+    containers = {module for layer in layers for module in _list_enclosing_modules(layer)}
+    leaves = layers - containers
     dropped = []
-    for name, holding in index.holdings.items():
-        if name in wanted_names or all(holder.is_buffer for holder in holding.holders):
-            continue
-        if not wanted_layers.isdisjoint(_list_enclosing_modules(name)):
+    for name in sorted(set(offered).difference(wanted)):
+        modules = _list_enclosing_modules(name)
+        if layers.intersection(modules[-1:]) or leaves.intersection(modules):
             dropped.append(name)
-    return dropped
+    if dropped:
+        raise MisuseError(
+            f"the layers of {receiver} lack these published tensors: {join_names(dropped, 5)}. "
+            "Give both sides the same layers, or publish an adapter with merge_lora=True. If they "
+            "are meant to stay behind, publish a dict without them"
+        )
 
 
 def _list_enclosing_modules(name: str) -> list[str]:

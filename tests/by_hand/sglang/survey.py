@@ -14,7 +14,6 @@ import tempfile
 import traceback
 from concurrent.futures import ProcessPoolExecutor
 from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 import torch
@@ -81,9 +80,7 @@ class ReceiverWithoutJob(SglangWeightReceiver):
         self._tensors = {name: tensor.clone() for name, tensor in model.state_dict().items()}
 
     def list_layers(self):
-        # Fail where the receiver would only warn of tensors that the model does not know.
-        with mock.patch("runtime.integrations.sglang.warn_once", side_effect=AssertionError):
-            return self._group_by_layer(self._take_tensors())
+        return self._group_by_layer(self._take_tensors())
 
 
 def make_arguments(name, folder):

@@ -2,22 +2,14 @@
 
 import subprocess
 import sys
-from importlib.metadata import version
 
 import pytest
-
-from runtime.integrations.vllm.versions import describe_unknown_version
 
 pytestmark = pytest.mark.timeout(1800)
 
 
 def run_program(name, *arguments):
     subprocess.run([sys.executable, "-m", f"tests.by_hand.{name}", *arguments], check=True)
-
-
-def test_the_plug_in_knows_this_release():
-    """If only this fails, the release works, and the plug-in's range can be widened."""
-    assert describe_unknown_version(version("vllm")) is None
 
 
 def test_updates_of_two_tensor_parallel_ranks():

@@ -116,7 +116,6 @@ def check_updates(architecture, mode):
 
             assert read_bits(model) == expected
             assert find_addresses(model) == addresses
-            assert weights.take_ignored_names() == ()
             assert (collective_count == 0) == (mode == RECOMMENDED_MODE), collective_count
     print(f"{architecture} with {mode}: equal, with {collective_count} all-reduces", flush=True)
 

@@ -228,8 +228,8 @@ def check_vllm_gets_the_tensors_of_the_files():
     assert converter.list_missing(with_unknown_name) == [missing]
     assert converter.list_unknown(with_unknown_name) == ["value_head.weight"]
 
-    with tiny.expect_warning("a missing bias or buffer cannot be noticed", tiny.RANK, "runtime"):
-        FileNameConverter(transformers.PretrainedConfig(architectures=["ModelWithOwnCode"]))
+    own_code = transformers.PretrainedConfig(architectures=["ModelWithOwnCode"])
+    assert FileNameConverter(own_code).in_files == {}
 
     router = ("model.layers.0.mlp.gate.weight", models["mixtral"].model.layers[0].mlp.gate.weight)
     converter = FileNameConverter(models["mixtral"].config)

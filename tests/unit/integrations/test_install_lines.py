@@ -4,7 +4,6 @@ import re
 import shlex
 from pathlib import Path
 
-from runtime.integrations.vllm.versions import _NEWEST, _OLDEST
 from tests.by_hand.vllm_cpu.install import TESTED_RELEASE
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -19,14 +18,11 @@ def list_requirements(engine):
     return {word for word in words if word.startswith(engine)}
 
 
-def test_vllm_is_installed_in_the_range_of_the_plug_in():
-    lower_bound = f"{_OLDEST[0]}.{_OLDEST[1]}"
-    upper_bound = f"{_NEWEST[0]}.{_NEWEST[1] + 1}"
-    assert list_requirements("vllm") == {f"vllm>={lower_bound},<{upper_bound}"}
-
-
-def test_the_newest_vllm_of_that_range_is_the_one_whose_answers_are_checked():
-    assert TESTED_RELEASE.startswith(f"{_NEWEST[0]}.{_NEWEST[1]}.")
+def test_vllm_is_installed_in_the_range_of_the_plug_in_up_to_the_release_that_is_checked():
+    major, minor, _ = map(int, TESTED_RELEASE.split("."))
+    plug_in = (ROOT / "runtime/integrations/vllm/transfer_engine.py").read_text()
+    [oldest] = re.findall(rf"supports vLLM (\S+) to {major}\.{minor},", plug_in)
+    assert list_requirements("vllm") == {f"vllm>={oldest},<{major}.{minor + 1}"}
 
 
 def test_sglang_is_installed_in_the_release_that_is_checked_and_that_the_receiver_asks_for():

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import pickle
 from collections import Counter, defaultdict
 from concurrent.futures import Future
 from queue import SimpleQueue
@@ -279,12 +278,10 @@ def test_a_prompt_that_cannot_reach_its_tool_is_never_skipped(job, monkeypatch, 
         list(make_rollouts())
 
 
-@pytest.mark.parametrize("count", [199, 200])
-def test_a_handler_that_returns_nothing_is_named(job, caplog, count):
+def test_a_handler_that_returns_nothing_is_named(job):
     serve(job, lambda prompt: None)
     with pytest.raises(MisuseError, match="None for every prompt"):
-        list(make_rollouts(range(count), global_batch_size=50))
-    assert ("prompts in a row" in caplog.text) == (count == 200)
+        list(make_rollouts())
 
 
 def test_the_seventh_loss_of_a_value_raises(job, monkeypatch):
@@ -362,13 +359,3 @@ def test_a_rank_that_is_set_apart_as_a_worker_does_not_loop(job):
     assert len(job["trainer-0"].run(ranks.LoopingRanks, workers, "a loop")) == 1
     with pytest.raises(MisuseError, match="trainer-1 is one of the workers"):
         job["trainer-1"].run(ranks.LoopingRanks, workers, "a loop")
-
-
-def test_only_the_empty_slice_of_a_rank_warns(caplog):
-    loop._warn_of_empty_slice.cache_clear()
-    batch = loop._ShortBatch([0])
-    assert (batch[0], batch[0::2], batch[1:]) == (0, [0], [])
-    assert type(pickle.loads(pickle.dumps(batch))) is list
-    assert not caplog.messages
-    assert batch[1::2] == []
-    assert "slice of a batch of 1 rollout is empty" in caplog.text

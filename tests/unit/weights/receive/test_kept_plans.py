@@ -1,39 +1,39 @@
-"""A receiver needs each inventory once, reports progress, and warns of what stays behind."""
+"""A receiver needs each inventory once, reports progress, and refuses incomplete layers."""
 
+import pytest
 import torch
 
+from runtime import MisuseError
 from runtime.weights.control.messages import Participant, WeightSource
 from runtime.weights.messages import Offer
 from runtime.weights.planning.layouts import drop_inventory, encode_layout
 from runtime.weights.receive.kept_plans import KeptPlans
 from runtime.weights.shards import TensorShard, locate_tensors
 
-RECEIVED_NAMES = ["scale", "layers.1.query.weight"]
+RECEIVED_NAMES = ["scale", "layers.mask", "layers.1.query.weight"]
 
 
 def locate(names):
     return locate_tensors({name: torch.zeros(2) for name in names}, writable=True)
 
 
-def plan_twice(further_offered_names):
+def plan(further_offered_names):
     offered = locate(RECEIVED_NAMES + further_offered_names)
     source = WeightSource(Participant("trainer-0", "", ""), 1, offered.digest)
-    plans = KeptPlans()
+    plans = KeptPlans(has_whole_layers=True)
     plans.add_offer(Offer(encode_layout(offered.layout), offered.digest, None))
-    for turn in range(2):
-        plans.provide_plan([source], locate(RECEIVED_NAMES), (), turn)
+    return plans.provide_plan([source], locate(RECEIVED_NAMES), (), 0)
 
 
-def test_adapters_and_biases_that_stay_behind_are_named_once(caplog):
-    plan_twice(["layers.1.query.lora_A.default.weight", "layers.1.query.bias"])
-    [message] = caplog.messages
-    assert "2 parameters" in message
-    assert "layers.1.query.lora_A.default.weight" in message
+@pytest.mark.parametrize("name", ["layers.1.query.lora_A.default.weight", "layers.1.query.bias"])
+def test_an_adapter_or_a_bias_that_would_stay_behind_is_refused(name):
+    with pytest.raises(MisuseError, match=name):
+        plan([name])
 
 
-def test_other_stages_and_heads_stay_behind_without_a_warning(caplog):
-    plan_twice(["layers.0.query.weight", "layers.11.query.weight", "value_head.weight", "shift"])
-    assert not caplog.messages
+def test_other_stages_and_heads_stay_behind():
+    further = ["layers.0.query.weight", "layers.11.query.weight", "value_head.weight", "shift"]
+    assert plan(further).transfer.lanes
 
 
 def test_the_shards_of_one_model_need_one_inventory():

@@ -1,6 +1,8 @@
 """Give each request the weights that its caller expects, also with late senders and resumes."""
 
 import asyncio
+from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -90,9 +92,26 @@ def test_a_wait_for_the_next_version_ends_at_a_resume(job, resumed_version):
     publish(job, "trainer-0", job.open_sender("trainer-0", {}, ranks=[0]), resumed_version)
     assert waiting.result(WAIT_S) == resumed_version
     if resumed_version == 1:
-        assert engine.update(min_version=4) == 1, "a queue's backlog names the step again"
+        for _ in range(2):  # A queue's backlog names undone steps.
+            with pytest.raises(PeerLostError, match=r"version 3 .* was undone"):
+                engine.update(min_version=3)
     with pytest.raises(Timeout):
         engine.update(min_version=resumed_version + 1, timeout=0.1)
+
+
+def test_a_request_for_its_callers_undone_version_gets_no_lower_one(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    publish(job, "trainer-0", sender, 2)
+    engine = start_engine(job)
+    engine.update()
+    publish(job, "trainer-0", sender, 3)
+    sender.release()
+    waiting = call(job, "trainer-0", 3)
+    find_wait("weights 'policy'")
+    publish(job, "trainer-0", sender, 1)
+    with pytest.raises(PeerLostError, match=r"version 3 .* was undone"):
+        waiting.result(WAIT_S)
+    assert engine.receiver.version == 1
 
 
 def test_a_wait_outlasts_a_resume_if_its_version_was_not_undone_or_its_caller_knows(job):
@@ -140,33 +159,49 @@ def test_two_requests_that_hold_each_others_policy_go_on(job):
     assert [game.result(WAIT_S) for game in games] == [[0, 0], [0, 0]]
 
 
-def test_a_half_written_model_answers_nothing_in_the_default_mode(job):
+@pytest.mark.parametrize("pause_mode", ["wait", "keep"])
+@pytest.mark.parametrize("wrap", [lambda load: load, partial], ids=["method", "function"])
+def test_a_half_written_model_answers_nothing(job, wrap, pause_mode):
     class Model(torch.nn.Identity):
         def load_weights(self, batch):
             if batch[0][1][0] == 1:
                 raise MemoryError
 
     model = Model()
-    sender = job.open_sender("trainer-0", {}, ranks=[0])
-    receiver = job.open_receiver("near-0", load=model.load_weights, replica=[0])
+    trained = torch.nn.Identity()
+    sender = job.open_sender("trainer-0", trained, ranks=[0])
+    load = wrap(model.load_weights)
+    receiver = job.open_receiver("near-0", load=load, replica=[0], pause_mode=pause_mode)
     publish(job, "trainer-0", sender, 1)
     with pytest.raises(MemoryError):
         job["near-0"].run(receiver.update)
     with pytest.raises(PeerLostError, match="half written"):
         model(1)
+    assert trained(1) == 1
     publish(job, "trainer-0", sender, 2)
     assert model(job["near-0"].run(receiver.update)) == 2
 
 
+@pytest.fixture
+def _loop_alone(monkeypatch):
+    monkeypatch.setattr(collector.RolloutCollector, "_report", lambda _: None)
+    monkeypatch.setattr(ranks, "identify_launched_rank", lambda: SimpleNamespace(world=1))
+
+
+def expect_refusal(is_refused, state):
+    refusal = pytest.raises(MisuseError, match=rf"near-0 has answered .* {state} .* update\(\)")
+    return refusal if is_refused else nullcontext()
+
+
+@pytest.mark.usefixtures("_loop_alone")
+@pytest.mark.parametrize("role", ["near", "far"], ids=["direct", "through an agent"])
 @pytest.mark.parametrize(
     ("period", "max_staleness", "is_refused"),
     [(1, 0, False), (2, 0, True), (2, 1, False), (3, 1, True), (99, 2, True)],
 )
 def test_rollouts_hands_out_nothing_older_than_max_staleness(
-    job, monkeypatch, period, max_staleness, is_refused
+    job, role, period, max_staleness, is_refused
 ):
-    monkeypatch.setattr(collector.RolloutCollector, "_report", lambda _: None)
-    monkeypatch.setattr(ranks, "identify_launched_rank", lambda: SimpleNamespace(world=1))
     sender = job.open_sender("trainer-0", {}, ranks=[0])
     publish(job, "trainer-0", sender, 0)
     engine = Engine(job, "near-0", replica=[0])
@@ -176,16 +211,54 @@ def test_rollouts_hands_out_nothing_older_than_max_staleness(
             await engine.receiver.update_async()
         return engine.receiver.version
 
-    def train():
-        options = {"global_batch_size": 1, "max_staleness": max_staleness, "prefetch": 0}
-        batches = rollouts(range(8), RoleGroup("near")[:1], "generate", **options)
+    async def tokenize(prompt):
+        return prompt
+
+    async def play(prompt):
+        engines = RoleGroup("near")[:1]
+        return await engines.call_any("generate", await engines.call_any("tokenize", prompt))
+
+    engine.worker.export("generate", generate)
+    engine.worker.export("tokenize", tokenize)
+    job["far-0"].export("generate", play)
+    options = {"global_batch_size": 1, "max_staleness": max_staleness, "prefetch": 0}
+    batches = rollouts(range(8), RoleGroup(role)[:1], "generate", **options)
+    with expect_refusal(is_refused, "version 0"):
         for step, [version] in enumerate(batches):
             assert step - version <= max_staleness
             publish(job, "trainer-0", sender, step + 1)
 
+
+@pytest.mark.usefixtures("_loop_alone")
+@pytest.mark.parametrize(
+    ("held", "later", "is_refused"),
+    [(None, [0], False), (None, [500], True), (5, [6, 7], False), (5, [6, 7, 8], True)],
+)
+def test_the_first_batch_of_a_loop_is_not_stale_either(job, held, later, is_refused):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    engine = Engine(job, "near-0", replica=[0])
+    if held is not None:
+        publish(job, "trainer-0", sender, held)
+        engine.update()
+    for version in later:
+        publish(job, "trainer-0", sender, version)
+
+    async def generate(prompt):
+        return prompt
+
     engine.worker.export("generate", generate)
-    if is_refused:
-        with pytest.raises(MisuseError, match=r"near-0 has answered .* version 0 .* update\(\)"):
-            train()
-    else:
-        train()
+    options = {"global_batch_size": 1, "max_staleness": 2}
+    with expect_refusal(is_refused, f"version {held}" if held else "no version"):
+        assert list(rollouts([1], RoleGroup("near")[:1], "generate", **options)) == [[1]]
+
+
+def test_a_layer_that_lacks_a_published_parameter_is_refused_unless_the_program_chose_so(job):
+    trained = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    job.open_sender("trainer-0", trained, ranks=[0]).publish(1)
+    served = torch.nn.Sequential(torch.nn.Linear(2, 2, bias=False))
+    for weights in (served, served.state_dict()):
+        receiver = job.open_receiver("near-0", weights, replica=[0])
+        with receiver, pytest.raises(MisuseError, match=r"these published tensors: 0\.bias\. "):
+            job["near-0"].run(receiver.update)
+    receiver = job.open_receiver("near-0", dict(served.state_dict()), replica=[0])
+    assert job["near-0"].run(receiver.update) == 1

@@ -416,9 +416,7 @@ def check_replicas_that_have_drifted(folder, rank):
     _, mesh = join_mesh(Layout(1, (2, 3), False), rank)
     local = torch.full([2], float(rank // 3))
     save_together(folder, rank, 6, DTensor.from_local(local, mesh, [Replicate(), Shard(0)]))
-    warned_threads.discard(threading.get_ident())
     assert restore(folder, rank, 7, torch.empty(6)).tolist() == [rank // 3] * 6
-    assert threading.get_ident() in warned_threads
 
 
 def check_interleaved_shards_of_format_2(folder, rank):

@@ -1,14 +1,12 @@
 """Cut the sequences in a micro-batch of dynamic batching, and leave its other columns whole.
 
 Unless the program lists the sequences, a column counts as one if it is as wide as the token ids.
-Other data may have that width too. Integers show that by what lies behind the cut, and an image or
-a sound by its width in other batches.
+Other data may have that width too. Integers show that by what lies behind the cut, and floats, such
+as a sound or an embedding, by keeping their width in a batch whose tokens have another one.
 """
 
 from __future__ import annotations
 
-import logging
-from collections import defaultdict
 from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
@@ -16,12 +14,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from runtime.base.logs import warn_once
 from runtime.cluster.columns import is_pandas, is_tensordict, split_into_columns, truncate
 from runtime.cluster.jagged import is_jagged
 from runtime.errors import MisuseError, suggest_name
-
-log = logging.getLogger(__name__)
 
 _IMAGE_NAMES = frozenset(
     {
@@ -37,8 +32,12 @@ _IMAGE_NAMES = frozenset(
 )
 """What the processors of transformers call images, and the facts about them."""
 
-_width_matches: defaultdict[tuple[Any, ...], set[bool]] = defaultdict(set)
-"""For each column of each kind of batch: whether it has had the tokens' width, and another."""
+_SizedColumn = tuple[Any, ...]
+"""The kind of a batch, the path of a column in it, and that column's width."""
+_fixed_columns: set[_SizedColumn] = set()
+"""The columns that have had their width beside tokens of another width."""
+_cut_float_columns: set[_SizedColumn] = set()
+"""The columns that were cut by their width alone."""
 
 
 class SequenceCutter:
@@ -100,12 +99,19 @@ class SequenceCutter:
         if path[-1] in _IMAGE_NAMES and self._input_key not in _IMAGE_NAMES:
             return value
 
-        matches = _width_matches[self._batch_kind, path]
-        matches.add(has_width)
-        if len(matches) > 1:
-            self._warn_of_chance(path)
+        sized_column = (self._batch_kind, path, value.shape[self._dim])
         if not has_width:
+            if sized_column in _cut_float_columns:
+                raise MisuseError(
+                    f"dynamic batching has cut {_format_path(path)!r} in an earlier batch, where "
+                    f"it was as wide as {self._input_key!r}. It keeps that width beside other "
+                    f"tokens, so it has no value for each token: {self._advise_listing()}"
+                )
+            _fixed_columns.add(sized_column)
+        if sized_column in _fixed_columns:
             return value
+        if length < self._width and not _has_integers(value):
+            _cut_float_columns.add(sized_column)
         self._refuse_to_cut_off_values(path, value, length)
         return truncate(value, self._dim, length)
 
@@ -123,12 +129,10 @@ class SequenceCutter:
             return
         if (tail == tail[:, :1]).all() or self._is_tail_of_all_rows(path, tail, length):
             return
-        name = ".".join(map(str, path))
         raise MisuseError(
-            f"dynamic batching cuts these rows to {length} positions, but {name!r} has more than "
-            "padding behind those. If it is padded on the left, pad on the right. Otherwise list "
-            "the columns to cut in dynamic_batching_args, as in "
-            f"'sequence_keys': [{self._input_key!r}, 'attention_mask']. The others stay whole"
+            f"dynamic batching cuts these rows to {length} positions, but {_format_path(path)!r} "
+            "has more than padding behind those. If it is padded on the left, pad on the right. "
+            f"Otherwise {self._advise_listing()}"
         )
 
     def _is_tail_of_all_rows(self, path: tuple[Any, ...], tail: Any, length: int) -> bool:
@@ -149,14 +153,15 @@ class SequenceCutter:
             value = value.numpy()
         return value.swapaxes(1, self._dim)[:, length:]
 
-    def _warn_of_chance(self, path: tuple[Any, ...]) -> None:
-        name = ".".join(map(str, path))
-        warn_once(
-            log,
-            f"dynamic batching cuts {name!r} whenever it is as wide as {self._input_key!r}, but "
-            "its width differs from that in other batches. If it has no value for each token, "
-            "list the columns to cut as 'sequence_keys' in dynamic_batching_args",
+    def _advise_listing(self) -> str:
+        return (
+            "list the columns to cut in dynamic_batching_args, as in "
+            f"'sequence_keys': [{self._input_key!r}, 'attention_mask']. The others stay whole"
         )
+
+
+def _format_path(path: tuple[Any, ...]) -> str:
+    return ".".join(map(str, path))
 
 
 def _has_integers(value: Any) -> bool:

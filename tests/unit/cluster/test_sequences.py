@@ -5,14 +5,13 @@ import pytest
 import torch
 
 from runtime import BatchedDataDict, MisuseError
-from runtime.base.logs import warn_once
 from runtime.cluster import sequences
 
 
 @pytest.fixture(autouse=True)
 def _forget_earlier_batches():
-    warn_once.cache_clear()
-    sequences._width_matches.clear()
+    sequences._fixed_columns.clear()
+    sequences._cut_float_columns.clear()
 
 
 def cut(width, input_key="ids", **columns):
@@ -36,12 +35,23 @@ def test_patches_that_are_the_sequences_are_cut():
     assert cut(8, "pixel_values", **images)["pixel_attention_mask"].shape == (1, 2)
 
 
-@pytest.mark.parametrize("widths", [(7, 8, 8), (8, 9, 9)])
-def test_a_column_that_has_the_width_by_chance_is_told_once(caplog, widths):
-    for width in widths:
-        cut(width, frames=torch.ones(2, 8), mask=torch.ones(2, width), top=torch.ones(2, 3))
-    (warning,) = caplog.messages
-    assert "cuts 'frames'" in warning
+def test_a_column_of_a_fixed_width_stays_whole_where_the_tokens_have_that_width():
+    for width in (7, 8, 9, 8):
+        micro_batch = cut(width, frames=torch.rand(2, 8), logprobs=torch.rand(2, width))
+        assert micro_batch["frames"].shape == (1, 8)
+        assert micro_batch["logprobs"].shape == (1, 2)
+
+
+def test_a_column_that_was_cut_is_refused_once_its_width_turns_out_to_be_fixed():
+    cut(8, frames=torch.rand(2, 8))
+    with pytest.raises(MisuseError, match=r"has cut 'frames' in an earlier batch.*sequence_keys"):
+        cut(9, frames=torch.rand(2, 8))
+
+
+def test_a_name_may_stand_for_a_value_of_each_token_and_then_of_each_row():
+    for _ in range(2):
+        assert cut(8, advantages=torch.rand(2, 8))["advantages"].shape == (1, 2)
+        assert cut(8, advantages=torch.rand(2, 1))["advantages"].shape == (1, 1)
 
 
 def test_a_list_of_rows_stays_whole():

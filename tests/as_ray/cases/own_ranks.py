@@ -1,6 +1,5 @@
 """The runtime's loader, checkpoints and weights work in actors that form a process group."""
 
-import logging.handlers
 import os
 
 import pytest
@@ -27,12 +26,6 @@ class Trainer:
     def read_epoch(self):
         loader = runtime.data.loader(list(range(8)), global_batch_size=4)
         return [batch.tolist() for batch in loader]
-
-    def list_warnings_of_epoch(self, seed):
-        handler = logging.handlers.BufferingHandler(capacity=100)
-        logging.getLogger("runtime.datasets").addHandler(handler)
-        list(runtime.data.loader(list(range(8)), global_batch_size=4, shuffle=True, seed=seed))
-        return [record.getMessage() for record in handler.buffer]
 
     def save_rank(self, path, alone):
         checkpoints = runtime.CheckpointManager(path)
@@ -77,14 +70,6 @@ def test_the_ranks_share_the_samples_of_a_loader(trainers):
     first, second = call_all(trainers, "read_epoch")
     steps = [sorted(one + other) for one, other in zip(first, second, strict=True)]
     assert steps == [[0, 1, 2, 3], [4, 5, 6, 7]]
-
-
-def test_a_rank_with_another_seed_is_warned(trainers):
-    assert call_all(trainers, "list_warnings_of_epoch", 0) == [[], []]
-    first, second = trainers
-    assert ray.get(first.list_warnings_of_epoch.remote(seed=0)) == []
-    (warning,) = ray.get(second.list_warnings_of_epoch.remote(seed=1))
-    assert "another length or seed" in warning
 
 
 def test_a_save_that_would_replace_the_other_ranks_is_refused(trainers, tmp_path):

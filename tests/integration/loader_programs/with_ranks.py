@@ -48,8 +48,8 @@ def main():
         assert told.startswith("refused"), told
         assert "another length or seed" in told
 
-    (told,) = try_loop(loader(sorted(ALL, reverse=bool(rank)), 4))
-    assert told.startswith("warned"), told
+    # Ranks may have other samples, as when each draws its own.
+    assert try_loop(loader([rank] * len(ALL), 4)) == []
     print("all checks have passed")
     dist.destroy_process_group()
 

@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader
 from runtime import DatasetRegistry, MisuseError, ShardedDataset, ShardIterator
 from runtime.base import waits
 from runtime.coordinator import links
+from runtime.datasets import leases
 from runtime.datasets.loading import loader
 
 SAMPLES = list(range(7))
@@ -18,6 +19,7 @@ def _register_shards_of_three(tmp_path, monkeypatch):
     link = links.InProcessLink()
     monkeypatch.setattr(links, "_get_in_process_link", lambda: link)
     monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
+    leases._finished_epochs.clear()
     path = tmp_path / "rows.jsonl"
     path.write_text("".join(f"{sample}\n" for sample in SAMPLES))
     DatasetRegistry().register("rows", path, "jsonl", shard_size=3)
@@ -93,3 +95,20 @@ def test_each_acknowledged_shard_counts_as_progress():
         shards.ack()
         counts.append(waits.progress.items_moved - before)
     assert counts == [1, 2, 3]
+
+
+def test_a_second_pass_with_a_new_dataset_is_refused_and_not_empty():
+    assert list(ShardedDataset("rows", mode="dynamic")) == SAMPLES
+    second = ShardedDataset("rows", mode="dynamic")
+    with pytest.raises(MisuseError, match="give epoch=1, or call reset"):
+        list(second)
+    assert list(ShardedDataset("rows", epoch=1, mode="dynamic")) == SAMPLES
+    second.reset()
+    assert list(second) == SAMPLES
+
+
+def test_a_reader_for_which_others_have_left_nothing_ends_quietly(caplog):
+    late = ShardedDataset("rows", mode="dynamic")
+    assert list(ShardedDataset("rows", mode="dynamic")) == SAMPLES
+    assert list(late) == []
+    assert not caplog.messages

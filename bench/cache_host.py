@@ -33,6 +33,7 @@ _SCALED_CONSTANTS = [
     (parquet_size, "_TRIAL_ROWS", 1),
     (parts, "_HEAD_AND_TAIL_BYTES", 16),
     (samples, "_MAX_PRECACHED_BYTES", 2 * GB),
+    (samples, "_MIN_PRECACHED_BLOCK_BYTES", GB // 128),
     (scans, "_MAX_SMALL_DATASET_BYTES", GB // 4),
     (scans, "_MIN_PARQUET_BLOCK_ROWS", 1),
 ]
@@ -49,6 +50,11 @@ class _CountingFile(io.BytesIO):
         return self._note(super().read(size))
 
     read1 = read
+
+    def readinto(self, buffer: Any) -> int:
+        data = self.read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
 
     def readline(self, size: int | None = -1) -> bytes:
         return self._note(super().readline(size))

@@ -63,10 +63,10 @@ assert read("times.parquet", "parquet") == [{"at": moment, "spans": [pandas.Time
 """
 
 WITHOUT_PANDAS = """
-from datetime import UTC, datetime, timedelta
-
-moment = datetime(2024, 1, 2, 2, 4, 5, 6, UTC)
-assert read("bare.parquet", "parquet") == [{"at": moment, "spans": [timedelta(microseconds=1)]}]
+try:
+    read("bare.parquet", "parquet")
+except runtime.DatasetError as error:
+    print(error)
 """
 
 
@@ -77,4 +77,5 @@ def test_files_of_real_writers_are_read_with_and_without_pandas(write, shell):
     write("bare/pandas.py", "raise ImportError")
     write("bare/read.py", READ + WITHOUT_PANDAS)
     output = shell("cp times.parquet bare.parquet; python bare/read.py")
-    assert "'at' has nanoseconds, which are cut to microseconds" in output
+    assert "row 1: cannot read the value of 'at', which columns= can leave out" in output
+    assert "pandas" in output

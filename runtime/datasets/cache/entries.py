@@ -74,16 +74,17 @@ class CacheEntry:
         """
         row_offset = number % ROWS_PER_PAGE * _TABLE_ROW_STRUCT.size
         start, size, checksum = _TABLE_ROW_STRUCT.unpack_from(page, row_offset)
+        seed = _make_seed(number, start, size)
 
         if not self.has_copy:
-            if checksum != _compute_checksum(number, start, size, b""):
+            if checksum != xxh3_64_intdigest(b"", seed) & _CHECKSUM_MASK:
                 raise DamagedEntry
             return read_original(size, start)
 
         if start + size > self.table:
             raise DamagedEntry
         data = read_entry(size, start)
-        if checksum != _compute_checksum(number, start, size, data):
+        if checksum != xxh3_64_intdigest(data, seed) & _CHECKSUM_MASK:
             raise DamagedEntry
         return data
 
@@ -179,10 +180,6 @@ class EntryWriter:
     def _append_to_file(self, data: bytes) -> None:
         self._file.seek(0, os.SEEK_END)
         self._file.write(data)
-
-
-def _compute_checksum(number: int, start: int, size: int, data: bytes) -> int:
-    return xxh3_64_intdigest(data, _make_seed(number, start, size)) & _CHECKSUM_MASK
 
 
 def _make_seed(number: Any, start: Any, size: Any) -> Any:

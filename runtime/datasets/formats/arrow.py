@@ -32,17 +32,9 @@ def scan(file_scan: FileScan) -> Iterator[int]:
 
 
 def _read_stream(file_scan: FileScan, reader: Any, size: int) -> Iterator[Any]:
-    """Yield the record batches, and check the stream's end, which pyarrow does not."""
-    end_of_batches = file_scan.file.tell()
-    for batch in reader:
-        end_of_batches = file_scan.file.tell()
-        yield batch
-
-    if end_of_batches == size:
-        # Accept a stream without an end mark, since the format allows that. But warn, since a
-        # writer that was killed also leaves such a stream.
-        file_scan.warn("end", "has no end mark, so rows may be missing; was it written to the end?")
-    elif file_scan.file.tell() < size:
+    """Yield the record batches, and refuse a second stream, which pyarrow would ignore."""
+    yield from reader
+    if file_scan.file.tell() < size:
         raise ValueError("there is more after the end of the stream; keep one stream in each file")
 
 

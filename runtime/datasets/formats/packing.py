@@ -27,12 +27,6 @@ def make_packer() -> Callable[[Any], bytes]:
     return pack
 
 
-def unpack(record: bytes) -> Any:
-    """Return the value that was packed."""
-    # Decode with msgspec. msgpack interns the keys of dicts, which Python 3.12 never frees.
-    return msgspec.msgpack.decode(record, ext_hook=_unpack_extension)
-
-
 def _pack_extension(value: Any) -> Any:
     # Older versions of pyarrow return float16 values as numpy scalars.
     if isinstance(value, np.generic):
@@ -87,3 +81,8 @@ _CONSTRUCTORS_BY_TYPE_NAME: dict[str, Callable[..., Any]] = {
 def _unpack_extension(code: int, fields: memoryview) -> Any:
     kind, *arguments = unpack(bytes(fields))
     return _CONSTRUCTORS_BY_TYPE_NAME[kind](*arguments)
+
+
+# Decode with msgspec. msgpack interns the keys of dicts, which Python 3.12 never frees.
+unpack: Callable[[bytes], Any] = msgspec.msgpack.Decoder(ext_hook=_unpack_extension).decode
+"""Returns the value that was packed."""

@@ -1,4 +1,4 @@
-"""Provide what the scans of all formats share: the open file, its copy, errors and warnings."""
+"""Provide what the scans of all formats share: the open file, its copy and its errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _TABLE_FORMATS_BY_MAGIC_BYTES = {b"PAR1\x15": "parquet", b"ARROW1\0\0": "arrow"}
 
 
 class FileScan:
-    """The state of one scan of a data file: the open file, its converted copy and its warnings."""
+    """The state of one scan of a data file: the open file and its converted copy."""
 
     def __init__(
         self, file: IO[bytes], path: str, decoding: Decoding, create_copy: Callable[[], IO[bytes]]
@@ -33,7 +33,6 @@ class FileScan:
         self.decoding = decoding
         self._create_copy = create_copy
         self._copy: IO[bytes] | None = None
-        self._warned_kinds: set[str] = set()
 
     def read_head(self, size: int = 32) -> bytes:
         """Return the file's first bytes, and go back to its beginning."""
@@ -80,17 +79,6 @@ class FileScan:
         """Return an error that names the file and the row."""
         place = self.path if row is None else f"{self.path}, row {row}"
         return DatasetError(f"{place}: {problem}", self.path, row)
-
-    def warn(self, kind: str, doubt: str, row: int | None = None) -> None:
-        """Note a warning, unless the file has one of this kind already."""
-        if kind not in self._warned_kinds:
-            self._warned_kinds.add(kind)
-            self.decoding.setdefault("warnings", []).append(str(self.make_error(doubt, row)))
-
-    def forget_warnings(self) -> None:
-        """Drop the warnings so far, before the file is scanned again with other settings."""
-        self._warned_kinds.clear()
-        self.decoding.pop("warnings", None)
 
 
 def is_system_error(error: Exception) -> bool:

@@ -12,18 +12,16 @@ from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 
 def scan(file_scan: FileScan) -> Iterator[int]:
     """Yield the byte offsets of the boundaries between the lines."""
-    return _find_line_offsets(file_scan, LineReader(file_scan))
+    return _find_line_offsets(LineReader(file_scan))
 
 
 def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the end offset of each line after byte `start`."""
-    return islice(_find_line_offsets(file_scan, LineReader(file_scan, start)), 1, None)
+    return islice(_find_line_offsets(LineReader(file_scan, start)), 1, None)
 
 
-def _find_line_offsets(file_scan: FileScan, lines: LineReader) -> Iterator[int]:
-    """Yield the byte offsets around the non-empty lines, and warn of doubtful line ends."""
-    is_guessed = "split_at_cr" not in file_scan.decoding
-
+def _find_line_offsets(lines: LineReader) -> Iterator[int]:
+    """Yield the byte offsets around the non-empty lines."""
     # Yield a row's end offset (`mark`) only when the next row begins, since a row may go on after a
     # stray CR.
     mark = lines.end
@@ -33,18 +31,6 @@ def _find_line_offsets(file_scan: FileScan, lines: LineReader) -> Iterator[int]:
             continue
         if lines.row != marked_row:
             yield mark
-        elif is_guessed:
-            doubt = (
-                "has a carriage return within the line, which stays in the sample. "
-                "split_at_cr=True ends a line there, and split_at_cr=False confirms this reading"
-            )
-            file_scan.warn("line ends", doubt, lines.row)
-        if is_guessed and lines.ends_with_cr and line[-1] == "\n":
-            doubt = (
-                "ends with a line feed, but most lines end with a carriage return, and both end a "
-                "sample. With split_at_cr=False only line feeds do"
-            )
-            file_scan.warn("line ends", doubt, lines.row)
         mark = lines.end
         marked_row = lines.row
     yield mark

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 
-from runtime import config
 from runtime.datasets.index import Index
 from runtime.storage.paths import is_url
 
@@ -19,13 +18,18 @@ DEFAULT_MIX = 16
 _MAX_BYTES = 8 << 30
 _MAX_PRECACHED_BYTES = 2 << 30
 """`samples.py` caches so much at once. It may change that, but this number decides the order."""
+_MAX_CACHED_GIB = 50
+"""The cache has this limit by default. A higher one leaves the order as it is."""
 _PARQUET_GROWTH = 4
 """About how many times larger a parquet file is in the cache. Its footer does not tell."""
 _TYPICAL_BATCH_SIZE = 256
 
 
-def can_mix_all(index: Index) -> bool:
-    """Return whether it is both needed and cheap to shuffle all samples together."""
+def can_mix_all(index: Index, cache_limit_gib: int | None = None) -> bool:
+    """Return whether it is both needed and cheap to shuffle all samples together.
+
+    Give `cache_limit_gib` only if this answer will hold for all ranks.
+    """
     file_bytes = sum(index.sizes)
     if index.seed is None or index.shards <= DEFAULT_MIX or file_bytes > _MAX_BYTES:
         return False
@@ -33,7 +37,8 @@ def can_mix_all(index: Index) -> bool:
     if not index.firsts:
         return file_bytes <= _MAX_PRECACHED_BYTES
 
-    cache_bytes = config.read_config().dataset.cache_limit_gib << 30
+    cache_gib = _MAX_CACHED_GIB if cache_limit_gib is None else cache_limit_gib
+    cache_bytes = min(cache_gib, _MAX_CACHED_GIB) << 30
     is_remote = is_url(index.files[0])
     if index.format != "parquet":
         # The scan reads all of these files, which takes longer than any first batch.

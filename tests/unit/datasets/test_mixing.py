@@ -78,4 +78,15 @@ def test_a_position_keeps_its_mix_unless_another_is_given(wrap, mix):
 def test_all_is_mixed_where_the_cache_and_the_first_batch_allow_it(path, gib, facts, expected):
     format = path.rpartition(".")[2]
     index = Index(format, [path], [gib * GIB], "", {}, "", 10_000, 0, 8_000_000, [0, 8_000_000])
-    assert can_mix_all(replace(index, **facts)) == expected
+    for cache_limit_gib in (None, 50, 500):
+        assert can_mix_all(replace(index, **facts), cache_limit_gib) == expected
+
+
+@pytest.mark.parametrize(("world_size", "mix"), [(1, 16), (2, "all")])
+def test_ranks_without_a_master_agree_whatever_their_caches(tmp_path, monkeypatch, world_size, mix):
+    monkeypatch.setenv("RUNTIME_DATASET_CACHE_LIMIT_GIB", "1")
+    monkeypatch.setattr(Index, "copy_bytes", 2 * GIB)
+    links.get_link(None).world_size = world_size
+    path = tmp_path / "rows.jsonl"
+    DatasetRegistry().register("large", path, "jsonl", shard_size=100, shuffle=True)
+    assert ShardedDataset("large").state_dict()["mix"] == mix

@@ -57,6 +57,13 @@ def test_it_says_once_what_it_took(rows, capsys, caplog):
     assert not caplog.text
 
 
+def test_the_summary_names_the_title_of_a_table(tmp_path, capsys):
+    path = tmp_path / "people.csv"
+    path.write_text("Report\nname;age\nAnn;3\n")
+    DatasetRegistry().register("titled", path, "csv")
+    assert "1 sample in 1 file (people.csv); left out the title 'Report'" in capsys.readouterr().err
+
+
 def test_a_seed_without_shuffle_warns_also_if_the_dataset_is_known(rows, caplog):
     DatasetRegistry().register("told", rows, "jsonl")
     DatasetRegistry().register("told", rows, "jsonl", seed=0)

@@ -17,7 +17,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
+from runtime import DatasetError, DatasetRegistry, MisuseError, ShardedDataset, ShardIterator
 from runtime.base import limits
 from runtime.calls import identity
 from runtime.datasets.cache import fetching, parts, scans
@@ -41,6 +41,7 @@ def cache(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path / "temporary"))
     monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
     monkeypatch.setattr(scans, "_MIN_PARQUET_BLOCK_ROWS", 50)
+    monkeypatch.setattr("runtime.datasets.samples._MIN_PRECACHED_BLOCK_BYTES", 100_000)
     return tmp_path / "cache"
 
 
@@ -212,37 +213,61 @@ def test_a_resume_and_a_second_registration_read_nothing_again(tmp_path):
     assert sample == next(samples)
 
 
-# In a compressed file any edit changes the end, and is refused.
-@pytest.mark.parametrize("ending", [ending for ending in FORMATS if ending != "jsonl.gz"])
-def test_an_edit_that_keeps_size_and_time_gives_no_stale_sample(tmp_path, ending):
-    path = register(tmp_path, ending)
-    dataset = ShardedDataset("d")
-    samples = iter(dataset)
-    assert next(samples) == ROWS[0]
-
-    # One character moves far, so that all samples between change their places.
+def swap_rows_in_the_middle(path):
+    """Swap two texts of a file, whose size, time and ends stay the same. Return its new rows."""
     edited = [dict(row) for row in ROWS]
-    edited[101]["text"] = edited[101]["text"][:-1] + "x"
-    if ending not in ("parquet", "arrow"):
-        edited[102]["text"] += "y"
-        edited[299]["text"] = edited[299]["text"][:-1]
+    edited[101]["text"] = ROWS[299]["text"]
+    edited[299]["text"] = ROWS[101]["text"]
     before = path.stat()
     write_rows(path, edited)
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert path.stat().st_size == before.st_size
+    return edited
 
-    assert list(samples) == edited[1:]
+
+# In a compressed file any edit changes the end, and is refused.
+EDITABLE_ENDINGS = [ending for ending in FORMATS if ending != "jsonl.gz"]
+
+
+@pytest.mark.parametrize("ending", EDITABLE_ENDINGS)
+def test_rows_that_move_within_an_epoch_are_refused(tmp_path, ending):
+    path = register(tmp_path, ending)
+    samples = iter(ShardedDataset("d"))
+    assert list(itertools.islice(samples, 200)) == ROWS[:200]
+    swap_rows_in_the_middle(path)
+    with pytest.raises(DatasetError, match="has changed within an epoch"):
+        list(samples)
+
+
+@pytest.mark.parametrize("ending", EDITABLE_ENDINGS)
+def test_an_edit_between_epochs_gives_no_stale_sample(tmp_path, ending):
+    path = register(tmp_path, ending)
+    dataset = ShardedDataset("d")
+    assert list(dataset) == ROWS
+    edited = swap_rows_in_the_middle(path)
+    assert list(dataset) == edited
     assert list(ShardedDataset("d")) == edited
 
 
-def test_rows_that_move_in_mid_epoch_are_refused_and_new_permissions_are_not(tmp_path, caplog):
+@pytest.mark.parametrize("ending", FORMATS)
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_file_that_keeps_its_content_is_read_on(tmp_path, cache, caplog, ending, is_cached):
+    path = register(tmp_path, ending)
+    if not is_cached:
+        shutil.rmtree(cache)
+    samples = iter(ShardedDataset("d"))
+    rows = list(itertools.islice(samples, 100))
+    for change in (path.touch, lambda: path.chmod(0o600), lambda: write_rows(path, ROWS)):
+        change()
+        rows += itertools.islice(samples, 100)
+    assert rows == ROWS
+    assert not caplog.messages
+
+
+def test_a_file_with_other_ends_is_refused_also_by_a_new_reader(tmp_path):
     path = register(tmp_path, "jsonl")
     samples = iter(ShardedDataset("d"))
     next(samples)
-    path.chmod(0o600)
-    next(samples)
-    assert not caplog.messages
-
     write_rows(path, ROWS[::-1])
     with pytest.raises(DatasetError, match="rows would be repeated or missed"):
         list(samples)
@@ -250,7 +275,7 @@ def test_rows_that_move_in_mid_epoch_are_refused_and_new_permissions_are_not(tmp
         ShardedDataset("d")
 
 
-def test_an_only_line_is_one_sample_if_other_files_have_lists_as_samples(tmp_path, caplog):
+def test_an_only_line_is_one_sample_if_other_files_have_lists_as_samples(tmp_path):
     pair = [{"text": "chosen"}, {"text": "rejected"}]
     contents = {
         "a.jsonl": f"{json.dumps(pair)}\n" * 2,
@@ -261,8 +286,6 @@ def test_an_only_line_is_one_sample_if_other_files_have_lists_as_samples(tmp_pat
         (tmp_path / name).write_text(content)
     DatasetRegistry().register("d", [tmp_path / name for name in contents], "jsonl")
     assert list(ShardedDataset("d")) == [pair, pair, pair, *pair]
-    (message,) = caplog.messages
-    assert "b.jsonl: is one JSON array, and is taken for one sample" in message
 
 
 def test_an_edit_that_changes_the_number_of_samples_is_refused(tmp_path):
@@ -319,15 +342,14 @@ def test_a_host_without_the_cache_indexes_only_the_blocks_that_it_needs(tmp_path
     assert count_bytes_read() - before < size / 2
 
 
-def test_ranks_that_cannot_share_leases_are_told_so(tmp_path, cache, caplog, monkeypatch):
+def test_ranks_that_cannot_share_leases_are_refused(tmp_path, cache, monkeypatch):
     register(tmp_path, "jsonl")
     ShardIterator("d", mode="dynamic")
     group = SimpleNamespace(get_rank=lambda: 1, get_world_size=lambda: 2)
     monkeypatch.setattr(identity, "get_torch_distributed", lambda: group)
     ShardIterator("d", mode="dynamic", alone=True)
-    assert "each rank reads all shards" not in caplog.text
-    ShardIterator("d", mode="dynamic")
-    assert "each rank reads all shards" in caplog.text
+    with pytest.raises(MisuseError, match="each rank would read all shards"):
+        ShardIterator("d", mode="dynamic")
 
 
 def test_the_temporary_folder_stands_in_for_a_cache_that_cannot_be_written(tmp_path, cache, caplog):
@@ -363,6 +385,22 @@ def test_many_small_files_need_few_descriptors(tmp_path, monkeypatch):
     dataset = ShardedDataset("d", batch_size=100)
     assert sorted(map(int, dataset)) == list(range(200))
     assert len(os.listdir("/proc/self/fd")) - before <= 130
+
+
+def test_many_parts_stay_open_under_a_low_soft_limit(tmp_path, monkeypatch):
+    old_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if old_limits[1] < 4096:
+        pytest.skip("the hard limit of open files is too low")
+    monkeypatch.setattr(fetching, "_open_files", OrderedDict())
+    path = tmp_path / "part"
+    path.touch()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, old_limits[1]))
+    try:
+        for owner in range(300):
+            fetching._open_cached(str(path), owner)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, old_limits)
+    assert len(fetching._open_files) == 300
 
 
 def test_a_thousand_open_parts_leave_descriptors_for_select(tmp_path, monkeypatch):

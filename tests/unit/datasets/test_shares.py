@@ -95,12 +95,10 @@ def test_the_ring():
     assert [other.get_node(f"d:{n}") for n in range(4000)] == before
 
 
-def test_a_number_is_no_name_for_a_new_worker_and_an_empty_id_is_warned_of(caplog):
+def test_a_number_is_no_name_for_a_new_worker():
     registry = DatasetRegistry()
     with pytest.raises(MisuseError, match="worker_id=1: give a name"):
         registry.add_worker(1)
-    registry.register("", "/nowhere", "parquet", total_samples=1)
-    assert "under an empty id" in caplog.text
 
 
 @given(st.lists(st.integers(1, 4), max_size=12), st.integers(1, 4))

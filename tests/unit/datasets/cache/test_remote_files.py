@@ -61,12 +61,11 @@ def test_only_the_expected_blocks_are_fetched_ahead_and_none_twice(bucket):
     assert len(bucket.downloads) == 5
 
 
-def test_a_new_upload_is_fetched_whole_and_an_edited_file_is_refused(bucket, tmp_path, caplog):
+def test_a_new_upload_is_fetched_whole_and_an_edited_file_is_refused(bucket, tmp_path):
     assert bucket.reader.read([0]) == [100]
     bucket.tag = "uploaded again"
     bucket.reader.expect([])
     assert bucket.reader.read([0, 39]) == [100, 139]
-    assert "was written while it is being read" in caplog.text
 
     (tmp_path / "a.jsonl").write_bytes(LINES.replace(b"100", b"999"))
     bucket.tag = "edited"

@@ -21,10 +21,10 @@ def write(names):
 
 
 def find(paths, format="jsonl", split=None, **options):
-    """Return the names of the files that are taken, and the warnings, as two texts."""
+    """Return the names of the files that are taken, as one text."""
     found = find_files(paths.split(), format, split, **options)
     names = [str(Path(file).relative_to(Path.cwd())) for file in found.files]
-    return " ".join(names), "\n".join(found.warnings)
+    return " ".join(names)
 
 
 @pytest.mark.parametrize("paths", [".", "*/*.jsonl", "test train", "{test,train}/*.jsonl"])
@@ -33,27 +33,25 @@ def test_mixed_splits_of_folders_and_patterns_are_refused(paths):
     names = "test/0.jsonl train/0.jsonl"
     with pytest.raises(DatasetError, match=r"several splits.*split='train'"):
         find(paths)
-    assert find(paths, split="train") == ("train/0.jsonl", "")
+    assert find(paths, split="train") == "train/0.jsonl"
     for both in ("all", "train+test", ["train", "test"]):
-        assert find(paths, split=both) == (names, "")
+        assert find(paths, split=both) == names
 
 
 def test_files_of_no_split():
     write("a/data.jsonl b/data.jsonl b/train.jsonl c/data.jsonl c/test.jsonl")
-    assert find("a", split="train") == ("a/data.jsonl", "")
-    assert find("b") == ("b/data.jsonl b/train.jsonl", "")
+    assert find("a", split="train") == "a/data.jsonl"
+    assert find("b") == "b/data.jsonl b/train.jsonl"
     with pytest.raises(
         DatasetError, match=r"no split \(data.jsonl\), test \(test.jsonl\)\. Give a"
     ):
         find("c")
-    names, warnings = find("b", split="train")
-    assert names == "b/train.jsonl"
-    assert "no split are left out: data.jsonl" in warnings
+    assert find("b", split="train") == "b/train.jsonl"
 
 
 def test_folders_above_the_path_are_no_splits():
     write("dev/a/0.jsonl dev/b/0.jsonl")
-    assert find("dev/a dev/b", split="train") == ("dev/a/0.jsonl dev/b/0.jsonl", "")
+    assert find("dev/a dev/b", split="train") == "dev/a/0.jsonl dev/b/0.jsonl"
 
 
 def test_a_split_that_is_not_there_is_refused():
@@ -71,7 +69,7 @@ def test_several_configs_are_refused_unless_they_are_named():
     with pytest.raises(DatasetError, match="several configs: main, socratic"):
         find(".", split="train")
     names = "main/train-00000-of-00001.jsonl socratic/train-00000-of-00001.jsonl"
-    assert find("main socratic", split="train") == (names, "")
+    assert find("main socratic", split="train") == names
 
 
 def test_a_saved_dataset_gives_the_files_that_its_state_lists():
@@ -81,7 +79,7 @@ def test_a_saved_dataset_gives_the_files_that_its_state_lists():
         write(f"{split}/data-00000-of-00001.arrow {split}/data-00000-of-00002.arrow")
         state = {"_data_files": [{"filename": "data-00000-of-00001.arrow"}]}
         Path(split, "state.json").write_text(json.dumps(state))
-    assert find(".", "arrow", "hard") == ("hard/data-00000-of-00001.arrow", "")
+    assert find(".", "arrow", "hard") == "hard/data-00000-of-00001.arrow"
     with pytest.raises(DatasetError, match="is the format 'arrow'"):
         find(".", "jsonl")
     Path("hard/data-00000-of-00001.arrow").unlink()
@@ -94,26 +92,18 @@ def test_data_with_another_ending_is_not_left_out(other):
     write(f"a.jsonl {other}")
     with pytest.raises(DatasetError, match=f"may be data too: {other}"):
         find(".")
-    assert find("*.jsonl") == ("a.jsonl", "")
-
-
-@pytest.mark.parametrize("near", ["b.jsonl.1", "b.jsonl.lz4"])
-def test_a_near_ending_is_left_out_with_a_warning(near):
-    write(f"a.jsonl {near} a.jsonl.md5 dataset_info.json README.md")
-    names, warnings = find(".")
-    assert names == "a.jsonl"
-    assert f"left out for their ending: {near}. " in warnings
+    assert find("*.jsonl") == "a.jsonl"
 
 
 def test_files_that_are_named_one_by_one_are_taken_quietly():
     names = "state.json train.jsonl validation.jsonl"
     write(names)
-    assert find(names) == (names, "")
+    assert find(names) == names
 
 
 def test_json_files_count_where_there_is_no_jsonl():
     write("a.json b.json.gz dataset_infos.json")
-    assert find(".") == ("a.json b.json.gz", "")
+    assert find(".") == "a.json b.json.gz"
     with pytest.raises(DatasetError, match=r"no data: dataset_infos\.json"):
         find("*.json")
 
@@ -126,30 +116,33 @@ def test_doubtful_files_are_refused_unless_they_are_named(other, words):
     write(f"b.txt {other}")
     with pytest.raises(DatasetError, match=words):
         find(".", "text")
-    assert find(f"b.txt {other}", "text") == (f"b.txt {other}", "")
+    assert find(f"b.txt {other}", "text") == f"b.txt {other}"
 
 
-def test_a_link_to_data_is_refused_and_a_file_that_is_listed_twice_counts_once():
+def test_a_link_to_data_and_a_repeated_path_are_refused_and_paths_may_overlap():
     write("v2/a.txt")
     Path("latest").symlink_to("v2")
     with pytest.raises(DatasetError, match=r"latest/a\.txt, v2/a\.txt"):
         find(".", "text")
-    assert "listed more than once count once: a.txt" in find("v2 v2/a.txt", "text")[1]
+    assert find("v2 v2/a.txt", "text") == "v2/a.txt"
+    with pytest.raises(DatasetError, match="v2 would count only once"):
+        find("v2 v2", "text")
 
 
 def test_every_member_of_a_brace_pattern_must_be_there():
     write("p-08.jsonl p-09.jsonl p-11.jsonl {a,b}.jsonl")
-    assert find("p-{11,{08..09}}.jsonl") == ("p-11.jsonl p-08.jsonl p-09.jsonl", "")
-    assert find("{a,b}.jsonl") == ("{a,b}.jsonl", "")
+    assert find("p-{11,{08..09}}.jsonl") == "p-11.jsonl p-08.jsonl p-09.jsonl"
+    assert find("{a,b}.jsonl") == "{a,b}.jsonl"
     for needed in (True, False):
         with pytest.raises(DatasetError, match=r"lacks 1 of its 4 members: p-10\.jsonl"):
             find("p-{08..11}.jsonl", needed=needed)
 
 
-def test_a_missing_path_among_others_warns_where_no_file_is_needed():
+def test_a_missing_path_among_others_is_refused_also_where_no_file_is_needed():
     write("a.jsonl")
-    assert find("a.jsonl b.jsonl", needed=False) == ("a.jsonl", "b.jsonl: there is no jsonl file")
-    assert find("b.jsonl", needed=False) == ("", "")
+    with pytest.raises(DatasetError, match=r"b\.jsonl: there is no jsonl file"):
+        find("a.jsonl b.jsonl", needed=False)
+    assert find("b.jsonl", needed=False) == ""
 
 
 def test_the_summary_names_what_was_left_out_and_why():

@@ -11,7 +11,7 @@ from runtime.datasets import formats
 
 @pytest.fixture
 def read():
-    """Return a function that gives the samples of a file's bytes, and logs the scan's warnings."""
+    """Return a function that gives the samples of a file's bytes."""
 
     def read(data, name, format=None, **options):
         format = formats.check_options(format or name.split(".")[1], options)

@@ -37,17 +37,15 @@ def describe(rows):
 
 @pytest.mark.parametrize("new_writer", [pa.ipc.new_stream, pa.ipc.new_file])
 @pytest.mark.parametrize("compression", [None, "zstd"])
-def test_values_equal_those_of_pyarrow(read, caplog, new_writer, compression):
+def test_values_equal_those_of_pyarrow(read, new_writer, compression):
     data = write(TABLE, new_writer, compression=compression)
     assert describe(read(data, "a.arrow")) == describe(TABLE.to_pylist())
     assert read(data, "a.arrow", columns=["label"]) == [{"label": "a"}, {"label": "ü"}]
-    assert not caplog.text
 
 
-def test_a_stream_that_does_not_end_rightly_is_never_silent(read, caplog):
+def test_a_stream_may_lack_its_end_mark_and_nothing_else(read):
     data = write(pa.table({"text": ["first", "second"]}))
     assert len(read(data[:-8], "a.arrow")) == 2
-    assert "no end mark" in caplog.text
     with pytest.raises(DatasetError, match="row 2: cannot read"):
         read(data[:-12], "a.arrow")
     with pytest.raises(DatasetError, match=r"row 3: .*more after the end"):

@@ -30,11 +30,10 @@ def test_all_members_are_read_whatever_the_name(read, compress):
     assert read(data, "a.jsonl") == [{"n": 1}, {"n": 2}]
 
 
-def test_the_ending_before_that_of_the_codec_counts(read, caplog):
+def test_the_ending_before_that_of_the_codec_counts(read):
     assert read(gzip.compress(b"[1, 2]"), "a.json.gz") == [1, 2]
     assert read(gzip.compress(b"text\na,b\n"), "a.tsv.gz") == [{"text": "a,b"}]
     assert read(gzip.compress(b'{"a": {"0": 5}}'), "a.json.gz") == [{"a": 5}]
-    assert not caplog.text
 
 
 def test_the_skippable_frames_of_pzstd_are_skipped(read):

@@ -120,7 +120,6 @@ def test_only_other_facts_make_a_new_version(tmp_path):
         list(ShardedDataset("d"))
 
 
-def test_one_column_may_be_followed_by_an_empty_one(tmp_path, caplog):
+def test_one_column_may_be_followed_by_an_empty_one(tmp_path):
     rows = read(tmp_path, b'prompt,\nWhy not?,\n"a, b",\n', "csv")
     assert rows == [{"prompt": "Why not?"}, {"prompt": "a, b"}]
-    assert not caplog.text

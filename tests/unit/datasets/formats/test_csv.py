@@ -20,6 +20,8 @@ def texts(rows):
 def test_rows_that_quotes_join_are_refused(read):
     with pytest.raises(DatasetError, match=r"row 3: a quote makes one sample of all .* row 5"):
         read(SWALLOWING, "a.tsv")
+    with pytest.raises(DatasetError, match=r"row 2: a quote makes one sample of all .* row 4"):
+        read(b'text\n"it began\ndull\nof 15"\n', "a.tsv")
 
 
 @pytest.mark.parametrize(
@@ -31,31 +33,26 @@ def test_rows_that_quotes_join_are_refused(read):
         (b'good,"Hello\ngood, I said, good"\n', False),
     ],
 )
-def test_rows_joined_between_commas_are_told_from_prose(read, caplog, rows, is_told):
+def test_rows_joined_between_commas_are_told_from_prose(read, rows, is_told):
     with pytest.raises(DatasetError, match="a quote makes one") if is_told else nullcontext():
         read(b"label,text\n" + rows, "a.csv")
-    assert not caplog.text
 
 
-def test_the_option_quoting_settles_it(read, caplog):
+def test_the_option_quoting_settles_it(read):
     unquoted = read(SWALLOWING, "a.tsv", quoting=False)
     assert texts(unquoted) == ["fine", '"it began', "dull", 'of 15"']
     assert len(read(SWALLOWING, "a.tsv", quoting=True)) == 2
-    assert not caplog.text
 
 
-def test_a_quoted_text_of_several_lines_gets_no_warning(read, caplog):
+def test_a_quoted_text_of_several_lines_is_one_cell(read):
     rows = read(b'label\ttext\n1\t"a\n""b"""\n', "a.tsv")
     assert texts(rows) == ['a\n"b"']
-    assert not caplog.text
 
 
-def test_a_tsv_whose_quotes_break_the_rules_keeps_all_of_them(read, caplog):
+def test_a_tsv_whose_quotes_break_the_rules_keeps_all_of_them(read):
     data = SWALLOWING + b'"Yes," he said\t1\n'
     rows = read(data, "a.tsv")
     assert texts(rows) == ["fine", '"it began', "dull", 'of 15"', '"Yes," he said']
-    (warning,) = caplog.messages
-    assert "row 6: has a quote that csv does not allow" in warning
 
     with pytest.raises(DatasetError, match=r"row 6: .*quoting=False"):
         read(data, "a.tsv", quoting=True)
@@ -66,15 +63,13 @@ def test_a_tsv_whose_quotes_break_the_rules_keeps_all_of_them(read, caplog):
 @pytest.mark.parametrize(
     "data", [b"ham\tHi\nspam\tWin\nham\tBye\n", b"It rains.\tEs regnet.\na\tb\n"]
 )
-def test_the_first_row_is_the_header_unless_columns_are_given(read, caplog, data):
+def test_the_first_row_is_the_header_unless_columns_are_given(read, data):
     assert len(read(data, "a.tsv", columns=["x", "y"])) == data.count(b"\n")
     assert len(read(data, "a.tsv")) == data.count(b"\n") - 1
-    assert not caplog.text
 
 
-def test_a_stray_carriage_return_is_named(read, caplog):
+def test_a_stray_carriage_return_ends_a_row(read):
     assert texts(read(b"text\none\ntwo\r and a half\n", "a.csv")) == ["one", "two", " and a half"]
-    assert "row 3: has a carriage return" in caplog.text
     with pytest.raises(DatasetError, match=r"row 2: .*carriage return"):
         read(b"text,label\ntwo\r and a half,1\n", "a.csv")
     with pytest.raises(DatasetError, match=r"row 2: .*carriage return"):
@@ -118,7 +113,7 @@ def write_with_pandas(names, rows, delimiter, rule):
 
 @pytest.mark.parametrize("write", [write_with_csv, write_with_pandas])
 @pytest.mark.parametrize("delimiter", ",;\t|")
-def test_what_a_writer_has_written_is_read_back(read, caplog, write, delimiter):
+def test_what_a_writer_has_written_is_read_back(read, write, delimiter):
     for seed in range(150):
         chance = random.Random(seed)
         names = ["text", "the answer", "id", "score (0-9)"][: chance.randint(1, 4)]
@@ -137,26 +132,30 @@ def test_what_a_writer_has_written_is_read_back(read, caplog, write, delimiter):
         # Lines of a quoted cell that have the delimiter look like rows that a stray quote joins.
         if delimiter != "," and any("\n" in cell for cells in kinds for cell in cells):
             options["quoting"] = True
-        caplog.clear()
         expected = [dict(zip(names, row, strict=True)) for row in rows]
-        assert read(data, "a.csv", **options) == expected, seed
-        assert delimiter != "," or not caplog.text, seed
+        try:
+            samples = read(data, "a.csv", **options)
+        except DatasetError as error:
+            if len(names) > 1 or delimiter == "," or "delimiter=" not in str(error):
+                raise
+            samples = read(data, "a.csv", **options, delimiter=delimiter)
+        assert samples == expected, seed
 
 
 @pytest.mark.parametrize(
     ("data", "options", "first", "words"),
     [
-        (b"Report\nname;age\nAnn;3\n", {}, {"name": "Ann", "age": "3"}, "taken for a title"),
         (b"Report\nname;age\nAnn;3\nAl;2\nBo;4;5\n", {}, {"Report": "name;age"}, "as one column"),
         (b"text\nso it is,1\nbye,0\n", {}, {"text": "so it is,1"}, "as one column"),
-        (b"a,b;c\n", {"columns": ["x", "y"]}, {"x": "a,b", "y": "c"}, "delimiter=','"),
-        (b"text\nhello,\nbye\n", {}, {"text": "hello"}, "at its end"),
-        (b"END;\nGO;\n", {"columns": ["sql"]}, {"sql": "END"}, "at its end"),
+        (b"a,b|c\n", {"columns": ["x", "y"]}, {"x": "a,b", "y": "c"}, "delimiter=','"),
+        (b"text\nhello,\nbye\n", {}, {"text": "hello,"}, "at its end"),
+        (b"END;\nGO;\n", {"columns": ["sql"]}, {"sql": "END;"}, "at its end"),
     ],
 )
-def test_a_file_with_two_readings_is_told(read, caplog, data, options, first, words):
-    assert read(data, "a.csv", **options)[0] == first
-    assert words in caplog.text
+def test_a_file_with_two_readings_needs_its_delimiter(read, data, options, first, words):
+    with pytest.raises(DatasetError, match=words):
+        read(data, "a.csv", **options)
+    assert read(data, "a.csv", **options, delimiter="|")[0] == first
 
 
 @pytest.mark.parametrize("data", [b"id,text\n1,so\n", b"id;text\n1;so\n"])
@@ -171,7 +170,7 @@ def test_a_table_below_a_comment_is_not_taken_for_one_column(read, comment):
         read(comment + b"\nuser prompt, right answer\nAdd two, 5\nName a colour, red\n", "a.csv")
 
 
-def test_numbers_can_name_columns(read, caplog):
+def test_numbers_can_name_columns(read):
     assert read(b"question,1,2\nWhy,so,no\n", "a.csv") == [
         {"question": "Why", "1": "so", "2": "no"}
     ]
@@ -182,7 +181,6 @@ def test_numbers_can_name_columns(read, caplog):
     with pytest.raises(DatasetError, match=r"columns=\['city', '2020'\]"):
         read(data, "a.csv")
     assert read(data, "a.csv", columns=["city", "2020"]) == [{"city": "Oslo", "2020": "7"}]
-    assert not caplog.text
 
 
 @pytest.mark.parametrize(
@@ -195,37 +193,29 @@ def test_numbers_can_name_columns(read, caplog):
         (b"#,answer\n", False),
     ],
 )
-def test_a_comment_as_wide_as_the_table_is_told(read, caplog, head, is_told):
-    read(head + b"hello,there\n", "a.csv")
-    assert len(caplog.messages) == is_told
-    assert ("looks like a comment" in caplog.text) == is_told
+def test_a_comment_as_wide_as_the_table_is_refused(read, head, is_told):
+    with pytest.raises(DatasetError, match="looks like a comment") if is_told else nullcontext():
+        read(head + b"hello,there\n", "a.csv")
 
 
 @pytest.mark.parametrize(
-    ("data", "row"),
+    "data",
     [
-        (b"a,b\nx,y\n,\n\n,\nz,w\n", 3),
-        (b"a\tb\nx\ty\n\t\nz\tw\n", 3),
-        (b'a\nx\n""\nz\n', 3),
-        (b'a\nx\nz\n""\n', 4),
-        (b'a,b\nx,y\nz,w\n"",""\n', 4),
-        (b"a,b\nx,y\nz,w\n,\n,\n", None),
-        (b",\na,b\nx,y\n\n \nz,w\n", None),
-        (b"a\nx\n\n \nz\n", None),
+        b"a,b\nx,y\n,\n\n,\nz,w\n",
+        b"a\tb\nx\ty\n\t\nz\tw\n",
+        b'a\nx\n""\nz\n',
+        b'a,b\nx,y\nz,w\n"",""\n',
+        b",\na,b\nx,y\n\n \nz,w\n",
+        b"a\nx\n\n \nz\n",
     ],
 )
-def test_an_empty_row_is_named_unless_it_is_padding_or_a_blank_line(read, caplog, data, row):
-    samples = read(data, "a.csv", keep_empty_rows=False)
-    assert [sample["a"] for sample in samples] == ["x", "z"]
-    assert not caplog.messages
-    assert read(data, "a.csv") == samples
-    places = [message.partition(": has only empty cells")[0] for message in caplog.messages]
-    assert places == ([] if row is None else [f"a.csv, row {row}"])
+def test_empty_rows_are_skipped(read, data):
+    assert [sample["a"] for sample in read(data, "a.csv")] == ["x", "z"]
 
 
 @pytest.mark.parametrize("write", [write_with_csv, write_with_pandas])
 @pytest.mark.parametrize("delimiter", ",;\t|")
-def test_empty_rows_can_be_kept(read, caplog, write, delimiter):
+def test_empty_rows_can_be_kept(read, write, delimiter):
     for seed in range(30):
         chance = random.Random(seed)
         names = ["text", "answer", "id"][: chance.randint(1, 3)]
@@ -234,15 +224,13 @@ def test_empty_rows_can_be_kept(read, caplog, write, delimiter):
         data = write(names, rows, delimiter, rule).encode() + b"\n"
         expected = [dict(zip(names, row, strict=True)) for row in rows]
         assert read(data, "a.csv", keep_empty_rows=True) == expected, seed
-    assert "empty cells" not in caplog.text
 
 
 @pytest.mark.parametrize("delimiter", [",", ";", "\t", "|"])
 @pytest.mark.parametrize("header", ["id, label", '"id", label', "id,  label,"])
-def test_spaces_after_delimiters_give_the_rows_of_the_clean_file(read, caplog, delimiter, header):
+def test_spaces_after_delimiters_give_the_rows_of_the_clean_file(read, delimiter, header):
     data = f"{header}\n1, yes\n2, no\n".replace(",", delimiter).encode()
     assert read(data, "a.csv") == [{"id": "1", "label": "yes"}, {"id": "2", "label": "no"}]
-    assert not caplog.text
 
 
 def test_quotes_after_spaces_are_quotes(read):
@@ -281,6 +269,5 @@ def test_a_heading_above_a_single_column_is_refused_unless_it_is_confirmed(read,
         (b"id, label\n1, yes\n", {"columns": ["id", "label"]}),
     ],
 )
-def test_spaces_that_are_meant_or_confirmed_get_no_warning(read, caplog, data, options):
+def test_spaces_that_are_meant_or_confirmed_are_accepted(read, data, options):
     assert len(read(data, "a.csv", **options)) == 1
-    assert not caplog.text

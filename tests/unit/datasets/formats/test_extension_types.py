@@ -37,13 +37,12 @@ def make_tools_table(text):
     return pa.table({"n": [1], "tools": [text]}, schema)
 
 
-def test_json_is_decoded_at_any_depth(read_table, caplog):
+def test_json_is_decoded_at_any_depth(read_table):
     call = pa.struct([("id", pa.string()), make_json_field("x")])
     row = {"calls": [{"id": "1", "x": "[1]"}, {"id": "2", "x": None}]}
     table = pa.Table.from_pylist([row], pa.schema({"calls": pa.list_(call)}))
     expected = {"calls": [{"id": "1", "x": [1]}, {"id": "2", "x": None}]}
     assert read_table(table, decode=True) == [expected]
-    assert not caplog.text
 
 
 def test_json_is_decoded_in_a_map(read_table):
@@ -65,14 +64,12 @@ def test_tensors_get_their_shape(read_table, permutation):
 
 
 @pytest.mark.parametrize(("options", "tools"), [({}, [1]), ({"decode": False}, "[1]")])
-def test_json_is_decoded_unless_text_is_asked_for(read_table, caplog, options, tools):
+def test_json_is_decoded_unless_text_is_asked_for(read_table, options, tools):
     assert read_table(make_tools_table("[1]"), **options) == [{"n": 1, "tools": tools}]
-    assert not caplog.text
 
 
-def test_a_column_that_is_left_out_is_not_named(read_table, caplog):
+def test_a_column_that_is_left_out_is_not_named(read_table):
     assert read_table(make_tools_table("[1]"), columns=["n"]) == [{"n": 1}]
-    assert not caplog.text
 
 
 def test_invalid_json_names_its_file(read_table):

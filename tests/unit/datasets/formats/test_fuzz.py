@@ -52,7 +52,7 @@ def test_json_equals_json_loads_wherever_the_buffer_ends(read, monkeypatch, fiel
             assert read(data, "a.json", **options) == expected, text
 
 
-def test_tsv_gives_its_rows_or_a_word(read, caplog):
+def test_tsv_gives_its_rows_or_an_error(read):
     rng = random.Random(2)
     for _ in range(300):
         cells = ["x" + "".join(rng.choices('a "', k=2)) for _ in range(4)]
@@ -62,9 +62,8 @@ def test_tsv_gives_its_rows_or_a_word(read, caplog):
         unquoted = "n\ttext\n" + "".join(f"{row['n']}\t{row['text']}\n" for row in rows)
         assert read(unquoted.encode(), "a.tsv", quoting=False) == rows
 
-        caplog.clear()
         with suppress(DatasetError):
-            assert len(read(unquoted.encode(), "a.tsv")) == len(rows) or caplog.text
+            assert len(read(unquoted.encode(), "a.tsv")) == len(rows)
 
         rows[0]["text"] += "".join(rng.choices("\t\r\nb", k=3))
         quoted = io.StringIO()

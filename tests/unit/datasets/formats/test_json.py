@@ -17,10 +17,9 @@ UNEVEN = [*ROWS, {"a": [2**70, None]}, "text", 7]
 
 @pytest.mark.parametrize("format", ["json", "jsonl"])
 @pytest.mark.parametrize("indent", [None, 2])
-def test_the_items_of_an_array_keep_their_types_and_keys(read, caplog, format, indent):
+def test_the_items_of_an_array_keep_their_types_and_keys(read, format, indent):
     data = json.dumps(UNEVEN, indent=indent, ensure_ascii=False).encode()
     assert repr(read(data, "a.json", format)) == repr(UNEVEN)
-    assert not caplog.text
 
 
 @pytest.mark.parametrize(
@@ -36,31 +35,33 @@ def test_the_items_of_an_array_keep_their_types_and_keys(read, caplog, format, i
         (json.dumps(ROWS), {"lines": False}),
     ],
 )
-def test_each_layout_gives_its_rows(read, caplog, text, options):
+def test_each_layout_gives_its_rows(read, text, options):
     assert read(text.encode("utf-16"), "a.jsonl", encoding="utf-16", **options) == ROWS
-    assert not caplog.text
 
 
-def test_lines_that_are_lists_stay_samples(read, caplog):
+def test_lines_that_are_lists_stay_samples(read):
     assert read(b"[1, 2]\n[3]\n", "a.jsonl") == [[1, 2], [3]]
     assert read(b'[{"a": 1}]\n', "a.jsonl", lines=True) == [[{"a": 1}]]
-    assert not caplog.text
 
 
 @pytest.mark.parametrize(
-    ("value", "is_one_sample", "advice"),
+    ("value", "advice"),
     [
-        ({"tags": [], "data": ROWS}, True, "field='data'"),
-        ({"x": ROWS[0], "y": {}}, True, "orient='index'"),
-        ([1, 2], True, "lines=False"),
-        ([{"role": "user"}, {"role": "assistant"}], True, "lines=False"),
-        (ROWS, False, "lines=True"),
+        ({"tags": [], "data": ROWS}, "field='data'"),
+        ({"x": ROWS[0], "y": {}}, "orient='index'"),
+        ([1, 2], "lines=False"),
+        ([{"role": "user"}, {"role": "assistant"}], "lines=False"),
     ],
 )
-def test_a_file_of_one_value_is_never_silent(read, caplog, value, is_one_sample, advice):
-    samples = read(json.dumps(value).encode(), "a.jsonl")
-    assert samples == ([value] if is_one_sample else value)
-    assert advice in caplog.text
+def test_a_file_of_one_value_is_one_sample_only_if_it_is_named_as_jsonl(read, value, advice):
+    data = json.dumps(value).encode()
+    assert read(data, "a.jsonl") == [value]
+    with pytest.raises(DatasetError, match=advice):
+        read(data, "a.txt", "json")
+
+
+def test_one_line_with_an_array_of_records_gives_its_items(read):
+    assert read(json.dumps(ROWS).encode(), "a.jsonl") == ROWS
 
 
 @pytest.mark.parametrize(
@@ -118,6 +119,5 @@ def test_an_array_longer_than_a_row_is_streamed(read, monkeypatch):
         read(b"{}\n" + array, "a.json")
 
 
-def test_jsonl_with_one_plain_row_is_silent(read, caplog):
+def test_jsonl_with_one_plain_row_is_silent(read):
     assert read(b'{"id": 1, "text": "a"}\n', "a.jsonl") == [{"id": 1, "text": "a"}]
-    assert not caplog.text

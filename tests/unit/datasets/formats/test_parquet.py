@@ -17,6 +17,11 @@ def write(columns, **options):
     return file.getvalue()
 
 
+def read_range(file, how, rows):
+    footer = parquet.read_footer(file, "a.parquet", how)
+    return parquet.read_rows(file, "a.parquet", how, footer, rows)
+
+
 def read_all(*files, **options):
     hows = [dict(options) for _ in files]
     counts = [
@@ -26,7 +31,7 @@ def read_all(*files, **options):
     formats.reconcile(["a.parquet"] * len(files), hows)
     rows = []
     for data, how, count in zip(files, hows, counts, strict=True):
-        rows += parquet.read_rows(BytesIO(data), "a.parquet", how, 0, count)
+        rows += read_range(BytesIO(data), how, range(count))
     return rows
 
 
@@ -35,7 +40,7 @@ def test_any_range_of_rows_is_read(monkeypatch):
     file = BytesIO(write({"n": range(8)}, row_group_size=3))
     for start in range(8):
         for end in range(start, 9):
-            rows = parquet.read_rows(file, "a.parquet", {}, start, end)
+            rows = read_range(file, {}, range(start, end))
             assert [row["n"] for row in rows] == list(range(start, end))
 
 

@@ -69,14 +69,6 @@ def test_a_syntax_error_has_the_place_that_python_gives_it(read, monkeypatch, li
 
 
 @pytest.mark.parametrize(
-    ("count", "rest"), [(5, []), (7, ["the files of this dataset have 2 more warnings"])]
-)
-def test_warnings_beyond_the_fifth_are_only_counted(caplog, count, rest):
-    formats.reconcile(["a"], [{"warnings": ["odd"] * count}])
-    assert caplog.messages == ["odd"] * 5 + rest
-
-
-@pytest.mark.parametrize(
     "sample", [{"columns": 2, "data": "text"}, {"columns": ["a"], "data": [[1]], "question": "?"}]
 )
 def test_a_sample_that_only_resembles_a_data_frame_stays_whole(read, sample):

@@ -99,6 +99,22 @@ def test_a_wait_for_the_next_version_ends_at_a_resume(job, resumed_version):
         engine.update(min_version=resumed_version + 1, timeout=0.1)
 
 
+def test_a_loop_follows_a_resume_after_a_transfer_has_broken_off(job):
+    def load(batch):
+        if batch[0][1][0] == 4:
+            raise MemoryError
+
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    receiver = job.open_receiver("near-0", load=load, replica=[0])
+    publish(job, "trainer-0", sender, 3)
+    job["near-0"].run(receiver.update)
+    publish(job, "trainer-0", sender, 4)
+    with pytest.raises(MemoryError):
+        job["near-0"].run(receiver.update, 4)
+    publish(job, "trainer-0", sender, 1)
+    assert job["near-0"].run(receiver.update, 4) == 1
+
+
 def test_a_request_for_its_callers_undone_version_gets_no_lower_one(job):
     sender = job.open_sender("trainer-0", {}, ranks=[0])
     publish(job, "trainer-0", sender, 2)

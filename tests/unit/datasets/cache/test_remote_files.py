@@ -2,6 +2,7 @@
 
 import gzip
 import shutil
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -72,3 +73,14 @@ def test_a_new_upload_is_fetched_whole_and_an_edited_file_is_refused(bucket, tmp
     bucket.reader.expect([])
     with pytest.raises(DatasetError, match="has changed since it was registered"):
         bucket.reader.read([0])
+
+
+def test_a_whole_shuffle_fetches_its_first_batch_before_the_rest(bucket, tmp_path):
+    index = replace(look_up(tmp_path.name, None).index, mixes_all=True)
+    reader = SampleReader(index)
+    reader.expect([index.find_samples(shard) for shard in range(index.shards)])
+    reader._prefetch_executor.submit(int).result(30)
+    assert bucket.downloads == []
+    assert reader.read([0]) == [100]
+    reader._prefetch_executor.submit(int).result(30)
+    assert len(bucket.downloads) == 5

@@ -23,11 +23,6 @@ _DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
 _READ_AHEAD_CLASS_NAME = "DataLoaderShard"
 _TORCH_FETCH_NAME = "_IterableDatasetFetcher.fetch"
 _LIGHTNING_FETCH_NAME = "_PrefetchDataFetcher.__next__"
-_TRAINER_MODULES = {
-    "transformers.trainer",
-    "lightning.pytorch.trainer.trainer",
-    "pytorch_lightning.trainer.trainer",
-}
 
 
 def refuse_second_sharding(cursor: Cursor) -> None:
@@ -63,11 +58,6 @@ def is_accelerator_made() -> bool:
     """Return whether the program has made an `Accelerator`."""
     state = sys.modules.get("accelerate.state")
     return state is not None and bool(state.is_initialized())
-
-
-def is_called_by_trainer() -> bool:
-    """Return whether the caller runs for the Trainer of transformers or of Lightning."""
-    return not _TRAINER_MODULES.isdisjoint(_list_calling_modules())
 
 
 def is_loader_holding_samples() -> bool:

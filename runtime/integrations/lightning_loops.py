@@ -18,7 +18,7 @@ from torch.utils.data import DistributedSampler
 from runtime.base import private_names
 from runtime.datasets.cursors import OrderedCursor
 from runtime.datasets.loading import ShardedLoader
-from runtime.datasets.trainer import find_progress
+from runtime.datasets.progress import find_progress
 
 _RESUMING = private_names.Feature(
     "exact resuming",

@@ -19,7 +19,7 @@ from transformers import TrainerState, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from runtime.checkpoint.random_state import read_generators, restore_generators
-from runtime.datasets.trainer import find_progress
+from runtime.datasets.progress import find_progress
 
 
 def replay_finished_epochs(trainer: Any) -> None:

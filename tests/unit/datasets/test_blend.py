@@ -176,17 +176,16 @@ def test_a_mapped_source_is_compared_with_the_saved_one_like_any_other():
         make_loader(11).load_state_dict(state)
 
 
-def test_options_without_effect_are_warned_of(tmp_path, caplog):
+def test_options_without_effect_are_named(tmp_path, caplog):
     plain = register(tmp_path, "plain", 8)
     shuffled = register(tmp_path, "shuffled", 8, shuffle=True)
     blend([ShardedDataset(plain), ShardedDataset(shuffled, mix=64)], [1, 1])
     ShardManager(plain, 2, seed=7, shuffle=True)
     assert caplog.messages == []
 
-    ShardedDataset(plain, mix=64)
-    blend([ShardedDataset(plain, drop_last=True)], [1])
+    for options in ({"drop_last": True}, {"rank": 0, "world_size": 2}):
+        with pytest.raises(MisuseError, match="'plain' would have no effect within a blend"):
+            blend([ShardedDataset(plain, **options)], [1])
     ShardManager(plain, 2, seed=7)
-    of_mix, of_drop_last, of_seed = caplog.messages
-    assert "mix=64 needs" in of_mix
-    assert "'plain' have no effect within a blend" in of_drop_last
+    (of_seed,) = caplog.messages
     assert "seed=7 has no effect" in of_seed

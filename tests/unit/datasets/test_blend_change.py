@@ -90,6 +90,7 @@ def test_what_was_read_counts_towards_the_epoch(epoch_size, counts):
     seen = []
     for weights, steps in [([3, 1], 3), ([1, 3], 1), ([1, 1], None)]:
         batches = make_loader(make_blend(weights, epoch_size=epoch_size), state)
+        batches.set_epoch(0)
         seen += take(batches, steps)
         state = batches.state_dict()
     assert [len(select(seen, letter)) for letter in "ab"] == pytest.approx(counts, abs=1)

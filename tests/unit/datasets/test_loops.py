@@ -1,5 +1,6 @@
 """Only the training loop moves a loader's position."""
 
+import math
 import random
 from itertools import chain, islice
 
@@ -12,6 +13,7 @@ from runtime.data import loader
 
 ALL = list(range(23))
 BATCHES = list(DataLoader(ALL, 4, collate_fn=list))
+SEEDS = 60
 
 
 def make_loader(dataset=ALL, **options):
@@ -23,15 +25,6 @@ def evaluate(batches, count=None):
         return list(islice(batches, count))
 
 
-def train(batches):
-    weight = torch.ones((), requires_grad=True)
-    trained = []
-    for batch in batches:
-        (weight * 2).backward()
-        trained.append(batch)
-    return trained
-
-
 class TorchTraining:
     """Trains with torch's loader. One iterator lasts an epoch, and a resume skips batches."""
 
@@ -39,90 +32,161 @@ class TorchTraining:
         self.orders = orders
         self.epoch = 0
         self.step = 0
+        self.validation = self.loader
 
     @property
     def loader(self):
         return DataLoader(ALL, 4, sampler=self.orders[self.epoch], collate_fn=list)
 
+    def set_epoch(self, epoch):
+        assert epoch == self.epoch
+
     def train(self):
         for batch in islice(self.loader, self.step, None):
             self.step += 1
             yield batch
-        self.end_epoch()
 
-    def end_epoch(self):
+    def end_loop(self):
         if self.step == len(BATCHES):
             self.epoch += 1
             self.step = 0
 
+    def save(self):
+        return self.epoch * len(BATCHES) + self.step
+
     def resume(self):
-        self.end_epoch()
+        pass
 
 
 class OurTraining:
     def __init__(self, shuffle):
         self.shuffle = shuffle
         self.loader = make_loader(shuffle=shuffle)
+        self.validation = make_loader(shuffle=shuffle)
 
     @property
     def epoch(self):
         return self.loader.epoch
 
+    def set_epoch(self, epoch):
+        self.loader.set_epoch(epoch)
+
     def train(self):
         return iter(self.loader)
 
-    def end_epoch(self):
+    def end_loop(self):
         pass
 
+    def save(self):
+        """Keep the state, and return how many steps it counts."""
+        self.state = self.loader.state_dict()
+        return self.state["epoch"] * len(BATCHES) + math.ceil(self.state["position"] / 4)
+
     def resume(self):
-        state = self.loader.state_dict()
         self.loader = make_loader(shuffle=self.shuffle)
-        self.loader.load_state_dict(state)
+        self.loader.load_state_dict(self.state)
 
 
-def run_random_program(training, seed):
-    """Return what a program of loops, looks, breaks and resumes has trained and evaluated."""
+CLEAR_READS = ["nothing", "look", "dataset", "no_grad"]
+UNCLEAR_READS = ["gradients", "validation"]
+
+
+def run_random_program(training, seed, is_clear):
+    """Yield what a program of loops, looks, breaks and resumes trains and evaluates.
+
+    A clear program has none of the loops that may be refused.
+    """
     rng = random.Random(seed)
-    events = []
+    kinds = CLEAR_READS + ([] if is_clear else rng.sample(UNCLEAR_READS, rng.randrange(3)))
+    sets_epochs = rng.random() < 0.3
+    has_broken_off = False
+    is_resumed = False
 
-    def read_beside(is_within_training):
-        kind = rng.choice(["nothing", "look", "dataset", "evaluation", "gradients"])
+    def read_beside(kinds):
+        kind = rng.choice(kinds)
         count = rng.choice([2, 3, None])
         if kind == "look":
             next(iter(training.loader))
         elif kind == "dataset":
-            events.append(("dataset", list(training.loader.dataset)))
-        elif kind == "evaluation":
-            batches = evaluate(training.loader, count)
-            # Before a training, an evaluation begins at the position, as a resumed inference must.
-            if is_within_training:
-                events.append(("evaluated", batches))
-        elif kind == "gradients" and is_within_training == "after a step":
-            events.append(("evaluated", list(islice(training.loader, count))))
+            yield kind, list(training.loader.dataset)
+        elif kind == "no_grad" and not (is_clear and is_resumed):
+            yield kind, evaluate(training.loader, count)
+        elif kind == "gradients":
+            yield kind, list(islice(training.loader, count))
+        elif kind == "validation":
+            yield kind, list(islice(training.validation, count))
 
-    while training.epoch < 3:
-        read_beside(is_within_training=False)
-        length = rng.choice([2, 3, 5, 9])
+    epoch = 0
+    yield from read_beside(kinds)
+    while (epoch if sets_epochs else training.epoch) < 3:
+        if sets_epochs:
+            training.set_epoch(epoch)
+        # A loop with gradients that stood here would be the announced one.
+        yield from read_beside(CLEAR_READS)
+        length = 9 if sets_epochs else rng.choice([1, 2, 3, 5, 9])
         for step, batch in enumerate(training.train(), 1):
-            events.append(("trained", batch))
-            read_beside("after a step" if step > 1 else "in the first step")
-            # A loop that breaks after one batch is a look.
+            is_resumed = False
+            yield "trained", batch
+            if step > 1:
+                yield from read_beside([*kinds, "gradients"])
+            else:
+                # Inside a loop of one batch, one with gradients is a training beside a held look.
+                yield from read_beside(kinds if length > 1 else CLEAR_READS)
+            if rng.random() < 0.1:
+                yield "epoch", training.epoch
+            if rng.random() < 0.1:
+                yield "saved", training.save()
             if step == length:
                 break
-        training.end_epoch()
-        if rng.random() < 0.3:
-            training.resume()
-    return events
+        training.end_loop()
+        epoch += 1
+
+        # Until a loop has been left, only a save tells a training of one batch from a look.
+        is_like_look = length == 1 and not has_broken_off
+        has_broken_off |= step == length
+        if is_like_look or rng.random() < 0.5:
+            yield "saved", training.save()
+            if rng.random() < 0.5:
+                training.resume()
+                is_resumed = True
+                has_broken_off = False
+        if length > 1:
+            yield from read_beside(kinds)
+
+
+def compare_with_torch(shuffle, seed, is_clear):
+    """Check a random program against torch's loader. Return the error if ours refuses it."""
+    ordering = make_loader(shuffle=shuffle)
+    orders = [list(chain(*ordering)) for _ in range(4)]
+    expected = list(run_random_program(TorchTraining(orders), seed, is_clear))
+    try:
+        events = list(run_random_program(OurTraining(shuffle), seed, is_clear))
+    except MisuseError as error:
+        return str(error)
+
+    def describe(kind, batches):
+        """Leave out the order of a shuffled evaluation, which torch's loader draws anew."""
+        if kind not in ("no_grad", *UNCLEAR_READS) or not shuffle:
+            return kind, batches
+        return kind, len(batches), len(set(chain(*batches)))
+
+    assert [describe(*each) for each in events] == [describe(*each) for each in expected], seed
+    return None
 
 
 @pytest.mark.parametrize("shuffle", [False, True])
-def test_random_programs_train_and_evaluate_as_with_torchs_loader(shuffle, caplog):
-    ordering = make_loader(shuffle=shuffle)
-    orders = [list(chain(*ordering)) for _ in range(3)]
-    for seed in range(40):
-        expected = run_random_program(TorchTraining(orders), seed)
-        assert run_random_program(OurTraining(shuffle), seed) == expected, seed
+def test_clear_random_programs_train_and_evaluate_as_with_torchs_loader(shuffle, caplog):
+    for seed in range(SEEDS):
+        assert compare_with_torch(shuffle, seed, is_clear=True) is None, seed
     assert not caplog.text
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_any_random_program_runs_as_with_torchs_loader_or_is_refused(shuffle):
+    refusals = [compare_with_torch(shuffle, seed, is_clear=False) for seed in range(SEEDS)]
+    assert None in refusals
+    for problem in ("was not announced", "only the rest of a resumed epoch", "was left early"):
+        assert any(problem in refusal for refusal in filter(None, refusals)), problem
 
 
 @pytest.mark.parametrize("count", [3, len(ALL)])
@@ -139,6 +203,7 @@ def test_a_held_look_leaves_the_training_alone():
     batches = make_loader()
     look = iter(batches)
     assert next(look) == BATCHES[0]
+    assert batches.epoch == 0
     trained = []
     for batch in batches:
         trained.append(batch)
@@ -161,77 +226,86 @@ def test_an_evaluation_that_breaks_begins_anew_or_is_refused():
     assert [evaluate(batches, 2) for _ in range(5)] == [BATCHES[:2]] * 5
     assert [next(iter(batches)) for _ in range(5)] == [BATCHES[0]] * 5
     assert list(islice(batches, 2)) == BATCHES[:2]
-    with pytest.raises(MisuseError, match=r"torch\.no_grad.*set_epoch"):
+    with pytest.raises(MisuseError, match=r"left early.*torch\.no_grad"):
         list(batches)
 
 
-def test_a_training_that_breaks_goes_on_in_the_epoch_that_it_has_set():
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_after_a_break_set_epoch_does_not_say_whether_to_go_on(shuffle):
+    batches = make_loader(shuffle=shuffle)
+    batches.set_epoch(0)
+    list(islice(batches, 2))
+    batches.set_epoch(0)
+    with pytest.raises(MisuseError, match="left early"):
+        list(batches)
+
+
+def test_a_training_that_saves_goes_on_after_a_break_without_counting_epochs():
     batches = make_loader()
-    batches.set_epoch(0)
-    assert list(islice(batches, 2)) == BATCHES[:2]
-    batches.set_epoch(0)
-    assert list(batches) == BATCHES[2:]
+    trained = []
+    for length in (2, 1, 3):
+        trained += islice(batches, length)
+        batches.state_dict()
+    assert trained == BATCHES
 
 
 @pytest.mark.parametrize("count", [3, None])
-@pytest.mark.parametrize("position", [0, 8])
-def test_the_first_set_epoch_undoes_the_loops_before_it(count, position):
+@pytest.mark.parametrize("owner", [lambda batches: batches, lambda batches: batches.sampler])
+def test_set_epoch_undoes_an_unannounced_loop(count, owner):
     batches = make_loader()
-    if position:
-        batches.load_state_dict(batches.state_dict() | {"position": position})
     list(islice(batches, count))
-    batches.set_epoch(0)
-    assert train(batches) == BATCHES[position // 4 :]
-
-
-@pytest.mark.parametrize("count", [3, None])
-def test_a_training_that_lacks_the_samples_of_an_idle_loop_is_refused(count):
-    batches = make_loader(shuffle=True)
-    list(islice(batches, count))
-    assert batches.epoch < 2
-    with pytest.raises(MisuseError, match=r"without training.*torch\.no_grad"):
-        train(batches)
-
-
-@pytest.mark.parametrize("count", [3, None])
-def test_an_idle_loop_between_epochs_is_refused_also_after_a_save(count):
-    batches = make_loader(shuffle=True)
-    assert batches.epoch == 0
-    train(batches)
-    list(islice(batches, count))
-    batches.state_dict()
-    with pytest.raises(MisuseError, match="without training"):
-        train(batches)
-
-
-def test_the_empty_loop_after_a_resume_is_not_idle():
-    batches = make_loader()
-    batches.load_state_dict(batches.state_dict() | {"position": len(ALL)})
-    batches.set_epoch(0)
-    assert train(batches) == []
+    owner(batches).set_epoch(0)
+    assert list(batches) == BATCHES
     assert batches.epoch == 1
-    assert train(batches) == BATCHES
 
 
-def test_an_idle_loop_that_costs_the_training_nothing_is_allowed():
+@pytest.mark.parametrize("count", [3, None])
+def test_an_epoch_that_may_count_an_evaluation_is_refused(count):
     batches = make_loader()
+    list(islice(batches, count))
+    with pytest.raises(MisuseError, match=r"not announced.*while loader\.epoch.*torch\.no_grad"):
+        _ = batches.epoch
+
+
+def test_a_look_after_a_read_of_the_epoch_costs_no_step():
+    batches = make_loader()
+    for epoch in range(3):
+        assert batches.epoch == epoch
+        next(iter(batches))
+        assert batches.epoch == epoch
+        assert list(batches) == BATCHES
+
+
+def test_a_save_after_one_batch_counts_an_announced_step_but_no_look():
+    batches = make_loader()
+    batches.set_epoch(0)
     list(batches)
-    assert train(batches) == BATCHES
-
-    # This training skips its first batch, and breaks.
-    batches = make_loader(shuffle=True)
-    train(islice(batches, 1, 3))
-    assert len(train(batches)) == len(BATCHES) - 3
-
-
-def test_a_save_after_one_batch_counts_a_training_step_but_no_look():
-    batches = make_loader()
-    train(batches)
     next(iter(batches))
     assert batches.state_dict()["position"] == 0
-    assert train(islice(batches, 1)) == BATCHES[:1]
+    batches.set_epoch(1)
+    next(iter(batches))
     assert batches.state_dict()["position"] == 4
-    assert train(batches) == BATCHES[1:]
+
+
+def test_epochs_without_gradients_count_and_are_shuffled_anew_after_a_look():
+    expected = make_loader(shuffle=True)
+    epochs = [list(expected) for _ in range(3)]
+    batches = make_loader(shuffle=True)
+    next(iter(batches))
+    assert [evaluate(batches) for _ in range(3)] == epochs
+    seen = []
+    while batches.epoch < 3:
+        next(iter(batches))
+        seen.append(evaluate(batches))
+    assert seen == epochs
+
+
+def test_a_loop_without_gradients_resumes_but_is_refused_as_an_evaluation():
+    batches = make_loader()
+    batches.load_state_dict(batches.state_dict() | {"position": 8})
+    assert evaluate(batches) == BATCHES[2:]
+    with pytest.raises(MisuseError, match=r"only the rest.*a loader of its own"):
+        list(batches)
 
 
 def test_an_inference_without_gradients_counts_epochs_and_resumes():
@@ -254,9 +328,10 @@ def test_a_training_of_one_step_is_saved():
     assert seen == BATCHES
 
 
-def test_a_look_at_each_step_is_refused():
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_a_look_at_each_step_is_refused(has_gradients):
     batches = make_loader(shuffle=True)
-    with pytest.raises(MisuseError, match="keep one iterator"):
+    with torch.set_grad_enabled(has_gradients), pytest.raises(MisuseError, match="one iterator"):
         [next(iter(batches)) for _ in range(5)]
 
 
@@ -264,7 +339,7 @@ def test_a_training_after_a_saved_look_is_refused():
     batches = make_loader()
     next(iter(batches))
     batches.state_dict()
-    with pytest.raises(MisuseError, match="saved after a look"):
+    with pytest.raises(MisuseError, match="could go on or begin anew"):
         list(batches)
 
 

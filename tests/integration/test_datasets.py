@@ -87,6 +87,7 @@ def test_a_loop_that_counts_its_batches_finds_no_epoch_empty(drop_last):
     whole, counted, held, resumed = (make() for _ in range(4))
     for epoch in range(3):
         expected = flat(whole)
+        assert counted.epoch == epoch
         assert flat(islice(counted, len(counted))) == flat(resumed) == expected
         assert counted.dataset.epoch == epoch + 1
         (resumed := make()).load_state_dict(counted.state_dict())

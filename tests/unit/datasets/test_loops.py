@@ -240,6 +240,15 @@ def test_after_a_break_set_epoch_does_not_say_whether_to_go_on(shuffle):
         list(batches)
 
 
+def test_a_training_goes_on_although_it_holds_its_last_iterator():
+    batches = make_loader()
+    trained = []
+    while batches.epoch < 2:
+        loop = iter(batches)
+        trained += islice(loop, 4)
+    assert trained == BATCHES * 2
+
+
 def test_a_training_that_saves_goes_on_after_a_break_without_counting_epochs():
     batches = make_loader()
     trained = []

@@ -29,6 +29,9 @@ for task, run_task in tasks.items():
         result = run_task()
         if os.environ.get("RANK", "0") == "0":
             Path("result.json").write_text(json.dumps(result))
+    # Let the next task begin without this one's `Accelerator`, which changes a loader's length.
+    if "accelerate.state" in sys.modules:
+        sys.modules["accelerate.state"].AcceleratorState._reset_state()
 
 if dist.is_initialized():
     dist.barrier()

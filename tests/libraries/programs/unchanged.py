@@ -3,6 +3,7 @@
 import tiny
 import with_lightning
 import with_transformers
+from accelerate.state import AcceleratorState
 
 
 def train_with_each():
@@ -20,5 +21,6 @@ def train_with_each():
         assert tiny.hash_weights(trainer.model) != untrained, name
         models[name] = trainer.model
     models["accelerate"] = with_transformers.train_with_accelerate()
+    AcceleratorState._reset_state()  # Under accelerate, Lightning's loader would be refused.
     models["lightning"] = with_lightning.fit(with_lightning.make_trainer())
     return {name: tiny.hash_weights(model) for name, model in models.items()}

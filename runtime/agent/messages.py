@@ -279,6 +279,8 @@ class DrainingEvent(Event, tag="draining"):
 
     limit_s: float
     """How long the agent waits from now on, before it ends or sends this event again."""
+    is_for_save: bool = True
+    """Whether the agent waits for a checkpoint, and not for a worker."""
 
 
 class RefusedEvent(Event, tag="refused"):

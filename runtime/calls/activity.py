@@ -9,6 +9,7 @@ from typing import Literal, Protocol
 
 from runtime.base import waits
 from runtime.base.messages import Payload, encode
+from runtime.base.user_program.ending import Outstanding
 from runtime.calls.method import RESERVED_PREFIX
 
 DESCRIBE_ACTIVITY = RESERVED_PREFIX + "activity"
@@ -28,6 +29,10 @@ class Activity(Payload):
     """How many calls the process has served, and how many items it has moved."""
     reads_unasked: bool = False
     """Whether it has asked the queue for items outside of the handler of a call."""
+    reads_in_background: bool = False
+    """Whether a thread or a task reads the queue, whatever the main thread waits for."""
+    fills_queues: bool = False
+    """Whether it has put items into any queue."""
 
 
 class QueueUser(Protocol):
@@ -39,12 +44,32 @@ class QueueUser(Protocol):
     def use(self) -> QueueUse:
         """Return how far the process has come with the queue."""
 
+    @property
+    def reads_in_background(self) -> bool:
+        """Return the `Activity.reads_in_background` of this process."""
+
+
+class QueueDrain(Protocol):
+    """What a service has put into its queues, during one round of `worker/drain.py`."""
+
+    def has_unwanted_results(self) -> bool:
+        """Return whether a queue takes no more of what this service makes."""
+
+    async def list_outstanding(self) -> list[Outstanding]:
+        """Return the items that other services have still to read."""
+
 
 def describe_activity(user: QueueUser | None) -> object:
     """Return this process's encoded `Activity`. `user` is None if it has not opened the queue."""
-    use = "unopened" if user is None else user.use
-    reads_unasked = user is not None and user.reads_unasked
-    return encode(Activity(use, _find_programs_wait(), waits.count_progress(), reads_unasked))
+    activity = Activity(
+        use="unopened" if user is None else user.use,
+        waits_for=_find_programs_wait(),
+        progress=waits.count_progress(),
+        reads_unasked=user is not None and user.reads_unasked,
+        reads_in_background=user is not None and user.reads_in_background,
+        fills_queues=bool(waits.filled_queues),
+    )
+    return encode(activity)
 
 
 def _find_programs_wait() -> str:

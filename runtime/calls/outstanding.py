@@ -5,6 +5,7 @@
 - A call is owed, unless a daemon thread waits for it, or the program has seen it time out.
 - A cast is owed until it begins. It is then waited for but fails nobody, since it may be a loop.
 - The calls of Ray's API are not waited for, and those that `rollouts` has made ahead are cancelled.
+- A service is stopped while its program runs, so it owes less (`ServiceWork`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from runtime.base import waits
 from runtime.base.user_program import ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls import unread
+from runtime.calls.calling.routes import Route
+from runtime.calls.discovery.directory import get_role_name
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, abandoned_futures, name_method
 from runtime.calls.handlers.incoming import CLOSED, QUEUED, IncomingCall
@@ -51,16 +54,10 @@ class _CallKind(NamedTuple):
 class OpenWork:
     """The calls and casts of one endpoint, during one wait for them. Use it on the peer loop."""
 
-    def __init__(
-        self,
-        endpoint: Endpoint,
-        roles: Collection[str] | None = None,
-        includes_calls: Callable[[], bool] = lambda: True,
-    ) -> None:
+    def __init__(self, endpoint: Endpoint, roles: Collection[str] | None = None) -> None:
         """Follow the work for `roles`, or else all work and the casts that have arrived here."""
         self._endpoint = endpoint
         self._roles = roles
-        self._includes_calls = includes_calls
         self._first_calls: list[OutgoingCall] | None = None
         """The calls that were open when the wait began."""
         self._arrived_casts: list[IncomingCall] = []
@@ -87,10 +84,10 @@ class OpenWork:
             probe.cancel()
         if cause is None:
             return
-        calls = list_calls(self._endpoint, self._roles)
+        calls = self._list_calls()
         if self._roles is None:
             # Leave alone what was not waited for, since this process may stay to serve others.
-            kinds = _CallClassifier(self._includes_calls())
+            kinds = _CallClassifier()
             calls = [call for call in calls if call.options.kind == messages.UNARY]
             calls = [call for call in calls if kinds.classify(call) is not None]
         unread.expect_losses(self._roles or {parse_actor_name(call.target).role for call in calls})
@@ -98,12 +95,19 @@ class OpenWork:
             role, rank = parse_actor_name(call.target)
             self._fail(call, PeerLostError(f"{call!r}: {cause}", role=role, rank=rank, cause=cause))
 
-    def _begin(self) -> None:
-        """Cancel the calls that were made ahead, and start to ask the callees of the others."""
+    def _list_calls(self) -> list[OutgoingCall]:
+        """Return the open calls, and the casts that have not begun, that this wait is for."""
+        return list_calls(self._endpoint, self._roles)
+
+    def _cancel_calls_made_ahead(self) -> None:
         for call in list_calls(self._endpoint, self._roles):
             if call.options.is_ahead:
                 self._fail(call, Closed(f"{call!r} is cancelled, since its workers are being left"))
-        self._first_calls = list_calls(self._endpoint, self._roles)
+
+    def _begin(self) -> None:
+        """Cancel the calls that were made ahead, and start to ask the callees of the others."""
+        self._cancel_calls_made_ahead()
+        self._first_calls = self._list_calls()
         if self._roles is None:
             casts = self._endpoint.list_incoming_casts()
             self._arrived_casts = [cast for cast in casts if cast.method.is_users]
@@ -135,7 +139,7 @@ class OpenWork:
         with suppress(RuntimeFault):
             while True:
                 route = caller.routes.find(target)
-                has_unsent_casts = route is not None and bool(route.list_waiting_casts())
+                has_unsent_casts = route is not None and self._has_unsent_casts(route)
                 cast_count = 0
                 if route is not None and route.link is not None:
                     arguments = codec.encode_arguments((first_probe_id,), None)
@@ -153,13 +157,16 @@ class OpenWork:
                 interval_s = min(2 * interval_s, _MAX_PROBE_INTERVAL_S)
         self._begun_cast_counts.pop(target, None)
 
+    def _has_unsent_casts(self, route: Route) -> bool:
+        return bool(route.list_waiting_casts())
+
     def _describe_calls(self) -> list[Outstanding]:
         """Describe the open calls, and the casts that have not begun."""
         assert self._first_calls is not None
-        calls = list_calls(self._endpoint, self._roles)
+        calls = self._list_calls()
         if not calls:
             return []
-        kinds = _CallClassifier(self._includes_calls())
+        kinds = _CallClassifier()
         targets_by_kind: dict[_CallKind, Counter[str]] = {}
         for call in calls:
             kind = kinds.classify(call)
@@ -198,8 +205,6 @@ class OpenWork:
 
     def _describe_arrived(self) -> list[Outstanding]:
         """Describe the casts of others that this process had accepted when the wait began."""
-        if not self._includes_calls():
-            return []  # A worker that is being stopped starts no more handlers.
         counts = Counter(
             (cast.method.name, cast.state == QUEUED)
             for cast in self._arrived_casts
@@ -216,11 +221,94 @@ class OpenWork:
         ]
 
 
+class ServiceWork(OpenWork):
+    """The work of a service at the end of its program, which a stop may have brought about."""
+
+    def _list_calls(self) -> list[OutgoingCall]:
+        calls = super()._list_calls()
+        if not ending.is_stopped():
+            return calls
+        own_role = get_role_name(self._endpoint.peer)
+        awaited_methods = set(map(name_method, _collect_awaited_calls()))
+
+        def is_awaited(call: OutgoingCall) -> bool:
+            # Only send the casts to a callee that is stopped too. It may never begin them, and two
+            # such workers would wait for each other.
+            if ending.are_services_stopped() or get_role_name(call.target) == own_role:
+                return call.options.kind == messages.CAST and call.route.link is None
+            return name_method(call) not in awaited_methods
+
+        return list(filter(is_awaited, calls))
+
+    def _describe_arrived(self) -> list[Outstanding]:
+        # A worker that is being stopped starts no more handlers.
+        return [] if ending.is_stopped() else super()._describe_arrived()
+
+
+class WorkToDrain(OpenWork):
+    """The work that a service has handed over so far, while its program may still be running.
+
+    Later calls are left out, or the wait would never end beside an endless loop. So are the calls
+    whose results the program means to read, since it is about to be stopped. Those are the calls of
+    the `awaited_methods`, which grow by each method that the program is seen to wait for, and all
+    calls while it `has_unwanted_results`. What a handler has left behind at its return is owed.
+    """
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        awaited_methods: set[str],
+        has_unwanted_results: Callable[[], bool] = lambda: False,
+    ) -> None:
+        super().__init__(endpoint)
+        self._awaited_methods = awaited_methods
+        self._has_unwanted_results = has_unwanted_results
+
+    def _list_calls(self) -> list[OutgoingCall]:
+        calls = self._first_calls
+        if calls is None:
+            calls = super()._list_calls()
+        awaited_calls = _collect_awaited_calls()
+        self._awaited_methods.update(map(name_method, awaited_calls))
+        has_unwanted_results = self._has_unwanted_results()
+        waiting_handlers = waits.collect_waiting_handlers()
+
+        def is_handed_over(call: OutgoingCall) -> bool:
+            if call.options.kind == messages.CAST:
+                return True
+            is_given_up = call.options.is_ahead or abandoned_futures.is_beside_timeout(call)
+            if is_given_up or call in awaited_calls:
+                return False
+            handler = call.options.parent
+            has_returned = handler is not None and not handler.is_handler_running
+            if has_returned and handler not in waiting_handlers:
+                return True
+            return not has_unwanted_results and name_method(call) not in self._awaited_methods
+
+        return [call for call in calls if call.callback is not None and is_handed_over(call)]
+
+    def _cancel_calls_made_ahead(self) -> None:
+        pass  # A loop that still runs would get their errors.
+
+    def _has_unsent_casts(self, route: Route) -> bool:
+        return not set(route.list_waiting_casts()).isdisjoint(self._first_calls or ())
+
+    def _describe_arrived(self) -> list[Outstanding]:
+        return []  # Their senders wait for them.
+
+
+def _collect_awaited_calls() -> set[OutgoingCall]:
+    """Return the calls for whose results some thread or task is waiting."""
+    calls: set[OutgoingCall] = set()
+    for _, futures in waits.list_awaited_futures():
+        calls |= _collect_calls(futures)
+    return calls
+
+
 class _CallClassifier:
     """Decides for each open call whether it is waited for, and whether it is owed."""
 
-    def __init__(self, includes_calls: bool) -> None:
-        self._includes_calls = includes_calls
+    def __init__(self) -> None:
         daemons = {thread.ident for thread in threading.enumerate() if thread.daemon}
         self._left_to_daemons: set[OutgoingCall] = set()
         self._abandoned = _collect_calls(abandoned_futures.list_all())
@@ -238,7 +326,7 @@ class _CallClassifier:
         name = name_method(call)
         if call.options.kind == messages.CAST:
             return _CallKind(f"casts of {name}", _CAST_REMEDY)
-        if not self._includes_calls or call in self._left_to_daemons:
+        if call in self._left_to_daemons:
             return None
         if call in self._abandoned:
             what = f"calls of {name} that the program has given up"
@@ -278,11 +366,9 @@ def list_calls(endpoint: Endpoint, roles: Collection[str] | None) -> list[Outgoi
 # -- waiting, on a thread other than the peer loop's ---------------------------------------------
 
 
-def finish_all(
-    endpoint: Endpoint, stall_limit_s: float, includes_calls: Callable[[], bool]
-) -> None:
+def finish_all(endpoint: Endpoint, stall_limit_s: float, *, is_service: bool) -> None:
     """Wait for all of a program's calls and casts, and fail it for those that are cut off."""
-    work = OpenWork(endpoint, includes_calls=includes_calls)
+    work = ServiceWork(endpoint) if is_service else OpenWork(endpoint)
     with suppress(Closed):  # The job has ended, and has failed the calls.
         try:
             ending.finish(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)

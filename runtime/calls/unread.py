@@ -68,6 +68,8 @@ class _Events:
         self.failures: dict[str, str] = {}
         """For each method, the first unread error that has no excuse."""
         self.owes_errors_without_calls = True
+        self.driver_roles = frozenset[str]()
+        """In a service, the roles whose workers it is meant to outlive."""
 
 
 _events = _Events()
@@ -171,6 +173,14 @@ def expect_losses(roles: Collection[str] | None = None) -> None:
         _remember(_events.last_ended, role, now)
 
 
+def expect_end_of_drivers(roles: Collection[str]) -> None:
+    """Excuse all calls of this service that fail because a worker of these roles has ended.
+
+    A driver may return at any time, and a service cannot know when.
+    """
+    _events.driver_roles = frozenset(roles)
+
+
 def only_log_errors_without_calls() -> None:
     """Treat errors as Ray does. The futures of its tasks and objects have no calls of their own."""
     _events.owes_errors_without_calls = False
@@ -190,15 +200,23 @@ def report_at_end() -> None:
         unread.report(logs=logged_count < _MAX_ERRORS_SHOWN)
         logged_count += unread._is_logged
 
-    failures = [f"{subject} ({text})" for subject, text in _events.failures.copy().items()]
-    _events.failures.clear()
-    if failures and not has_failed:
-        ending.fail(
-            f"nobody has read the error of {join_names(failures, _MAX_ERRORS_SHOWN)}: call "
-            "result() on each future, or exception() where a failure is tolerated"
-        )
+    failure = take_failure()
+    if failure and not has_failed:
+        ending.fail(failure)
     # What fails from now on is cut off by this process's own end.
     expect_losses()
+
+
+def take_failure() -> str:
+    """Describe and forget the errors that nobody can read any more. Return "" if there is none."""
+    failures = [f"{subject} ({text})" for subject, text in _events.failures.copy().items()]
+    _events.failures.clear()
+    if not failures:
+        return ""
+    return (
+        f"nobody has read the error of {join_names(failures, _MAX_ERRORS_SHOWN)}: call "
+        "result() on each future, or exception() where a failure is tolerated"
+    )
 
 
 # -- comparing errors ----------------------------------------------------------------------------
@@ -214,6 +232,8 @@ def _is_caused_by_program(error: BaseException, origin: Origin) -> bool:
             return True  # An argument of the call was a future that has been cancelled.
         if not isinstance(cause, PeerLostError | Closed):
             return False
+        if _get_role(cause) in _events.driver_roles:
+            return True
         ended_at = max(all_ended_at, _events.last_ended.get(_get_role(cause), 0))
         return ending.is_stopped() or ended_at > origin.number
 

@@ -4,6 +4,8 @@
 2. Its part in each queue ends. It stays until a restarted owner has its items again. A driver also
    stays while services read its items, since the job stops those when the drivers have returned.
 3. After it has reported its return, it keeps its items for as long as readers are taking them.
+
+A service that runs until its job ends does the second step when it drains (`worker/drain.py`).
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from runtime.base import waits
 from runtime.base.user_program import ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls.activity import Activity
@@ -34,12 +37,16 @@ _ANSWER_TIMEOUT_S = 2.0
 _JOB_VIEW_MAX_AGE_S = 0.25
 _KEEPER_POLL_INTERVAL_S = 0.1
 _REMEDY = "close the queue and let its readers finish, or put items that may be left with version="
-_IDLE_WAITS = ("barrier", "key", "queue get", "calls")
+_IDLE_WAITS = ("barrier", "key", "queue get")
 """The waits of a reader that has finished with its last items."""
 
+_Activities = dict[str, Activity | None]
+"""What each reader of a queue is doing. None stands for one that does not answer."""
 
-def arrange() -> None:
+
+def arrange(context: Context) -> None:
     """Have the program's end look after this process's queues."""
+    context.drain_queues = partial(_ServiceHandover, context)
     ending.add(ending.Step.FINISH_WORK, _finish_puts)
     ending.add(ending.Step.HAND_OVER_ITEMS, _hand_over_items)
 
@@ -49,6 +56,10 @@ def _list_parts() -> list[QueuePart]:
     context = get_installed()
     if context is None or not context.endpoint.running or ending.find_exit_code():
         return []
+    return _list_parts_of(context)
+
+
+def _list_parts_of(context: Context) -> list[QueuePart]:
     users = context.endpoint.queue_users.copy().values()
     return [user for user in users if isinstance(user, QueuePart)]
 
@@ -65,6 +76,8 @@ def _finish_puts() -> None:
     parts = _list_parts()
 
     async def list_outstanding() -> list[Outstanding]:
+        if ending.are_services_stopped():
+            return []  # No reader is left to make room.
         await parts[0].context.endpoint.mailbox.wait_for_posted_work()
         return [work for part in parts for work in part.client.list_outstanding()]
 
@@ -143,7 +156,10 @@ class _Handover:
 
     async def list_outstanding(self) -> list[Outstanding]:
         """Return what is left in each queue. One in which nothing is left is not asked again."""
-        works = await self._finish_parts()
+        return await self._finish_parts() + await self._measure_outputs()
+
+    async def _measure_outputs(self) -> list[Outstanding]:
+        works = []
         for part in self._outputs.copy():
             work = await self._measure(part)
             if work is None:
@@ -205,16 +221,10 @@ class _Handover:
     async def _measure_for_services(self, part: QueuePart, users: QueueUsers) -> Outstanding | None:
         """Return what services have still to read, if this program's return may stop them."""
         job = await self._fetch_job_view()
-        if not job.is_running or not self._holds_job(job):
-            return None
-        readers = job.list_working_services(users.readers or self._list_likely_readers(users, job))
-        if not readers or await self._has_enough(part, readers, job):
-            return None
+        activities = await self._find_awaited_readers(part, users, job)
         name = part.client.name
-        fetches = [fetch_activity(self._context, job.members[reader], name) for reader in readers]
-        activities = dict(zip(readers, await asyncio.gather(*fetches), strict=True))
         if users.left:
-            active = [reader for reader in readers if _may_read(reader, activities[reader], users)]
+            active = [each for each in activities if _may_read(each, activities[each], users)]
             if not active:
                 return None
             what = f"items of queue {name!r}"
@@ -228,13 +238,30 @@ class _Handover:
         busy = [
             reader
             for reader, activity in activities.items()
-            if reader in users.busy_readers
-            and (activity is None or activity.waits_for not in _IDLE_WAITS)
+            if reader in users.busy_readers and not _is_idle(activity)
         ]
         if not busy:
             return None
         what = f"readers that work on the last items of queue {name!r}"
         return Outstanding(what, len(busy), on=tuple(busy), progress=users.moved, is_owed=False)
+
+    async def _find_awaited_readers(
+        self, part: QueuePart, users: QueueUsers, job: _JobView
+    ) -> _Activities:
+        """Return the services for whose reading this process has to wait."""
+        if not job.is_running or not self._holds_job(job):
+            return {}
+        readers = job.list_working_services(users.readers or self._list_likely_readers(users, job))
+        if not readers or await self._has_enough(part, readers, job):
+            return {}
+        return await self._fetch_activities(part, readers, job)
+
+    async def _fetch_activities(
+        self, part: QueuePart, readers: list[str], job: _JobView
+    ) -> _Activities:
+        name = part.client.name
+        fetches = [fetch_activity(self._context, job.members[reader], name) for reader in readers]
+        return dict(zip(readers, await asyncio.gather(*fetches), strict=True))
 
     def _holds_job(self, job: _JobView) -> bool:
         """Return whether the job lasts until this program has returned."""
@@ -277,6 +304,54 @@ class _Handover:
             self._job = _JobView(states.is_running, members, states.roles)
             self._job_fetched_at = now
         return self._job
+
+
+class _ServiceHandover(_Handover):
+    """Finds out which items of a service must still be read before its job may stop the readers.
+
+    These are the items that it has made from calls or from other items, and that go to services
+    which fill no queue. Other items may be prompts, whose samples no driver wants any more.
+    """
+
+    def __init__(self, context: Context) -> None:
+        parts = _list_parts_of(context)
+        super().__init__(context, parts)
+        self._put_counts = {part: part.put_count for part in parts}
+        if not waits.progress.calls_served and not any(part.has_read for part in parts):
+            self._outputs = []
+
+    def has_unwanted_results(self) -> bool:
+        """Return whether the service's program waits for room in a queue, or has been refused."""
+        wait = waits.find_wait_of_program()
+        is_held_back = wait is not None and wait.kind == "queue put"
+        return is_held_back or any(part.client.was_refused for part in self._parts)
+
+    async def list_outstanding(self) -> list[Outstanding]:
+        """Return what is left in each queue, unless the service goes on filling it."""
+        if self.has_unwanted_results():
+            return []
+        self._outputs = [part for part in self._outputs if part.put_count == self._put_counts[part]]
+        return await self._measure_outputs()
+
+    async def _find_awaited_readers(
+        self, part: QueuePart, users: QueueUsers, job: _JobView
+    ) -> _Activities:
+        readers = job.list_working_services(users.readers)
+        activities = await self._fetch_activities(part, readers, job)
+        return {
+            reader: activity
+            for reader, activity in activities.items()
+            if activity is None or not activity.fills_queues
+        }
+
+
+def _is_idle(reader: Activity | None) -> bool:
+    """Return whether a reader that has not come for more has finished with its last items."""
+    if reader is None:
+        return False
+    if reader.waits_for == "calls":
+        return not reader.reads_in_background
+    return reader.waits_for in _IDLE_WAITS
 
 
 def _may_read(service: str, activity: Activity | None, users: QueueUsers) -> bool:

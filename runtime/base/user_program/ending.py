@@ -34,12 +34,6 @@ _SHOW_INTERVAL_S = 2.0
 _MAX_NAMES_IN_MESSAGE = 4
 _EXIT_MARGIN_S = 2.0
 """How long before it would be killed a stopped process stops waiting, so that it can exit."""
-_STOPPED_SERVICE_STALL_LIMIT_S = 5.0
-"""How long the end of a stopped service waits without progress.
-
-It is short, since a job that succeeds stops all its services together. Work that one of them has
-handed to another may never advance, and would delay the end of a healthy job.
-"""
 
 ABANDONED_WORK_PATIENCE = 0.25
 """The share of the limit for which work is waited for if nobody may want its result any more."""
@@ -109,8 +103,8 @@ class _EndState:
     is_arranged: bool = False
     """Whether an exit handler or a worker is going to call `run`."""
     is_worker: bool = False
-    is_service: bool = False
-    """Whether this is a worker that its job stops when the drivers have returned."""
+    are_services_stopped: bool = False
+    """Whether this is a service whose job is stopping it together with all others."""
     has_begun: bool = False
     is_leaving_early: bool = False
     """Whether `finish_work` runs, for a program that has neither ended nor failed."""
@@ -188,9 +182,8 @@ def has_begun() -> bool:
     return _state.has_begun
 
 
-def watch_stop(get_deadline: Callable[[], float | None], *, is_service: bool = False) -> None:
+def watch_stop(get_deadline: Callable[[], float | None]) -> None:
     """Learn of a stop from a function that returns None, or by when the waits must be over."""
-    _state.is_service = is_service
     _state.get_stop_deadline = get_deadline
 
 
@@ -208,6 +201,16 @@ def show_waits_with(show: Callable[[str], None] | None) -> None:
 def is_stopped() -> bool:
     """Return whether this process has been asked to stop."""
     return _state.get_stop_deadline() is not None
+
+
+def note_services_stopped() -> None:
+    """Record that the job stops all its services, of which this process is one."""
+    _state.are_services_stopped = True
+
+
+def are_services_stopped() -> bool:
+    """Return whether nobody is left to do the work that this service hands over."""
+    return _state.are_services_stopped
 
 
 def finish_work() -> bool:
@@ -234,12 +237,14 @@ def wait_for(
     stall_limit_s: float,
     *,
     is_fixed: bool = False,
+    show: Callable[[str], None] | None = None,
 ) -> Sequence[Outstanding]:
     """Wait until no work is outstanding, or none has advanced for so long. Return what is left.
 
     Work advances when its total amount reaches a new low, or when a `progress` changes. So a
     program whose threads replace each finished call with a new one still ends. With `is_fixed`, the
     limit counts from now. After a stop, only owed work is waited for, and only until its deadline.
+    `show` takes the place of the function of `show_waits_with`.
     """
     left = list_outstanding()
     if not left:
@@ -256,7 +261,7 @@ def wait_for(
             for work in left
         ]
 
-    with Wait(list_awaited), _show_long_wait() as show_if_due:
+    with Wait(list_awaited), _show_long_wait(show or _state.show_wait) as show_if_due:
         while _is_any_awaited(left, time.monotonic() - advanced_at, stall_limit_s, is_fixed):
             time.sleep(interval_s)
             interval_s = min(2 * interval_s, _MAX_POLL_INTERVAL_S)
@@ -272,14 +277,15 @@ def wait_for(
                 advanced_at = time.monotonic()
             elif needs_notice and left and time.monotonic() - advanced_at > LONG_WAIT_S:
                 needs_notice = False
-                logger.warning("waiting up to %g s for %s", stall_limit_s, _describe(left))
+                logger.warning("waiting up to %g s for %s", stall_limit_s, describe(left))
     return left
 
 
 @contextmanager
-def _show_long_wait() -> Iterator[Callable[[Sequence[Outstanding]], None]]:
-    """Yield a function that passes the work that is left on to `show_waits_with`, at intervals."""
-    show = _state.show_wait
+def _show_long_wait(
+    show: Callable[[str], None] | None,
+) -> Iterator[Callable[[Sequence[Outstanding]], None]]:
+    """Yield a function that passes the work that is left on to `show`, at intervals."""
     due_at = time.monotonic() + _SHOW_INTERVAL_S
     has_shown = False
 
@@ -288,7 +294,7 @@ def _show_long_wait() -> Iterator[Callable[[Sequence[Outstanding]], None]]:
         if show is not None and left and time.monotonic() >= due_at:
             due_at = time.monotonic() + _SHOW_INTERVAL_S
             has_shown = True
-            show(_describe(left))
+            show(describe(left))
 
     try:
         yield show_if_due
@@ -313,8 +319,6 @@ def may_wait(stalled_s: float, stall_limit_s: float) -> bool:
     stop_deadline = _state.get_stop_deadline()
     if stop_deadline is None:
         return stalled_s < stall_limit_s
-    if _state.is_service and _state.has_begun:
-        stall_limit_s = min(stall_limit_s, _STOPPED_SERVICE_STALL_LIMIT_S)
     return stalled_s < stall_limit_s and time.monotonic() < stop_deadline - _EXIT_MARGIN_S
 
 
@@ -327,23 +331,33 @@ def finish(list_outstanding: Callable[[], Sequence[Outstanding]], stall_limit_s:
     lost = [work for work in left if work.is_owed]
     if is_stopped():
         if lost:
-            logger.warning("the stop has cut off %s", _describe(lost))
+            logger.warning("the stop has cut off %s", describe(lost))
         return
+    loss = judge_stalled_work(left, stall_limit_s)
+    if loss:
+        fail(loss)
+
+
+def judge_stalled_work(left: Sequence[Outstanding], stall_limit_s: float) -> str:
+    """Return why the work that `wait_for` has left is a failure, or "" if none of it is owed."""
+    lost = [work for work in left if work.is_owed]
     when = f"after {stall_limit_s:g} s without progress (--drain-timeout)"
     if lost:
-        fail(f"the program's end has cut off {explain_loss(lost, when)}")
-    elif any(work.remedy for work in left):
+        return f"the program's end has cut off {explain_loss(lost, when)}"
+    if any(work.remedy for work in left):
         logger.warning("the program's end has cut off %s", explain_loss(left, when))
+    return ""
 
 
 def explain_loss(works: Sequence[Outstanding], when: str) -> str:
     """Name the work that was cut off, and say what to write."""
     remedies = dict.fromkeys(work.remedy for work in works if work.remedy)
-    loss = f"{_describe(works)} {when}"
+    loss = f"{describe(works)} {when}"
     return f"{loss}: {'; '.join(remedies)}" if remedies else loss
 
 
-def _describe(works: Sequence[Outstanding]) -> str:
+def describe(works: Sequence[Outstanding]) -> str:
+    """Name the work, with its amounts."""
     names = [f"{work.amount} of the {work.what}" for work in works]
     return join_names(names, _MAX_NAMES_IN_MESSAGE)
 

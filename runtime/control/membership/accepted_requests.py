@@ -24,6 +24,7 @@ MembershipQuery = (
     | reservation_messages.WaitForReservation
     | reservation_messages.ListHosts
     | messages.WaitForDrivers
+    | messages.WaitForDrain
     | messages.WaitForStop
     | messages.WaitForEnd
 )
@@ -46,6 +47,7 @@ MembershipChange = (
     | messages.ReportFinished
     | messages.ReportReturned
     | messages.ReportEndWait
+    | messages.ReportDrained
     | messages.ReportServing
     | messages.AddRoles
     | temporary_role_messages.AddTemporaryRole

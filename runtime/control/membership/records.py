@@ -158,7 +158,9 @@ class Actor(Payload):
     closed_by: tuple[str, ...] = ()
     """The `ReportFinished.closed_by` of the actor's process."""
     end_wait: str = ""
-    """The last `ReportEndWait.awaited` of an attached program."""
+    """The last `ReportEndWait.awaited` of the actor's process."""
+    drains: bool = False
+    """The `JoinJob.drains` of the actor's process."""
     restarts: int = 0
     """How many of the restarts that its role allows the actor has used. A gang counts them at rank
     0.

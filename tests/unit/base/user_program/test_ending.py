@@ -70,18 +70,6 @@ def test_a_stop_ends_the_wait_before_its_deadline_and_fails_nobody(clock, caplog
     assert caplog.messages == ["the stop has cut off 18 of the rows"]
 
 
-@pytest.mark.parametrize(("seconds_per_row", "seconds"), [(2, 40), (50, 5)])
-def test_a_stopped_service_waits_only_for_work_that_advances(clock, seconds_per_row, seconds):
-    def list_rows():
-        left = 20 - int(clock.now // seconds_per_row)
-        return [Outstanding("rows", left)] if left else []
-
-    ending.watch_stop(lambda: 60, is_service=True)
-    ending.add(Step.FINISH_WORK, lambda: ending.finish(list_rows, 60))
-    ending.run()
-    assert (round(clock.now), ending.find_exit_code()) == (seconds, 0)
-
-
 def test_a_program_that_is_no_worker_says_what_holds_it_up(caplog):
     ending.wait_for(lambda: [Outstanding("rows", 3)], 60)
     assert caplog.messages == ["waiting up to 60 s for 3 of the rows"]

@@ -1,0 +1,173 @@
+"""A job that succeeds stops its services only when the work that they have handed over is done."""
+
+import pytest
+
+PROGRAM = """
+import asyncio, collections, pathlib, sys, threading, time
+import runtime
+
+def mark(name):
+    pathlib.Path(f"done-{name}").touch()
+
+def find(role):
+    return runtime.RoleGroup(role)[0]
+
+class Front:
+    def setup(self):
+        self.rows = runtime.DataQueue("rows")
+
+    @runtime.rpc
+    def add(self, number):
+        find("middle").call("pass_on", number)
+        find("back").cast("upload", number)
+        self.rows.put(number)
+
+    @runtime.rpc
+    def start(self, method):
+        find("back").call(method)
+
+class Middle:
+    @runtime.rpc
+    def pass_on(self, number):
+        time.sleep(0.1)
+        find("back").call("upload", f"{number}-passed")
+
+class Back:
+    def setup(self):
+        rows = runtime.DataQueue("rows", is_master=True)
+        threading.Thread(target=self.write, args=[rows], daemon=True).start()
+
+    def write(self, rows):
+        while True:
+            [row] = rows.get()
+            time.sleep(0.4)
+            mark(f"{row}-row")
+
+    @runtime.rpc
+    async def upload(self, name):
+        await asyncio.sleep(0.3)
+        mark(name)
+
+    @runtime.rpc
+    async def hang(self):
+        await asyncio.sleep(1000)
+
+    @runtime.rpc
+    async def fail(self):
+        await asyncio.sleep(0.3)
+        raise OSError("no space")
+
+def add_rows():
+    for number in range(5):
+        find("front").call("add", number).result()
+
+def start_hang():
+    find("front").call("start", "hang").result()
+
+def start_failure():
+    find("front").call("start", "fail").result()
+
+if __name__ == "__main__":
+    job = runtime.JobBuilder()
+    for name in ("Front", "Middle", "Back"):
+        job = job.role(name.lower()).run(f"program:{name}")
+    with runtime.start(job.build()):
+        add_rows()
+"""
+SERVICES = "".join(
+    f'[roles.{name.lower()}]\nentry = "program:{name}"\ndriver = false\n'
+    for name in ("Front", "Middle", "Back")
+)
+
+LOOPS = """
+import asyncio, collections, pathlib, threading, time
+import runtime
+
+def repeat(step):
+    def loop():
+        while True:
+            try:
+                step()
+            except runtime.RuntimeFault:
+                pass
+            time.sleep(0.02)
+    threading.Thread(target=loop, daemon=True).start()
+
+class Twin:
+    def setup(self):
+        rank = runtime.current_worker().actor_info.rank
+        other = runtime.RoleGroup("twin")[1 - rank]
+        self.own = runtime.DataQueue(f"queue-{rank}", is_master=True, size=2)
+        others = runtime.DataQueue(f"queue-{1 - rank}")
+        repeat(lambda: other.call("beat"))
+        repeat(lambda: other.cast("beat"))
+        repeat(lambda: other.call("hang").result())
+        repeat(lambda: others.put_async("item"))
+        repeat(lambda: runtime.RoleGroup("trainer")[0].call("log"))
+
+    @runtime.rpc
+    def beat(self):
+        pathlib.Path("beats").touch()
+
+    @runtime.rpc
+    async def hang(self):
+        await asyncio.sleep(1000)
+
+def generate():
+    open_calls = collections.deque()
+    while True:
+        open_calls.append(runtime.RoleGroup("twin")[0].call("hang"))
+        if len(open_calls) == 4:
+            pathlib.Path("generates").touch()
+            open_calls.popleft().result()
+
+@runtime.rpc
+def log():
+    pass
+
+def train():
+    while not (pathlib.Path("beats").exists() and pathlib.Path("generates").exists()):
+        time.sleep(0.1)
+    time.sleep(0.5)
+"""
+LOOPS_JOB = """
+[roles.trainer]
+entry = "program:train"
+[roles.twin]
+entry = "program:Twin"
+total = 2
+driver = false
+[roles.generator]
+entry = "program:generate"
+driver = false
+"""
+
+
+def write_job(write, entry):
+    write("program.py", PROGRAM)
+    write("job.toml", f'[roles.trainer]\nentry = "program:{entry}"\n{SERVICES}')
+
+
+@pytest.mark.parametrize("command", ["peer-runtime launch --job job.toml", "python program.py"])
+def test_calls_casts_and_items_reach_the_end_of_a_chain(write, shell, tmp_path, command):
+    write_job(write, "add_rows")
+    assert "warning" not in shell(command)
+    assert len(list(tmp_path.glob("done-*"))) == 15
+
+
+@pytest.mark.parametrize(
+    ("entry", "complaint"),
+    [
+        ("start_hang", "has cut off 1 of the calls of back.hang() after 1 s without progress"),
+        ("start_failure", "nobody has read the error of back.fail() (OSError: no space)"),
+    ],
+)
+def test_work_that_is_not_done_fails_the_job(write, shell, entry, complaint):
+    write_job(write, entry)
+    assert complaint in shell("peer-runtime launch --drain-timeout 1 --job job.toml", 1)
+
+
+def test_endless_loops_neither_fail_the_job_nor_hold_it_up(write, shell):
+    write("program.py", LOOPS)
+    write("job.toml", LOOPS_JOB)
+    shell("peer-runtime launch --drain-timeout 100 --shutdown-timeout 100 --job job.toml", 0, 60)

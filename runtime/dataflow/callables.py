@@ -8,7 +8,6 @@ program updates.
 from __future__ import annotations
 
 import inspect
-from functools import partial
 from typing import Any
 
 from runtime.base.annotations import read_signature
@@ -21,18 +20,6 @@ def is_callable_object(operator: Any) -> bool:
     """Return whether `operator` can be called, but is no function or class and has no `execute`."""
     is_function_or_class = inspect.isroutine(operator) or inspect.isclass(operator)
     return callable(operator) and not is_function_or_class and not hasattr(operator, "execute")
-
-
-def has_state(operator: Any) -> bool:
-    """Return whether `operator` is an object, a class that makes one, or a method of one."""
-    if isinstance(operator, partial):
-        return has_state(operator.func)
-    if inspect.isclass(operator):
-        return operator.__module__ != "builtins"  # One such as `str` is used as a function.
-    if not inspect.isroutine(operator):
-        return True
-    receiver = getattr(operator, "__self__", None)
-    return not (receiver is None or inspect.ismodule(receiver) or inspect.isclass(receiver))
 
 
 def has_hook(operator: Any, name: str) -> bool:

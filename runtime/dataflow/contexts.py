@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from runtime.calls.unread import count_event
 from runtime.dataflow.nodes import GraphNode
 from runtime.dataflow.packets import Packet, StopSignal
 from runtime.dataflow.queues import QueueDescriptor
@@ -34,18 +35,39 @@ class _CurrentItem(threading.local):
 
 
 class _ServiceCallFuture(AnswerFuture):
-    """A future that passes the errors of its callbacks on. A plain future would only log them."""
+    """A future that passes the errors of its callbacks on, and notes when its own error is read."""
 
-    def __init__(self, on_callback_error: Callable[[Exception], None]) -> None:
+    def __init__(
+        self, on_callback_error: Callable[[Exception], None], on_error_read: Callable[[], None]
+    ) -> None:
         super().__init__()
-        self._on_callback_error = on_callback_error
+        self.on_callback_error = on_callback_error
+        self.number = count_event()
+        self._on_error_read = on_error_read
+
+    def result(self, timeout: float | None = None) -> Any:
+        try:
+            return super().result(timeout)
+        except Exception:
+            self._on_error_read()
+            raise
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        error = super().exception(timeout)
+        if error is not None:
+            self._on_error_read()
+        return error
+
+    def peek_error(self) -> BaseException | None:
+        """Return the error of a future that is done, without counting that as reading it."""
+        return None if self.cancelled() else super().exception()
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
         def run_callback(future: Future[Any]) -> None:
             try:
                 fn(future)
             except Exception as error:  # noqa: BLE001 - the error policy decides
-                self._on_callback_error(error)
+                self.on_callback_error(error)
 
         super().add_done_callback(run_callback)
 
@@ -88,6 +110,9 @@ class BaseRuntimeContext:
         self.wiring = wiring
         self.parallel_index = parallel_index
         self.restart_count = restart_count
+        self._last_failures: dict[str, _ServiceCallFuture] = {}
+        """For each service, the latest of the asynchronous calls that have failed."""
+        self._errors_read_at: dict[str, int] = {}
         self.name = wiring.node.name
         self.parallelism = wiring.node.parallelism
         self.logger = logging.getLogger(f"dataflow.{self.name}")
@@ -119,7 +144,8 @@ class BaseRuntimeContext:
         service manager of your own. A callback's synchronous calls may overtake others.
 
         The time in the service's queue does not count towards `timeout` while the service answers
-        others. This method blocks while 64 calls of the replica are open.
+        others. This method blocks while 64 calls of the replica are open. If an operator ends and
+        has not read a call's error, `on_error` applies to it.
         """
         route = self.current.route
         packet = self.current.packet
@@ -130,8 +156,9 @@ class BaseRuntimeContext:
             self.current.route = route
             self.current.packet = packet
 
-        answer = _ServiceCallFuture(partial(self._on_callback_error, packet))
-        answer.add_done_callback(partial(self._log_failure, name))
+        on_callback_error = partial(self._on_callback_error, packet)
+        answer = _ServiceCallFuture(on_callback_error, partial(self._note_error_read, name))
+        answer.add_done_callback(lambda _: self._record_failure(name, answer))
         self.proxy.begin(answer, name, (args, kwargs), restore_current_item)
         return answer
 
@@ -139,10 +166,27 @@ class BaseRuntimeContext:
         """Wait until all calls of `call_service_async` have ended and their callbacks have run."""
         self.proxy.wait_for_calls()
 
-    def _log_failure(self, service: str, answer: Future[Any]) -> None:
-        """Log the error of an asynchronous service call, since its result may never be read."""
-        if not answer.cancelled() and answer.exception():
-            self.logger.warning("%s: %s has failed: %r", self.name, service, answer.exception())
+    def report_unread_errors(self) -> None:
+        """Apply the error policy to the errors of `call_service_async` that nobody has read."""
+        for service, answer in self._last_failures.copy().items():
+            error = answer.peek_error()
+            # An error that was read excuses the earlier calls, as in a batch that is left early.
+            is_excused = answer.number < self._errors_read_at.get(service, 0)
+            if isinstance(error, Exception) and not is_excused:
+                answer.on_callback_error(error)
+
+    def _note_error_read(self, service: str) -> None:
+        self._errors_read_at[service] = count_event()
+
+    def _record_failure(self, service: str, answer: _ServiceCallFuture) -> None:
+        """Keep and log the error of an asynchronous service call, since it may never be read."""
+        error = answer.peek_error()
+        if error is None:
+            return
+        self.logger.warning("%s: %s has failed: %r", self.name, service, error)
+        last_failure = self._last_failures.get(service)
+        if last_failure is None or last_failure.number < answer.number:
+            self._last_failures[service] = answer
 
 
 class ServiceContext(BaseRuntimeContext):

@@ -29,13 +29,11 @@ def test_each_replica_and_each_use_closes_an_object_of_its_own(env, parallelism,
     assert list(map(sorted, found)) == [expected, expected]
 
 
-def test_an_object_that_cannot_be_copied_is_shared_with_a_warning(env, caplog):
+def test_an_object_with_hooks_that_cannot_be_copied_is_refused(env):
     gather = Gather()
     gather.lock = threading.Lock()
-    env.from_collection(range(3)).sink(gather, parallelism=2)
-    env.submit()
-    assert sorted(gather.items) == [0, 1, 2]
-    assert "neither open nor close it" in caplog.text
+    with pytest.raises(MisuseError, match=r"has close\(\), .* cannot be copied"):
+        env.from_collection(range(3)).sink(gather, parallelism=2)
 
 
 def test_an_open_and_a_ctx_that_mean_something_else_are_left_alone(env):

@@ -378,11 +378,19 @@ def test_a_replica_waits_for_its_calls_and_their_callbacks_keep_the_key_of_their
     assert [letter.packet.payload for letter in result.dead_letters] == [0]
 
 
-def test_an_error_that_nobody_reads_is_only_logged(env, caplog):
+def test_an_error_that_nobody_reads_fails_the_pipeline(env):
     env.register_service("judge", Judge)
-    result = run_in_operator(env, lambda ctx: ctx.call_service_async("judge", 0, method="divide"))
-    assert result.counts["caller"]["errors"] == 0
-    assert "caller: judge has failed: ZeroDivisionError" in caplog.text
+    with pytest.raises(DataflowError, match="ZeroDivisionError"):
+        run_in_operator(env, lambda ctx: ctx.call_service_async("judge", 0, method="divide"))
+
+
+def test_an_error_that_was_read_excuses_the_rest_of_its_batch(env):
+    def ask(ctx):
+        answers = [ctx.call_service_async("judge", 0, method="divide") for _ in range(3)]
+        answers[0].exception()
+
+    env.register_service("judge", Judge)
+    assert run_in_operator(env, ask).counts["caller"]["errors"] == 0
 
 
 def test_a_wrong_timeout_is_refused(env):

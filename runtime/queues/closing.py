@@ -103,6 +103,12 @@ class QueueClosing:
         if self.unfinished == {reader}:
             self._end_with_last_producer()
 
+    def has_remaining_readers(self) -> bool:
+        """Return whether a role reads the queue that has not closed it, and so wants the rest."""
+        closes = self._record.closes
+        closing_roles = {get_role_name(peer) for peer in closes if closes[peer] == "for all"}
+        return not closing_roles.issuperset(map(get_role_name, self.readers))
+
     async def wait_for_producers(self) -> None:
         """Wait until the queue has ended, if some producer has closed it."""
         if self._watcher is not None:

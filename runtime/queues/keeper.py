@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from runtime.calls.future import Future
 from runtime.errors import Closed, PeerLostError
-from runtime.queues.messages import PutItems, Receipts, WaitForReceipts
+from runtime.queues.messages import PutItems, PutResult, Receipts, WaitForReceipts
 from runtime.queues.request import PendingRequest, RequestSender
 from runtime.wire.codec import Encoded
 
@@ -106,15 +106,26 @@ class ItemKeeper:
     def keep(self, put: PutItems, items: Sequence[Encoded]) -> None:
         """Keep the items of a put that is about to be sent."""
         self.items.add(put, items)
+        # Leave a lone item to the end of its put, whose answer may be its receipt.
+        if len(self.items) > 1:
+            self._activate()
+
+    def end_call(self, request: PendingRequest[Any], answer: PutResult | None = None) -> None:
+        """Note the end of a request's call. Of a put, keep only the items that the queue holds."""
+        put = request.message
+        if type(put) is not PutItems or put.first is None:
+            return
+        if answer is not None and answer.is_receipt:
+            self.items.end_put(put, len(request.items), 0)
+            return
+        self.items.end_put(put, len(request.items), answer.taken if answer else 0)
+        self._activate()
+
+    def _activate(self) -> None:
         if not self.is_active:
             self.is_active = True
             # Ask in the next turn of the loop, so that the request follows any repeated puts.
             self._loop.call_soon(self._ask_for_receipts)
-
-    def end_call(self, request: PendingRequest[Any], taken: int = 0) -> None:
-        """Note the end of a request's call. Of a put, keep only the first `taken` items."""
-        if type(request.message) is PutItems:
-            self.items.end_put(request.message, len(request.items), taken)
 
     def repeat_puts(self, owner: str, send_now: _Send) -> None:
         """Give the process `owner` the items that an earlier owner had."""

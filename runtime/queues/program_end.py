@@ -187,14 +187,16 @@ class _Handover:
 
     async def _measure(self, part: QueuePart) -> Outstanding | None:
         client = part.client
-        is_for_others = not part.has_read and not client.was_refused
+        is_for_others = not part.has_read
         if not is_for_others and not client.keeper.is_active:
             return None
         try:
             users = await _ask_for_users(part)
             if users is None:
                 return await self._measure_without_owner(part)
-            if not is_for_others or not (users.left or users.busy_readers):
+            if not is_for_others or _is_given_up(part, users):
+                return None
+            if not users.left and not users.busy_readers:
                 return None
             work = await self._measure_for_services(part, users)
         except RuntimeFault:  # The queue or the job has ended.
@@ -345,6 +347,11 @@ class _ServiceHandover(_Handover):
         }
 
 
+def _is_given_up(part: QueuePart, users: QueueUsers | None) -> bool:
+    """Return whether a producer was refused, and no reader wants its earlier items either."""
+    return part.client.was_refused and (users is None or not users.has_remaining_readers)
+
+
 def _is_idle(reader: Activity | None) -> bool:
     """Return whether a reader that has not come for more has finished with its last items."""
     if reader is None:
@@ -381,9 +388,11 @@ async def _keep_items_while_read(part: QueuePart) -> None:
     advanced_at = loop.time()
     with suppress(RuntimeFault):  # The queue or the job has ended.
         while loop.time() - advanced_at < _get_options().drain_timeout:
-            if part.client.was_refused or not part.client.keeper.items.count_unversioned():
+            if not part.client.keeper.items.count_unversioned():
                 return
             users = await _ask_for_users(part)
+            if _is_given_up(part, users):
+                return
             if users is not None and not users.has_living_reader:
                 return
             if users is not None and users.moved != moved:

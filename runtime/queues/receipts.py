@@ -2,12 +2,16 @@
 
 Receipts go out in batches, since a message for each item would add a third to its cost. So an item
 that was handed out just before its owner's death is put again, and arrives twice.
+
+A producer that pauses between items has no batches. If its item goes straight to a reader that
+waits, the answer to the put waits a moment for that reader, and is the receipt itself.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import NamedTuple
 
 from runtime.queues.messages import Receipts
 from runtime.wire.codec import Encoded, join_payloads
@@ -15,6 +19,16 @@ from runtime.wire.codec import Encoded, join_payloads
 _MAX_DELAY_S = 0.1
 _MAX_DELAYED_BYTES = 16 << 20
 """Receipts for items of this total size go out at once, since the producer holds that memory."""
+_MAX_HANDOVER_S = 0.02
+"""How long the answer to a put waits for the reader that has been sent its item."""
+
+
+class _Handover(NamedTuple):
+    """An item that has been sent to a reader, while its put is not answered yet."""
+
+    number: int
+    on_done: Callable[[bool], None]
+    timer: asyncio.TimerHandle
 
 
 class ProducerAccount:
@@ -39,12 +53,32 @@ class ProducerAccount:
         """Whether the next request is to be answered at once."""
         self._answer: asyncio.Future[Encoded] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._handover: _Handover | None = None
+
+    @property
+    def is_quiet(self) -> bool:
+        """Return whether no batch of receipts is being gathered, and no put waits for one."""
+        return self._timer is None and self._handover is None
+
+    def follow_handover(self, number: int, on_done: Callable[[bool], None]) -> None:
+        """Tell `on_done` whether the item `number` leaves in a moment. It then gets no receipt."""
+        timer = asyncio.get_running_loop().call_later(_MAX_HANDOVER_S, self._end_handover, False)
+        self._handover = _Handover(number, on_done, timer)
+
+    def _end_handover(self, has_left: bool) -> None:
+        handover = self._handover
+        assert handover is not None
+        self._handover = None
+        handover.timer.cancel()
+        handover.on_done(has_left)
 
     def release(self, first: int | None, count: int, size: int, version: int | None) -> None:
         """Note that `count` items of `size` bytes have left. `first` is the first one's number."""
         if version is None:
             self.unversioned_count -= count
-        if first is not None:
+        if self._handover is not None and self._handover.number == first:
+            self._end_handover(True)
+        elif first is not None:
             self._numbers += range(first, first + count)
             self._delayed_bytes += size
             if self._delayed_bytes >= _MAX_DELAYED_BYTES:

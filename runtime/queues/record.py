@@ -1,7 +1,9 @@
 """Keep the master's record of a queue up to date, so that the queue survives its owner.
 
 `control/queues.py` explains the record. A producer is listed at its first put, and stays listed
-while it goes on putting, so a busy queue costs the master nothing.
+while it goes on putting, so a busy queue costs the master nothing. An idle producer is taken off
+the list, or the job would fail if it died together with the owner of an empty queue. The clock that
+says when never hides a loss: it only trades that needless failure against requests to the master.
 """
 
 from __future__ import annotations
@@ -19,8 +21,10 @@ from runtime.queues.owner import QueueOwner
 from runtime.queues.receipts import ProducerAccount
 from runtime.wire.codec import Encoded
 
-_IDLE_CHECK_INTERVAL_S = 0.25
-"""A keeper is taken off the list once it has had no item in the queue for such an interval."""
+_MIN_IDLE_INTERVAL_S = 0.25
+"""A keeper is taken off the list once it has had no item in the queue for an interval."""
+_MAX_IDLE_INTERVAL_S = 60.0
+_PAUSES_PER_IDLE_INTERVAL = 2
 _RETRY_INTERVAL_S = 0.5
 
 
@@ -39,6 +43,9 @@ class OwnersRecord:
         self._recent_keepers: set[str] = set()
         """The keepers that have put since the last check for idle ones."""
         self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_interval_s = _MIN_IDLE_INTERVAL_S
+        self._idle_since: dict[str, float] = {}
+        """For each process that was unlisted for being idle, about when it has last put."""
 
         self._awaited: set[str] = set()
         self._heard_producers: set[str] = set()
@@ -99,19 +106,13 @@ class OwnersRecord:
         self._recent_keepers.add(peer)
         if peer in self._listed_keepers or self._is_redone_after_restart(peer):
             return None
+        if peer in self._idle_since:
+            self._adapt_idle_interval(self._context.loop.time() - self._idle_since.pop(peer))
         account.is_keeper = True
         self._keepers.add(peer)
         if self._idle_timer is None:
             self._schedule_idle_check()
         return self.write()
-
-    def excuse_producer(self, peer: str) -> None:
-        """Stop answering for the items of a process whose put has found the queue closed.
-
-        It has been told that its work is not wanted. A service then ends, and begins anew if the
-        queue's reader restarts.
-        """
-        self.unlist_keeper(peer)
 
     def unlist_keeper(self, peer: str) -> None:
         """Take a process off the master's list, if it is on it."""
@@ -133,6 +134,7 @@ class OwnersRecord:
     def handle_loss(self, peer: str, cause: str) -> None:
         """Expect nothing more of a dead process. If it was awaited, the master fails the job."""
         self._stop_awaiting(peer)
+        self._idle_since.pop(peer, None)
         account = self.accounts.get(peer)
         if account is not None and not account.unversioned_count:
             self._unlist_if_ended(account)
@@ -157,9 +159,16 @@ class OwnersRecord:
             self.accounts.pop(account.peer, None)
             self.unlist_keeper(account.peer)
 
+    def _adapt_idle_interval(self, pause_s: float) -> None:
+        """Keep producers listed through such pauses from now on, unless those are very long."""
+        interval_s = _PAUSES_PER_IDLE_INTERVAL * pause_s
+        self._idle_interval_s = interval_s
+        if interval_s > _MAX_IDLE_INTERVAL_S:
+            self._idle_interval_s = _MIN_IDLE_INTERVAL_S
+
     def _schedule_idle_check(self) -> None:
         self._idle_timer = self._context.loop.call_later(
-            _IDLE_CHECK_INTERVAL_S, self._unlist_idle_keepers
+            self._idle_interval_s, self._unlist_idle_keepers
         )
 
     def _unlist_idle_keepers(self) -> None:
@@ -167,6 +176,7 @@ class OwnersRecord:
         for peer in self._keepers - self._recent_keepers:
             if not self.accounts[peer].unversioned_count:
                 self.unlist_keeper(peer)
+                self._idle_since[peer] = self._context.loop.time() - self._idle_interval_s
         self._recent_keepers = set()
         if self._keepers and self._context.endpoint.running:
             self._schedule_idle_check()

@@ -58,7 +58,7 @@ class ServiceDrain:
         with suppress(RuntimeFault):  # The job has ended, or has given this process up.
             while (next_round := await self._wait_for_round(last_round)) is not None:
                 last_round = next_round
-                loss = await self._drain() or unread.take_failure()
+                loss = await self._drain() or unread.take_failure() or _describe_failure()
                 await self._client.ask(ReportDrained(loss))
             ending.note_services_stopped()
 
@@ -104,3 +104,8 @@ class ServiceDrain:
         """Tell the master what is left, so that it goes on waiting. Any thread may call this."""
         if awaited:
             self._context.endpoint.mailbox.run(self._client.report_end_wait, awaited)
+
+
+def _describe_failure() -> str:
+    """Return why this program must fail, which the exit code of a stopped one would not show."""
+    return str(ending.get_failure() or "")

@@ -9,7 +9,7 @@ Begin with `state_machine.py`, which takes the requests. A dead worker's restart
 An actor is *unplaced* while its host is lost and it has no other yet. To *stand by* is to be ready
 for a lost host's workers, with a zygote for each role. Spares stand by, and so do hosts that have
 joined and got no work. *Draining* is the first part of a stop, in which only the drivers have been
-asked to end.
+asked to end. In a job that succeeds, it lasts until the services have finished their work.
 
 A temporary role or a reservation is *pending* while it waits for room. Its *owner* is the process
 with which it ends. Its *alias* is any text by which it is found, and is unique within its

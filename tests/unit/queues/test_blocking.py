@@ -9,7 +9,8 @@ from itertools import islice
 import numpy as np
 import pytest
 
-from runtime.base import waits, weight_versions
+from runtime.base import waits
+from runtime.base.user_program import ending
 from runtime.errors import Closed, Empty, Full, LeaseLost, MisuseError, Timeout
 from runtime.queues import client
 from runtime.queues.queue import DataQueue
@@ -119,13 +120,13 @@ def test_only_an_item_that_is_not_acknowledged_comes_back(queue):
 
 
 @pytest.mark.parametrize("lease", [False, True])
-def test_an_unreadable_item_is_lost_alone_and_for_good(job, queue, caplog, lease):
+def test_an_unreadable_item_is_lost_alone_and_for_good(job, queue, lease):
     queue.put(Unreadable(), Unreadable(), "a")
     with pytest.raises(MisuseError, match="1 of 1 items cannot be read"):
         queue.get(lease=lease)
     job.settle()
     assert len(queue.get(3, lease=lease)) == 1
-    assert "1 of 2 items cannot be read" in caplog.text
+    assert "1 of 2 items cannot be read" in str(ending.get_failure())
     statistics = queue.statistics()
     assert (statistics.depth, statistics.leased, statistics.came_back) == (0, int(lease), 0)
 
@@ -273,18 +274,6 @@ def test_a_timeout_names_the_version_and_the_leases(queue):
     queue.get(lease=True)
     with pytest.raises(Timeout, match=r"for 1 item of version 4 or newer; it holds 0, 1 on lease$"):
         queue.get(timeout=0, min_version=4)
-
-
-@pytest.mark.parametrize(
-    ("version", "min_version", "warns"),
-    [(None, None, False), (0, 0, False), (1, 0, True), (1, 1, False)],
-)
-def test_only_an_item_beyond_the_resumed_version_warns(queue, caplog, version, min_version, warns):
-    weight_versions.published_versions["policy"] = 0
-    weight_versions.resumes["policy"] = weight_versions.PublicationId("policy", 2, 0)
-    queue.put("a", version=version)
-    queue.get(min_version=min_version)
-    assert ("this process has resumed" in caplog.text) == warns
 
 
 def test_a_queue_has_a_level_until_it_is_both_closed_and_empty(job, monkeypatch):

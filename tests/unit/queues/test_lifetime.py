@@ -11,6 +11,9 @@ from runtime.base.user_program import ending
 from runtime.control.membership.messages import GetMembershipStatus
 from runtime.control.public import ask_sync, barrier
 from runtime.errors import Closed, Empty, Full, Timeout
+from runtime.queues import receipts
+from runtime.queues.messages import ListQueueUsers
+from runtime.queues.owner import QueueOwner
 from runtime.queues.queue import DataQueue
 from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, wait_until
 
@@ -261,3 +264,36 @@ def test_the_job_fails_for_items_that_are_gone_with_owner_and_producer(
     job.kill("user-1")
     job.kill("owner-0")
     assert has_job_failed() == fails
+
+
+@pytest.mark.parametrize("is_closed_by_reader", [False, True])
+def test_a_refusal_gives_earlier_items_up_only_if_their_reader_has_closed(
+    job, owner, other, is_closed_by_reader
+):
+    reader = job["late-0"].run(DataQueue, "q")
+    other.put("a", "b")
+    assert reader.get() == ["a"]
+    (reader if is_closed_by_reader else owner).close()
+    with pytest.raises(Closed):
+        other.put("c")
+    other._client.ask(ListQueueUsers()).future.result(WAIT_S)  # It is answered after the master.
+    job.kill("user-1")
+    job.kill("owner-0")
+    assert has_job_failed() != is_closed_by_reader
+
+
+@pytest.mark.parametrize("is_reader_slow", [False, True])
+def test_an_item_that_goes_straight_to_a_reader_is_kept_only_if_that_is_slow(
+    job, owner, queue, other, monkeypatch, is_reader_slow
+):
+    monkeypatch.setattr(receipts, "_MAX_HANDOVER_S", 0 if is_reader_slow else WAIT_S)
+    if is_reader_slow:
+        monkeypatch.setattr(QueueOwner, "confirm_delivery", lambda *_: None)
+    getting = job["user-0"].start(queue.get)
+    wait_until(lambda: queue.statistics().waiting_consumers)
+    other.put("a")
+    assert (count_kept(other), other._client.keeper.is_active) == (is_reader_slow, is_reader_slow)
+    assert getting.result(WAIT_S) == ["a"]
+    job.kill("user-1")
+    job.kill("owner-0")
+    assert has_job_failed() == is_reader_slow

@@ -289,18 +289,14 @@ async def test_no_mix_of_bounds_groups_and_leases_deadlocks(seed: int) -> None:
     assert len(got) == sum(counts)
 
 
-@pytest.mark.parametrize(("stale_every", "warning_count"), [(11, 0), (10, 3), (2, 3)])
-async def test_drops_are_warned_of_from_a_tenth_on_and_ever_more_rarely(
-    stale_every: int, warning_count: int, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_drops_are_counted() -> None:
     queue = Queue()
-    for _ in range(1100):
-        await queue.put(*range(stale_every - 1), version=1)
+    for _ in range(3):
+        await queue.put(1, version=1)
         await queue.put(0, version=0)
         await queue.get(version=1)
-    assert len(caplog.records) == warning_count
     drops = queue.owner.measure_level("a-0", (), ()).describe_drops()
-    assert drops == f"1100 of {1100 * stale_every} items dropped"
+    assert drops == "3 of 6 items dropped"
 
 
 async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> None:

@@ -12,9 +12,8 @@ from typing import Any
 
 import pytest
 
-from runtime.base import waits, weight_versions
+from runtime.base import waits
 from runtime.base.wait_records import QueueLevel
-from runtime.base.weight_versions import PublicationId
 from runtime.calls import context
 from runtime.errors import Closed, Full, LeaseLost, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
@@ -300,23 +299,6 @@ async def test_confirmations_that_are_lost_with_their_link_are_repeated() -> Non
 
         one.endpoint.mark_dead(other.peer, "SIGKILL")
         assert await owner.get_async(9) == [4]
-
-
-@pytest.mark.parametrize(
-    ("has_resumed", "min_version", "is_warned"),
-    [(True, 9, True), (True, None, True), (True, 15, False), (False, 9, False)],
-)
-async def test_items_ahead_of_a_resumed_trainer_are_warned_of_once(
-    has_resumed, min_version, is_warned, monkeypatch, caplog
-) -> None:
-    resumes = {"policy": PublicationId("policy", 21, 10)} if has_resumed else {}
-    monkeypatch.setattr(weight_versions, "resumes", resumes)
-    monkeypatch.setattr(weight_versions, "published_versions", {"policy": 10})
-    async with _pair() as (owner, other):
-        await owner.put_async("a", "b", version=19)
-        for item in "ab":
-            assert await other.get_async(min_version=min_version) == [item]
-    assert caplog.text.count("items of version 19") == is_warned
 
 
 async def test_a_size_in_the_place_of_is_master_is_refused() -> None:

@@ -1,0 +1,67 @@
+"""In a job that succeeds, the services drain before any of them is stopped."""
+
+import pytest
+
+from tests.unit.control.rig import KILLED, WELL, Rig, end_of, role
+
+SERVICES = ("front-0", "back-0")
+
+
+@pytest.fixture
+def rig():
+    rig = Rig(role("trainer", 1), *(role(name[:-2], 1, "one", driver=False) for name in SERVICES))
+    for name in SERVICES:
+        rig.tell(rig.peers[name], op="join", address="a", drains=True)
+    return rig
+
+
+def drain(rig, name, loss=""):
+    return rig.tell(rig.peers[name], op="drained", loss=loss)
+
+
+def end(rig):
+    rig.exits("front-0", **WELL)
+    return end_of(rig.exits("back-0", **WELL))
+
+
+def test_there_is_a_round_for_each_role_of_services(rig):
+    assert rig.ask("drain", last_round=0) == "waiting for the other drivers"
+    assert rig.exits("trainer-0", **WELL) == []
+    assert rig.ask("drain", last_round=0) == 1
+    assert drain(rig, "front-0") == drain(rig, "back-0") == []
+    assert rig.ask("drain", last_round=1) == 2
+    assert drain(rig, "back-0") == []
+    assert len(drain(rig, "front-0")) == 2
+    assert rig.ask("drain", last_round=2) is None
+    assert end(rig)["code"] == 0
+
+
+def test_a_job_that_is_stopped_does_not_drain(rig):
+    rig.tell(op="stop", reason="stopped", code=143)
+    assert len(rig.exits("trainer-0", **WELL)) == 2
+
+
+def test_a_service_that_has_ended_is_not_waited_for(rig):
+    rig.exits("trainer-0", **WELL)
+    drain(rig, "front-0")
+    assert len(rig.exits("back-0", **KILLED)) == 1
+
+
+def test_lost_work_fails_the_job(rig):
+    rig.exits("trainer-0", **WELL)
+    drain(rig, "front-0", "a call is cut off")
+    assert len(drain(rig, "back-0")) == 2
+    assert rig.said == ["front-0: a call is cut off"]
+    assert end(rig)["code"] == 1
+
+
+@pytest.mark.parametrize("has_work", [False, True])
+def test_a_silent_service_fails_the_job_only_if_it_had_work(rig, has_work):
+    rig.exits("trainer-0", **WELL)
+    if has_work:
+        rig.now += 50
+        rig.tell(rig.peers["front-0"], op="end_wait", awaited="3 of the calls")
+    reported_at = rig.now
+    assert len(rig.waits()) == 2
+    assert rig.now == pytest.approx(reported_at + 60, abs=1)
+    assert end(rig)["code"] == int(has_work)

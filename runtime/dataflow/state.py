@@ -73,7 +73,7 @@ class _ConstantCheck:
             )
         if inspect.isroutine(value):
             return self.is_constant(getattr(value, "__self__", None))
-        if dataclasses.is_dataclass(value) and value.__dataclass_params__.frozen:  # type: ignore[attr-defined]
+        if hasattr(value, "__dataclass_params__") and value.__dataclass_params__.frozen:
             fields = dataclasses.fields(value)
             return self.is_constant(tuple(getattr(value, field.name) for field in fields))
         return False

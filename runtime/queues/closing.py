@@ -68,6 +68,7 @@ class QueueClosing:
         """The workers that the queue waits for, after some producer has closed it."""
         self.finished_producers: list[str] | None = None
         """The workers that had closed the queue, if it has ended with its producers."""
+        self.has_owner_returned = False
         self._standstills: dict[str, _UnchangedActivity] = {}
         self._watcher: asyncio.Task[None] | None = None
         self._next_check: asyncio.Future[None] | None = None
@@ -107,7 +108,8 @@ class QueueClosing:
         """Return whether a role reads the queue that has not closed it, and so wants the rest."""
         closes = self._record.closes
         closing_roles = {get_role_name(peer) for peer in closes if closes[peer] == "for all"}
-        return not closing_roles.issuperset(map(get_role_name, self.readers))
+        readers = self.readers.keys() - ({self._own_peer} if self.has_owner_returned else set())
+        return not closing_roles.issuperset(map(get_role_name, readers))
 
     async def wait_for_producers(self) -> None:
         """Wait until the queue has ended, if some producer has closed it."""

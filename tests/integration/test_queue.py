@@ -319,7 +319,7 @@ if os.environ["RANK"] == "1":
 """
     job = _finished(launch, write, _role("owner", "owner", total=2), owner=owner)
     assert _lines(job) == []
-    assert re.findall(r"\d items of queue \S+", job.err) == ["3 items of queue 'q0'"]
+    assert "warning" not in job.err
 
 
 def test_services_that_meet_a_closed_queue_have_finished(launch: Launch, write: Write) -> None:

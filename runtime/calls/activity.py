@@ -50,7 +50,7 @@ class QueueUser(Protocol):
 
 
 class QueueDrain(Protocol):
-    """What a service has put into its queues, during one round of `worker/drain.py`."""
+    """What a service has put into its queues, during one round of `control/service_drain.py`."""
 
     def has_unwanted_results(self) -> bool:
         """Return whether a queue takes no more of what this service makes."""

@@ -5,7 +5,7 @@
    stays while services read its items, since the job stops those when the drivers have returned.
 3. After it has reported its return, it keeps its items for as long as readers are taking them.
 
-A service that runs until its job ends does the second step when it drains (`worker/drain.py`).
+A service that is stopped does the second step when it drains (`control/service_drain.py`).
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ _MAX_HANDOVER_S = 0.02
 """How long the answer to a put waits for the reader that has been sent its item."""
 
 
-class _Handover(NamedTuple):
+class _UnansweredPut(NamedTuple):
     """An item that has been sent to a reader, while its put is not answered yet."""
 
     number: int
@@ -53,7 +53,7 @@ class ProducerAccount:
         """Whether the next request is to be answered at once."""
         self._answer: asyncio.Future[Encoded] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._handover: _Handover | None = None
+        self._handover: _UnansweredPut | None = None
 
     @property
     def is_quiet(self) -> bool:
@@ -63,7 +63,7 @@ class ProducerAccount:
     def follow_handover(self, number: int, on_done: Callable[[bool], None]) -> None:
         """Tell `on_done` whether the item `number` leaves in a moment. It then gets no receipt."""
         timer = asyncio.get_running_loop().call_later(_MAX_HANDOVER_S, self._end_handover, False)
-        self._handover = _Handover(number, on_done, timer)
+        self._handover = _UnansweredPut(number, on_done, timer)
 
     def _end_handover(self, has_left: bool) -> None:
         handover = self._handover

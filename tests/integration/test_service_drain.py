@@ -148,7 +148,7 @@ def write_job(write, entry):
     write("job.toml", f'[roles.trainer]\nentry = "program:{entry}"\n{SERVICES}')
 
 
-@pytest.mark.parametrize("command", ["peer-runtime launch --job job.toml"])
+@pytest.mark.parametrize("command", ["peer-runtime launch --job job.toml", "python program.py"])
 def test_calls_casts_and_items_reach_the_end_of_a_chain(write, shell, tmp_path, command):
     write_job(write, "add_rows")
     assert "warning" not in shell(command)

@@ -168,8 +168,8 @@ MUTANTS = {
     "all are stopped at once": (stop_order.stop_drivers, "role.drives", "True"),
     "who serves waits out the time": (
         stop_order.stop_remaining_workers_if_unneeded,
-        "not _has_working_driver(job)",
-        "False",
+        "_has_working_driver(job)",
+        "True",
     ),
     "a cluster is not tried again": (pending.place_what_fits, "for key in keys:", "for key in ():"),
     "requests are not tried again": (

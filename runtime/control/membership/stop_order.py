@@ -4,9 +4,10 @@ Drivers come first. The roles that serve them stay, so that a trainer can finish
 Those roles are asked when all drivers have returned or ended, or when the time is up.
 
 In a job that succeeds, the services first *drain*: while all of them still serve, each waits for
-the work that it has handed over (`worker/drain.py`). That work may make its callee hand over more.
-So there is one round for each role of services, which is as long as such a chain can be unless it
-comes back to a role. Rounds that went on until nothing is open would not end beside endless loops.
+the work that it has handed over (`control/service_drain.py`). That work may make its callee
+hand over more. So there is one round for each role of services, which is as long as such a chain
+can be unless it comes back to a role. Rounds that went on until nothing is open would not end
+beside endless loops.
 
 A job that has failed asks all workers at once. A host that leaves by itself keeps the same order
 among its own workers.

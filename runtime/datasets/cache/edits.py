@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 
 from runtime.datasets.cache import fetching
 from runtime.datasets.cache.folders import Cache
@@ -17,24 +18,24 @@ class EditCheck:
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
         self._stamps_by_path: dict[str, Stamp] = {}
-        self._parts_by_path = defaultdict[str, dict[str, tuple[FilePart, str]]](dict)
-        """For each file, its parts and their digests, by the keys of the parts."""
+        self._digests_by_path = defaultdict[str, dict[range, str]](dict)
+        """For each file, the digests of its parts, by the numbers of their samples."""
 
-    def note_part(self, part: FilePart, digest: str | None) -> None:
+    def note_part(self, path: str, numbers: range, digest: str | None) -> None:
         """Remember a part. The index in a pickle of an earlier release has no `digest`."""
         if digest is not None:
-            self._parts_by_path[part.file.path][part.key] = part, digest
+            self._digests_by_path[path][numbers] = digest
 
-    def refuse_edit(self, file: FileVersion) -> None:
-        """Raise `DatasetError` if this version of a file differs in what was read of it before."""
+    def refuse_edit(self, file: FileVersion, find_part: Callable[[range], FilePart]) -> None:
+        """Raise `DatasetError` if this version of a file differs in what was read of it before.
+
+        `find_part` returns the part of this version whose digest covers the given samples.
+        """
         if self._stamps_by_path.setdefault(file.path, file.stamp) == file.stamp:
             return
-        # Check each new part only once. All blocks of a file have the whole file as theirs.
-        checks = {}
-        for earlier, digest in self._parts_by_path[file.path].values():
-            part = earlier.find_counterpart(file)
-            checks[part.key] = part, digest
-        for part, digest in checks.values():
+        digests = self._digests_by_path[file.path]
+        digests_by_part = {find_part(numbers): digest for numbers, digest in digests.items()}
+        for part, digest in digests_by_part.items():
             loaded = fetching.load_part(self._cache, part, ignore_progress, wait=True)
             if loaded.entry.notes["how"]["content"] != digest:
                 raise DatasetError(

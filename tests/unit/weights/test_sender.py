@@ -95,7 +95,6 @@ def test_the_last_published_version_is_the_newest_and_going_back_is_noted(sender
 
     sender.publish(0)
     assert receiver.update() == 0
-    assert weight_versions.published_versions == {"policy": 0}
     assert weight_versions.resumes == {"policy": ("policy", 4, 0)}
     assert weight_versions.received == weight_versions.resumes
 

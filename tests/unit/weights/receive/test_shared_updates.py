@@ -8,7 +8,15 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from runtime import MisuseError, PeerLostError, RoleGroup, Timeout, WeightReceiver, WeightSender
+from runtime import (
+    DataQueue,
+    MisuseError,
+    PeerLostError,
+    RoleGroup,
+    Timeout,
+    WeightReceiver,
+    WeightSender,
+)
 from runtime.datasets.rollouts import collector, ranks
 from runtime.datasets.rollouts.loop import rollouts
 from runtime.weights.receive import shared_updates, update_waits
@@ -97,6 +105,29 @@ def test_a_wait_for_the_next_version_ends_at_a_resume(job, resumed_version):
                 engine.update(min_version=3)
     with pytest.raises(Timeout):
         engine.update(min_version=resumed_version + 1, timeout=0.1)
+
+
+@pytest.mark.parametrize("held_version", [None, 2, 3], ids=["restarted", "far", "just below"])
+@pytest.mark.parametrize("label", [None, 4])
+def test_a_wait_for_an_undone_version_from_a_queues_backlog_raises(job, held_version, label):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    engine = Engine(job, "near-0", replica=[0])
+    reader = engine.worker.run(DataQueue, "steps", is_master=True)
+    writer = job["trainer-0"].run(DataQueue, "steps")
+    publish(job, "trainer-0", sender, 4)
+    job["trainer-0"].run(writer.put, 4, 4, version=label)
+    publish(job, "trainer-0", sender, held_version or 1)
+    job["trainer-0"].run(writer.put, 4)  # The resumed trainer asks ahead.
+    if held_version is not None:
+        engine.update()
+
+    for _ in range(2):
+        [step] = engine.worker.run(reader.get)
+        with pytest.raises(PeerLostError, match=r"version 4 .* was undone"):
+            engine.update(min_version=step, timeout=WAIT_S)
+    [step] = engine.worker.run(reader.get)
+    with pytest.raises(Timeout):
+        engine.update(min_version=step, timeout=0.1)
 
 
 def test_a_loop_follows_a_resume_after_a_transfer_has_broken_off(job):

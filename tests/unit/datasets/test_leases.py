@@ -111,4 +111,5 @@ def test_a_reader_for_which_others_have_left_nothing_ends_quietly(caplog):
     late = ShardedDataset("rows", mode="dynamic")
     assert list(ShardedDataset("rows", mode="dynamic")) == SAMPLES
     assert list(late) == []
+    assert list(ShardIterator("rows", mode="dynamic")) == []
     assert not caplog.messages

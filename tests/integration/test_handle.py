@@ -173,6 +173,18 @@ def test_a_program_that_ends_before_its_submitted_job_fails(program):
     job.assert_nothing_left()
 
 
+@pytest.mark.parametrize(("last_line", "code"), [("pass", 1), ("assert run.wait() == 1", 0)])
+def test_a_program_that_never_asks_about_its_failed_job_fails(program, last_line, code):
+    text = f"""
+        run = JobBuilder().run(lambda: 1 / 0).build().submit(blocking=False)
+        run._launch.ended.result()  # Each public way to wait would tell the program.
+        {last_line}
+    """
+    job = program(text, wait=False)
+    assert job.wait(150) == code, job.describe()
+    assert ("has ended with exit code 1" in job.err) == bool(code), job.describe()
+
+
 def test_code_of_a_cell_keeps_its_source_and_reaches_spawned_processes(program):
     job = program("""
         import inspect, linecache, logging, multiprocessing

@@ -17,15 +17,15 @@ class WeightsJob(ThreadedJob):
         super().__init__(trainer=2, near=2, far=2)
         self.cleanups = ExitStack()
 
-    def open_sender(self, worker, tensors, **options):
-        sender = self[worker].run(WeightSender, "policy", tensors, **options)
+    def open_sender(self, worker, tensors, name="policy", **options):
+        sender = self[worker].run(WeightSender, name, tensors, **options)
         # In a real job, the server and the copy last until their process ends.
         self.cleanups.callback(sender._publisher._free_copy)
         self.cleanups.callback(sender._publisher.server.close)
         return sender
 
-    def open_receiver(self, worker, tensors=None, **options):
-        receiver = self[worker].run(WeightReceiver, "policy", tensors, **options)
+    def open_receiver(self, worker, tensors=None, name="policy", **options):
+        receiver = self[worker].run(WeightReceiver, name, tensors, **options)
         self.cleanups.callback(receiver._state.close)
         return receiver
 

@@ -6,7 +6,7 @@ from concurrent.futures import wait
 import pytest
 import torch
 
-from runtime import Closed, MisuseError, ResourceInsufficientError, Timeout, WeightSender
+from runtime import Closed, DataQueue, MisuseError, ResourceInsufficientError, Timeout, WeightSender
 from runtime.base import waits, weight_versions
 from runtime.weights.messages import GetOffer, GetSamples, Pin, RenewPin, Unpin
 from runtime.weights.process_groups.side_group import describe_participant
@@ -97,6 +97,28 @@ def test_the_last_published_version_is_the_newest_and_going_back_is_noted(sender
     assert receiver.update() == 0
     assert weight_versions.resumes == {"policy": ("policy", 4, 0)}
     assert weight_versions.received == weight_versions.resumes
+
+
+def test_a_resume_drops_the_items_that_have_used_a_second_policys_undone_weights(job):
+    names = ("white", "black")
+    weights = {"w": torch.ones(3)}
+    white, black = (job.open_sender("trainer-0", weights, name, ranks=[0]) for name in names)
+    receivers = [job.open_receiver("trainer-0", {"w": torch.zeros(3)}, name) for name in names]
+    samples = DataQueue("samples", is_master=True)
+
+    def put_sample(label, used):
+        version = min(receiver.update() for receiver in used)
+        samples.put(label, version=version)
+        samples.put(label, version=version)
+
+    white.publish(15)
+    black.publish(15)
+    white.publish(10)
+    put_sample("with undone weights", receivers)
+    put_sample("of one policy", receivers[:1])
+    black.publish(10)
+    put_sample("of both", receivers)
+    assert samples.get(6, min_version=0) == ["of one policy"] * 2 + ["of both"] * 2
 
 
 def test_a_report_names_who_has_the_version_and_who_has_died(job, sender):

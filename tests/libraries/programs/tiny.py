@@ -1,13 +1,10 @@
 """What the programs share: a tiny random model, its tokenizer, some text, and a few helpers."""
 
 import hashlib
-import logging
 import multiprocessing
 import os
 import signal
 import subprocess
-from contextlib import contextmanager
-from unittest import TestCase
 
 import torch
 import transformers
@@ -94,13 +91,3 @@ def signal_data_workers():
     """Have another process send SIGTERM to this rank's `DataLoader` workers, as Slurm does."""
     for worker in multiprocessing.active_children():
         subprocess.run(["sh", "-c", f"kill -TERM {worker.pid}"], check=True)
-
-
-@contextmanager
-def expect_warning(text, rank, logger=LOGGER):
-    """Assert that this rank, and no other, logs a warning with `text` in the block."""
-    with TestCase().assertLogs(logger, logging.WARNING) as captured:
-        logging.getLogger(LOGGER).warning("assertLogs needs a record in each rank")
-        yield captured.output
-    has_warned = any(text in line for line in captured.output)
-    assert has_warned == (rank == RANK), captured.output

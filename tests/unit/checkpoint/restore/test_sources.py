@@ -54,8 +54,3 @@ def test_stages_that_only_their_meshes_tell_apart_stay_on_their_ranks(tmp_path, 
     world = 2 * len(values)
     for rank in range(world):
         assert restore_value(tmp_path, rank, world) == values[rank // 2]
-
-
-def restore_all(folder, rank, world):
-    store = FolderStore(str(folder))
-    return StateRestorer(store, manifests.read(store, 1), rank, world).restore(None)

@@ -7,7 +7,6 @@ part of the job, so they reach every host and every restarted worker.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import pickle
 import subprocess
@@ -22,8 +21,6 @@ from runtime.launcher.command_line.options import LaunchOptions
 from runtime.launcher.host_selection import has_named_hosts
 from runtime.launcher.prepare import derive_job_name
 from runtime.plan.devices import MASK_VARIABLE
-
-log = logging.getLogger(__name__)
 
 _PROBE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "accelerate_probe.py")
 _MASTER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")

@@ -2,7 +2,7 @@
 
 import math
 import random
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 
 import pytest
 import torch
@@ -317,6 +317,21 @@ def test_a_loop_without_gradients_resumes_but_is_refused_as_an_evaluation():
         list(batches)
 
 
+def test_a_resumed_training_may_first_evaluate_a_few_shuffled_batches():
+    expected = list(make_loader(shuffle=True))
+    batches = make_loader(shuffle=True)
+    state = batches.state_dict() | {"position": 8}
+    batches.load_state_dict(state)
+    assert len(evaluate(batches, 3)) == 3
+    assert list(batches) == expected[2:]
+
+    batches = make_loader(shuffle=True)
+    batches.load_state_dict(state)
+    evaluate(batches, 4)
+    with pytest.raises(MisuseError, match="only the rest"):
+        list(batches)
+
+
 def test_an_inference_without_gradients_counts_epochs_and_resumes():
     batches = make_loader()
     assert evaluate(batches, 2) == BATCHES[:2]
@@ -337,11 +352,84 @@ def test_a_training_of_one_step_is_saved():
     assert seen == BATCHES
 
 
-@pytest.mark.parametrize("has_gradients", [False, True])
-def test_a_look_at_each_step_is_refused(has_gradients):
+@pytest.mark.parametrize(("has_gradients", "world_size"), [(True, None), (False, 2)])
+def test_a_look_at_each_step_is_refused_until_it_sets_the_epoch(has_gradients, world_size):
+    group = {"rank": 1, "world_size": world_size} if world_size else {}
+    batches = make_loader(shuffle=True, **group)
+    looks = set()
+    with torch.set_grad_enabled(has_gradients):
+        with pytest.raises(MisuseError, match=r"one iterator.*set_epoch"):
+            [next(iter(batches)) for _ in range(5)]
+        batches = make_loader(shuffle=True, **group)
+        for step in range(9):
+            batches.set_epoch(step)
+            looks.add(tuple(next(iter(batches))))
+    assert len(looks) == 9
+
+
+def test_a_look_at_each_step_is_refused_also_between_evaluations():
     batches = make_loader(shuffle=True)
-    with torch.set_grad_enabled(has_gradients), pytest.raises(MisuseError, match="one iterator"):
-        [next(iter(batches)) for _ in range(5)]
+    with pytest.raises(MisuseError, match="one iterator"):
+        [(next(iter(batches)), evaluate(batches)) for _ in range(5)]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_each_evaluation_of_a_shuffled_loader_has_other_batches(count):
+    batches = make_loader(shuffle=True)
+    estimates = [evaluate(batches, count) for _ in range(6)]
+    trained = []
+    for batch in batches:
+        trained.append(batch)
+        estimates += [evaluate(batches, count) for _ in range(6)]
+    assert trained == list(make_loader(shuffle=True))
+    assert len({tuple(estimate[0]) for estimate in estimates}) == len(estimates)
+
+
+def test_ranks_divide_an_evaluation_although_one_of_them_has_taken_a_look():
+    loaders = [make_loader(shuffle=True, rank=rank, world_size=2) for rank in range(2)]
+    for step, _ in enumerate(zip(*loaders, strict=True)):
+        if step:
+            next(iter(loaders[0]))
+        assert sorted(chain(*evaluate(loaders[0]), *evaluate(loaders[1]))) == ALL
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("saves", [False, True])
+def test_an_evaluation_may_share_the_endless_iterator_of_the_training(shuffle, saves):
+    ordering = make_loader(shuffle=shuffle)
+    expected = [batch for _ in range(9) for batch in ordering]
+    batches = make_loader(shuffle=shuffle)
+    endless = chain.from_iterable(repeat(batches))
+    seen = []
+    for _ in range(10):
+        seen += evaluate(endless, 3)
+        if saves:
+            batches.state_dict()
+        seen += islice(endless, 2)
+    assert seen == expected[:50]
+    state = batches.state_dict()
+    assert (state["epoch"], state["position"]) == (8, 8)
+
+
+def test_a_sampler_does_not_let_a_training_go_on_behind_a_held_iterator():
+    batches = make_loader()
+    held = iter(batches)
+    list(islice(held, 2))
+    batches.sampler.set_epoch(0)
+    with pytest.raises(MisuseError, match="left early"):
+        list(batches)
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_epochs_of_a_few_steps_begin_anew_as_their_refusal_says(shuffle):
+    batches = make_loader(shuffle=shuffle)
+    with pytest.raises(MisuseError, match=r"loader\.set_epoch\(epoch\)"):
+        [list(islice(batches, 4)) for _ in range(2)]
+    ordering = make_loader(shuffle=shuffle)
+    batches = make_loader(shuffle=shuffle)
+    for epoch in range(3):
+        batches.set_epoch(epoch)
+        assert list(islice(batches, 4)) == list(ordering)[:4]
 
 
 def test_a_training_after_a_saved_look_is_refused():

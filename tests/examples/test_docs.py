@@ -18,6 +18,7 @@ PATHS = [
     *sorted(ROOT.glob("docs/*.md")),
     ROOT / "docs/api/coordinator.md",
     ROOT / "docs/api/dataflow.md",
+    ROOT / "docs/api/launching.md",
     ROOT / "docs/contributing/checkpoint-format.md",
 ]
 PAGES = {path.name: path.read_text() for path in PATHS}

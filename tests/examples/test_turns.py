@@ -105,8 +105,8 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("mask", [None, "7,6,5,4,3,2,1,0"])
 def test_an_engine_with_tensor_parallelism_has_the_gpus_of_its_trainers(write, shell, mask):
-    [job_file] = [text for _, text in list_blocks("jobs.md") if "auto_visible_device" in text]
-    selecting = re.sub(r"(?m)^", "    ", find_fragment("jobs.md", "local_rank"))
+    [job_file] = [text for _, text in list_blocks("launching.md") if "per_group = 4" in text]
+    selecting = re.sub(r"(?m)^", "    ", find_fragment("launching.md", "local_rank"))
     write("showing.py", SHOWING_GPUS.format(selecting=selecting))
     job_file = job_file.replace("trainer:train", "showing.py")
     job_file = job_file.replace("rollout:Rollout", "showing:generate")

@@ -6,6 +6,7 @@ These are the very buffers that were sent. So an item in shared memory takes no 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import repeat
 from typing import Any
 
 from msgspec.structs import replace
@@ -46,9 +47,8 @@ class KeptItems:
         """Number the items of a put that is about to be sent, and keep them."""
         put.first = self.sent_count
         self._unanswered_puts.add(put.first)
-        for item in items:
-            self._items[self.sent_count] = (put, item)
-            self.sent_count += 1
+        self._items.update(enumerate(zip(repeat(put), items), put.first))
+        self.sent_count += len(items)
 
     def end_put(self, put: PutItems, count: int, taken: int) -> None:
         """Keep only the first `taken` of the `count` items of a put whose call has ended."""

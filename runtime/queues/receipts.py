@@ -10,6 +10,7 @@ waits, the answer to the put waits a moment for that reader, and is the receipt 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -21,6 +22,8 @@ _MAX_DELAYED_BYTES = 16 << 20
 """Receipts for items of this total size go out at once, since the producer holds that memory."""
 _MAX_HANDOVER_S = 0.02
 """How long the answer to a put waits for the reader that has been sent its item."""
+_MIN_PAUSE_S = 0.01
+"""A producer that puts again sooner is busy. Batches cost it less than delayed answers do."""
 
 
 class _UnansweredPut(NamedTuple):
@@ -54,11 +57,14 @@ class ProducerAccount:
         self._answer: asyncio.Future[Encoded] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._handover: _UnansweredPut | None = None
+        self._handover_ended_at = -math.inf
 
     @property
     def is_quiet(self) -> bool:
-        """Return whether no batch of receipts is being gathered, and no put waits for one."""
-        return self._timer is None and self._handover is None
+        """Return whether the producer has paused, and no receipt is being gathered or awaited."""
+        if self._timer is not None or self._handover is not None:
+            return False
+        return asyncio.get_running_loop().time() - self._handover_ended_at > _MIN_PAUSE_S
 
     def follow_handover(self, number: int, on_done: Callable[[bool], None]) -> None:
         """Tell `on_done` whether the item `number` leaves in a moment. It then gets no receipt."""
@@ -69,6 +75,7 @@ class ProducerAccount:
         handover = self._handover
         assert handover is not None
         self._handover = None
+        self._handover_ended_at = asyncio.get_running_loop().time()
         handover.timer.cancel()
         handover.on_done(has_left)
 
@@ -76,7 +83,7 @@ class ProducerAccount:
         """Note that `count` items of `size` bytes have left. `first` is the first one's number."""
         if version is None:
             self.unversioned_count -= count
-        if self._handover is not None and self._handover.number == first:
+        if self._handover is not None and self._handover.number == first and count == 1:
             self._end_handover(True)
         elif first is not None:
             self._numbers += range(first, first + count)

@@ -411,6 +411,45 @@ def test_an_evaluation_may_share_the_endless_iterator_of_the_training(shuffle, s
     assert (state["epoch"], state["position"]) == (8, 8)
 
 
+def test_a_held_evaluation_takes_no_batches_from_the_epoch_that_is_set():
+    batches = make_loader()
+    sanity_check = iter(batches)
+    evaluate(sanity_check, 2)
+    batches.sampler.set_epoch(0)
+    assert list(batches) == BATCHES
+
+
+def test_a_second_training_that_holds_its_iterators_has_no_empty_epoch():
+    batches = make_loader()
+    for epoch in (0, 1, 2, 0, 1, 2):
+        batches.sampler.set_epoch(epoch)
+        held = iter(batches)
+        assert list(islice(held, len(BATCHES))) == BATCHES
+
+
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_a_loop_may_set_its_own_epoch_at_each_step(has_gradients):
+    batches = make_loader()
+    seen = []
+    with torch.set_grad_enabled(has_gradients):
+        for batch in islice(batches, 20):
+            batches.set_epoch(0)
+            seen.append(batch)
+    assert seen == BATCHES
+
+
+def test_a_sampler_goes_on_after_a_break_only_while_its_epochs_count_up():
+    batches = make_loader()
+    for epoch in range(2):
+        batches.sampler.set_epoch(epoch)
+        assert list(islice(batches, 2)) == BATCHES[2 * epoch :][:2]
+    batches.sampler.set_epoch(0)
+    with pytest.raises(MisuseError, match=r"left early.*reset\(\)"):
+        list(batches)
+    batches.dataset.reset()
+    assert list(batches) == BATCHES
+
+
 def test_a_sampler_does_not_let_a_training_go_on_behind_a_held_iterator():
     batches = make_loader()
     held = iter(batches)

@@ -31,13 +31,18 @@ class Activity(Payload):
     """Whether it has asked the queue for items outside of the handler of a call."""
     reads_in_background: bool = False
     """Whether a thread or a task reads the queue, whatever the main thread waits for."""
-    fills_queues: bool = False
-    """Whether it has put items into any queue."""
+    filled_queues: tuple[str, ...] = ()
+    """The names of all queues into which it has put items."""
+    read_queues: tuple[str, ...] = ()
+    """The names of all queues for which `reads_unasked` holds."""
+    fills_versioned_queue: bool = False
+    """Whether all its items for some queue have had a version, as samples for RL do."""
 
 
 class QueueUser(Protocol):
     """This process's part in one queue. The layer of queues implements it."""
 
+    has_put_unversioned: bool
     reads_unasked: bool
 
     @property
@@ -55,19 +60,26 @@ class QueueDrain(Protocol):
     def has_unwanted_results(self) -> bool:
         """Return whether a queue takes no more of what this service makes."""
 
+    def list_owners(self) -> list[str]:
+        """Return the workers that own the queues of this service."""
+
     async def list_outstanding(self) -> list[Outstanding]:
         """Return the items that other services have still to read."""
 
 
-def describe_activity(user: QueueUser | None) -> object:
-    """Return this process's encoded `Activity`. `user` is None if it has not opened the queue."""
+def describe_activity(users: dict[str, QueueUser], queue: str) -> object:
+    """Return this process's encoded `Activity` at `queue`. `users` has its parts by queue."""
+    user = users.get(queue)
+    filled_queues = tuple(name for name in users if name in waits.filled_queues)
     activity = Activity(
         use="unopened" if user is None else user.use,
         waits_for=_find_programs_wait(),
         progress=waits.count_progress(),
         reads_unasked=user is not None and user.reads_unasked,
         reads_in_background=user is not None and user.reads_in_background,
-        fills_queues=bool(waits.filled_queues),
+        filled_queues=filled_queues,
+        read_queues=tuple(name for name, each in users.items() if each.reads_unasked),
+        fills_versioned_queue=any(not users[name].has_put_unversioned for name in filled_queues),
     )
     return encode(activity)
 

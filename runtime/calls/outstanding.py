@@ -5,20 +5,23 @@
 - A call is owed, unless a daemon thread waits for it, or the program has seen it time out.
 - A cast is owed until it begins. It is then waited for but fails nobody, since it may be a loop.
 - The calls of Ray's API are not waited for, and those that `rollouts` has made ahead are cancelled.
-- A service is stopped while its program runs, so it owes less (`ServiceWork`).
+- A service is stopped while its program runs, so it owes less (`ServiceWork`). It owes what it has
+  handed over before (`WorkToDrain`), and while it cleans up (`CleanupWork`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from runtime.base import waits
-from runtime.base.user_program import ending
+from runtime.base.user_program import cleanup, ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls import unread
 from runtime.calls.calling.routes import Route
@@ -35,8 +38,14 @@ from runtime.errors import Closed, PeerLostError, RuntimeFault
 from runtime.job import parse_actor_name
 from runtime.wire import codec, messages
 
+logger = logging.getLogger(__name__)
+
 _FIRST_PROBE_INTERVAL_S = 0.002
 _MAX_PROBE_INTERVAL_S = 0.25
+_TASK_PATIENCE_S = 3.0
+"""How long a service waits without progress for the tasks of its handlers, which may never end."""
+_TASK_PAUSE_S = 0.1
+"""How long such a task may take between two calls, before it counts as ended."""
 
 _CALL_REMEDY = "wait for the result of a call that takes long, and cancel one that never ends"
 _CAST_REMEDY = "start what takes long or never ends with call(), and wait for it or cancel it"
@@ -297,6 +306,93 @@ class WorkToDrain(OpenWork):
         return []  # Their senders wait for them.
 
 
+class HandlerTasks:
+    """The calls of tasks that handlers have left running, during one round of a service's drain.
+
+    Such a task may be an endless loop, so it is not owed, and is waited for only briefly. It
+    advances when it ends, or when one of the calls does that were open at first.
+    """
+
+    def __init__(self, endpoint: Endpoint, stall_limit_s: float, given_up: set[Any]) -> None:
+        """Leave out the tasks of the handlers in `given_up`, to which `give_up` adds."""
+        self._endpoint = endpoint
+        self._patience = _TASK_PATIENCE_S / max(stall_limit_s, _TASK_PATIENCE_S)
+        self._given_up = given_up
+        self._first_calls: list[OutgoingCall] | None = None
+        self._last_seen_at: dict[Any, float] = {}
+        """For each handler, when a task of it has last had an open call."""
+
+    def list_outstanding(self) -> list[Outstanding]:
+        """Return the tasks that are still making calls. Use this on the peer loop."""
+        handlers = {
+            handler
+            for handler in waits.collect_waiting_handlers() - self._given_up
+            if not handler.is_handler_running
+        }
+        calls = [
+            call
+            for call in list_calls(self._endpoint, None)
+            if call.options.parent in handlers and not call.options.is_ahead
+            if call.options.kind == messages.UNARY
+        ]
+        if self._first_calls is None:
+            self._first_calls = calls
+        now = time.monotonic()
+        self._last_seen_at = {
+            handler: seen_at
+            for handler, seen_at in self._last_seen_at.items()
+            if now - seen_at < _TASK_PAUSE_S
+        }
+        self._last_seen_at.update((call.options.parent, now) for call in calls)
+        if not self._last_seen_at:
+            return []
+
+        work = Outstanding(
+            "tasks of handlers that wait for calls",
+            len(self._last_seen_at),
+            kind="call",
+            on=tuple({call.target for call in calls}),
+            progress=len(self._list_first_calls_left()),
+            is_owed=False,
+            patience=self._patience,
+        )
+        return [work]
+
+    def give_up(self) -> None:
+        """Wait no more for the tasks that are left. Name those whose call has not advanced."""
+        self._given_up.update(self._last_seen_at)
+        stalled = sorted(set(map(name_method, self._list_first_calls_left())))
+        if stalled and self._last_seen_at and not ending.is_stopped():
+            logger.warning(
+                "the job's end cuts off a handler's task that still waits for %s: await the call "
+                "in the handler itself, or await or cancel the task in an async teardown()",
+                ", ".join(stalled),
+            )
+
+    def _list_first_calls_left(self) -> list[OutgoingCall]:
+        return [call for call in self._first_calls or () if call.callback is not None]
+
+
+class CleanupWork(OpenWork):
+    """The calls and casts that a service has made in its clean-up."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        targets = {call.target for call in list_calls(endpoint, None) if call.options.is_cleanup}
+        targets |= cleanup.state.cast_targets
+        super().__init__(endpoint, {parse_actor_name(target).role for target in targets})
+
+    def _list_calls(self) -> list[OutgoingCall]:
+        return [call for call in super()._list_calls() if call.options.is_cleanup]
+
+    def _describe_begun_casts(self) -> list[Outstanding]:
+        # Count them as owed, since a stopped process waits for nothing else.
+        return [
+            work._replace(is_owed=True)
+            for work in super()._describe_begun_casts()
+            if not cleanup.state.cast_targets.isdisjoint(work.on)
+        ]
+
+
 def _collect_awaited_calls() -> set[OutgoingCall]:
     """Return the calls for whose results some thread or task is waiting."""
     calls: set[OutgoingCall] = set()
@@ -375,6 +471,17 @@ def finish_all(endpoint: Endpoint, stall_limit_s: float, *, is_service: bool) ->
         finally:
             _run(endpoint, work.close("the call was cut off by the end of its program"))
         _run(endpoint, wait_for_last_answers(endpoint, stall_limit_s))
+
+
+def wait_for_cleanup(endpoint: Endpoint, stall_limit_s: float) -> list[Outstanding]:
+    """Wait for the calls and casts of a service's clean-up, and return those that are left."""
+    _run(endpoint, endpoint.mailbox.wait_for_posted_work())
+    work = CleanupWork(endpoint)
+    try:
+        left = ending.wait_for(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)
+    finally:
+        _run(endpoint, work.close())
+    return list(left)
 
 
 def finish_for_roles(

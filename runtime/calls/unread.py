@@ -20,7 +20,7 @@ from concurrent.futures import CancelledError
 from itertools import count
 from typing import Any, NamedTuple
 
-from runtime.base.user_program import ending
+from runtime.base.user_program import cleanup, ending
 from runtime.errors import (
     CallGroupError,
     Closed,
@@ -217,6 +217,21 @@ def take_failure() -> str:
         f"nobody has read the error of {join_names(failures, _MAX_ERRORS_SHOWN)}: call "
         "result() on each future, or exception() where a failure is tolerated"
     )
+
+
+def describe_lost_cleanup() -> str:
+    """Name the calls and casts of a service's clean-up whose failure it has not dealt with."""
+    losses: dict[str, str] = {}
+    for method, error, number in cleanup.state.failed_calls.copy():
+        was_read = number is not None and _events.last_read.get(method, 0) > number
+        is_for_ended_driver = all(
+            _is_loss(cause) and _get_role(cause) in _events.driver_roles
+            for cause in _walk_causes(error)
+        )
+        is_lost = cleanup.state.has_raised if was_read else not is_for_ended_driver
+        if is_lost:
+            losses.setdefault(method, f"{method} ({_summarize(error)})")
+    return join_names(list(losses.values()), _MAX_ERRORS_SHOWN) if losses else ""
 
 
 # -- comparing errors ----------------------------------------------------------------------------

@@ -3,28 +3,37 @@
 A service's own end is too late for that, since its callees are stopped with it. So the master first
 asks all services to drain, in rounds (`control/membership/stop_order.py`). Their programs and their
 handlers run on meanwhile. The rule is that of `base/user_program/ending.py`.
+
+When the service is then stopped, it waits for the work of its clean-up, and reports once more.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
 from runtime.base import waits
 from runtime.base.concurrency.threads import run_on_thread
-from runtime.base.user_program import ending
+from runtime.base.user_program import cleanup, ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls import unread
 from runtime.calls.context import Context, get_identity
 from runtime.calls.loops import peer_loop
-from runtime.calls.outstanding import WorkToDrain
+from runtime.calls.outstanding import CleanupWork, HandlerTasks, WorkToDrain, wait_for_cleanup
 from runtime.control.membership.messages import ReportDrained, ReportEndWait, WaitForDrain
 from runtime.control.public import get_client
 from runtime.errors import PeerLostError, RuntimeFault
+from runtime.job import parse_actor_name
 
 _RETRY_INTERVAL_S = 0.5
+_REPORT_TIMEOUT_S = 10.0
+_ORDER_RULE = (
+    "To have a callee outlive this service, give it a role of its own that does not use this one, "
+    "and make its RoleGroup in setup()"
+)
 
 
 class _NoQueues:
@@ -32,6 +41,9 @@ class _NoQueues:
 
     def has_unwanted_results(self) -> bool:
         return False
+
+    def list_owners(self) -> list[str]:
+        return []
 
     async def list_outstanding(self) -> list[Outstanding]:
         return []
@@ -48,6 +60,10 @@ class ServiceDrain:
         self._drained_progress: object = None
         """How many calls this process had served, and items it had moved, at its last round."""
         self._has_stalled = False
+        """Whether calls or items were left at the last look. Tasks do not count."""
+        self._handlers_with_endless_tasks: set[object] = set()
+        self._has_reported_cleanup = False
+        ending.add(ending.Step.FINISH_WORK, self._finish_cleanup)
 
     async def run(self) -> None:
         """Drain whenever the master asks for it, until it stops the services."""
@@ -57,10 +73,59 @@ class ServiceDrain:
         last_round = 0
         with suppress(RuntimeFault):  # The job has ended, or has given this process up.
             while (next_round := await self._wait_for_round(last_round)) is not None:
+                if ending.has_drained() and ending.is_stopped():
+                    return  # This round is for the services that are stopped later.
+                if not ending.has_drained():
+                    ending.note_drain()
+                    self._client.spawn(self._watch_for_stuck_cleanup(), "watch the clean-up")
                 last_round = next_round
                 loss = await self._drain() or unread.take_failure() or _describe_failure()
-                await self._client.ask(ReportDrained(loss))
+                await self._client.ask(ReportDrained(loss, self._list_used_roles(), _cleans_up()))
             ending.note_services_stopped()
+
+    def _list_used_roles(self) -> tuple[str, ...]:
+        caller = self._context.endpoint.caller
+        workers = [route.name for route in caller.routes.list_all() if not route.is_fixed]
+        workers += (self._context.drain_queues or _NoQueues)().list_owners()
+        return (*caller.used_roles.union(parse_actor_name(name).role for name in workers),)
+
+    def _finish_cleanup(self) -> None:
+        """Wait for the work of the clean-up, and tell the master. This runs on the main thread."""
+        endpoint = self._context.endpoint
+        if not (ending.has_drained() and ending.is_stopped() and endpoint.running):
+            return
+        with suppress(RuntimeFault, TimeoutError):  # The job has ended.
+            left = wait_for_cleanup(endpoint, self._stall_limit_s)
+            report = peer_loop.submit(self._report_cleanup(left), self._context.loop)
+            report.result(_REPORT_TIMEOUT_S)
+
+    async def _watch_for_stuck_cleanup(self) -> None:
+        """Report the calls for which the clean-up still waits, shortly before it is killed."""
+        while ending.may_wait(0.0, math.inf):  # noqa: ASYNC110 - a signal handler sets the deadline
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+        work = CleanupWork(self._context.endpoint)
+        left = await work.list_outstanding()
+        await work.close()
+        if left:
+            with suppress(RuntimeFault):  # The job has ended.
+                await self._report_cleanup(left)
+
+    async def _report_cleanup(self, left: list[Outstanding]) -> None:
+        if self._has_reported_cleanup:
+            return
+        self._has_reported_cleanup = True
+        loss = ""
+        if failures := unread.describe_lost_cleanup():
+            loss = (
+                f"{failures} has failed in teardown() or finally: call result(), and catch the "
+                f"error where it is tolerated. {_ORDER_RULE}"
+            )
+        elif lost := [work for work in left if work.is_owed]:
+            loss = (
+                f"the job's end has cut off {ending.describe(lost)}, from teardown() or finally: "
+                f"raise --shutdown-timeout if they take long. {_ORDER_RULE}"
+            )
+        await self._client.ask(ReportDrained(loss))
 
     async def _wait_for_round(self, last_round: int) -> int | None:
         while True:
@@ -80,9 +145,12 @@ class ServiceDrain:
         queues = (self._context.drain_queues or _NoQueues)()
         endpoint = self._context.endpoint
         calls = WorkToDrain(endpoint, self._awaited_methods, queues.has_unwanted_results)
+        tasks = HandlerTasks(endpoint, self._stall_limit_s, self._handlers_with_endless_tasks)
 
         async def list_outstanding() -> list[Outstanding]:
-            return await calls.list_outstanding() + await queues.list_outstanding()
+            works = await calls.list_outstanding() + await queues.list_outstanding()
+            self._has_stalled = bool(works)
+            return works if queues.has_unwanted_results() else works + tasks.list_outstanding()
 
         def poll() -> Sequence[Outstanding]:
             return peer_loop.submit(list_outstanding(), self._context.loop).result()
@@ -95,7 +163,8 @@ class ServiceDrain:
                 left = await asyncio.wrap_future(run_on_thread("runtime-drain", wait))
         finally:
             await calls.close()
-        self._has_stalled = bool(left)
+        if left:
+            tasks.give_up()
         if ending.is_stopped():
             return ""
         return ending.judge_stalled_work(left, self._stall_limit_s)
@@ -104,6 +173,10 @@ class ServiceDrain:
         """Tell the master what is left, so that it goes on waiting. Any thread may call this."""
         if awaited:
             self._context.endpoint.mailbox.run(self._client.report_end_wait, awaited)
+
+
+def _cleans_up() -> bool:
+    return cleanup.state.has_teardown or not waits.main_thread.only_serves
 
 
 def _describe_failure() -> str:

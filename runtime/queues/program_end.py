@@ -31,7 +31,7 @@ from runtime.job import parse_actor_name
 from runtime.plan.worker_spec import WorkerOptions
 from runtime.queues.closing import fetch_activity
 from runtime.queues.messages import ListQueueUsers, QueueUsers
-from runtime.queues.part import QueuePart
+from runtime.queues.part import QueuePart, is_driver
 
 _ANSWER_TIMEOUT_S = 2.0
 _JOB_VIEW_MAX_AGE_S = 0.25
@@ -108,6 +108,8 @@ def _hand_over_items() -> None:
     for part in parts:
         if part.client.keeper.items:
             context.before_leaving.append(partial(_keep_items_while_read, part))
+    if not is_driver() and any(part.has_put_unversioned for part in parts):
+        context.before_leaving.append(partial(_stay_for_drain, context))
 
 
 class _JobView(NamedTuple):
@@ -311,8 +313,8 @@ class _Handover:
 class _ServiceHandover(_Handover):
     """Finds out which items of a service must still be read before its job may stop the readers.
 
-    These are the items that it has made from calls or from other items, and that go to services
-    which fill no queue. Other items may be prompts, whose samples no driver wants any more.
+    These are the items that it has made from calls or from other items, and whose results stay
+    among the services. Other items may be prompts, whose samples no driver wants any more.
     """
 
     def __init__(self, context: Context) -> None:
@@ -328,10 +330,13 @@ class _ServiceHandover(_Handover):
         is_held_back = wait is not None and wait.kind == "queue put"
         return is_held_back or any(part.client.was_refused for part in self._parts)
 
+    def list_owners(self) -> list[str]:
+        """Return the workers that own the queues of this service."""
+        owners = [part.client.last_owner for part in self._parts]
+        return [get_actor_name(owner) for owner in owners if owner]
+
     async def list_outstanding(self) -> list[Outstanding]:
         """Return what is left in each queue, unless the service goes on filling it."""
-        if self.has_unwanted_results():
-            return []
         self._outputs = [part for part in self._outputs if part.put_count == self._put_counts[part]]
         return await self._measure_outputs()
 
@@ -340,11 +345,33 @@ class _ServiceHandover(_Handover):
     ) -> _Activities:
         readers = job.list_working_services(users.readers)
         activities = await self._fetch_activities(part, readers, job)
-        return {
-            reader: activity
-            for reader, activity in activities.items()
-            if activity is None or not activity.fills_queues
-        }
+        if not users.readers:
+            activities = await self._find_late_reader(part, users, job)
+        if not any(activity and activity.filled_queues for activity in activities.values()):
+            return activities
+        services = job.list_working_services(list(job.members))
+        all_activities = await self._fetch_activities(part, services, job)
+        known_activities = list(filter(None, all_activities.values()))
+        return activities if _stays_among_services(part.client.name, known_activities) else {}
+
+    async def _find_late_reader(
+        self, part: QueuePart, users: QueueUsers, job: _JobView
+    ) -> _Activities:
+        """Return the owner of an unread queue, if it has a program that may yet begin to read."""
+        if users.owner in users.producers:
+            return {}
+        owners = job.list_working_services([users.owner])
+        activities = await self._fetch_activities(part, owners, job)
+        return {owner: each for owner, each in activities.items() if each and not each.waits_for}
+
+
+def _stays_among_services(queue: str, services: list[Activity], path: tuple[str, ...] = ()) -> bool:
+    """Return whether services read a queue and each one after it, without going in a circle."""
+    readers = [service for service in services if queue in service.read_queues]
+    if not readers or queue in path or any(reader.fills_versioned_queue for reader in readers):
+        return False
+    next_queues = {name for reader in readers for name in reader.filled_queues}
+    return all(_stays_among_services(name, services, (*path, queue)) for name in next_queues)
 
 
 def _is_given_up(part: QueuePart, users: QueueUsers | None) -> bool:
@@ -379,6 +406,20 @@ async def _ask_for_users(part: QueuePart) -> QueueUsers | None:
 
 
 # -- step 3: after the return ---------------------------------------------------------------------
+
+
+async def _stay_for_drain(context: Context) -> None:
+    """Keep a service in its job while others work on its items, since only it drains them."""
+    handover = _ServiceHandover(context)
+    earlier_works: list[Outstanding] = []
+    advanced_at = context.loop.time()
+    while works := await handover.list_outstanding():
+        if works != earlier_works:
+            earlier_works = works
+            advanced_at = context.loop.time()
+        elif context.loop.time() - advanced_at > _get_options().drain_timeout:
+            return
+        await asyncio.sleep(_KEEPER_POLL_INTERVAL_S)
 
 
 async def _keep_items_while_read(part: QueuePart) -> None:

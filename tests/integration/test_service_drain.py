@@ -171,3 +171,101 @@ def test_endless_loops_neither_fail_the_job_nor_hold_it_up(write, shell):
     write("program.py", LOOPS)
     write("job.toml", LOOPS_JOB)
     shell("peer-runtime launch --drain-timeout 100 --shutdown-timeout 100 --job job.toml", 0, 60)
+
+
+LATE_WORK = """
+import asyncio, pathlib, time
+import runtime
+
+def mark(name):
+    pathlib.Path(f"done-{name}").touch()
+
+def find(role):
+    return runtime.RoleGroup(role)[0]
+
+class Writer:
+    @runtime.rpc
+    async def write(self, name):
+        await asyncio.sleep(0.1)
+        mark(name)
+
+    @runtime.rpc
+    def fail(self):
+        raise OSError("no space")
+
+class Buffer:
+    def setup(self):
+        self.prompts = runtime.DataQueue("prompts", is_master=True)
+        self.tasks = []
+        self.last_method = None
+
+    @runtime.rpc
+    async def add(self, number):
+        await self.prompts.put_async(number)
+        self.tasks.append(asyncio.create_task(self.forward(number)))
+
+    async def forward(self, number):
+        await find("writer").call("write", f"{number}-first")
+        await find("writer").call("write", f"{number}-second")
+
+    def teardown(self):
+        find("writer").call("write", "call")
+        find("writer").cast("write", "cast")
+
+class Careless:
+    @runtime.rpc
+    def add(self, number):
+        pass
+
+    def teardown(self):
+        find("writer").call("fail").result()
+
+def convert():
+    rows = runtime.DataQueue("rows")
+    try:
+        for prompt in runtime.DataQueue("prompts"):
+            time.sleep(0.1)
+            rows.put(prompt)
+    finally:
+        find("writer").call("write", "finally")
+
+def store():
+    for row in runtime.DataQueue("rows", is_master=True, size=1):
+        time.sleep(0.2)
+        mark(f"{row}-row")
+
+def train():
+    find("buffer").call("add", 0).result()
+    find("writer").call("write", "start").result()
+
+def train_long():
+    train()
+    while not pathlib.Path("done-0-row").exists():
+        time.sleep(0.05)
+    for number in range(1, 5):
+        find("buffer").call("add", number).result()
+"""
+
+
+def write_late_job(write, driver, **services):
+    write("program.py", LATE_WORK)
+    roles = [f'[roles.trainer]\nentry = "program:{driver}"\n']
+    for name, entry in services.items():
+        roles.append(f'[roles.{name}]\nentry = "program:{entry}"\ndriver = false\n')
+    write("job.toml", "".join(roles))
+
+
+def test_chains_of_queues_tasks_and_clean_ups_are_finished(write, shell, tmp_path):
+    write_late_job(
+        write, "train_long", buffer="Buffer", converter="convert", store="store", writer="Writer"
+    )
+    assert "warning" not in shell("peer-runtime launch --job job.toml")
+    names = {f"{number}-{kind}" for number in range(5) for kind in ("first", "second", "row")}
+    names |= {"start", "call", "cast", "finally"}
+    assert {path.name.removeprefix("done-") for path in tmp_path.glob("done-*")} == names
+
+
+def test_an_error_that_a_teardown_does_not_catch_fails_the_job(write, shell):
+    write_late_job(write, "train", buffer="Careless", writer="Writer")
+    output = shell("peer-runtime launch --job job.toml", 1)
+    assert "writer.fail() (OSError: no space) has failed in teardown()" in output

@@ -105,6 +105,8 @@ class _EndState:
     is_worker: bool = False
     are_services_stopped: bool = False
     """Whether this is a service whose job is stopping it together with all others."""
+    has_drained: bool = False
+    """Whether this is a service whose job has succeeded so far, and is going to stop it."""
     has_begun: bool = False
     is_leaving_early: bool = False
     """Whether `finish_work` runs, for a program that has neither ended nor failed."""
@@ -208,9 +210,19 @@ def note_services_stopped() -> None:
     _state.are_services_stopped = True
 
 
+def note_drain() -> None:
+    """Record that this service has begun to drain, so that its next stop is the job's end."""
+    _state.has_drained = True
+
+
+def has_drained() -> bool:
+    """Return whether `note_drain` has been called."""
+    return _state.has_drained
+
+
 def are_services_stopped() -> bool:
-    """Return whether nobody is left to do the work that this service hands over."""
-    return _state.are_services_stopped
+    """Return whether the job's end is stopping this service, and perhaps its callees as well."""
+    return _state.are_services_stopped or (_state.has_drained and is_stopped())
 
 
 def finish_work() -> bool:

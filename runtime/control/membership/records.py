@@ -161,6 +161,9 @@ class Actor(Payload):
     """The last `ReportEndWait.awaited` of the actor's process."""
     drains: bool = False
     """The `JoinJob.drains` of the actor's process."""
+    used_roles: tuple[str, ...] = ()
+    cleans_up: bool = False
+    """These two are from the last `ReportDrained` of the actor's process."""
     restarts: int = 0
     """How many of the restarts that its role allows the actor has used. A gang counts them at rank
     0.

@@ -9,12 +9,16 @@ hand over more. So there is one round for each role of services, which is as lon
 can be unless it comes back to a role. Rounds that went on until nothing is open would not end
 beside endless loops.
 
+A service may also hand over work when it is stopped, as in `teardown`. So such services are stopped
+before the roles that they use, and the remaining ones then drain again.
+
 A job that has failed asks all workers at once. A host that leaves by itself keeps the same order
 among its own workers.
 """
 
 from __future__ import annotations
 
+from runtime.control.membership.messages import ReportDrained
 from runtime.control.membership.records import Actor
 from runtime.control.membership.state import Draining, JobState
 
@@ -51,26 +55,63 @@ def stop_remaining_workers_if_unneeded(job: JobState) -> None:
         return
     if draining.busy_services or _has_working_driver(job):
         return
-    if not _begin_round(job, draining):
+    services = _list_services_to_drain(job)
+    role_count = len({actor.role for actor in services})
+    if draining.round - draining.round_of_last_stop < role_count:
+        draining.round += 1
+        draining.busy_services = dict.fromkeys(actor.name for actor in services)
+        job.mark_stage_changed()
+        return
+    first_roles = _choose_roles_to_stop_first(services)
+    if 0 < len(first_roles) < role_count:
+        _stop_services(job, draining, [actor for actor in services if actor.role in first_roles])
+    else:
         stop_remaining_workers(job)
 
 
-def _begin_round(job: JobState, draining: Draining) -> bool:
-    """Ask the services to drain once more. Return False if no further round is needed."""
+def _list_services_to_drain(job: JobState) -> list[Actor]:
     if job.code != 0:
-        return False
-    services = [
+        return []
+    return [
         actor
         for actor in job.iter_actors()
         if actor.drains and actor.live and actor.desired == "run"
         if job.roles[actor.role].temporary is None
     ]
-    if draining.round >= len({actor.role for actor in services}):
-        return False
-    draining.round += 1
+
+
+def _choose_roles_to_stop_first(services: list[Actor]) -> set[str]:
+    """Return the roles that clean up, or that use such a role, and that no other role needs.
+
+    Roles that use each other are stopped together. A role that only answers calls stays to the
+    last if it can, since a clean-up may be the first to call it.
+    """
+    needs = {actor.role: {actor.role} for actor in services}
+    for actor in services:
+        needs[actor.role].update(needs.keys() & actor.used_roles)
+    # Add what each role needs by way of others (Warshall's algorithm).
+    for middle, needed_by_middle in needs.items():
+        for needed in needs.values():
+            if middle in needed:
+                needed.update(needed_by_middle)
+
+    cleaning_roles = {actor.role for actor in services if actor.cleans_up}
+    return {
+        role
+        for role, needed in needs.items()
+        if needed & cleaning_roles
+        if all(user in needed for user in needs if role in needs[user])
+    }
+
+
+def _stop_services(job: JobState, draining: Draining, services: list[Actor]) -> None:
+    """Stop some of the services, and wait for their clean-up while the others still serve."""
+    draining.round_of_last_stop = draining.round
     draining.busy_services = dict.fromkeys(actor.name for actor in services)
-    job.mark_stage_changed()
-    return True
+    # Leave the others their full time, even if these services use up theirs.
+    draining.deadline = job.now + 2 * draining.grace_s
+    for actor in services:
+        job.ask_to_stop(job.roles[actor.role], draining.why, draining.grace_s, [actor])
 
 
 def record_end_wait(job: JobState, actor: Actor, awaited: str) -> None:
@@ -82,13 +123,15 @@ def record_end_wait(job: JobState, actor: Actor, awaited: str) -> None:
         job.wake_agent(actor.node)  # The agent tells the launcher that the end takes longer.
 
 
-def record_drained(job: JobState, actor: Actor, loss: str) -> None:
+def record_drained(job: JobState, actor: Actor, report: ReportDrained) -> None:
     """Record that a service has finished its round, and fail the job if work of it is lost."""
     actor.end_wait = ""
+    actor.used_roles = report.used_roles
+    actor.cleans_up = report.cleans_up
     if job.draining is not None:
         job.draining.busy_services.pop(actor.name, None)
-    if loss:
-        _fail_for_lost_work(job, actor, loss)
+    if report.loss:
+        _fail_for_lost_work(job, actor, report.loss)
 
 
 def _fail_for_silent_services(job: JobState, draining: Draining) -> None:

@@ -19,6 +19,14 @@ def drain(rig, name, loss=""):
     return rig.tell(rig.peers[name], op="drained", loss=loss)
 
 
+def finish_rounds(rig, count, reports):
+    """Let each service report `count` times, and return the last effects."""
+    for _ in range(count):
+        for name, report in reports.items():
+            effects = rig.tell(rig.peers[name], op="drained", **report)
+    return effects
+
+
 def end(rig):
     rig.exits("front-0", **WELL)
     return end_of(rig.exits("back-0", **WELL))
@@ -33,6 +41,28 @@ def test_there_is_a_round_for_each_role_of_services(rig):
     assert drain(rig, "back-0") == []
     assert len(drain(rig, "front-0")) == 2
     assert rig.ask("drain", last_round=2) is None
+    assert end(rig)["code"] == 0
+
+
+@pytest.mark.parametrize(
+    ("front", "back", "stop_count"),
+    [
+        ({}, {}, 2),
+        ({"used_roles": ["back"]}, {}, 2),
+        ({"cleans_up": True}, {}, 1),
+        ({"cleans_up": True}, {"cleans_up": True}, 2),
+        ({"cleans_up": True, "used_roles": ["back"]}, {"cleans_up": True}, 1),
+        ({"used_roles": ["back"]}, {"cleans_up": True}, 1),
+        ({"cleans_up": True, "used_roles": ["back"]}, {"used_roles": ["front"]}, 2),
+    ],
+)
+def test_a_service_that_cleans_up_is_stopped_before_its_callees(rig, front, back, stop_count):
+    rig.exits("trainer-0", **WELL)
+    assert len(finish_rounds(rig, 2, {"front-0": front, "back-0": back})) == stop_count
+    if stop_count == 1:
+        assert drain(rig, "front-0") == []
+        assert rig.ask("drain", last_round=2) == 3
+        assert len(drain(rig, "back-0")) == 1
     assert end(rig)["code"] == 0
 
 

@@ -310,7 +310,7 @@ class HandlerTasks:
     """The calls of tasks that handlers have left running, during one round of a service's drain.
 
     Such a task may be an endless loop, so it is not owed, and is waited for only briefly. It
-    advances when it ends, or when one of the calls does that were open at first.
+    advances when it ends, or when a call ends that was open at first.
     """
 
     def __init__(self, endpoint: Endpoint, stall_limit_s: float, given_up: set[Any]) -> None:
@@ -359,14 +359,19 @@ class HandlerTasks:
         return [work]
 
     def give_up(self) -> None:
-        """Wait no more for the tasks that are left. Name those whose call has not advanced."""
+        """Wait no more for the tasks that are left. Name those that are in their first call."""
         self._given_up.update(self._last_seen_at)
-        stalled = sorted(set(map(name_method, self._list_first_calls_left())))
+        # Say nothing of a task that has made calls before, as every endless loop has.
+        stalled = {
+            name_method(call)
+            for call in self._list_first_calls_left()
+            if not call.options.parent.has_finished_call
+        }
         if stalled and self._last_seen_at and not ending.is_stopped():
             logger.warning(
                 "the job's end cuts off a handler's task that still waits for %s: await the call "
                 "in the handler itself, or await or cancel the task in an async teardown()",
-                ", ".join(stalled),
+                ", ".join(sorted(stalled)),
             )
 
     def _list_first_calls_left(self) -> list[OutgoingCall]:

@@ -235,7 +235,7 @@ def test_mpirun_on_one_host_needs_nothing(outside: Outside, write: Write) -> Non
     try:
         runtime.init()
     except runtime.MisuseError as error:
-        print("AGAIN", error, flush=True)
+        os.write(1, f"AGAIN {error}\\n".encode())  # With print, the lines may mix.
     """,
     )
     words = ("--allow-run-as-root", "--oversubscribe", "-n", 2)

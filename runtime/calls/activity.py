@@ -60,8 +60,11 @@ class QueueDrain(Protocol):
     def has_unwanted_results(self) -> bool:
         """Return whether a queue takes no more of what this service makes."""
 
-    def list_owners(self) -> list[str]:
-        """Return the workers that own the queues of this service."""
+    async def list_used_workers(self) -> list[str]:
+        """Return the workers that must still run when this service puts items at its stop."""
+
+    async def list_cleanup_items(self) -> list[Outstanding]:
+        """Return what is left of the items that this service has put at its stop."""
 
     async def list_outstanding(self) -> list[Outstanding]:
         """Return the items that other services have still to read."""

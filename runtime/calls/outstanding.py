@@ -24,6 +24,7 @@ from runtime.base import waits
 from runtime.base.user_program import cleanup, ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls import unread
+from runtime.calls.activity import QueueDrain
 from runtime.calls.calling.routes import Route
 from runtime.calls.discovery.directory import get_role_name
 from runtime.calls.endpoint import Endpoint
@@ -379,12 +380,16 @@ class HandlerTasks:
 
 
 class CleanupWork(OpenWork):
-    """The calls and casts that a service has made in its clean-up."""
+    """The calls, casts and puts that a service has made in its clean-up."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, queues: QueueDrain) -> None:
+        self._queues = queues
         targets = {call.target for call in list_calls(endpoint, None) if call.options.is_cleanup}
         targets |= cleanup.state.cast_targets
         super().__init__(endpoint, {parse_actor_name(target).role for target in targets})
+
+    async def list_outstanding(self) -> list[Outstanding]:
+        return await super().list_outstanding() + await self._queues.list_cleanup_items()
 
     def _list_calls(self) -> list[OutgoingCall]:
         return [call for call in super()._list_calls() if call.options.is_cleanup]
@@ -476,17 +481,6 @@ def finish_all(endpoint: Endpoint, stall_limit_s: float, *, is_service: bool) ->
         finally:
             _run(endpoint, work.close("the call was cut off by the end of its program"))
         _run(endpoint, wait_for_last_answers(endpoint, stall_limit_s))
-
-
-def wait_for_cleanup(endpoint: Endpoint, stall_limit_s: float) -> list[Outstanding]:
-    """Wait for the calls and casts of a service's clean-up, and return those that are left."""
-    _run(endpoint, endpoint.mailbox.wait_for_posted_work())
-    work = CleanupWork(endpoint)
-    try:
-        left = ending.wait_for(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)
-    finally:
-        _run(endpoint, work.close())
-    return list(left)
 
 
 def finish_for_roles(

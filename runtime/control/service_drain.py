@@ -20,9 +20,10 @@ from runtime.base.concurrency.threads import run_on_thread
 from runtime.base.user_program import cleanup, ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls import unread
+from runtime.calls.activity import QueueDrain
 from runtime.calls.context import Context, get_identity
 from runtime.calls.loops import peer_loop
-from runtime.calls.outstanding import CleanupWork, HandlerTasks, WorkToDrain, wait_for_cleanup
+from runtime.calls.outstanding import CleanupWork, HandlerTasks, WorkToDrain
 from runtime.control.membership.messages import ReportDrained, ReportEndWait, WaitForDrain
 from runtime.control.public import get_client
 from runtime.errors import PeerLostError, RuntimeFault
@@ -31,8 +32,8 @@ from runtime.job import parse_actor_name
 _RETRY_INTERVAL_S = 0.5
 _REPORT_TIMEOUT_S = 10.0
 _ORDER_RULE = (
-    "To have a callee outlive this service, give it a role of its own that does not use this one, "
-    "and make its RoleGroup in setup()"
+    "To have a callee or a reader outlive this service, give it a role of its own that does not "
+    "use this one, and make its RoleGroup or DataQueue in setup()"
 )
 
 
@@ -42,7 +43,10 @@ class _NoQueues:
     def has_unwanted_results(self) -> bool:
         return False
 
-    def list_owners(self) -> list[str]:
+    async def list_used_workers(self) -> list[str]:
+        return []
+
+    async def list_cleanup_items(self) -> list[Outstanding]:
         return []
 
     async def list_outstanding(self) -> list[Outstanding]:
@@ -80,13 +84,14 @@ class ServiceDrain:
                     self._client.spawn(self._watch_for_stuck_cleanup(), "watch the clean-up")
                 last_round = next_round
                 loss = await self._drain() or unread.take_failure() or _describe_failure()
-                await self._client.ask(ReportDrained(loss, self._list_used_roles(), _cleans_up()))
+                used_roles = await self._list_used_roles()
+                await self._client.ask(ReportDrained(loss, used_roles, cleanup.is_possible()))
             ending.note_services_stopped()
 
-    def _list_used_roles(self) -> tuple[str, ...]:
+    async def _list_used_roles(self) -> tuple[str, ...]:
         caller = self._context.endpoint.caller
         workers = [route.name for route in caller.routes.list_all() if not route.is_fixed]
-        workers += (self._context.drain_queues or _NoQueues)().list_owners()
+        workers += await self._open_queue_drain().list_used_workers()
         return (*caller.used_roles.union(parse_actor_name(name).role for name in workers),)
 
     def _finish_cleanup(self) -> None:
@@ -94,23 +99,39 @@ class ServiceDrain:
         endpoint = self._context.endpoint
         if not (ending.has_drained() and ending.is_stopped() and endpoint.running):
             return
+        loop = self._context.loop
         with suppress(RuntimeFault, TimeoutError):  # The job has ended.
-            left = wait_for_cleanup(endpoint, self._stall_limit_s)
-            report = peer_loop.submit(self._report_cleanup(left), self._context.loop)
-            report.result(_REPORT_TIMEOUT_S)
+            work = peer_loop.submit(self._open_cleanup_work(), loop).result()
+
+            def poll() -> Sequence[Outstanding]:
+                return peer_loop.submit(work.list_outstanding(), loop).result()
+
+            try:
+                left = ending.wait_for(poll, self._stall_limit_s)
+            finally:
+                peer_loop.submit(work.close(), loop).result()
+            peer_loop.submit(self._report_cleanup(left), loop).result(_REPORT_TIMEOUT_S)
+
+    def _open_queue_drain(self) -> QueueDrain:
+        return (self._context.drain_queues or _NoQueues)()
+
+    async def _open_cleanup_work(self) -> CleanupWork:
+        endpoint = self._context.endpoint
+        await endpoint.mailbox.wait_for_posted_work()
+        return CleanupWork(endpoint, self._open_queue_drain())
 
     async def _watch_for_stuck_cleanup(self) -> None:
-        """Report the calls for which the clean-up still waits, shortly before it is killed."""
+        """Report the work for which the clean-up still waits, shortly before it is killed."""
         while ending.may_wait(0.0, math.inf):  # noqa: ASYNC110 - a signal handler sets the deadline
             await asyncio.sleep(_RETRY_INTERVAL_S)
-        work = CleanupWork(self._context.endpoint)
+        work = await self._open_cleanup_work()
         left = await work.list_outstanding()
         await work.close()
         if left:
             with suppress(RuntimeFault):  # The job has ended.
                 await self._report_cleanup(left)
 
-    async def _report_cleanup(self, left: list[Outstanding]) -> None:
+    async def _report_cleanup(self, left: Sequence[Outstanding]) -> None:
         if self._has_reported_cleanup:
             return
         self._has_reported_cleanup = True
@@ -142,7 +163,7 @@ class ServiceDrain:
             return ""
         self._drained_progress = progress
 
-        queues = (self._context.drain_queues or _NoQueues)()
+        queues = self._open_queue_drain()
         endpoint = self._context.endpoint
         calls = WorkToDrain(endpoint, self._awaited_methods, queues.has_unwanted_results)
         tasks = HandlerTasks(endpoint, self._stall_limit_s, self._handlers_with_endless_tasks)
@@ -173,10 +194,6 @@ class ServiceDrain:
         """Tell the master what is left, so that it goes on waiting. Any thread may call this."""
         if awaited:
             self._context.endpoint.mailbox.run(self._client.report_end_wait, awaited)
-
-
-def _cleans_up() -> bool:
-    return cleanup.state.has_teardown or not waits.main_thread.only_serves
 
 
 def _describe_failure() -> str:

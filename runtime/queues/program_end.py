@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple
 
 from runtime.base import waits
-from runtime.base.user_program import ending
+from runtime.base.user_program import cleanup, ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls.activity import Activity
 from runtime.calls.context import Context, get_identity, get_installed
@@ -330,10 +330,38 @@ class _ServiceHandover(_Handover):
         is_held_back = wait is not None and wait.kind == "queue put"
         return is_held_back or any(part.client.was_refused for part in self._parts)
 
-    def list_owners(self) -> list[str]:
-        """Return the workers that own the queues of this service."""
-        owners = [part.client.last_owner for part in self._parts]
-        return [get_actor_name(owner) for owner in owners if owner]
+    async def list_used_workers(self) -> list[str]:
+        """Return the owners and the readers of the queues that this service may fill."""
+        workers = []
+        for part in self._parts:
+            only_reads = part.has_read and not part.has_put
+            if part.client.last_owner and not only_reads:
+                workers.append(get_actor_name(part.client.last_owner))
+            # Let an owner that only answers calls outlive its readers, whose clean-up may call it.
+            if part.has_read or (part.is_owner and not cleanup.is_possible()):
+                continue
+            with suppress(RuntimeFault):  # The queue or the job has ended.
+                workers += await self._fetch_owner_and_readers(part)
+        return workers
+
+    async def _fetch_owner_and_readers(self, part: QueuePart) -> list[str]:
+        owner = get_actor_name(part.client.last_owner)
+        # Do not ask a driver. It may have left, and the wait for its answer would delay the end.
+        if owner and not (await self._fetch_job_view()).is_service(owner):
+            return []
+        users = await _ask_for_users(part)
+        return [] if users is None else [users.owner, *users.readers]
+
+    async def list_cleanup_items(self) -> list[Outstanding]:
+        """Return the puts of the clean-up, and the items that services have still to read."""
+        self._outputs = [part for part in self._parts if part.has_put_in_cleanup]
+        wait = waits.find_wait_of_program()
+        if wait is not None and any(wait.queue == part.client.name for part in self._outputs):
+            return [Outstanding(f"puts that wait for {wait.what}", 1)]
+        works = [work for part in self._outputs for work in part.client.list_outstanding()]
+        works = works or await self._measure_outputs()
+        # Count all of it as owed, since a stopped process waits for nothing else.
+        return [work._replace(is_owed=True) for work in works]
 
     async def list_outstanding(self) -> list[Outstanding]:
         """Return what is left in each queue, unless the service goes on filling it."""

@@ -174,7 +174,7 @@ def test_endless_loops_neither_fail_the_job_nor_hold_it_up(write, shell):
 
 
 LATE_WORK = """
-import asyncio, pathlib, time
+import asyncio, contextlib, pathlib, time
 import runtime
 
 def mark(name):
@@ -220,6 +220,29 @@ class Careless:
     def teardown(self):
         find("writer").call("fail").result()
 
+class Flusher:
+    def setup(self):
+        self.rows = runtime.DataQueue("rows")
+
+    @runtime.rpc
+    def add(self, number):
+        pass
+
+    def teardown(self):
+        for number in range(3):
+            self.rows.put(number)
+
+class OwningFlusher(Flusher):
+    def setup(self):
+        self.rows = runtime.DataQueue("rows", is_master=True)
+
+class LateFlusher(Flusher):
+    def setup(self):
+        pass
+
+    def teardown(self):
+        runtime.DataQueue("unowned").put(0)
+
 def convert():
     rows = runtime.DataQueue("rows")
     try:
@@ -233,6 +256,19 @@ def store():
     for row in runtime.DataQueue("rows", is_master=True, size=1):
         time.sleep(0.2)
         mark(f"{row}-row")
+
+def read():
+    rows = runtime.DataQueue("rows")
+    with contextlib.suppress(runtime.Timeout):
+        rows.get(timeout=0)
+    mark("reading")
+    for row in rows:
+        time.sleep(0.2)
+        mark(f"{row}-row")
+
+def wait_for_reader():
+    while not pathlib.Path("done-reading").exists():
+        time.sleep(0.05)
 
 def train():
     find("buffer").call("add", 0).result()
@@ -269,3 +305,19 @@ def test_an_error_that_a_teardown_does_not_catch_fails_the_job(write, shell):
     write_late_job(write, "train", buffer="Careless", writer="Writer")
     output = shell("peer-runtime launch --job job.toml", 1)
     assert "writer.fail() (OSError: no space) has failed in teardown()" in output
+
+
+@pytest.mark.parametrize(
+    ("driver", "buffer", "reader"),
+    [("train", "Flusher", "store"), ("wait_for_reader", "OwningFlusher", "read")],
+)
+def test_the_items_that_a_teardown_puts_are_read(write, shell, tmp_path, driver, buffer, reader):
+    write_late_job(write, driver, buffer=buffer, store=reader, writer="Writer")
+    assert "warning" not in shell("peer-runtime launch --job job.toml")
+    assert len(list(tmp_path.glob("done-*-row"))) == 3
+
+
+def test_a_put_of_a_teardown_that_finds_no_owner_fails_the_job(write, shell):
+    write_late_job(write, "train", buffer="LateFlusher", writer="Writer")
+    output = shell("peer-runtime launch --shutdown-timeout 6 --job job.toml", 1)
+    assert "puts that wait for queue 'unowned', from teardown()" in output

@@ -1,4 +1,4 @@
-"""Keep track of the calls and casts that a service makes while it cleans up.
+"""Keep track of the work that a service hands over while it cleans up.
 
 Its *clean-up* is what its main thread runs once the program has ended or has learned of its stop,
 such as `teardown` and `finally`. That work is owed, unlike the calls of a loop that is still going
@@ -37,6 +37,11 @@ class CleanupState:
 
 
 state = CleanupState()
+
+
+def is_possible() -> bool:
+    """Return whether this service has a `teardown`, or a program that may have a `finally`."""
+    return state.has_teardown or not waits.main_thread.only_serves
 
 
 def is_running_here() -> bool:

@@ -41,7 +41,7 @@ def test_a_script_for_torchrun_forms_its_process_group(write, run_job):
 
 
 def test_a_plain_launch_loads_only_the_core(write, launch):
-    write("train.py", "import runtime\nruntime.members()\n")
+    write("train.py", "import colorsys, runtime\nruntime.members()\n")
     # Each process of the launch then names on its standard error every module that it imports.
     job = launch("--nproc-per-node", "2", "train.py", env={"PYTHONVERBOSE": "1"})
     assert job.wait(120) == 0, job.describe()
@@ -50,7 +50,8 @@ def test_a_plain_launch_loads_only_the_core(write, launch):
     assert [name for name in imports if re.match(NOT_CORE, name)] == []
     assert imports.count("runtime.launcher.run") == 1
     assert imports.count("runtime.agent.process") == 1
-    assert imports.count("runtime.control.public") == 2, "each worker imports this itself"
+    assert imports.count("colorsys") == 2, "each worker imports this itself"
+    assert imports.count("runtime.control.public") == 1, "the zygote imports this for all workers"
     assert imports.count("runtime.calls.endpoint") == 1, "the zygote inherits this from the agent"
 
 

@@ -15,7 +15,7 @@ from runtime.control.shard_leases.messages import RegisterDataset
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import CallId, Later, decode_request
 from runtime.coordinator.links import ControlLink
-from runtime.datasets import registry
+from runtime.datasets import leases, registry
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.index import Index
@@ -41,6 +41,7 @@ class Rank:
         self.peer = f"t-{rank}.{next(PEERS)}"
         self.dataset = RegisteredDataset("d", self, 1, 0, run.index)
         source = FileSource("d", run.index, 1)
+        leases._finished_epochs.clear()  # A new process has finished none.
         self.cursor = (
             DynamicCursor(source, self.dataset, 0, True)
             if run.dynamic

@@ -62,7 +62,7 @@ def test_a_script_starts_asks_submits_and_stops(launch, write):
             -- {sys.executable} bin/train.py 'a "b"' '$c' -- || echo "exit code $?"
         ray status
         ray stop --force
-        CUDA_VISIBLE_DEVICES=4 ray start --head --num-gpus 2 || true
+        CUDA_VISIBLE_DEVICES=4,5 ray start --head --num-gpus 3 || true
         ray start --address head:6379 --node-ip-address elsewhere
         """,
     )
@@ -76,7 +76,7 @@ def test_a_script_starts_asks_submits_and_stops(launch, write):
     assert sum("node_" in line for line in lines) == 1
     assert " 1.0/2.0 GPU" in lines
     assert "`ray stop` has ended 1 actor;" in job.err
-    assert "2 GPUs are more than CUDA_VISIBLE_DEVICES=4 has" in job.err
+    assert "3 GPUs are more than CUDA_VISIBLE_DEVICES=4,5 has" in job.err
     assert "cannot add elsewhere, which is no host of this job" in job.err
 
     # Such scripts often begin by ending every process whose name contains one of these words.

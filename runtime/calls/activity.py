@@ -36,7 +36,7 @@ class Activity(Payload):
     read_queues: tuple[str, ...] = ()
     """The names of all queues for which `reads_unasked` holds."""
     fills_versioned_queue: bool = False
-    """Whether all its items for some queue have had a version, as samples for RL do."""
+    """True if it has filled some queue only with items that have a version, as in RL."""
 
 
 class QueueUser(Protocol):

@@ -64,7 +64,7 @@ class ServiceDrain:
         self._drained_progress: object = None
         """How many calls this process had served, and items it had moved, at its last round."""
         self._has_stalled = False
-        """Whether calls or items were left at the last look. Tasks do not count."""
+        """True if calls or items were left at the last poll. The tasks of handlers do not count."""
         self._handlers_with_endless_tasks: set[object] = set()
         self._has_reported_cleanup = False
         ending.add(ending.Step.FINISH_WORK, self._finish_cleanup)

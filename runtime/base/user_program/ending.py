@@ -104,9 +104,9 @@ class _EndState:
     """Whether an exit handler or a worker is going to call `run`."""
     is_worker: bool = False
     are_services_stopped: bool = False
-    """Whether this is a service whose job is stopping it together with all others."""
+    """True in a service once its job is stopping all services together."""
     has_drained: bool = False
-    """Whether this is a service whose job has succeeded so far, and is going to stop it."""
+    """True in a service once its first round of draining has begun."""
     has_begun: bool = False
     is_leaving_early: bool = False
     """Whether `finish_work` runs, for a program that has neither ended nor failed."""

@@ -23,7 +23,7 @@ from runtime.calls import unread
 from runtime.calls.activity import QueueDrain
 from runtime.calls.context import Context, get_identity
 from runtime.calls.loops import peer_loop
-from runtime.calls.outstanding import CleanupWork, HandlerTasks, WorkToDrain
+from runtime.calls.service_work import CleanupWork, HandlerTasks, WorkToDrain
 from runtime.control.membership.messages import ReportDrained, ReportEndWait, WaitForDrain
 from runtime.control.public import get_client
 from runtime.errors import PeerLostError, RuntimeFault

@@ -10,6 +10,7 @@ from typing import Literal, Protocol
 from runtime.base import waits
 from runtime.base.messages import Payload, encode
 from runtime.base.user_program.ending import Outstanding
+from runtime.base.wait_records import OpenWait
 from runtime.calls.method import RESERVED_PREFIX
 
 DESCRIBE_ACTIVITY = RESERVED_PREFIX + "activity"
@@ -37,6 +38,8 @@ class Activity(Payload):
     """The names of all queues for which `reads_unasked` holds."""
     fills_versioned_queue: bool = False
     """True if it has filled some queue only with items that have a version, as in RL."""
+    is_getting: bool = False
+    """Whether the wait of `waits_for` is a get from this very queue."""
 
 
 class QueueUser(Protocol):
@@ -74,22 +77,23 @@ def describe_activity(users: dict[str, QueueUser], queue: str) -> object:
     """Return this process's encoded `Activity` at `queue`. `users` has its parts by queue."""
     user = users.get(queue)
     filled_queues = tuple(name for name in users if name in waits.filled_queues)
+    wait = waits.find_wait_of_program()
     activity = Activity(
         use="unopened" if user is None else user.use,
-        waits_for=_find_programs_wait(),
+        waits_for=_name_wait(wait),
         progress=waits.count_progress(),
         reads_unasked=user is not None and user.reads_unasked,
         reads_in_background=user is not None and user.reads_in_background,
         filled_queues=filled_queues,
         read_queues=tuple(name for name, each in users.items() if each.reads_unasked),
         fills_versioned_queue=any(not users[name].has_put_unversioned for name in filled_queues),
+        is_getting=wait is not None and wait.kind == "queue get" and wait.queue == queue,
     )
     return encode(activity)
 
 
-def _find_programs_wait() -> str:
-    """Return the `Activity.waits_for` of this process."""
-    wait = waits.find_wait_of_program()
+def _name_wait(wait: OpenWait | None) -> str:
+    """Return the `Activity.waits_for` of this process, whose program's oldest wait is `wait`."""
     if wait is not None:
         return wait.kind
     is_idle_server = waits.main_thread.only_serves and not waits.list_served_calls()

@@ -37,8 +37,11 @@ _ANSWER_TIMEOUT_S = 2.0
 _JOB_VIEW_MAX_AGE_S = 0.25
 _KEEPER_POLL_INTERVAL_S = 0.1
 _REMEDY = "close the queue and let its readers finish, or put items that may be left with version="
-_IDLE_WAITS = ("barrier", "key", "queue get")
-"""The waits of a reader that has finished with its last items."""
+_IDLE_WAITS = ("key", "queue get")
+"""The waits of a reader that has finished with its last items.
+
+A barrier is not among them, since readers meet there before they merge their results.
+"""
 
 _Activities = dict[str, Activity | None]
 """What each reader of a queue is doing. None stands for one that does not answer."""
@@ -409,7 +412,9 @@ def _is_given_up(part: QueuePart, users: QueueUsers | None) -> bool:
 
 def _is_idle(reader: Activity | None) -> bool:
     """Return whether a reader that has not come for more has finished with its last items."""
-    if reader is None:
+    # Leave a get from this queue to the owner to judge. Its answer may be on the way, with further
+    # items or with the queue's end, after which the reader writes its results.
+    if reader is None or reader.is_getting:
         return False
     if reader.waits_for == "calls":
         return not reader.reads_in_background

@@ -290,7 +290,8 @@ os.mkdir("drained")
 try:
     DataQueue("q").put(1, timeout=10)
 except Closed as error:
-    print(error)
+    # The owner refuses the put itself if it has not left yet, and then uses other words.
+    print("refused", "has returned" in str(error))
 """
     late = """
 while not os.path.exists("drained"):
@@ -300,12 +301,7 @@ print("late", list(DataQueue("q")))
 """
     roles = _role("owner", "owner") + _role("consumer", "consumer") + _role("late", "late")
     lines = _run(launch, write, roles, owner=owner, consumer=consumer, late=late)
-    assert sorted(lines) == [
-        "got 301",
-        "late []",
-        "queue 'q' is closed and empty, and its owner has returned",
-        "returned",
-    ]
+    assert sorted(lines) == ["got 301", "late []", "refused True", "returned"]
 
 
 def test_owners_whose_items_nobody_wants_do_not_wait_for_each_other(

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import os, time
+import asyncio, os, time
 import runtime
 from runtime import DataQueue
 
@@ -31,6 +31,40 @@ def write_slowly():
         rows.append(row)
     time.sleep(0.3)
     print("rows:", len(rows))
+
+def write_after_a_barrier():
+    if get_rank() == 0:
+        rows = list(DataQueue("rows", is_master=True))
+        runtime.barrier("read")
+        print("rows:", len(rows))
+    else:
+        next(runtime.kv.watch("closed"))
+        time.sleep(0.5)
+        runtime.barrier("read")
+
+def write_beside_a_waiting_task():
+    async def write():
+        queue = DataQueue("rows", is_master=True)
+        waiting = asyncio.create_task(queue.get_async(21, min_size=21))
+        rows = await queue.get_async(20, min_size=20)
+        await asyncio.sleep(0.3)
+        print("rows:", len(rows))
+        waiting.cancel()
+
+    asyncio.run(write())
+
+class WriterInTask:
+    async def setup(self):
+        self.task = asyncio.create_task(self.write())
+
+    async def write(self):
+        rows = [row async for row in DataQueue("rows", is_master=True)]
+        await asyncio.sleep(0.3)
+        print("rows:", len(rows))
+
+    @runtime.rpc
+    async def ping(self):
+        pass
 
 def read_through_a_kill():
     queue = DataQueue("rows", is_master=True)
@@ -56,6 +90,12 @@ def fill():
         queue.put_async(row)
     queue.close()
     runtime.kv.put("closed", True)
+
+def fill_and_leave_open():
+    queue = DataQueue("rows")
+    while queue.statistics().waiting_consumers < 2:
+        time.sleep(0.01)
+    queue.put(*range(20))
 
 def crash_once():
     queue = DataQueue("rows")
@@ -128,6 +168,9 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
     "roles",
     [
         ("write_slowly", SERVICE, "fill", ""),
+        ("write_after_a_barrier", f"{SERVICE}\ntotal = 2", "fill", ""),
+        ("write_beside_a_waiting_task", SERVICE, "fill_and_leave_open", ""),
+        ("WriterInTask", SERVICE, "fill", ""),
         ("read_through_a_kill", SERVICE, "fill", ""),
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
         ("Counter", SERVICE, "close_and_wait_while_handling_an_error", ""),

@@ -22,6 +22,7 @@ from runtime.calls.calling.caller import Caller
 from runtime.calls.handlers.incoming import CLOSED, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.outgoing import CallOptions
 from runtime.errors import MisuseError
 from runtime.wire.codec import encode_arguments
 
@@ -134,7 +135,8 @@ class CycleDetector:
             for awaited in list(calls):
                 if awaited.link is not None and awaited.callback is not None:
                     probe = encode_arguments([initiator, path, awaited.id])
-                    self._caller.cast(awaited.target, PROBE_METHOD, probe, parent=handler)
+                    options = CallOptions(parent=handler)
+                    self._caller.cast(awaited.target, PROBE_METHOD, probe, options)
 
     def _format_handler_name(self, call: IncomingCall) -> str:
         return f"{self._actor_name}.{call.method.name}"[:_MAX_HANDLER_NAME_LENGTH]

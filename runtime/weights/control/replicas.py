@@ -5,7 +5,7 @@ from __future__ import annotations
 from runtime.control.state_machine import CallId, Effect, Fail
 from runtime.errors import MisuseError, PeerLostError, join_names
 from runtime.weights.control import attempts
-from runtime.weights.control.messages import AttemptReport, BeginUpdate
+from runtime.weights.control.messages import AttemptReport, BeginUpdate, build_undone_error
 from runtime.weights.control.records import ArrivedRank, Need, ReplicaRecord, Weights
 from runtime.weights.control.roster import Roster
 from runtime.weights.control.sender_lists import digest_texts
@@ -74,9 +74,11 @@ def handle_arrival(
         min_version=request.min_version,
         known_senders=request.known_senders,
         may_follow=request.may_follow,
+        undone_version=request.undone_version,
     )
     if len(replica.arrivals) == len(replica.workers):
         _record_need(weights, replica)
+        effects += _fail_if_undone(weights, replica)
     elif is_first:
         effects += fail_if_rank_is_gone(weights, roster, replica)
     return effects
@@ -118,6 +120,15 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
         replica.version = first.held_version
         need.may_keep = first.held_version is not None and need.accepts(first.held_version)
     weights.needs[replica.name] = need
+
+
+def _fail_if_undone(weights: Weights, replica: ReplicaRecord) -> list[Effect]:
+    """Fail all ranks if one of them knows that their work is meant for an undone version."""
+    for arrival in replica.arrivals.values():
+        if arrival.undone_version is not None:
+            error = build_undone_error(weights.name, arrival.undone_version)
+            return fail_arrivals(weights, replica, error)
+    return []
 
 
 def _list_overlapping_replicas(weights: Weights, workers: tuple[str, ...]) -> list[ReplicaRecord]:

@@ -17,6 +17,7 @@ from runtime import (
     WeightReceiver,
     WeightSender,
 )
+from runtime.calls import work_origins
 from runtime.datasets.rollouts import collector, ranks
 from runtime.datasets.rollouts.loop import rollouts
 from runtime.weights.receive import shared_updates, update_waits
@@ -128,6 +129,97 @@ def test_a_wait_for_an_undone_version_from_a_queues_backlog_raises(job, held_ver
     [step] = engine.worker.run(reader.get)
     with pytest.raises(Timeout):
         engine.update(min_version=step, timeout=0.1)
+
+
+def resume_behind_a_backlog(job, reader_name, last_version):
+    """Put step 4 at `last_version`, go back to 3, and put step 4 again. Return the reader's end."""
+    reader = job[reader_name].run(DataQueue, "steps", is_master=True)
+    publish(job, "trainer-1", job.open_sender("trainer-1", {}, ranks=[1]), last_version)
+    job["trainer-1"].run(lambda: DataQueue("steps").put(4, version=last_version))
+    job.kill("trainer-1")
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    publish(job, "trainer-0", sender, 3)
+    job["trainer-0"].run(lambda: DataQueue("steps").put(4, version=3))
+    return reader, sender
+
+
+@pytest.mark.parametrize("last_version", [3, 4], ids=["put first", "published first"])
+def test_each_task_of_an_agent_passes_on_where_its_step_has_come_from(job, last_version):
+    reader, sender = resume_behind_a_backlog(job, "far-0", last_version)
+    start_engine(job).update()
+
+    async def play(step):
+        await asyncio.sleep(0.05)
+        return await RoleGroup("near")[:1].call_any("generate", step)
+
+    async def serve():
+        games = [asyncio.create_task(play(*await reader.get_async())) for _ in range(2)]
+        with pytest.raises(PeerLostError, match=r"version 4 .* was undone"):
+            await games[0]
+        await asyncio.to_thread(publish, job, "trainer-0", sender, 4)
+        return await games[1]
+
+    job["far-0"].export("serve", serve)
+    assert job["far-0"].run(lambda: RoleGroup("far")[0].call("serve")).result(WAIT_S) == 4
+
+
+@pytest.mark.parametrize("held_version", [None, 3], ids=["restarted", "resumed"])
+def test_all_ranks_raise_if_one_has_taken_an_undone_step(job, held_version):
+    reader, sender = resume_behind_a_backlog(job, "near-0", 4)
+    ranks = [Engine(job, name, replica=[0, 1]) for name in ("near-0", "near-1")]
+    if held_version is not None:
+        for update in [rank.worker.start(rank.update) for rank in ranks]:
+            update.result(WAIT_S)
+
+    def start_step():
+        work_origins.taken.clear()  # The ranks share this process.
+        other = ranks[1].worker.start(ranks[1].update, min_version=4)
+        wait_until(lambda: ranks[1].receiver._updates._running)
+        return other, ranks[0].worker.start(lambda: ranks[0].update(min_version=reader.get()[0]))
+
+    for update in start_step():
+        with pytest.raises(PeerLostError, match=r"version 4 .* was undone"):
+            update.result(WAIT_S)
+    updates = start_step()
+    publish(job, "trainer-0", sender, 4)
+    assert [update.result(WAIT_S) for update in updates] == [4, 4]
+
+
+def test_a_loop_that_takes_prompts_follows_a_resume_that_it_has_slept_through(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    engine = Engine(job, "near-0", replica=[0])
+    prompts = DataQueue("prompts", is_master=True)
+    publish(job, "trainer-0", sender, 5)
+    version = engine.update()
+    publish(job, "trainer-0", sender, 3)
+    prompts.put("prompt")
+    prompts.get()
+    assert engine.update(min_version=version + 1, timeout=WAIT_S) == 3
+    with pytest.raises(Timeout):
+        engine.update(min_version=4, timeout=0.1)
+
+
+def test_a_loop_repeats_a_round_that_has_fallen_between_the_resumes_of_two_policies(job):
+    names = ("white", "black")
+    senders = [job.open_sender("trainer-0", make_weights(0), name, ranks=[0]) for name in names]
+    white, black = (job.open_receiver("trainer-0", make_weights(0), name) for name in names)
+    samples = DataQueue("samples", is_master=True)
+
+    def play(last_version, timeout=WAIT_S):
+        version = white.update(last_version + 1, timeout)
+        samples.put(black.update(version), version=version)
+        return version
+
+    for sender in senders:
+        sender.publish(15)
+    play(14)
+    senders[0].publish(10)
+    assert play(15) == 10
+    senders[1].publish(10)
+    assert play(10) == 10
+    assert samples.get(3, min_version=0) == [10]
+    with pytest.raises(Timeout):
+        play(10, timeout=0.1)
 
 
 def test_a_loop_follows_a_resume_after_a_transfer_has_broken_off(job):

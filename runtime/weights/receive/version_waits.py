@@ -1,0 +1,70 @@
+"""Decide whether a wait for a version is meant for one that a resume has undone.
+
+A resumed trainer uses its versions a second time, and may need the engine to get there. So a wait
+that was meant for the earlier trainer's version must end, and any other must go on. They differ in
+what the program knew when it chose the number.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from runtime.base import weight_versions
+from runtime.base.weight_versions import PublicationId
+from runtime.calls.work_origins import WorkOrigin
+from runtime.control.public import ask_sync
+from runtime.weights.control.messages import GetResume, Resume
+
+
+class VersionWait(NamedTuple):
+    """What a program means by a `min_version`."""
+
+    version: int
+    known: PublicationId
+    """The last publication that the program knew of when it chose the version."""
+    is_from_work: bool = False
+    """True if a call or a queue's item may have named the version."""
+    wants_next: bool = False
+    """True if the program asks for whatever follows its last version, as a loop does."""
+
+    def is_undone_by(self, resume: Resume) -> bool:
+        """Return whether the version was chosen before `resume`, and is undone by it."""
+        # A version beyond these was still to come before the resume, so it is awaited.
+        last_undone = max(resume.undone_version, self.known.version + 1)
+        return self.known.number < resume.number and self.version <= last_undone
+
+    def has_to_repeat_round(self, resume: Resume) -> bool:
+        """Return whether a loop's last items were dropped for another policy's undone weights.
+
+        Policies resume one after the other. If the loop has made its items in between, the trainer
+        still waits for those, and will not publish the next version.
+        """
+        if not self.wants_next or self.known.number != resume.number:
+            return False
+        for used in weight_versions.last_origin.copy():
+            other_resume = ask_sync(GetResume(used.name, used.version))
+            if other_resume is not None and other_resume.number > used.number:
+                weight_versions.last_origin.clear()
+                return True
+        return False
+
+
+def interpret_wait(
+    version: int, last: PublicationId, accepted: PublicationId, origin: WorkOrigin | None
+) -> VersionWait:
+    """Return what a wait for `version` means, in the work that has this `origin`.
+
+    The waiting code has got `last` from the receiver. `accepted` is the last publication that was
+    what some call had asked for.
+    """
+    is_next = version == last.version + 1
+    if origin is not None:
+        # A trainer may hand out a step before it publishes it. But once it has gone back, it does
+        # not ask for the version that follows an undone one.
+        follows_undone = is_next and origin.publication.undoes(last)
+        may_be_ahead = origin.unserved_count > 0 and not follows_undone
+        if version <= origin.publication.version or may_be_ahead:
+            return VersionWait(version, origin.publication, is_from_work=True)
+    if is_next:
+        return VersionWait(version, last, wants_next=True)
+    return VersionWait(version, accepted if origin is None else max(accepted, origin.publication))

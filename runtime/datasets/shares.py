@@ -8,18 +8,14 @@ the earlier answer.
 from __future__ import annotations
 
 import heapq
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
 from runtime.base.checks import check_int
-from runtime.base.logs import warn_once
 from runtime.base.pickles import pickle_by_public_name
 from runtime.datasets.order import make_shuffled_order
 from runtime.datasets.ring import check_weight
 from runtime.errors import MisuseError, join_names
-
-log = logging.getLogger(__name__)
 
 MAX_SHARDS = 1_000_000
 _MAX_SKIPPED_DONORS = 16
@@ -174,8 +170,6 @@ class ShardManager:
             raise MisuseError(f"total_shards={total_shards}: at most {MAX_SHARDS:,} are allowed")
         if isinstance(workers, int | str):
             raise MisuseError(f"workers={workers!r}: give a list of ids, or range(n)")
-        if seed is not None and not shuffle:
-            warn_once(log, f"ShardManager: seed={seed!r} has no effect without shuffle=True")
         self._seed = check_int("seed", seed or 0, 0) if shuffle else None
         self._changes: WeightChanges = tuple((worker, 1) for worker in workers)
 

@@ -39,7 +39,7 @@ def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
         shell(f"{torchrun} --nproc-per-node 2 train.py resume"),
     ]
     for output in outputs:
-        assert output.count("dataset 'all': seed=1 has no effect") == 1, output
+        assert "warning" not in output.lower(), output
         assert output.count("dataset 'train': 14 samples in 1 file (train.jsonl); left") == 1
         assert output.count("an epoch of the blend has 20 samples") == 1
     batches = " ".join(re.findall(r"saw \[(.*)\]", "".join(outputs)))

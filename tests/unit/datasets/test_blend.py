@@ -180,12 +180,9 @@ def test_options_without_effect_are_named(tmp_path, caplog):
     plain = register(tmp_path, "plain", 8)
     shuffled = register(tmp_path, "shuffled", 8, shuffle=True)
     blend([ShardedDataset(plain), ShardedDataset(shuffled, mix=64)], [1, 1])
-    ShardManager(plain, 2, seed=7, shuffle=True)
+    ShardManager(plain, 2, seed=7)
     assert caplog.messages == []
 
     for options in ({"drop_last": True}, {"rank": 0, "world_size": 2}):
         with pytest.raises(MisuseError, match="'plain' would have no effect within a blend"):
             blend([ShardedDataset(plain, **options)], [1])
-    ShardManager(plain, 2, seed=7)
-    (of_seed,) = caplog.messages
-    assert "seed=7 has no effect" in of_seed

@@ -64,18 +64,12 @@ def test_the_summary_names_the_title_of_a_table(tmp_path, capsys):
     assert "1 sample in 1 file (people.csv); left out the title 'Report'" in capsys.readouterr().err
 
 
-def test_a_seed_without_shuffle_warns_also_if_the_dataset_is_known(rows, caplog):
-    DatasetRegistry().register("told", rows, "jsonl")
-    DatasetRegistry().register("told", rows, "jsonl", seed=0)
-    assert "dataset 'told': seed=0 has no effect" in caplog.text
-
-
 def test_of_ranks_that_share_no_ledger_only_the_first_reports(rows, capsys, caplog, monkeypatch):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     link = links.InProcessLink()
     monkeypatch.setattr(links, "_get_in_process_link", lambda: link)
-    DatasetRegistry().register("told", rows, "jsonl", seed=3)
+    DatasetRegistry().register("told", rows, "jsonl")
     assert not capsys.readouterr().err + caplog.text
 
 

@@ -6,12 +6,12 @@ of such a step tells it from the same step of the resumed trainer, which is stil
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from runtime.base.weight_versions import PublicationId
+from runtime.base.weight_versions import ItemOrigin, PublicationId
 from runtime.calls.handlers.handler_context import current_handler
 
 if TYPE_CHECKING:
@@ -23,6 +23,8 @@ class WorkOrigin:
     """What the maker of some items or of a call had published or received."""
 
     publication: PublicationId
+    is_published: bool
+    """False if the maker had only received the weights, as an engine has for its samples."""
     unserved_count: int
     """For how many of those items or calls no update of these weights has returned yet."""
 
@@ -35,33 +37,36 @@ _taken_here = ContextVar[tuple["IncomingCall | None", _Origins]]("taken_here", d
 """The same for this thread or task, with the handler in which it has taken them."""
 
 
-def record_taken(publications: Iterable[PublicationId], item_count: int) -> None:
+def record_taken(item_origins: Iterable[ItemOrigin], item_count: int) -> None:
     """Note the origins of the items of one get."""
     # Keep each name's highest version, since a resume undoes that one first.
-    ordered = sorted(publications, key=lambda each: (each.version, each.number))
-    origins = {each.name: WorkOrigin(each, item_count) for each in ordered}
+    ordered = sorted(item_origins, key=lambda each: (each.publication.version, each.publication))
+    origins = {each.publication.name: WorkOrigin(*each, item_count) for each in ordered}
     taken.update(origins)
     _taken_here.set((current_handler.get(), origins))
 
 
-def find_origins() -> _Origins:
+def find_work_origins() -> _Origins:
     """Return the origins of the work that the calling code does.
 
-    Items that this task has taken count before its handler's call. Those of other tasks and threads
-    count last, since they may have been passed on to this one.
+    This task's own items take precedence over its handler's call. Without either, the items of any
+    task or thread count, since they may have been passed on to this one.
     """
     origins = taken.copy()
     handler = current_handler.get()
     if handler is not None:
         updated_names = {each.name for each in handler.updated_weights}
         for each in (*handler.caller_weights, *handler.caller_origins):
-            origins[each.name] = WorkOrigin(each, int(each.name not in updated_names))
+            unserved_count = 0 if each.name in updated_names else 1
+            origins[each.name] = WorkOrigin(each, True, unserved_count)
     # Compare the handlers, since each inherits the context of the code that has run before it.
     taking_handler, own_origins = _taken_here.get()
     return origins | own_origins if taking_handler is handler else origins
 
 
-def list_passed_on(published_names: Iterable[str]) -> tuple[PublicationId, ...]:
-    """Return the origins for a call. A sender's calls name what it has published instead."""
-    origins = find_origins()
-    return tuple(origins[name].publication for name in origins.keys() - published_names)
+def list_passed_on(own_names: Container[str]) -> tuple[PublicationId, ...]:
+    """Return the origins that a call carries, if its caller publishes the weights `own_names`."""
+    # Leave out the origins of samples. A controller that reads those chooses its own steps.
+    origins = find_work_origins().values()
+    published = [origin.publication for origin in origins if origin.is_published]
+    return tuple(each for each in published if each.name not in own_names)

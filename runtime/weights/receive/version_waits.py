@@ -41,12 +41,12 @@ class VersionWait(NamedTuple):
         """
         if not self.wants_next or self.known.number != resume.number:
             return False
-        for used in weight_versions.last_origin.copy():
-            other_resume = ask_sync(GetResume(used.name, used.version))
-            if other_resume is not None and other_resume.number > used.number:
-                weight_versions.last_origin.clear()
-                return True
-        return False
+        return any(map(_is_undone, weight_versions.last_put_weights.copy()))
+
+
+def _is_undone(publication: PublicationId) -> bool:
+    resume = ask_sync(GetResume(publication.name, publication.version))
+    return resume is not None and resume.number > publication.number
 
 
 def interpret_wait(
@@ -57,14 +57,12 @@ def interpret_wait(
     The waiting code has got `last` from the receiver. `accepted` is the last publication that was
     what some call had asked for.
     """
-    is_next = version == last.version + 1
     if origin is not None:
-        # A trainer may hand out a step before it publishes it. But once it has gone back, it does
-        # not ask for the version that follows an undone one.
-        follows_undone = is_next and origin.publication.undoes(last)
-        may_be_ahead = origin.unserved_count > 0 and not follows_undone
-        if version <= origin.publication.version or may_be_ahead:
+        # A trainer may hand out its next step before it publishes that.
+        may_be_ahead = origin.is_published and origin.unserved_count > 0
+        last_named = origin.publication.version + (1 if may_be_ahead else 0)
+        if version <= last_named:
             return VersionWait(version, origin.publication, is_from_work=True)
-    if is_next:
+    if version == last.version + 1:
         return VersionWait(version, last, wants_next=True)
     return VersionWait(version, accepted if origin is None else max(accepted, origin.publication))

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from runtime.base.weight_versions import PublicationId
+from runtime.base.weight_versions import ItemOrigin, PublicationId
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues import owner as owner_module
 from runtime.queues.messages import GetItems, GetResult, PutItems, PutResult, ReturnItems
@@ -310,7 +310,10 @@ async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> 
     ]
     for number, origin in enumerate(origins):
         await queue.owner.put(
-            PutItems(origin.version if origin else 11, origin=(origin,) if origin else ()),
+            PutItems(
+                origin.version if origin else 11,
+                origin=(ItemOrigin(origin, False),) if origin else (),
+            ),
             items(number),
         )
     await queue.get(peer="dead", lease=True)
@@ -321,9 +324,26 @@ async def test_only_what_a_resume_has_undone_is_dropped_also_after_a_lease() -> 
     assert [item.body[0] for item in found] == [0, 2, 3, 4]
 
 
+@pytest.mark.parametrize(
+    ("is_published", "min_size", "expected"), [(True, 1, 2), (True, 3, 4), (False, 1, 4)]
+)
+async def test_a_get_does_not_mix_a_trainers_steps_across_a_resume(
+    is_published: bool, min_size: int, expected: int
+) -> None:
+    queue = Queue()
+    for number, version in enumerate([3, 4, 4, 5], 1):
+        origin = ItemOrigin(PublicationId("policy", number, version), is_published)
+        await queue.owner.put(PutItems(None, origin=(origin,)), items(number))
+    answer = await queue.owner.get(GetItems(min_size, 9, None, lease=False), "c", 99)
+    _, found = split_payloads(answer)
+    assert len(found) == expected
+
+
 async def test_what_a_resume_has_undone_is_dropped_also_after_a_consumer_sent_it_back() -> None:
     queue = Queue()
-    both_policies = (PublicationId("opponent", 12, 11), PublicationId("policy", 12, 11))
+    both_policies = tuple(
+        ItemOrigin(PublicationId(name, 12, 11), False) for name in ("opponent", "policy")
+    )
     await queue.owner.put(PutItems(11, origin=both_policies), items(0))
     await queue.put(1, version=11)
     answer = await queue.owner.get(GetItems(1, 9, None, lease=False), "c", 98)

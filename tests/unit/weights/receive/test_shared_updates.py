@@ -199,6 +199,33 @@ def test_a_loop_that_takes_prompts_follows_a_resume_that_it_has_slept_through(jo
         engine.update(min_version=4, timeout=0.1)
 
 
+def test_a_loop_over_prompts_from_before_its_first_step_follows_a_resume(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    engine = Engine(job, "near-0", replica=[0])
+    prompts = DataQueue("prompts", is_master=True)
+    publish(job, "trainer-0", sender, 0)
+    prompts.put(*range(9))
+    publish(job, "trainer-0", sender, 5)
+    version = engine.update()
+    publish(job, "trainer-0", sender, 3)
+    prompts.get()
+    assert engine.update(min_version=version + 1, timeout=WAIT_S) == 3
+    prompts.get()
+    with pytest.raises(Timeout):
+        engine.update(min_version=4, timeout=0.1)
+
+
+def test_a_controllers_calls_do_not_carry_the_origin_of_its_samples(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    engine = start_engine(job)
+    samples = job["far-0"].run(DataQueue, "samples", is_master=True)
+    publish(job, "trainer-0", sender, 4)
+    engine.worker.run(lambda: DataQueue("samples").put("sample", version=engine.update()))
+    job["far-0"].run(samples.get)
+    assert work_origins.find_work_origins()["policy"].publication.version == 4
+    assert work_origins.list_passed_on(()) == ()
+
+
 def test_a_loop_repeats_a_round_that_has_fallen_between_the_resumes_of_two_policies(job):
     names = ("white", "black")
     senders = [job.open_sender("trainer-0", make_weights(0), name, ranks=[0]) for name in names]

@@ -24,6 +24,7 @@ from runtime.calls.context import Context, get_identity, get_installed
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.calls.loops import peer_loop
 from runtime.control.membership.messages import ActorStatus, GetMembershipStatus, GetRoleStates
+from runtime.control.messages import ListWaits
 from runtime.control.public import get_client
 from runtime.diagnosis.role_state import RoleState
 from runtime.errors import Closed, RuntimeFault
@@ -37,11 +38,8 @@ _ANSWER_TIMEOUT_S = 2.0
 _JOB_VIEW_MAX_AGE_S = 0.25
 _KEEPER_POLL_INTERVAL_S = 0.1
 _REMEDY = "close the queue and let its readers finish, or put items that may be left with version="
-_IDLE_WAITS = ("key", "queue get")
-"""The waits of a reader that has finished with its last items.
-
-A barrier is not among them, since readers meet there before they merge their results.
-"""
+_IDLE_WAITS = ("calls", "key", "queue get")
+"""The waits of a reader that has finished with its last items."""
 
 _Activities = dict[str, Activity | None]
 """What each reader of a queue is doing. None stands for one that does not answer."""
@@ -247,10 +245,25 @@ class _Handover:
             for reader, activity in activities.items()
             if reader in users.busy_readers and not _is_idle(activity)
         ]
+        if any(each and each.waits_for == "barrier" for each in activities.values()):
+            stuck = await self._find_waiters_for_self()
+            busy = [reader for reader in busy if reader not in stuck]
         if not busy:
             return None
         what = f"readers that work on the last items of queue {name!r}"
         return Outstanding(what, len(busy), on=tuple(busy), progress=users.moved, is_owed=False)
+
+    async def _find_waiters_for_self(self) -> set[str]:
+        """Return the workers that wait at a barrier for this program, which will not come.
+
+        Readers at any other barrier are still at work, and may merge their results after it.
+        """
+        shared_waits = await get_client(self._context).ask(ListWaits())
+        waiters: set[str] = set()
+        for shared in shared_waits:
+            if shared.wait.kind == "barrier" and self._own_name in shared.wait.on:
+                waiters.update(shared.waiters)
+        return waiters
 
     async def _find_awaited_readers(
         self, part: QueuePart, users: QueueUsers, job: _JobView
@@ -416,9 +429,7 @@ def _is_idle(reader: Activity | None) -> bool:
     # items or with the queue's end, after which the reader writes its results.
     if reader is None or reader.is_getting:
         return False
-    if reader.waits_for == "calls":
-        return not reader.reads_in_background
-    return reader.waits_for in _IDLE_WAITS
+    return reader.waits_for in _IDLE_WAITS and not reader.reads_in_background
 
 
 def _may_read(service: str, activity: Activity | None, users: QueueUsers) -> bool:

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import asyncio, os, time
+import asyncio, os, threading, time
 import runtime
 from runtime import DataQueue
 
@@ -65,6 +65,25 @@ class WriterInTask:
     @runtime.rpc
     async def ping(self):
         pass
+
+class WriterInThread(WriterInTask):
+    def setup(self):
+        threading.Thread(target=write_slowly, daemon=True).start()
+
+def write_while_another_queue_is_awaited():
+    async def write():
+        waiting = asyncio.create_task(DataQueue("logs", is_master=True).get_async())
+        await WriterInTask().write()
+        waiting.cancel()
+
+    asyncio.run(write())
+
+def go_on_to_another_queue():
+    async def serve():
+        await WriterInTask().write()
+        await DataQueue("logs", is_master=True).get_async()
+
+    asyncio.run(serve())
 
 def read_through_a_kill():
     queue = DataQueue("rows", is_master=True)
@@ -171,6 +190,11 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("write_after_a_barrier", f"{SERVICE}\ntotal = 2", "fill", ""),
         ("write_beside_a_waiting_task", SERVICE, "fill_and_leave_open", ""),
         ("WriterInTask", SERVICE, "fill", ""),
+        ("WriterInThread", SERVICE, "fill", ""),
+        ("write_while_another_queue_is_awaited", SERVICE, "fill", ""),
+        # In these two, a wait for the reader would outlast the job's timeout.
+        ("go_on_to_another_queue", SERVICE, "fill", ""),
+        ("read_and_meet", SERVICE, "fill", ""),
         ("read_through_a_kill", SERVICE, "fill", ""),
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
         ("Counter", SERVICE, "close_and_wait_while_handling_an_error", ""),

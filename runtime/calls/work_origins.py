@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from runtime.base.weight_versions import ItemOrigin, PublicationId
+from runtime.base.weight_versions import ItemOrigin, PublicationId, UsedWeights
 from runtime.calls.handlers.handler_context import current_handler
 
 if TYPE_CHECKING:
@@ -27,6 +27,15 @@ class WorkOrigin:
     """False if the maker had only received the weights, as an engine has for its samples."""
     unserved_count: int
     """For how many of those items or calls no update of these weights has returned yet."""
+
+    def note_reply(self, used: Iterable[UsedWeights]) -> None:
+        """Count an item as served if a call for it has succeeded with the resumed weights.
+
+        The item has then named no undone step. It may just be a trainer's report to a controller,
+        whose later calls must be able to wait for the resumed trainer.
+        """
+        if any(each.is_from_update and each.publication.undoes(self.publication) for each in used):
+            self.unserved_count -= 1
 
 
 _Origins = dict[str, WorkOrigin]
@@ -64,9 +73,11 @@ def find_work_origins() -> _Origins:
     return origins | own_origins if taking_handler is handler else origins
 
 
-def list_passed_on(own_names: Container[str]) -> tuple[PublicationId, ...]:
+def list_passed_on(own_names: Container[str]) -> tuple[WorkOrigin, ...]:
     """Return the origins that a call carries, if its caller publishes the weights `own_names`."""
     # Leave out the origins of samples. A controller that reads those chooses its own steps.
-    origins = find_work_origins().values()
-    published = [origin.publication for origin in origins if origin.is_published]
-    return tuple(each for each in published if each.name not in own_names)
+    return tuple(
+        origin
+        for name, origin in find_work_origins().items()
+        if origin.is_published and origin.unserved_count > 0 and name not in own_names
+    )

@@ -74,11 +74,10 @@ def handle_arrival(
         min_version=request.min_version,
         known_senders=request.known_senders,
         may_follow=request.may_follow,
-        undone_version=request.undone_version,
+        wait=request.wait,
     )
     if len(replica.arrivals) == len(replica.workers):
         _record_need(weights, replica)
-        effects += _fail_if_undone(weights, replica)
     elif is_first:
         effects += fail_if_rank_is_gone(weights, roster, replica)
     return effects
@@ -122,12 +121,21 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     weights.needs[replica.name] = need
 
 
-def _fail_if_undone(weights: Weights, replica: ReplicaRecord) -> list[Effect]:
-    """Fail all ranks if one of them knows that their work is meant for an undone version."""
+def end_undone_waits(weights: Weights, replica: ReplicaRecord, newest_version: int) -> list[Effect]:
+    """Drop each `min_version` that a resume has undone, or fail all ranks if work has named it.
+
+    The master decides this for a replica of several ranks, since only one may have seen the work.
+    """
+    resume = weights.publications.resume
     for arrival in replica.arrivals.values():
-        if arrival.undone_version is not None:
-            error = build_undone_error(weights.name, arrival.undone_version)
-            return fail_arrivals(weights, replica, error)
+        wait = arrival.wait
+        if resume and wait and wait.version > newest_version and wait.is_undone_by(resume):
+            if wait.is_from_work:
+                error = build_undone_error(weights.name, wait.version)
+                return fail_arrivals(weights, replica, error)
+            arrival.min_version = None
+            arrival.wait = None
+            _record_need(weights, replica)
     return []
 
 

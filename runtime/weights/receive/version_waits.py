@@ -7,46 +7,11 @@ what the program knew when it chose the number.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from runtime.base import weight_versions
 from runtime.base.weight_versions import PublicationId
 from runtime.calls.work_origins import WorkOrigin
 from runtime.control.public import ask_sync
-from runtime.weights.control.messages import GetResume, Resume
-
-
-class VersionWait(NamedTuple):
-    """What a program means by a `min_version`."""
-
-    version: int
-    known: PublicationId
-    """The last publication that the program knew of when it chose the version."""
-    is_from_work: bool = False
-    """True if a call or a queue's item may have named the version."""
-    wants_next: bool = False
-    """True if the program asks for whatever follows its last version, as a loop does."""
-
-    def is_undone_by(self, resume: Resume) -> bool:
-        """Return whether the version was chosen before `resume`, and is undone by it."""
-        # A version beyond these was still to come before the resume, so it is awaited.
-        last_undone = max(resume.undone_version, self.known.version + 1)
-        return self.known.number < resume.number and self.version <= last_undone
-
-    def has_to_repeat_round(self, resume: Resume) -> bool:
-        """Return whether a loop's last items were dropped for another policy's undone weights.
-
-        Policies resume one after the other. If the loop has made its items in between, the trainer
-        still waits for those, and will not publish the next version.
-        """
-        if not self.wants_next or self.known.number != resume.number:
-            return False
-        return any(map(_is_undone, weight_versions.last_put_weights.copy()))
-
-
-def _is_undone(publication: PublicationId) -> bool:
-    resume = ask_sync(GetResume(publication.name, publication.version))
-    return resume is not None and resume.number > publication.number
+from runtime.weights.control.messages import GetResume, Resume, VersionWait
 
 
 def interpret_wait(
@@ -66,3 +31,19 @@ def interpret_wait(
     if version == last.version + 1:
         return VersionWait(version, last, wants_next=True)
     return VersionWait(version, accepted if origin is None else max(accepted, origin.publication))
+
+
+def has_to_repeat_round(wait: VersionWait, resume: Resume) -> bool:
+    """Return whether a loop's last items were dropped for another policy's undone weights.
+
+    Policies resume one after the other. If the loop has made its items in between, the trainer
+    still waits for those, and will not publish the next version.
+    """
+    used = weight_versions.last_put_weights.copy()
+    has_put_since_resume = wait.known.number == resume.number and wait.known in used
+    return wait.wants_next and has_put_since_resume and any(map(_is_undone, used))
+
+
+def _is_undone(publication: PublicationId) -> bool:
+    resume = ask_sync(GetResume(publication.name, publication.version))
+    return resume is not None and resume.number > publication.number

@@ -17,6 +17,7 @@ from runtime import (
     WeightReceiver,
     WeightSender,
 )
+from runtime.base import weight_versions
 from runtime.calls import work_origins
 from runtime.datasets.rollouts import collector, ranks
 from runtime.datasets.rollouts.loop import rollouts
@@ -135,11 +136,11 @@ def resume_behind_a_backlog(job, reader_name, last_version):
     """Put step 4 at `last_version`, go back to 3, and put step 4 again. Return the reader's end."""
     reader = job[reader_name].run(DataQueue, "steps", is_master=True)
     publish(job, "trainer-1", job.open_sender("trainer-1", {}, ranks=[1]), last_version)
-    job["trainer-1"].run(lambda: DataQueue("steps").put(4, version=last_version))
+    job["trainer-1"].run(lambda: DataQueue("steps").put(4, version=4))
     job.kill("trainer-1")
     sender = job.open_sender("trainer-0", {}, ranks=[0])
     publish(job, "trainer-0", sender, 3)
-    job["trainer-0"].run(lambda: DataQueue("steps").put(4, version=3))
+    job["trainer-0"].run(lambda: DataQueue("steps").put(4, version=4))
     return reader, sender
 
 
@@ -224,6 +225,54 @@ def test_a_controllers_calls_do_not_carry_the_origin_of_its_samples(job):
     job["far-0"].run(samples.get)
     assert work_origins.find_work_origins()["policy"].publication.version == 4
     assert work_origins.list_passed_on(()) == ()
+
+
+def test_a_controller_may_ask_ahead_once_a_call_has_got_the_resumed_version(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    start_engine(job)
+    metrics = job["far-0"].run(DataQueue, "metrics", is_master=True)
+    publish(job, "trainer-0", sender, 4)
+    DataQueue("metrics").put({"loss": 0.5})
+    job["far-0"].run(metrics.get)
+    assert call(job, "far-0", 4).result(WAIT_S) == 4
+    assert work_origins.list_passed_on(())
+    publish(job, "trainer-0", sender, 1)
+    assert call(job, "far-0", 1).result(WAIT_S) == 1
+    assert not work_origins.list_passed_on(())
+
+
+def test_a_resume_drops_the_samples_that_an_agent_has_made_with_undone_weights(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    start_engine(job)
+    samples = DataQueue("samples", is_master=True)
+    agents_end = job["far-0"].run(DataQueue, "samples")
+    for step, label in [(3, "kept"), (4, "undone"), (3, "resumed"), (4, "new")]:
+        publish(job, "trainer-0", sender, step)
+        version = call(job, "far-0").result(WAIT_S)
+        weight_versions.received.clear()  # The agent shares this process with the engine.
+        job["far-0"].run(agents_end.put, label, version=version)
+    assert samples.get(4, min_version=0) == ["kept", "resumed", "new"]
+
+
+def test_a_request_after_a_resume_waits_although_the_last_sample_was_undone(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    engine = Engine(job, "near-0", replica=[0])
+    samples = job["near-0"].run(DataQueue, "samples", is_master=True)
+    publish(job, "trainer-0", sender, 4)
+    engine.worker.run(samples.put, "undone", version=engine.update())
+    publish(job, "trainer-0", sender, 1)
+    engine.update()
+    with pytest.raises(Timeout):
+        engine.update(min_version=2, timeout=0.1)
+
+
+def test_the_loops_of_all_ranks_follow_a_resume(job):
+    sender = job.open_sender("trainer-0", {}, ranks=[0])
+    ranks = [Engine(job, name, replica=[0, 1]) for name in ("near-0", "near-1")]
+    for asked, published in [(3, 3), (4, 1), (2, 2)]:
+        updates = [rank.worker.start(rank.update, min_version=asked) for rank in ranks]
+        publish(job, "trainer-0", sender, published)
+        assert [update.result(WAIT_S) for update in updates] == [published] * 2
 
 
 def test_a_loop_repeats_a_round_that_has_fallen_between_the_resumes_of_two_policies(job):

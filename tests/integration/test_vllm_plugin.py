@@ -18,6 +18,10 @@ class Trainer:
     def publish(self, version, value, wait=None):
         self.tensors["weight"].fill_(value)
         return str(self.policy.publish(version, wait=wait))
+
+    @runtime.rpc
+    def put(self, step):
+        runtime.DataQueue("steps").put(step)
 """
 ENGINE = """
 import asyncio
@@ -58,6 +62,15 @@ class Rank:
         step = SimpleNamespace(scheduled_new_reqs=[])
         [answer] = self.llm.collective_rpc("execute_model", [step])
         return answer, self.llm.events
+
+    @runtime.rpc
+    def update_for_item(self):
+        is_first = runtime.current_worker().actor_info.rank == 0
+        [step] = runtime.DataQueue("steps").get() if is_first else [4]
+        try:
+            return self.policy.update(min_version=step)
+        except runtime.PeerLostError as error:
+            return str(error)
 
 
 class BlockingEngine:
@@ -269,6 +282,22 @@ def check_engine_with_a_worker_for_each_rank(publish):
     assert ranks.call("generate").result() == [(28, ["reset", "reset"])] * 2
 
 
+def check_resume(llm, publish):
+    steps = runtime.DataQueue("steps", is_master=True)
+    receiver = VllmWeightReceiver("policy", llm)
+    ranks = runtime.RoleGroup("rank")
+    publish(4, 40).result()
+    runtime.RoleGroup("trainer")[0].call("put", 4).result()
+    assert receiver.update() == 4
+
+    publish(3, 28).result()
+    assert (receiver.update(min_version=5), generate(llm)) == (3, [28, 28])
+    ranks.call("generate").result()
+    # Only the first rank reads the undone step.
+    assert all("was undone" in answer for answer in ranks.call("update_for_item").result())
+    assert [answer for answer, _ in ranks.call("generate").result()] == [28, 28]
+
+
 def check_wait_of_a_dead_caller():
     engine, trainer = runtime.RoleGroup("blocking")
     assert isinstance(trainer.call("ask_other_engine_and_die", 99).exception(), PeerLostError)
@@ -326,6 +355,7 @@ if __name__ == "__main__":
     check_async_engine(llm, publish)
     check_engines_of_a_role(publish)
     check_engine_with_a_worker_for_each_rank(publish)
+    check_resume(llm, publish)
     check_wait_of_a_dead_caller()
     check_server(llm, publish)
     check_other_engines(llm)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from runtime.base import weight_versions
 from runtime.base.weight_versions import PublicationId
-from runtime.calls.work_origins import WorkOrigin
+from runtime.base.work_origins import WorkOrigin
 from runtime.control.public import ask_sync
 from runtime.weights.control.messages import GetResume, Resume, VersionWait
 

@@ -17,8 +17,7 @@ from runtime import (
     WeightReceiver,
     WeightSender,
 )
-from runtime.base import weight_versions
-from runtime.calls import work_origins
+from runtime.base import weight_versions, work_origins
 from runtime.datasets.rollouts import collector, ranks
 from runtime.datasets.rollouts.loop import rollouts
 from runtime.weights.receive import shared_updates, update_waits

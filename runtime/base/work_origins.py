@@ -9,13 +9,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Any
 
+from runtime.base.waits import current_handler
 from runtime.base.weight_versions import ItemOrigin, PublicationId, UsedWeights
-from runtime.calls.handlers.handler_context import current_handler
-
-if TYPE_CHECKING:
-    from runtime.calls.handlers.incoming import IncomingCall
 
 
 @dataclass
@@ -42,7 +39,7 @@ _Origins = dict[str, WorkOrigin]
 
 taken: _Origins = {}
 """The origins of the items that any thread or task has taken last, by the weights' names."""
-_taken_here = ContextVar[tuple["IncomingCall | None", _Origins]]("taken_here", default=(None, {}))
+_taken_here = ContextVar[tuple[Any, _Origins]]("taken_here", default=(None, {}))
 """The same for this thread or task, with the handler in which it has taken them."""
 
 

@@ -20,11 +20,14 @@ RECORD = bytes.fromhex("000000000000000029039807d8ea82a2")
 def read(path, data, format, **options):
     if data is not None:
         path = path / "file"
+        # Make a new file, since ext4 waits for the disk when one is rewritten in place.
+        path.unlink(missing_ok=True)
         path.write_bytes(data)
     DatasetRegistry().register("d", path, format, shard_size=2, **options)
     return list(ShardedDataset("d"))
 
 
+@pytest.mark.timeout(300)  # It registers 300 files, on a disk that other tests keep busy.
 @given(
     st.lists(st.text('aü😀,;\t"\n\u2028 ', max_size=6), min_size=3, max_size=7),
     st.sampled_from(",;\t|"),

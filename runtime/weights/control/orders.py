@@ -17,10 +17,7 @@ def give_orders(weights: Weights, roster: Roster, names: Iterable[str], now: flo
     """Answer those of the named replicas that wait for an order, and need not wait any longer."""
     giver = _OrderGiver(weights, roster, now)
     effects: list[Effect] = []
-    newest = weights.publications.newest
     for name in list(names):
-        if newest is not None and name in weights.needs:
-            effects += replicas.end_undone_waits(weights, weights.replicas[name], newest.version)
         if name in weights.needs:
             effects += giver.serve(weights.replicas[name], weights.needs[name])
     return effects

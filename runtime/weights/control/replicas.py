@@ -5,7 +5,7 @@ from __future__ import annotations
 from runtime.control.state_machine import CallId, Effect, Fail
 from runtime.errors import MisuseError, PeerLostError, join_names
 from runtime.weights.control import attempts
-from runtime.weights.control.messages import AttemptReport, BeginUpdate, build_undone_error
+from runtime.weights.control.messages import AttemptReport, BeginUpdate
 from runtime.weights.control.records import ArrivedRank, Need, ReplicaRecord, Weights
 from runtime.weights.control.roster import Roster
 from runtime.weights.control.sender_lists import digest_texts
@@ -121,22 +121,11 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     weights.needs[replica.name] = need
 
 
-def end_undone_waits(weights: Weights, replica: ReplicaRecord, newest_version: int) -> list[Effect]:
-    """Drop each `min_version` that a resume has undone, or fail all ranks if work has named it.
-
-    The master decides this for a replica of several ranks, since only one may have seen the work.
-    """
-    resume = weights.publications.resume
-    for arrival in replica.arrivals.values():
-        wait = arrival.wait
-        if resume and wait and wait.version > newest_version and wait.is_undone_by(resume):
-            if wait.is_from_work:
-                error = build_undone_error(weights.name, wait.version)
-                return fail_arrivals(weights, replica, error)
-            arrival.min_version = None
-            arrival.wait = None
-            _record_need(weights, replica)
-    return []
+def drop_min_version(weights: Weights, replica: ReplicaRecord, worker: str) -> None:
+    """Let a rank take any version. All ranks of the replica must have arrived."""
+    replica.arrivals[worker].min_version = None
+    replica.arrivals[worker].wait = None
+    _record_need(weights, replica)
 
 
 def _list_overlapping_replicas(weights: Weights, workers: tuple[str, ...]) -> list[ReplicaRecord]:

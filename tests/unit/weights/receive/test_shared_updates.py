@@ -297,6 +297,47 @@ def test_a_loop_repeats_a_round_that_has_fallen_between_the_resumes_of_two_polic
         play(10, timeout=0.1)
 
 
+@pytest.mark.parametrize("is_waiting", [False, True], ids=["resume first", "wait first"])
+def test_all_ranks_repeat_a_round_that_one_has_put_between_two_resumes(job, is_waiting):
+    names = ("white", "black")
+    senders = [job.open_sender("trainer-0", make_weights(0), name, ranks=[0]) for name in names]
+    receivers = {
+        worker: [job.open_receiver(worker, make_weights(0), name, replica=[0, 1]) for name in names]
+        for worker in ("near-0", "near-1")
+    }
+    samples = job["near-0"].run(DataQueue, "samples", is_master=True)
+
+    def play(worker, last_version):
+        white, black = receivers[worker]
+        version = white.update(last_version + 1, WAIT_S)
+        return version, black.update()
+
+    def start_round(last_version):
+        first = job["near-0"].start(play, "near-0", last_version)
+        wait_until(lambda: receivers["near-0"][0]._updates._running)
+        weight_versions.last_put_weights.clear()  # The ranks share this process.
+        return first, job["near-1"].start(play, "near-1", last_version)
+
+    def finish_round(rounds):
+        [versions] = {each.result(WAIT_S) for each in rounds}
+        job["near-0"].run(samples.put, versions, version=versions[0])
+
+    for sender in senders:
+        sender.publish(15)
+    finish_round(start_round(14))
+    senders[0].publish(10)
+    finish_round(start_round(15))
+    if is_waiting:
+        rounds = start_round(10)
+        wait_until(lambda: receivers["near-1"][0]._updates._running)
+        senders[1].publish(10)
+    else:
+        senders[1].publish(10)
+        rounds = start_round(10)
+    finish_round(rounds)
+    assert job["near-0"].run(samples.get, 3, min_version=0) == [(10, 10)]
+
+
 def test_a_loop_follows_a_resume_after_a_transfer_has_broken_off(job):
     def load(batch):
         if batch[0][1][0] == 4:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import IncomingCall
 from runtime.errors import Timeout
 from runtime.weights.forward_passes import is_in_forward_pass
 from runtime.weights.receive import loop_pause
+from runtime.weights.receive.half_written import HalfWrittenGuard
 from runtime.weights.receive.loop_pause import RequestPause
 from runtime.weights.receive.thread_clocks import Patience, ThreadClocks
 from runtime.weights.receive.update_waits import UpdateWaiter
@@ -72,26 +74,39 @@ class RequestThreads:
         # begun meanwhile is awaited during the pause, and that wait holds up all requests.
         self._patience = self._patience.limit_polling(0)
 
-    def wait_in_pause(self, pause: RequestPause, weights: Weights) -> None:
-        """Wait until all work has ended, or only waits. The pause lets no further work begin."""
+    @contextmanager
+    def keep_out(
+        self, pause: RequestPause, weights: Weights, guard: HalfWrittenGuard
+    ) -> Iterator[None]:
+        """Enter a `with` block once all work has ended, or only waits outside of a forward pass."""
         started_at = time.monotonic()
+        while True:
+            has_ended = self._wait_until_quiet(pause, started_at)
+            # Hold back the threads that are left, since they may wake up during the transfer.
+            with nullcontext() if has_ended else guard.hold(weights):
+                # Check the stacks too. A thread may be idle inside a forward pass, as when it waits
+                # for another process.
+                if not is_in_forward_pass(weights):
+                    if not has_ended and self.next_patience is None:
+                        self.next_patience = self._clocks.shorten(self._patience)
+                    loop_pause.wait_for_gpu()
+                    yield
+                    return
+            self._check_timeout(started_at)
+
+    def _wait_until_quiet(self, pause: RequestPause, started_at: float) -> bool:
+        """Return True once all work has ended, or False once it only waits."""
         while True:
             # Sleep first, so that a pool has time to start work that it was just given.
             loop_pause.sleep_between_looks(self._waiter, started_at)
             threads = loop_pause.find_loop_threads(pause.list_running_loops())
             threads.update(self._work.find())
-            has_ended = not threads and not pause.has_known_work()
-            if not has_ended and not self._clocks.is_sample_due:
-                continue
-            is_quiet = has_ended or self._clocks.are_idle(threads, self._patience)
-            # Check the stacks too. A thread may be idle inside a forward pass, as when it waits for
-            # another process.
-            if is_quiet and not is_in_forward_pass(weights):
-                break
-            self._check_timeout(started_at)
-        if not has_ended and self.next_patience is None:
-            self.next_patience = self._clocks.shorten(self._patience)
-        loop_pause.wait_for_gpu()
+            if not threads and not pause.has_known_work():
+                return True
+            if self._clocks.is_sample_due:
+                if self._clocks.are_idle(threads, self._patience):
+                    return False
+                self._check_timeout(started_at)
 
     def _check_timeout(self, started_at: float) -> None:
         # Even with `timeout=0`, allow enough time to find out that a thread is only waiting.

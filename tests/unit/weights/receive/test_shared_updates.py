@@ -1,6 +1,7 @@
 """Give each request the weights that its caller expects, also with late senders and resumes."""
 
 import asyncio
+import threading
 from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
@@ -435,6 +436,43 @@ def test_a_half_written_model_answers_nothing(job, wrap, pause_mode):
     assert trained(1) == 1
     publish(job, "trainer-0", sender, 2)
     assert model(job["near-0"].run(receiver.update)) == 2
+
+
+@pytest.mark.parametrize("breaks_off", [False, True])
+def test_a_thread_that_wakes_during_an_in_flight_update_sees_no_half_written_model(job, breaks_off):
+    is_at_tool, tool_has_answered, has_computed = (threading.Event() for _ in range(3))
+
+    class Model(torch.nn.Module):
+        layers = (0, 0)
+
+        def forward(self):
+            has_computed.set()
+            return self.layers
+
+        def load_weights(self, batch):
+            self.layers = (1, 0)
+            tool_has_answered.set()
+            has_computed.wait(0.3)
+            if breaks_off:
+                raise MemoryError
+            self.layers = (1, 1)
+
+    def generate():
+        is_at_tool.set()
+        tool_has_answered.wait(WAIT_S)
+        return model()
+
+    model = Model()
+    publish(job, "trainer-0", job.open_sender("trainer-0", {}, ranks=[0]), 1)
+    receiver = job.open_receiver("near-0", load=model.load_weights, replica=[0], pause_mode="keep")
+    job["near-0"].export("generate", generate)
+    request = call(job, "trainer-0")
+    assert is_at_tool.wait(WAIT_S)
+    with pytest.raises(MemoryError) if breaks_off else nullcontext():
+        receiver.update()
+    with pytest.raises(PeerLostError, match="half written") if breaks_off else nullcontext():
+        assert request.result(WAIT_S) == (1, 1)
+    assert not model._forward_pre_hooks
 
 
 @pytest.fixture

@@ -70,6 +70,12 @@ class WriterInThread(WriterInTask):
     def setup(self):
         threading.Thread(target=write_slowly, daemon=True).start()
 
+class WriterAfterToThread(WriterInTask):
+    async def write(self):
+        rows = await asyncio.to_thread(list, DataQueue("rows", is_master=True))
+        await asyncio.sleep(0.3)
+        print("rows:", len(rows))
+
 def write_while_another_queue_is_awaited():
     async def write():
         waiting = asyncio.create_task(DataQueue("logs", is_master=True).get_async())
@@ -192,7 +198,8 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("WriterInTask", SERVICE, "fill", ""),
         ("WriterInThread", SERVICE, "fill", ""),
         ("write_while_another_queue_is_awaited", SERVICE, "fill", ""),
-        # In these two, a wait for the reader would outlast the job's timeout.
+        # In these three, a wait for the reader would outlast the job's timeout.
+        ("WriterAfterToThread", SERVICE, "fill", ""),
         ("go_on_to_another_queue", SERVICE, "fill", ""),
         ("read_and_meet", SERVICE, "fill", ""),
         ("read_through_a_kill", SERVICE, "fill", ""),

@@ -292,15 +292,19 @@ class Checks:
         self.expect_same_answer("after a deep sleep")
 
     def check_unfit_weights(self):
-        refusals = {"without-v": "qkv_proj", "without-norm": "model.norm", "untied": "ties"}
+        refusals = {
+            "without-v": "qkv_proj",
+            "without-norm": "model.norm",
+            "untied": "ties",
+            "extra-bias": "model.norm.bias",
+        }
         for name, text in refusals.items():
             self.trainer.call("publish_variant", name).result()
             self.expect_error(name, self.rollout.call("update", name), text)
-        for version, name in enumerate(["without-head", "extra-bias"], start=5):
-            self.train(version)
-            self.trainer.call("publish_variant", name).result()
-            self.update(name)
-            self.expect_same_answer(name)
+        self.train(5)
+        self.trainer.call("publish_variant", "without-head").result()
+        self.update("without-head")
+        self.expect_same_answer("without-head")
 
     def check_mixed_weights_are_not_used(self):
         self.expect_error("half-way", self.rollout.call("update", "without-v"))

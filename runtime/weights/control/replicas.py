@@ -121,10 +121,11 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     weights.needs[replica.name] = need
 
 
-def drop_min_version(weights: Weights, replica: ReplicaRecord, worker: str) -> None:
-    """Let a rank take any version. All ranks of the replica must have arrived."""
-    replica.arrivals[worker].min_version = None
-    replica.arrivals[worker].wait = None
+def drop_min_versions(weights: Weights, replica: ReplicaRecord, workers: set[str]) -> None:
+    """Let these ranks take any version. All ranks of the replica must have arrived."""
+    for worker in workers:
+        replica.arrivals[worker].min_version = None
+        replica.arrivals[worker].wait = None
     _record_need(weights, replica)
 
 

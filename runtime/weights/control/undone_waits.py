@@ -18,35 +18,37 @@ from runtime.weights.control.records import ReplicaRecord, Weights
 _AllWeights = Mapping[str, Weights]
 
 
-def has_to_end(all_weights: _AllWeights, wait: VersionWait) -> bool:
+def should_end_wait(all_weights: _AllWeights, wait: VersionWait) -> bool:
     """Return whether a wait must end without its version."""
-    return _is_undone(all_weights, wait) or _has_to_repeat_round(all_weights, wait)
+    return _is_wait_undone(all_weights, wait) or _must_repeat_step(all_weights, wait)
 
 
-def end_in_all_ranks(
+def end_waits_of_replica(
     all_weights: _AllWeights, weights: Weights, replica: ReplicaRecord
 ) -> list[Effect]:
-    """Drop each `min_version` that has to end, or fail all ranks if work has named an undone one.
+    """Drop each undone `min_version`. If a call or an item has named it, fail all ranks instead.
 
     The ranks cannot decide this alone, since only one may have taken the work or put the samples.
     """
     if replica.name not in weights.needs:
         return []
     waits = {worker: each.wait for worker, each in replica.arrivals.items() if each.wait}
-    repeats_round = any(_has_to_repeat_round(all_weights, wait) for wait in waits.values())
+    undone = {worker for worker, wait in waits.items() if _is_wait_undone(all_weights, wait)}
     for worker, wait in waits.items():
-        is_undone = _is_undone(all_weights, wait)
-        if is_undone and wait.is_from_work:
+        if worker in undone and wait.is_from_work:
             error = build_undone_error(weights.name, wait.version)
             return replicas.fail_arrivals(weights, replica, error)
-        if is_undone or (repeats_round and wait.wants_next):
-            replicas.drop_min_version(weights, replica, worker)
+
+    if any(_must_repeat_step(all_weights, wait) for wait in waits.values()):
+        undone |= {worker for worker, wait in waits.items() if wait.wants_next}
+    if undone:
+        replicas.drop_min_versions(weights, replica, undone)
     return []
 
 
-def _is_undone(all_weights: _AllWeights, wait: VersionWait) -> bool:
+def _is_wait_undone(all_weights: _AllWeights, wait: VersionWait) -> bool:
     """Return whether the version was chosen before a resume, and is undone by it."""
-    resume = _find_resume_below(all_weights, wait.known.name, wait.version)
+    resume = _find_resume_unless_reached(all_weights, wait.known.name, wait.version)
     if resume is None:
         return False
     # A version beyond these was still to come before the resume, so it is awaited.
@@ -54,24 +56,26 @@ def _is_undone(all_weights: _AllWeights, wait: VersionWait) -> bool:
     return 0 < wait.known.number < resume.number and wait.version <= last_undone
 
 
-def _has_to_repeat_round(all_weights: _AllWeights, wait: VersionWait) -> bool:
+def _must_repeat_step(all_weights: _AllWeights, wait: VersionWait) -> bool:
     """Return whether a loop's last items were dropped for another policy's undone weights.
 
     Policies resume one after the other. If the loop has made its items in between, the trainer
     still waits for those, and will not publish the next version.
     """
-    resume = _find_resume_below(all_weights, wait.known.name, wait.version)
+    resume = _find_resume_unless_reached(all_weights, wait.known.name, wait.version)
     if resume is None or resume.number != wait.known.number:
         return False
-    return any(_was_undone(all_weights, publication) for publication in wait.last_put_weights)
+    return any(
+        _is_publication_undone(all_weights, publication) for publication in wait.last_put_weights
+    )
 
 
-def _was_undone(all_weights: _AllWeights, publication: PublicationId) -> bool:
-    resume = _find_resume_below(all_weights, publication.name, publication.version)
+def _is_publication_undone(all_weights: _AllWeights, publication: PublicationId) -> bool:
+    resume = _find_resume_unless_reached(all_weights, publication.name, publication.version)
     return resume is not None and resume.number > publication.number
 
 
-def _find_resume_below(all_weights: _AllWeights, name: str, version: int) -> Resume | None:
+def _find_resume_unless_reached(all_weights: _AllWeights, name: str, version: int) -> Resume | None:
     """Return the last resume of the weights `name`, unless they have reached `version` since."""
     if name not in all_weights:
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.handlers.incoming import IncomingCall
@@ -75,37 +75,42 @@ class RequestThreads:
         self._patience = self._patience.limit_polling(0)
 
     @contextmanager
-    def keep_out(
+    def wait_and_block(
         self, pause: RequestPause, weights: Weights, guard: HalfWrittenGuard
     ) -> Iterator[None]:
         """Enter a `with` block once all work has ended, or only waits outside of a forward pass."""
         started_at = time.monotonic()
-        while True:
-            has_ended = self._wait_until_quiet(pause, started_at)
-            # Hold back the threads that are left, since they may wake up during the transfer.
-            with nullcontext() if has_ended else guard.hold(weights):
+        with ExitStack() as blocking:
+            while True:
+                idle_threads = self._wait_until_idle(pause, started_at)
+                if idle_threads:
+                    # Block the threads that are left, since they may wake up during the transfer.
+                    limit_s = self._waiter.stall_timeout_s
+                    blocking.enter_context(guard.block_threads(idle_threads, weights, limit_s))
                 # Check the stacks too. A thread may be idle inside a forward pass, as when it waits
                 # for another process.
                 if not is_in_forward_pass(weights):
-                    if not has_ended and self.next_patience is None:
-                        self.next_patience = self._clocks.shorten(self._patience)
-                    loop_pause.wait_for_gpu()
-                    yield
-                    return
-            self._check_timeout(started_at)
+                    break
+                blocking.close()
+                self._check_timeout(started_at)
 
-    def _wait_until_quiet(self, pause: RequestPause, started_at: float) -> bool:
-        """Return True once all work has ended, or False once it only waits."""
+            if idle_threads and self.next_patience is None:
+                self.next_patience = self._clocks.shorten(self._patience)
+            loop_pause.wait_for_gpu()
+            yield
+
+    def _wait_until_idle(self, pause: RequestPause, started_at: float) -> set[int]:
+        """Wait until all work has ended or only waits, and return the threads that are left."""
         while True:
             # Sleep first, so that a pool has time to start work that it was just given.
             loop_pause.sleep_between_looks(self._waiter, started_at)
             threads = loop_pause.find_loop_threads(pause.list_running_loops())
             threads.update(self._work.find())
             if not threads and not pause.has_known_work():
-                return True
+                return threads
             if self._clocks.is_sample_due:
                 if self._clocks.are_idle(threads, self._patience):
-                    return False
+                    return threads
                 self._check_timeout(started_at)
 
     def _check_timeout(self, started_at: float) -> None:

@@ -18,9 +18,13 @@ from runtime.weights.control.records import ReplicaRecord, Weights
 _AllWeights = Mapping[str, Weights]
 
 
-def should_end_wait(all_weights: _AllWeights, wait: VersionWait) -> bool:
-    """Return whether a wait must end without its version."""
-    return _is_wait_undone(all_weights, wait) or _must_repeat_step(all_weights, wait)
+def select_ended(all_weights: _AllWeights, waits: list[VersionWait]) -> list[VersionWait]:
+    """Return the waits that must end without their versions."""
+    return [
+        wait
+        for wait in waits
+        if _is_wait_undone(all_weights, wait) or _must_repeat_step(all_weights, wait)
+    ]
 
 
 def end_waits_of_replica(

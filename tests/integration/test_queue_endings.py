@@ -72,9 +72,21 @@ class WriterInThread(WriterInTask):
 
 class WriterAfterToThread(WriterInTask):
     async def write(self):
-        rows = await asyncio.to_thread(list, DataQueue("rows", is_master=True))
+        self.heartbeat = asyncio.create_task(asyncio.sleep(600))
+        [rows] = await asyncio.gather(asyncio.to_thread(list, DataQueue("rows", is_master=True)))
         await asyncio.sleep(0.3)
         print("rows:", len(rows))
+
+class WriterBeforeAnotherReader(WriterInTask):
+    async def write(self):
+        queue = DataQueue("rows", is_master=True)
+        rows = await queue.get_async(19, min_size=19)
+        rows += await asyncio.create_task(self.read(queue))
+        await asyncio.sleep(0.3)
+        print("rows:", len(rows))
+
+    async def read(self, queue):
+        return await queue.get_async()
 
 def write_while_another_queue_is_awaited():
     async def write():
@@ -197,6 +209,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("write_beside_a_waiting_task", SERVICE, "fill_and_leave_open", ""),
         ("WriterInTask", SERVICE, "fill", ""),
         ("WriterInThread", SERVICE, "fill", ""),
+        ("WriterBeforeAnotherReader", SERVICE, "fill", ""),
         ("write_while_another_queue_is_awaited", SERVICE, "fill", ""),
         # In these three, a wait for the reader would outlast the job's timeout.
         ("WriterAfterToThread", SERVICE, "fill", ""),

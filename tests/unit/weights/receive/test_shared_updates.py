@@ -298,6 +298,30 @@ def test_a_loop_repeats_a_round_that_has_fallen_between_the_resumes_of_two_polic
         play(10, timeout=0.1)
 
 
+def test_a_loop_repeats_a_step_whose_first_policy_is_from_before_the_resume(job):
+    names = ("white", "black", "judge")
+    senders = [job.open_sender("trainer-0", make_weights(0), name, ranks=[0]) for name in names]
+    receivers = [job.open_receiver("trainer-0", make_weights(0), name) for name in names]
+    samples = DataQueue("samples", is_master=True)
+
+    for sender in senders:
+        sender.publish(5)
+    versions = [receiver.update() for receiver in receivers]
+    senders[0].publish(6)
+    versions[0] = receivers[0].update(6)
+    for sender in senders:
+        sender.publish(3)
+    versions[1:] = [receiver.update(6, WAIT_S) for receiver in receivers[1:]]
+    samples.put(versions, version=6)
+
+    versions = [each.update(each.version + 1, WAIT_S) for each in receivers]
+    samples.put(versions, version=3)
+    assert samples.get(2, min_version=0) == [[3, 3, 3]]
+    for receiver in receivers:
+        with pytest.raises(Timeout):
+            receiver.update(4, timeout=0.1)
+
+
 @pytest.mark.parametrize("is_waiting", [False, True], ids=["resume first", "wait first"])
 def test_all_ranks_repeat_a_round_that_one_has_put_between_two_resumes(job, is_waiting):
     names = ("white", "black")

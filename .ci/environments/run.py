@@ -36,7 +36,7 @@ class Recipe(NamedTuple):
 
 RECIPES = {
     "oldest": Recipe(
-        python="3.11",
+        python="3.12",
         resolution="lowest-direct",
         conda_torch="2.5",
         # torchao needs a newer torch. The other two would lift pyarrow above its floor.
@@ -45,7 +45,7 @@ RECIPES = {
         limits=("cryptography>=50",),
     ),
     # With awscrt, boto3 signs requests and reads their bodies in another way.
-    "newest": Recipe(python="3.12", added=("botocore[crt]",)),
+    "newest": Recipe(python="3.15", added=("botocore[crt]",)),
     # From 2.15 on, torch has another backend for NCCL. This keeps the old one under test.
     "python314": Recipe(python="3.14", limits=("torch<2.15",)),
 }

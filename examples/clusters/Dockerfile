@@ -2,8 +2,8 @@
 #
 #     docker build -f examples/clusters/Dockerfile -t registry.example.com/train:1 .
 #
-# Any image with Python 3.11 or newer can be the base. It needs no ssh, Slurm or MPI.
-FROM python:3.12-slim
+# Any image with Python 3.12 or newer can be the base. It needs no ssh, Slurm or MPI.
+FROM python:3.14-slim
 
 # NCCL needs the verbs libraries for RDMA, and torch.compile needs a compiler. A base image
 # that has them keeps its own versions.

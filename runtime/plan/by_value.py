@@ -20,7 +20,7 @@ from contextlib import suppress
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from types import CellType, CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, TypeAliasType
 
 import cloudpickle
 
@@ -33,7 +33,6 @@ from runtime.plan.code import (
     resolvers,
     sources,
     tensorclasses,
-    type_statements,
     variables,
 )
 from runtime.plan.code.arrivals import Arrival, Edition, FunctionHeader
@@ -83,7 +82,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         kind: Any = type(value)
         if kind is FunctionType or issubclass(kind, type):
             return self._reduce_definition(value)
-        if kind is type_statements.ALIAS_TYPE and self._is_pickled_by_name(value):
+        if kind is TypeAliasType and self._is_pickled_by_name(value):
             return self._reduce_by_name(value.__module__, value.__name__)
         reducer = reducers.find_reducer(kind)
         if reducer is not None:

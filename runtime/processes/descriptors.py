@@ -41,7 +41,7 @@ def receive(link: socket.socket) -> int | None:
     Return None if none was sent, the link is closed, or this process has too many open files.
     """
     fds = array.array("i")
-    # Call `recvmsg` directly, since in Python 3.11 `socket.recv_fds` ignores its flags.
+    # Call `recvmsg` directly, since `socket.recv_fds` ignores its flags.
     _, attached, _, _ = link.recvmsg(1, socket.CMSG_LEN(fds.itemsize), socket.MSG_CMSG_CLOEXEC)
     for _, _, data in attached:
         fds.frombytes(data)

@@ -33,7 +33,7 @@ from runtime.wire.gpu_copies import GpuBytes
 _BUFFER_ALIGNMENT = 64
 _PROT_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 
-# The `mmap` module of Python 3.11 does not define these constants.
+# The `mmap` module of Python 3.12 does not define these constants.
 _MAP_NORESERVE = 0x4000
 _MAP_FIXED = 0x10
 _MADV_COLLAPSE = 25

@@ -41,9 +41,8 @@ _GPU_MODES = {
 }
 """The `GpuMode` that `encode` uses, indexed first by `wait_for_gpu` and then by `for_staging`."""
 
-# Pack with msgspec's function, which keeps no buffer between calls. A shared `msgpack.Packer` is
-# half filled while it raises an error. On Python 3.11 that error can start the garbage collector,
-# and a finalizer or another thread would then get those bytes in front of its own value.
+# Pack with msgspec's function, which keeps no buffer between calls. So threads and finalizers
+# can share it, unlike a `msgpack.Packer`.
 _pack = msgspec.msgpack.encode
 _PACK_ERRORS = (OverflowError, UnicodeEncodeError, msgspec.EncodeError)
 """What `_pack` raises for a huge int, a str with a surrogate, and a str of 4 GiB or more."""

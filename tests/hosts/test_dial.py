@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from runtime.base.pythons import OWN_VERSION
 from runtime.launcher.connections.ssh import build_remote_command, parse_marker
 from tests.support import processes
 from tests.support.hosts import Hosts
@@ -181,7 +182,7 @@ def test_every_host_that_cannot_be_used_is_named_with_its_reason_all_at_once(
         "locked": "no key opens it (nobody-of-that-name@host2: Permission denied",
         "bare": "has no interpreter /no/such/python",
         "file": f"cannot run its interpreter {no_program}",
-        "older": f"python 3.10.1 there ({older}), but 3.11 here",
+        "older": f"python 3.10.1 there ({older}), but {OWN_VERSION} here",
         "host2": "no such file or directory: /tmp/only-here; no such file or directory: train.py",
         "host3": (
             f"torch 2.0.1 there, but {metadata.version('torch')} here; no such file or directory: "

@@ -127,7 +127,6 @@ def test_under_another_launcher_sighup_is_a_request_once_the_program_checks():
         request.mark_watched()
         signal.raise_signal(signal.SIGHUP)
         assert request.is_requested
-        # Wait for the thread that sets the event. Python 3.11.2 may crash if it starts at the exit.
         assert request.event.wait(50)
         request.uninstall()
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_DFL

@@ -1,33 +1,40 @@
 """Make a virtual environment once, however many processes ask for it at the same time.
 
 `python tests/support/venvs.py FOLDER EXTRA` installs this package there, with an extra. The
-environments of `tox.ini` share one that way, because torch takes a gigabyte.
+environments of `tox.ini` share two that way, because torch takes gigabytes.
 """
 
 import fcntl
 import hashlib
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+MICROMAMBA_CREATE = ["micromamba", "create", "--yes", "--override-channels", "-c", "conda-forge"]
+# The stand-in GPU needs this CPU build of torch, which PyPI lacks. verl needs this Python.
+CONDA_PACKAGES = ("python=3.12", "pytorch=2.13.0=cpu_mkl*", "pip")
 
 
-def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> None:
-    """Run `pip install` in the environment `folder`, unless that was done with the same inputs."""
+def install(
+    folder: Path, arguments: Sequence[str], inputs: Sequence[Path], from_conda: Sequence[str] = ()
+) -> None:
+    """Run `pip install` in the environment `folder`, unless that was done with the same inputs.
+
+    A new environment has this Python, unless `from_conda` names its packages from conda-forge.
+    """
     prefix = f"installed-{_hash(b''.join(file.read_bytes() for file in inputs))}"
     receipt = folder / f"{prefix}-{_hash(repr(list(arguments)).encode())}"
 
-    folder.mkdir(parents=True, exist_ok=True)
-    with open(folder / "lock", "w") as lock:
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with open(folder.with_name(f"{folder.name}.lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if receipt.exists():
             return
         print(f"installing {arguments[-1]} in {folder}", flush=True)
         if not (folder / "bin" / "pip").exists():
-            subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+            _create(folder, from_conda)
         # Most modules of torch are never imported. Python compiles the others on first use.
         pip = [folder / "bin" / "python", "-m", "pip", "install", "--no-compile"]
         subprocess.run([*pip, *arguments], check=True)
@@ -39,12 +46,20 @@ def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> N
         receipt.touch()
 
 
+def _create(folder: Path, from_conda: Sequence[str]) -> None:
+    if from_conda:
+        subprocess.run([*MICROMAMBA_CREATE, "--quiet", "--prefix", folder, *from_conda], check=True)
+    else:
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+
+
 def _add_start_hook(folder: Path) -> None:
     """Have the environment's Python import `collect_rarely.py` at its start, if a variable says so.
 
     A `sitecustomize` would not do, since many tests give their children a PYTHONPATH of their own.
     """
-    packages = Path(sysconfig.get_path("purelib", "venv", vars={"base": folder}))
+    # Resolve the paths, since conda adds a second name for the folder of its Python.
+    [packages] = {path.resolve() for path in folder.glob("lib/python*/site-packages")}
     for name in ("collect_rarely.py", "collect_rarely.pth"):
         link = packages / name
         link.unlink(missing_ok=True)
@@ -58,8 +73,9 @@ def _hash(data: bytes) -> str:
 def install_project(folder: Path, extra: str) -> None:
     constraints = ROOT / "constraints.txt"
     arguments = ["--constraint", str(constraints), "--editable", f"{ROOT}[{extra}]"]
-    install(folder, arguments, inputs=[constraints, ROOT / "pyproject.toml"])
+    from_conda = CONDA_PACKAGES if extra == "test" else ()
+    install(folder, arguments, [constraints, ROOT / "pyproject.toml"], from_conda)
 
 
 if __name__ == "__main__":
-    install_project(Path(sys.argv[1]), sys.argv[2])
+    install_project(Path(sys.argv[1]).absolute(), sys.argv[2])

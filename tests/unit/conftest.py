@@ -55,7 +55,7 @@ def usual_huge_pages(monkeypatch):
 
 
 def pytest_ignore_collect(collection_path):
-    """Leave out a file such as `test_aliases_py312.py` on a Python that is older than it names."""
+    """Leave out a file such as `test_aliases_py314.py` on a Python that is older than it names."""
     match = re.fullmatch(r"test_.*_py3(\d+)\.py", collection_path.name)
     if match and sys.version_info < (3, int(match[1])):
         return True

@@ -32,7 +32,7 @@ def explain_unwatched(worker: InspectedWorker) -> str:
     if find_watched_python(worker) is worker:
         return (
             f"{name} runs no Python that can be watched so far, so a hang of it would not be "
-            "noticed. That needs Python 3.11 or newer, without -I, -E or -S, and a script that "
+            "noticed. That needs Python 3.12 or newer, without -I, -E or -S, and a script that "
             "extends $PYTHONPATH. If the script has a default or a test for that variable, set it "
             "before the launch"
         )

@@ -112,15 +112,12 @@ _REDUCERS_BY_TYPE: dict[type, Reducer] = {
     object: _reduce_sentinel,
     MethodType: modules.reduce_method,
     BuiltinMethodType: modules.reduce_method,
+    typing.TypeAliasType: type_statements.reduce_alias,
+    typing.TypeVar: type_statements.reduce_parameter,
+    typing.TypeVarTuple: type_statements.reduce_parameter,
+    typing.ParamSpec: type_statements.reduce_parameter,
+    typing.ParamSpecArgs: _reduce_part_of_param_spec,
+    typing.ParamSpecKwargs: _reduce_part_of_param_spec,
 }
-if type_statements.ALIAS_TYPE is not None:
-    _REDUCERS_BY_TYPE |= {
-        type_statements.ALIAS_TYPE: type_statements.reduce_alias,
-        typing.TypeVar: type_statements.reduce_parameter,
-        typing.TypeVarTuple: type_statements.reduce_parameter,
-        typing.ParamSpec: type_statements.reduce_parameter,
-        typing.ParamSpecArgs: _reduce_part_of_param_spec,
-        typing.ParamSpecKwargs: _reduce_part_of_param_spec,
-    }
 if lazy_annotations.ARE_LAZY:
     _REDUCERS_BY_TYPE[typing.ForwardRef] = lazy_annotations.reduce_forward_reference

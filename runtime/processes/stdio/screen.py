@@ -52,8 +52,7 @@ _INCOMPLETE_SEQUENCE = re.compile(rb"\x1b(?:\[[0-?]*)?\Z")
 _MAX_SEQUENCE_BYTES = 64
 _CONTROL = re.compile(
     rb"""
-      # Many states of a bar, which the next state replaces. The group must not be possessive,
-      # since Python before 3.11.5 ends such a match in the wrong place.
+      # Many states of a bar, which the next state replaces.
       \r (?P<old_states> (?: [^\r\n\x1b\x08]++ \r (?= [^\r\n\x1b\x08] ) ){%d,} )
       # A carriage return that does not end a line.
     | \r (?!\n)

@@ -43,7 +43,7 @@ def _start_watching():
 
 
 _restore_python_path()
-if _SPEC_FILE and sys.version_info >= (3, 11):
+if _SPEC_FILE and sys.version_info >= (3, 12):
     try:
         _start_watching()
     except Exception:  # noqa: BLE001, S110 - the program must run, and its agent warns the user

@@ -189,10 +189,9 @@ def _list_tasks() -> list[Any]:
         # There is no set of all tasks any more, so only the loops that are running can be found.
         return [task for loop in _find_running_loops() for task in asyncio.all_tasks(loop)]
 
-    name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
-    if not _TASK_STACKS.finds(asyncio.tasks, name):
+    if not _TASK_STACKS.finds(asyncio.tasks, "_scheduled_tasks"):
         return []
-    all_tasks = getattr(asyncio.tasks, name)
+    all_tasks = asyncio.tasks._scheduled_tasks
     for _ in range(_COPY_ATTEMPTS):
         with suppress(RuntimeError):  # Another thread has added a task meanwhile.
             tasks = list(all_tasks)
@@ -230,11 +229,10 @@ def _list_awaited_futures(task: Any) -> list[Any]:
     awaited = getattr(task, "_fut_waiter", None)
     futures = [awaited, *getattr(awaited, "_children", ())]  # A `gather` has children.
     for frame in _list_awaiting_frames(task)[:1]:
-        # asyncio's `wait`, `TaskGroup` and, before Python 3.12, `wait_for` await a plain future, so
-        # take the tasks from their local variables.
+        # asyncio's `wait` and `TaskGroup` await a plain future, so take the tasks from their local
+        # variables.
         if frame.f_code.co_filename.endswith(("/asyncio/tasks.py", "/asyncio/taskgroups.py")):
             variables = frame.f_locals
-            futures.append(variables.get("fut"))  # `wait_for`
             futures += variables.get("fs", ())  # `wait`
             futures += getattr(variables.get("self"), "_tasks", ())  # `TaskGroup`
     return futures

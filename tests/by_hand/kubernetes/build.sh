@@ -64,11 +64,11 @@ build_base_image() {
     run_buildah copy --quiet "$container" "$root" /
     run_buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin --env LANG=C.UTF-8 \
         --cmd "sleep infinity" "$container"
-    run_buildah commit --quiet --rm "$container" docker.io/library/python:3.12-slim
+    run_buildah commit --quiet --rm "$container" docker.io/library/python:3.14-slim
     rm -rf "$root"
 
     # Kubernetes needs an image that only sleeps, to hold the namespaces of each pod.
-    save_image docker.io/library/python:3.12-slim pause
+    save_image docker.io/library/python:3.14-slim pause
 }
 
 build_example_image() {

@@ -13,11 +13,10 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
-from types import CodeType, FrameType
+from types import CodeType
 from typing import Any
 
 import pytest
@@ -32,7 +31,6 @@ from runtime.transport.host import HostTransport
 from tests.unit.calls.support import Directory
 
 BYTECODES = {
-    (3, 11): {"blocking": 3771, "async": 4942},
     (3, 12): {"blocking": 3473, "async": 4506},
     (3, 13): {"blocking": 3542, "async": 4615},
     (3, 14): {"blocking": 3764, "async": 4919},
@@ -53,36 +51,19 @@ class Tracer:
         if code.co_filename != __file__:
             self.counts[code] = self.counts.get(code, 0) + 1
 
-    def trace(self, frame: FrameType, event: str, _argument: object) -> Any:
-        frame.f_trace_opcodes = True
-        if event == "opcode":
-            self.count(frame.f_code)
-        return self.trace
-
     @contextmanager
-    def watch(self, thread_runners: list[Callable[..., None]]) -> Iterator[None]:
-        """Count on all threads. Each of `thread_runners` runs a function on one of them."""
-        if sys.version_info >= (3, 12):
-            monitoring = sys.monitoring
-            tool = monitoring.PROFILER_ID
-            monitoring.use_tool_id(tool, __name__)
-            monitoring.register_callback(tool, monitoring.events.INSTRUCTION, self.count)
-            monitoring.set_events(tool, monitoring.events.INSTRUCTION)
-            try:
-                yield
-            finally:
-                monitoring.set_events(tool, 0)
-                monitoring.free_tool_id(tool)
-        else:
-            # The other threads end with the test, and so does their tracing.
-            for run_on_thread in thread_runners:
-                run_on_thread(partial(sys.settrace, self.trace))
-            earlier_trace = sys.gettrace()
-            sys.settrace(self.trace)
-            try:
-                yield
-            finally:
-                sys.settrace(earlier_trace)
+    def watch(self) -> Iterator[None]:
+        """Count on all threads."""
+        monitoring = sys.monitoring
+        tool = monitoring.PROFILER_ID
+        monitoring.use_tool_id(tool, __name__)
+        monitoring.register_callback(tool, monitoring.events.INSTRUCTION, self.count)
+        monitoring.set_events(tool, monitoring.events.INSTRUCTION)
+        try:
+            yield
+        finally:
+            monitoring.set_events(tool, 0)
+            monitoring.free_tool_id(tool)
 
 
 class Server:
@@ -157,8 +138,7 @@ def count_bytecodes(kind: str, folder: Path, loop: user_loop.UserLoop) -> list[C
         actor = RoleActor(directory.roles()["server"][0], caller)
         actor.ping().result()
         futures.run(asyncio.sleep(0), loop)  # Python 3.12 may crash if a thread starts later.
-        runners = [caller.mailbox.post, callee.mailbox.post, callee._sync_runner.submit, loop.post]
-        stack.enter_context(tracer.watch(runners))
+        stack.enter_context(tracer.watch())
         if kind == "blocking":
             call_blocking()
         else:

@@ -190,8 +190,7 @@ def shown_width(line: str) -> int:
     return sum(2 if east_asian_width(c) in "WF" else 0 if combining(c) else 1 for c in visible)
 
 
-# Unassigned characters are left out, since Python before 3.12 gives them a wrong width.
-_TEXT = st.text(st.characters(exclude_categories=["Cs", "Cn"]))
+_TEXT = st.text(st.characters(exclude_categories=["Cs"]))
 _FAILURE = st.builds(
     died,
     role=st.text("abc", min_size=1, max_size=60),

@@ -253,7 +253,6 @@ def test_a_finalizer_may_encode_while_msgpack_refuses_another_value(unpackable: 
     gc.callbacks.append(encode_as_a_finalizer)
     gc.set_threshold(1)
     try:
-        # Python 3.11 collects at an allocation, so some of these errors start a collection.
         encoded = [codec.encode(["abc", unpackable]) for _ in range(20)]
     finally:
         gc.set_threshold(*thresholds)

@@ -6,9 +6,9 @@ Any version of Python must be able to read this file.
 import os
 import sys
 
-if sys.version_info < (3, 11):  # noqa: UP036
+if sys.version_info < (3, 12):  # noqa: UP036
     raise ImportError(
-        "peer-runtime's `ray` needs Python 3.11 or newer, and " + sys.executable + " is older"
+        "peer-runtime's `ray` needs Python 3.12 or newer, and " + sys.executable + " is older"
     )
 
 _ROOT = os.path.abspath(os.path.join(__file__, "../../../../.."))

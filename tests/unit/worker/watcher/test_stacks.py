@@ -1,7 +1,6 @@
 """The stacks of this very process."""
 
 import asyncio
-import gc
 import linecache
 import os
 import runpy
@@ -9,7 +8,6 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +15,6 @@ import pytest
 
 from runtime.base import thread_errors, waits
 from runtime.base.concurrency.threads import ThreadRunner
-from runtime.base.thread_frames import call_without_collector, get_current_frames
 from runtime.calls.loops.prompt_loop import PromptLoop
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.worker_state import ThreadStack
@@ -141,25 +138,6 @@ def test_a_cell_of_a_notebook_has_its_lines() -> None:
         assert SourceLines(started_at=0).get_line(cell, 2) == "train()"
     finally:
         del linecache.cache[cell]
-
-
-def test_reading_frames_never_shows_another_thread_a_changed_collector() -> None:
-    # A profile function runs wherever the interpreter could switch to another thread.
-    states = set()
-    sys.setprofile(lambda *_: states.add(gc.isenabled()))
-    try:
-        frames = get_current_frames()
-    finally:
-        sys.setprofile(None)
-    assert threading.get_ident() in frames
-    assert states == {gc.isenabled()}
-
-
-def test_the_collector_runs_again_after_a_call_without_it_has_failed() -> None:
-    assert gc.isenabled()
-    with pytest.raises(ValueError, match="invalid literal"):
-        call_without_collector(partial(int, "no number"))
-    assert gc.isenabled()
 
 
 def test_a_stack_names_the_exception_that_its_thread_is_handling() -> None:

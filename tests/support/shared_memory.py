@@ -40,14 +40,13 @@ def is_private() -> bool:
 
 def list_names() -> frozenset[str]:
     """Return the names of the files that this process and its descendants have in /dev/shm."""
-    return frozenset(os.listdir(_SHM) if _is_private else ())
+    names = os.listdir(_SHM) if _is_private else ()
+    # Leave out the files of conda's OpenMP, since any process that is killed leaves one.
+    return frozenset(name for name in names if not name.startswith("__KMP_REGISTERED_LIB_"))
 
 
 def find_orphans(*, since: Collection[str]) -> set[str]:
-    """Return the names that are new, and that no living process maps or holds open.
-
-    A library may keep a file for as long as the test process lives, as conda's OpenMP does.
-    """
+    """Return the names that are new, and that no living process maps or holds open."""
     files = {}
     for name in list_names() - set(since):
         with contextlib.suppress(OSError):

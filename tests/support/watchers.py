@@ -5,14 +5,11 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from runtime.diagnosis.worker_state import Arrivals, Pulse, WorkerState
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.status import watcher_protocol
 from runtime.status.pulse import read_pulse
-
-T = TypeVar("T")
 
 TIMEOUT_S = 60.0
 
@@ -35,7 +32,7 @@ def fetch_arrivals(spec: WorkerSpec) -> list[Arrivals]:
     return watcher_protocol.decode_answer(answer, list[Arrivals])
 
 
-def wait_for(read: Callable[[], T], is_wanted: Callable[[T], object]) -> T:
+def wait_for[T](read: Callable[[], T], is_wanted: Callable[[T], object]) -> T:
     """Return the first value of `read` that is wanted."""
     deadline = time.monotonic() + TIMEOUT_S
     while not is_wanted(value := read()):

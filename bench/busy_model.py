@@ -12,11 +12,9 @@ from collections import Counter
 from collections.abc import Coroutine
 from itertools import count
 from selectors import SelectSelector
-from typing import Any, TypeVar
+from typing import Any
 
 from bench import busy_work as work
-
-T = TypeVar("T")
 
 
 class ModelledLoop:
@@ -103,7 +101,7 @@ class _VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._clock.now
 
 
-def run_in_virtual_time(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_in_virtual_time[T](coroutine: Coroutine[Any, Any, T]) -> T:
     with asyncio.Runner(loop_factory=_VirtualTimeLoop) as runner:
         return runner.run(coroutine)
 

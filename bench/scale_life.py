@@ -26,7 +26,7 @@ from bench.scale_cluster import Cluster
 from bench.scale_job import name_worker
 from bench.scale_loop import CpuTimeLoop
 from bench.scale_recorders import SLOW_RANK, SLOW_SHARE
-from runtime.base.messages import AnswerT, Request, decode_answer, encode
+from runtime.base.messages import Request, decode_answer, encode
 from runtime.base.version import VERSION
 from runtime.diagnosis.verdicts import Verdict
 from runtime.processes.channel import Channel, FrameKind
@@ -181,7 +181,7 @@ class Life:
                 return verdict
             await asyncio.sleep(_VERDICT_POLL_S)
 
-    async def _ask_as_command(self, request: Request[AnswerT]) -> AnswerT:
+    async def _ask_as_command[AnswerT](self, request: Request[AnswerT]) -> AnswerT:
         """Send a request to the agent's admin socket, and return the answer."""
         path = locate_admin_socket(self._assignment.job_dir)
         reader, writer = await asyncio.open_unix_connection(path)

@@ -16,7 +16,7 @@ from typing import Any
 from runtime.agent import peer_messages
 from runtime.api import run
 from runtime.base.logs import warn_once
-from runtime.base.messages import AnswerT, Request, decode_answer, encode
+from runtime.base.messages import Request, decode_answer, encode
 from runtime.base.user_program import ending, program
 from runtime.calls import context
 from runtime.calls.discovery.directory import PeerAddress
@@ -111,7 +111,7 @@ def get_agent_address(node: JobNode) -> PeerAddress:
     return PeerAddress(node.agent, node.address, "@agent", host=node.name)
 
 
-def ask_agent(agent: PeerAddress, request: Request[AnswerT]) -> AnswerT:
+def ask_agent[AnswerT](agent: PeerAddress, request: Request[AnswerT]) -> AnswerT:
     """Send one of the `peer_messages` to an agent, and wait for its answer."""
     arguments = (encode(request),)
 

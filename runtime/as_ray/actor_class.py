@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Mapping
 from types import FunctionType, SimpleNamespace
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from runtime.as_ray import placement, session, signatures
 from runtime.as_ray.actor_handle import ActorHandle, ActorOutline
@@ -17,12 +17,10 @@ from runtime.as_ray.refusals import refuse
 from runtime.as_ray.separate_arguments import separate_arguments
 from runtime.calls.method import is_generator_function
 
-T = TypeVar("T")
-
 _DEFAULT_ASYNC_CONCURRENCY = 1000
 
 
-class ActorClass(Generic[T]):
+class ActorClass[T]:
     """A class whose instances are actors. It also shows the attributes of the user's class."""
 
     def __init__(self, user_class: type[T], options: Mapping[str, Any]) -> None:
@@ -91,7 +89,7 @@ class ActorClass(Generic[T]):
         return make_actor_class, (self.__ray_actor_class__, self._default_options)
 
 
-def make_actor_class(user_class: type[T], options: Mapping[str, Any]) -> ActorClass[T]:
+def make_actor_class[T](user_class: type[T], options: Mapping[str, Any]) -> ActorClass[T]:
     """Wrap `user_class` with checked `options`."""
     return _make_named_subclass(user_class.__name__, user_class.__module__)(user_class, options)
 

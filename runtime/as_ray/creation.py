@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from runtime.calls import sharing
 from runtime.calls.future import Future
@@ -34,12 +34,11 @@ class StoredConstructorCall(NamedTuple):
 
     def load(self) -> ConstructorCall:
         """Fetch and unpickle the call, in the actor's process."""
-        call: ConstructorCall
         if self.reference is None:
             call = pickle.loads(self.pickled)
         else:
             call = sharing.borrow(self.reference).result()
-        return call
+        return cast("ConstructorCall", call)
 
 
 def store(

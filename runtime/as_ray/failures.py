@@ -67,9 +67,8 @@ class UserCodeFailure(Exception):
         if "original_class" not in vars(self):
             return exceptions.RayError(self.traceback_text)
         args = _unpickle(self.pickled_args, ())
-        rebuilt: BaseException
         try:
-            rebuilt = create_without_constructor(self.original_class, args)
+            rebuilt: BaseException = create_without_constructor(self.original_class, args)
         except USER_CODE_ERRORS:  # A compiled class, such as pydantic's, may need other arguments.
             return exceptions.RayError(self.traceback_text)
         vars(rebuilt).update(_unpickle(self.pickled_attributes, {}))

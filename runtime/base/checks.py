@@ -13,11 +13,9 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from numbers import Real
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.errors import MisuseError
-
-T = TypeVar("T")
 
 _UNLIMITED_TIMEOUT_S = 1e9
 """A timeout of this length, about 30 years, counts as no timeout. Timers overflow beyond it."""
@@ -55,7 +53,7 @@ def check_seconds(name: str, value: Any, *, above_0: bool = False) -> float | No
     return float(value)
 
 
-def check_choice(name: str, value: Any, choices: Sequence[T]) -> T:
+def check_choice[T](name: str, value: Any, choices: Sequence[T]) -> T:
     """Return the choice that the argument names. Upper and lower case do not matter."""
     try:
         return parse_choice(value, choices)
@@ -64,7 +62,7 @@ def check_choice(name: str, value: Any, choices: Sequence[T]) -> T:
         raise MisuseError(f"{name}={value!r}: choose from {allowed}") from None
 
 
-def parse_choice(value: object, choices: Sequence[T]) -> T:
+def parse_choice[T](value: object, choices: Sequence[T]) -> T:
     """Return the choice that `value` names. Upper and lower case do not matter."""
     for choice in choices:
         if _fold_case(choice) == _fold_case(value):

@@ -9,10 +9,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial, wraps
-from typing import ParamSpec, TextIO, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import TextIO
 
 _ANSI_COLOUR_BY_LEVEL = {"DEBUG": "2", "WARNING": "33", "ERROR": "31", "CRITICAL": "1;31"}
 
@@ -101,7 +98,7 @@ def warn_once(logger: logging.Logger, text: str) -> None:
     logger.warning("%s", text)
 
 
-def advisory(check: Callable[P, T]) -> Callable[P, T | None]:
+def advisory[**P, T](check: Callable[P, T]) -> Callable[P, T | None]:
     """Make a function that serves only a warning return None instead of raising.
 
     Such a check looks at objects of the user and of libraries, which may behave in any way. Its

@@ -18,14 +18,11 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from numbers import Real
-from typing import Any, Generic, TypeVar, cast, get_args, get_origin, overload
+from typing import Any, cast, get_args, get_origin, overload
 
 import msgspec
 
 from runtime.errors import ArgumentError, WireError
-
-T = TypeVar("T")
-AnswerT = TypeVar("AnswerT")
 
 # msgpack carries these as they are. Without this list msgspec would turn them into base64.
 _BINARY_TYPES = (bytes, bytearray, memoryview)
@@ -42,7 +39,7 @@ class Message(Payload, tag_field="op"):
     """Typed data whose tag tells the receiver which of several messages it is."""
 
 
-class Request(Message, Generic[AnswerT]):
+class Request[AnswerT](Message):
     """A message that is answered with an `AnswerT`."""
 
 
@@ -70,7 +67,7 @@ def _convert_lookalike(value: Any) -> object:
 
 
 @overload
-def decode(data: object, expected: type[T]) -> T: ...
+def decode[T](data: object, expected: type[T]) -> T: ...
 @overload
 def decode(data: object, expected: object) -> Any: ...
 def decode(data: object, expected: object) -> Any:
@@ -85,7 +82,7 @@ def decode(data: object, expected: object) -> Any:
         raise WireError(f"{_describe_message(data)} is malformed: {error}") from None
 
 
-def decode_answer(request: Request[AnswerT], data: object) -> AnswerT:
+def decode_answer[AnswerT](request: Request[AnswerT], data: object) -> AnswerT:
     """Convert data that has arrived to the answer that the class of `request` declares."""
     request_class: type = type(request)
     return cast(AnswerT, decode(data, find_answer_type(request_class)))

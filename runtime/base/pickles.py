@@ -20,9 +20,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
-    from typing import Any, TypeVar
-
-    T = TypeVar("T")
+    from typing import Any
 
 _PROTOCOL_OF_TORCH_FILES = 2
 """`torch.load` accepts a class that the user has allowed only under the name of its module."""
@@ -59,7 +57,7 @@ _FORMER_MODULES: dict[str, dict[str, str]] = {
 """The modules that are gone. Each has the names that are still used, and where those are now."""
 
 
-def pickle_by_public_name(public_class: type[T]) -> type[T]:
+def pickle_by_public_name[T](public_class: type[T]) -> type[T]:
     """Have a class that `runtime` or `runtime.dataflow` exports pickled under that name.
 
     Setting `__module__` would do that too, but `inspect.getsource` and `typing.get_type_hints`

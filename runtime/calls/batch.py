@@ -11,17 +11,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
 
-T = TypeVar("T")
-
 
 @pickle_by_public_name
 @dataclass(frozen=True, slots=True)
-class Whole(Generic[T]):
+class Whole[T]:
     """An argument of `call_batch` that every worker gets as it is, although it could be split."""
 
     value: T

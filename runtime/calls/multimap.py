@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-class MultiMap(dict[K, dict[V, None]]):
+class MultiMap[K, V](dict[K, dict[V, None]]):
     """Keeps an ordered set of values for each key, and forgets a key with its last value."""
 
     def add(self, key: K, value: V) -> None:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.base import waits
 from runtime.calls import context
@@ -20,13 +20,11 @@ from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.errors import MisuseError
 from runtime.wire import carried
 
-T = TypeVar("T")
-
 _pinned_futures: set[Future[Any]] = set()
 """The futures that were pickled as `Pinnable` outside of a call."""
 
 
-def put(value: T) -> EncodedFuture[T]:
+def put[T](value: T) -> EncodedFuture[T]:
     """Copy `value`, and return a future of it that can be passed to other processes.
 
     The value stays in this process until nobody refers to the future, and goes from here directly

@@ -6,13 +6,10 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TypeVar
 
 from runtime.base.text.phrases import GIB, format_count
 from runtime.check.records import Check, Finding, HostLimits, HostRecord, Software, Status
 from runtime.plan.devices import parse_mask
-
-T = TypeVar("T")
 
 _MIN_FREE_SHM_BYTES = GIB // 2
 """The free /dev/shm below which the check warns: half of NVIDIA's `--shm-size=1g` for
@@ -183,7 +180,7 @@ def _describe_gpus(gpus: Sequence[str]) -> str:
     return ", ".join(f"{count} x {name}" for name, count in sorted(Counter(gpus).items()))
 
 
-def _find_most_common(values: Sequence[T]) -> T:
+def _find_most_common[T](values: Sequence[T]) -> T:
     """Return the most common value. Of equally common ones, take the greatest, or the newest."""
     counts = Counter(values)
     return max(counts, key=lambda value: (counts[value], value))

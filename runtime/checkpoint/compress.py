@@ -59,10 +59,10 @@ def decompress(stored: bytes, compression: str | None) -> bytes:
         stream: Any = zlib.decompressobj(wbits=_GZIP_WBITS)
         if compression == "zstd":
             stream = _import_codec("zstd").ZstdDecompressor().decompressobj()
-        data = stream.decompress(stored)
+        decompressed: bytes = stream.decompress(stored)
         if not stream.eof:
             raise ValueError("the end is missing")
-        return data
+        return decompressed
     except ConfigError:
         raise
     except Exception as error:  # Each package has its own classes of errors.

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from runtime.base.messages import AnswerT
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import CallId, ControlRequest, Effect, Reply, StateMachine
 
 
-class _BroadcastRequest(ControlRequest[AnswerT]):
+class _BroadcastRequest[AnswerT](ControlRequest[AnswerT]):
     """A request about the broadcasts of the job."""
 
     state_machine = "broadcasts"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from runtime.base.messages import AnswerT, Payload, decode, encode
+from runtime.base.messages import Payload, decode, encode
 from runtime.base.wait_records import OpenWait
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.state_machine import (
@@ -33,7 +33,7 @@ class NameRecord(Payload):
     """The process that has given the name up."""
 
 
-class _DirectoryRequest(ControlRequest[AnswerT]):
+class _DirectoryRequest[AnswerT](ControlRequest[AnswerT]):
     """A request to the name directory."""
 
     state_machine = "directory"

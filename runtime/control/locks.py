@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any
 
-from runtime.base.messages import AnswerT, Payload, decode, encode
+from runtime.base.messages import Payload, decode, encode
 from runtime.base.wait_records import OpenWait
 from runtime.calls.discovery.directory import get_actor_name
 from runtime.calls.multimap import MultiMap
@@ -27,7 +27,7 @@ _MAX_TAKEN_SHARE = 1.0 + 1e-9
 """Shares that make up a whole lock may have a sum just above 1."""
 
 
-class _LockRequest(ControlRequest[AnswerT]):
+class _LockRequest[AnswerT](ControlRequest[AnswerT]):
     """A request about one claim on the lock `name`."""
 
     state_machine = "locks"

@@ -12,13 +12,10 @@ derived from the state, so no voter gets them.
 from __future__ import annotations
 
 import zlib
-from typing import TypeVar
 
 import msgpack
 
 from runtime.base.messages import decode, encode
-
-T = TypeVar("T")
 
 _UNICODE_ERRORS = "surrogatepass"
 """The cause of a death may name a file whose name is not UTF-8."""
@@ -29,7 +26,7 @@ def pack(value: object) -> bytes:
     return zlib.compress(pack_uncompressed(value))
 
 
-def unpack(packed: bytes, expected: type[T]) -> T:
+def unpack[T](packed: bytes, expected: type[T]) -> T:
     """Return the value that `pack` was given."""
     return unpack_uncompressed(zlib.decompress(packed), expected)
 
@@ -40,7 +37,7 @@ def pack_uncompressed(value: object) -> bytes:
     return packed
 
 
-def unpack_uncompressed(packed: bytes, expected: type[T]) -> T:
+def unpack_uncompressed[T](packed: bytes, expected: type[T]) -> T:
     """Return the value that `pack_uncompressed` was given."""
     data = msgpack.unpackb(packed, strict_map_key=False, unicode_errors=_UNICODE_ERRORS)
     return decode(data, expected)

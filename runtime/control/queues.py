@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from msgspec import field
 
-from runtime.base.messages import AnswerT, Payload, decode, encode
+from runtime.base.messages import Payload, decode, encode
 from runtime.calls.discovery.directory import CLEAN_EXIT_CAUSES, get_actor_name
 from runtime.control.barrier import LIVE_STATES
 from runtime.control.events import ItemsLost, MemberChanged
@@ -51,7 +51,7 @@ class QueueRecord(Payload):
     """The last owner that has died."""
 
 
-class _QueuesRequest(ControlRequest[AnswerT]):
+class _QueuesRequest[AnswerT](ControlRequest[AnswerT]):
     """A request about a queue."""
 
     state_machine = "queues"

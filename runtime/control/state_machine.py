@@ -17,7 +17,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol, get_args
 
 import msgspec
 
-from runtime.base.messages import AnswerT, Message, Payload, Request, decode, get_tag
+from runtime.base.messages import Message, Payload, Request, decode, get_tag
 from runtime.base.wait_records import OpenWait
 from runtime.errors import MisuseError, WireError
 
@@ -31,7 +31,7 @@ _SCALAR_BY_ANNOTATION: dict[object, type] = {
 # -- what goes in ---------------------------------------------------------------------------------
 
 
-class ControlRequest(Request[AnswerT]):
+class ControlRequest[AnswerT](Request[AnswerT]):
     """A request to one state machine of the control plane, which answers with an `AnswerT`."""
 
     state_machine: ClassVar[str]

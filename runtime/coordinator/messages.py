@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from runtime.base.messages import AnswerT, Payload
+from runtime.base.messages import Payload
 from runtime.base.version import UNSTATED
 from runtime.base.wait_records import OpenWait
 from runtime.control.events import MemberChanged
@@ -56,7 +56,7 @@ class WorkerChanged(MemberChanged, tag="member"):
     worker_id: str = ""
 
 
-class _RegistryRequest(ControlRequest[AnswerT]):
+class _RegistryRequest[AnswerT](ControlRequest[AnswerT]):
     """A request to the registry of workers."""
 
     state_machine = "workers"

@@ -7,7 +7,7 @@ import json
 import logging
 import os
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime import config
 from runtime.base.checks import check_int, encode_metadata
@@ -26,8 +26,6 @@ from runtime.errors import MisuseError
 from runtime.worker.identity import current_worker
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class TrainingOrchestrator:
@@ -166,7 +164,7 @@ class TrainingOrchestrator:
         if isinstance(self._link, CoordinatorLink):
             await asyncio.to_thread(self._link.close)
 
-    async def _ask_control_plane(
+    async def _ask_control_plane[T](
         self, request: ControlRequest[T], timeout: float | None = None
     ) -> T:
         return await asyncio.wrap_future(self._link.submit(request, timeout))

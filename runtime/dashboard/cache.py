@@ -7,13 +7,11 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from runtime.errors import RuntimeFault
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _PAUSE_PER_SECOND_OF_ASKING = 4.0
 """An answer that was slow to come is kept longer, so a large or busy job is asked less often."""
@@ -21,7 +19,7 @@ _MAX_ADDED_PAUSE_S = 10.0
 
 
 @dataclass(frozen=True)
-class CachedAnswer(Generic[T]):
+class CachedAnswer[T]:
     """The last answer that the job has given to one question."""
 
     value: T | None
@@ -31,7 +29,7 @@ class CachedAnswer(Generic[T]):
     """Why the last attempt to renew the answer has failed, or "" if it has not."""
 
 
-class AnswerCache(Generic[T]):
+class AnswerCache[T]:
     """Asks one question when somebody wants the answer, with `pause_s` or more between askings."""
 
     def __init__(self, ask: Callable[[], Awaitable[T]], pause_s: float) -> None:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from runtime.diagnosis.strands import Strand
 from runtime.diagnosis.wait_graph import Blockers, WaitEdge
 
-Vertex = TypeVar("Vertex", bound=Hashable)
 EdgesByStrand = Mapping[Strand, Sequence[WaitEdge]]
 
 
@@ -83,7 +82,9 @@ def _find_free_vertices(
     return free_vertices
 
 
-def _find_closed_components(successors: Mapping[Vertex, Sequence[Vertex]]) -> list[list[Vertex]]:
+def _find_closed_components[Vertex: Hashable](
+    successors: Mapping[Vertex, Sequence[Vertex]],
+) -> list[list[Vertex]]:
     """Return the strongly connected components that no edge leaves, by Kosaraju's algorithm."""
     predecessors: dict[Vertex, list[Vertex]] = {vertex: [] for vertex in successors}
     for vertex, targets in successors.items():
@@ -105,7 +106,7 @@ def _find_closed_components(successors: Mapping[Vertex, Sequence[Vertex]]) -> li
     return closed_components
 
 
-def _walk_depth_first(
+def _walk_depth_first[Vertex: Hashable](
     successors: Mapping[Vertex, Sequence[Vertex]], start: Vertex, visited: set[Vertex]
 ) -> list[Vertex]:
     """Visit what `start` leads to, and return the new vertices, each after its successors."""

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TypeVar
 
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.strands import Strand
-
-T = TypeVar("T")
 
 
 def guess_culprits(strands: Sequence[Strand]) -> list[Strand]:
@@ -36,7 +33,7 @@ def guess_culprits(strands: Sequence[Strand]) -> list[Strand]:
     return [strand for same in strands_by_place.values() if len(same) == fewest for strand in same]
 
 
-def list_minority(sides: Sequence[Sequence[T]]) -> list[T]:
+def list_minority[T](sides: Sequence[Sequence[T]]) -> list[T]:
     """Return the members of all sides but the largest, or of all sides if none is the largest."""
     ordered_sides = sorted(sides, key=len)
     if len(ordered_sides) > 1 and len(ordered_sides[-1]) > len(ordered_sides[-2]):

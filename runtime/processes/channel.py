@@ -19,15 +19,13 @@ import struct
 import weakref
 from contextlib import suppress
 from enum import IntEnum
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 import msgpack
 
 from runtime.base import messages
 from runtime.base.concurrency.aio import wait_at_most
 from runtime.errors import WireError
-
-T = TypeVar("T")
 
 LIMIT = 256 * 1024 * 1024
 """The longest body, in bytes. A worker's line has at most 16 MiB, and a plan is far smaller."""
@@ -70,7 +68,7 @@ class Frame(NamedTuple):
         return value
 
     @overload
-    def decode(self, expected: type[T]) -> T: ...
+    def decode[T](self, expected: type[T]) -> T: ...
     @overload
     def decode(self, expected: object) -> Any: ...
     def decode(self, expected: object) -> Any:

@@ -26,7 +26,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from runtime.base import pythons
 from runtime.base.user_program.start_variables import apply_changes
@@ -38,7 +38,6 @@ from runtime.processes.watch import ChildWatcher
 
 logger = logging.getLogger(__name__)
 
-AnswerT = TypeVar("AnswerT", zygote.PreloadAnswer, zygote.EditsAnswer, zygote.ForkAnswer)
 
 _FORK_TIMEOUT_S = 30.0
 _EDITS_TIMEOUT_S = 5.0
@@ -244,7 +243,7 @@ class _ZygoteClient:
         self.worker_pids.update(answer.pids)
         return answer.pids
 
-    async def _ask_zygote(
+    async def _ask_zygote[AnswerT: (zygote.PreloadAnswer, zygote.EditsAnswer, zygote.ForkAnswer)](
         self,
         request: zygote.PreloadRequest | zygote.EditsRequest | zygote.ForkRequest,
         fds: Sequence[int],

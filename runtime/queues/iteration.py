@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from msgspec.structs import replace
 
@@ -12,10 +12,8 @@ from runtime.errors import Closed
 from runtime.queues.messages import GetResult
 from runtime.queues.request import PendingRequest
 
-T = TypeVar("T")
 
-
-class QueueIterator(Generic[T]):
+class QueueIterator[T]:
     """One loop over a queue. Unlike a generator, it goes on after a cancelled or interrupted wait.
 
     It gets a whole group at a time. What is left of that goes back when it is closed or dropped.
@@ -88,7 +86,7 @@ class QueueIterator(Generic[T]):
     __del__ = close
 
 
-class SubclassIterator(Generic[T]):
+class SubclassIterator[T]:
     """One loop over a queue whose class has its own `get` or `get_async`.
 
     That method may change or filter the items. So nothing tells which of them are unused, and the

@@ -7,14 +7,11 @@ queue would hold up everything else that goes to its owner.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, TypeVar
 
 from runtime.calls.calling.routes import SEND_WINDOW_BYTES
 
-PutT = TypeVar("PutT")
 
-
-class PutWindow(Generic[PutT]):
+class PutWindow[PutT]:
     """The puts of one process to one queue. One of any size may leave while there is room."""
 
     def __init__(self) -> None:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Generic, Protocol
+from typing import Any, Protocol
 
-from runtime.base.messages import AnswerT
 from runtime.base.wait_records import OpenWait
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
@@ -36,7 +35,7 @@ class RequestSender(Protocol):
     ) -> None: ...
 
 
-class PendingRequest(Generic[AnswerT]):
+class PendingRequest[AnswerT]:
     """One request, from its creation until its `future` gives the answer and the items.
 
     `timeout` bounds, in seconds, both finding the owner and waiting there.

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime import config
 from runtime.base.checks import check_int
@@ -18,8 +18,6 @@ from runtime.processes.jobdir import locate_job_dir
 from runtime.storage.folder import TEMPORARY_NAME
 from runtime.storage.paths import open_store, resolve_address, resolve_folder
 from runtime.storage.store import Stat, Store, StoreAddress, put
-
-T = TypeVar("T")
 
 
 @pickle_by_public_name
@@ -87,7 +85,7 @@ class StorageBackend:
             prefix, partial(self._store.list_files_recursively, prefix)
         )
 
-    async def _run_on_file(self, name: str, work: Callable[[Store, str], T]) -> T:
+    async def _run_on_file[T](self, name: str, work: Callable[[Store, str], T]) -> T:
         """Check `name`, and call `work` in a thread with its folder and its last segment."""
         folder, _, file = name.rpartition("/")
         has_bad_segment = any(segment in ("", ".", "..") for segment in name.split("/"))
@@ -99,7 +97,7 @@ class StorageBackend:
         store = self._store.open_subfolder(folder) if folder else self._store
         return await self._run_in_thread(name, partial(work, store, file))
 
-    async def _run_in_thread(self, name: str, work: Callable[[], T]) -> T:
+    async def _run_in_thread[T](self, name: str, work: Callable[[], T]) -> T:
         """Call `work` in a thread, and name the whole path in its errors."""
         path = f"{self.address.path}/{name}"
         try:

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import IO, Any, NamedTuple, Protocol, TypeVar
+from typing import IO, Any, NamedTuple, Protocol
 
 from runtime.base.concurrency.serial import map_on_threads
-
-T = TypeVar("T")
 
 ABANDONED_S = 3600.0
 """The age at which an unfinished file of another host or rank counts as a leftover."""
@@ -167,7 +165,7 @@ def put(
         store.publish(staged, name, replace=replace)
 
 
-def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]) -> Iterator[T]:
+def map_small_reads[T](store: Store, read: Callable[[Any], T], items: Iterable[Any]) -> Iterator[T]:
     """Call `read`, which reads a few bytes from `store`, for each item."""
     # Use threads only for S3. Starting a thread takes longer than reading a small file, but less
     # time than a request to S3.

@@ -17,7 +17,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.aio import background
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _THREAD_NAME = "runtime-peer"
 _START_TIMEOUT_S = 60.0
@@ -115,7 +114,7 @@ class NodeThread:
         if self._error is not None:
             raise self._error
 
-    def run(self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
         """Run a coroutine on the peer loop, and return its result. An interruption cancels it.
 
         Raises `Timeout` and cancels it after `timeout` seconds. Raises `MisuseError` on the peer
@@ -169,7 +168,7 @@ class NodeThread:
     def _is_thread_alive(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def _submit_to_loop(self, work: Coroutine[Any, Any, T]) -> futures.SafeFuture[T]:
+    def _submit_to_loop[T](self, work: Coroutine[Any, Any, T]) -> futures.SafeFuture[T]:
         """Start `work` on the loop. Raises `Closed` if the loop has ended."""
         # Hold the lock, so that the loop cannot end between the check and the submission.
         with self._lock:

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from itertools import cycle, islice, product
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.base.awake_clock import AwakeClock
 from runtime.base.concurrency.threads import run_with_timeout
@@ -38,8 +38,6 @@ from runtime.plan.job_key import SAME_KEY_ADVICE, sign
 from runtime.worker.adopted import store_key
 from runtime.worker.process_group import serve_store
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation
-
-T = TypeVar("T")
 
 _THREAD_NAME = "runtime-store"
 _FIRST_POLL_INTERVAL_S = 0.02
@@ -259,11 +257,11 @@ class StoreRendezvous:
     def _is_past_deadline(self) -> bool:
         return self._read_clock() > self._deadline
 
-    def _run_with_timeout(self, timeout: float, function: Callable[..., T], *args: Any) -> T:
+    def _run_with_timeout[T](self, timeout: float, function: Callable[..., T], *args: Any) -> T:
         """Run `function` on a thread. The clock ticks meanwhile, so that the wait is no pause."""
         return run_with_timeout(_THREAD_NAME, timeout, function, *args, read_time=self._read_clock)
 
-    def _poll_until_result(self, check: Callable[[], T | None]) -> T:
+    def _poll_until_result[T](self, check: Callable[[], T | None]) -> T:
         """Call `check` until it returns something other than None, and return that.
 
         torch's own waits would handle no signals, and would write to stderr at each timeout.
@@ -308,7 +306,7 @@ class StoreRendezvous:
     def _get_if_present(self, key: str) -> Any:
         return self._store.get(key) if self._store.check([key]) else None
 
-    def _call_store(self, function: Callable[..., T], *args: Any) -> T:
+    def _call_store[T](self, function: Callable[..., T], *args: Any) -> T:
         """Run an operation of the store on a thread, since torch would wait for ever if the store's
         host has lost power.
         """
@@ -322,7 +320,7 @@ class StoreRendezvous:
                 f"the store of the job's ranks at {location} was lost: {reason}"
             ) from error
 
-    def _run_opening_step(self, function: Callable[..., T], *args: Any) -> T:
+    def _run_opening_step[T](self, function: Callable[..., T], *args: Any) -> T:
         """Take one step of opening the store. Raises `TimeoutError` if it hangs."""
         time_left = max(self._deadline - self._read_clock(), _MIN_ATTEMPT_TIMEOUT_S)
         timeout = min(time_left, 2 * _CONNECT_TIMEOUT_S)

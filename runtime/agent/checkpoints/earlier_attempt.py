@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 
-from runtime.base.messages import AnswerT
 from runtime.control.client import Ask
 from runtime.control.commits.messages import WaitForSaves
 from runtime.control.kv import PutKey, WatchKey
@@ -33,7 +32,9 @@ class EarlierAttempt:
         self._ask = ask
         self._late_nodes = late_nodes
 
-    async def ask(self, request: ControlRequest[AnswerT], timeout: float | None = None) -> AnswerT:
+    async def ask[AnswerT](
+        self, request: ControlRequest[AnswerT], timeout: float | None = None
+    ) -> AnswerT:
         """Pass a request on to the master. A wait for a path's saves includes the late write."""
         path = request.path if isinstance(request, WaitForSaves) else None
         if path is not None and path in self._late_nodes:

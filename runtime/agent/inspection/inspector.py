@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -46,7 +46,6 @@ from runtime.status.pulse import read_pulse
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _ARRIVALS_TIMEOUT_S = 2.0
 
@@ -193,7 +192,7 @@ class HostInspector(aio.Service):
         process_state, _ = read_process_state(worker.pid)
         return WorkerLook(activity, process_state, stack_problem="its agent has had an error")
 
-    async def _run_once(
+    async def _run_once[T](
         self, kind: str, workers: Sequence[InspectedWorker], work: Callable[[], Awaitable[T]]
     ) -> T | None:
         """Return the result of `work`, or None if it fails.

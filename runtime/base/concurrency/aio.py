@@ -15,13 +15,11 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from random import Random
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from runtime.errors import Closed, MisuseError, RuntimeFault
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class Service:
@@ -133,15 +131,15 @@ class Service:
         if self._error is not None and (error is None or is_our_cancellation):
             raise self._error
 
-    def spawn(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         """Run `work` as a task of this service. If it raises, the service fails."""
         return self._create_task(work, name, may_end=True)
 
-    def serve(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    def serve[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         """Run `work` as long as the service runs. If it returns or raises, the service fails."""
         return self._create_task(work, name, may_end=False)
 
-    def _create_task(
+    def _create_task[T](
         self, work: Coroutine[Any, Any, T], name: str, may_end: bool
     ) -> asyncio.Task[T]:
         """Create a task in the group, or raise `Closed` if the service does not run."""
@@ -159,7 +157,7 @@ class Service:
         task.add_done_callback(lambda _: work.close())
         return task
 
-    async def _supervise_task(self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> T:
+    async def _supervise_task[T](self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> T:
         """Await `work`, and fail the service if it raises or ends when it should not."""
         try:
             result = await work
@@ -228,7 +226,7 @@ class Service:
 
 
 @asynccontextmanager
-async def background(work: Coroutine[Any, Any, T], name: str) -> AsyncIterator[asyncio.Task[T]]:
+async def background[T](work: Coroutine[Any, Any, T], name: str) -> AsyncIterator[asyncio.Task[T]]:
     """Run `work` as a task beside a block, and cancel it when the block ends.
 
     If the task fails, the block is cancelled and the error is raised in its place, as itself and

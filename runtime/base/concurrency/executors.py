@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.base import gpu
 from runtime.base.concurrency.threads import call_and_settle_future
-
-T = TypeVar("T")
 
 
 class DaemonExecutor(ThreadPoolExecutor):
@@ -24,7 +22,7 @@ class DaemonExecutor(ThreadPoolExecutor):
         super().__init__(1)
         self._submit_to_threads = submit_to_threads
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Start `fn(*args, **kwargs)`, and return the future of its result."""
         future: Future[T] = Future()
 

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.executors import DaemonExecutor
@@ -18,14 +18,12 @@ from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.concurrency.threads import ThreadRunner, start_daemon
 from runtime.errors import Closed, RuntimeFault
 
-T = TypeVar("T")
-
 _EXECUTOR_THREADS = 16
 _CANCEL_TIMEOUT_S = 1.0
 """How long the tasks that are left on a loop get to clean up before it is closed."""
 
 
-class LoopThread(Generic[T]):
+class LoopThread[T]:
     """A daemon thread whose event loop runs one main coroutine, and ends with it."""
 
     def __init__(self, work: Coroutine[Any, Any, T], name: str) -> None:

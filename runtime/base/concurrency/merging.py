@@ -8,15 +8,12 @@ from collections import deque
 from collections.abc import Generator, Iterable
 from contextlib import closing, suppress
 from queue import SimpleQueue
-from typing import TypeVar
 
 from runtime.base import limits
 from runtime.base.concurrency.threads import start_daemon
 
-T = TypeVar("T")
 
-
-def merge_on_threads(generators: Iterable[Generator[T, None, None]]) -> Generator[T, None, None]:
+def merge_on_threads[T](generators: Iterable[Generator[T, None, None]]) -> Generator[T, None, None]:
     """Run each generator on a thread of its own, and yield their items as they come.
 
     A generator pauses until the caller is done with its item, so it may use that memory again.

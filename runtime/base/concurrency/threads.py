@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Protocol, TypeVar, TypeVarTuple
+from typing import Protocol, TypeVarTuple
 
 from runtime.base import limits
 from runtime.base.awake_clock import split_timeout
@@ -25,14 +25,15 @@ from runtime.base.concurrency.wakeup import SafeQueue
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 _IDLE_THREAD_TIMEOUT_S = 10.0
 """How long a thread of an `ElasticThreadPool` waits for more work, by default."""
 
 
-def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -> threading.Thread:
+def start_daemon[*Args](
+    name: str, function: Callable[[*Args], object], *args: *Args
+) -> threading.Thread:
     """Start `function(*args)` on a new daemon thread, and return the thread.
 
     The thread begins on GPU 0: wrap `function` in `gpu.bind_to_current` if it uses CUDA. Raises
@@ -43,7 +44,7 @@ def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -
     return thread
 
 
-def run_on_thread(name: str, function: Callable[[*Args], T], *args: *Args) -> Future[T]:
+def run_on_thread[*Args, T](name: str, function: Callable[[*Args], T], *args: *Args) -> Future[T]:
     """Start `function(*args)` as `start_daemon` does, and return the future of its result.
 
     The future cannot be cancelled. Await it with `asyncio.wrap_future`.
@@ -54,7 +55,7 @@ def run_on_thread(name: str, function: Callable[[*Args], T], *args: *Args) -> Fu
     return future
 
 
-def run_with_timeout(
+def run_with_timeout[*Args, T](
     name: str,
     timeout: float,
     function: Callable[[*Args], T],
@@ -78,7 +79,7 @@ def run_with_timeout(
         del future
 
 
-def call_and_settle_future(
+def call_and_settle_future[T, *Args](
     future: Future[T], function: Callable[[*Args], T], args: tuple[*Args]
 ) -> None:
     """Call `function(*args)`, and put its result or its error into `future`."""

@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from runtime.base import gpu
 from runtime.base.concurrency.aio import signal_first_done
@@ -14,11 +14,8 @@ from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.concurrency.threads import call_and_settle_future, start_daemon
 from runtime.base.imports import get_imported
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def bind_to_callers_settings(target: Callable[P, T]) -> Callable[P, T]:
+def bind_to_callers_settings[**P, T](target: Callable[P, T]) -> Callable[P, T]:
     """Wrap the target of a new thread to have this thread's device, stream and grad mode."""
     torch = get_imported("torch")
     if torch is None:
@@ -37,7 +34,7 @@ def bind_to_callers_settings(target: Callable[P, T]) -> Callable[P, T]:
     return run_like_caller
 
 
-async def run_on_thread(name: str, work: Callable[[], T]) -> T:
+async def run_on_thread[T](name: str, work: Callable[[], T]) -> T:
     """Run `work` on a new thread with the caller's settings. A cancellation waits for its end."""
     ended = SafeFuture[T]()
     context = contextvars.copy_context()

@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import logging
 import re
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.base.logs import advisory
-
-T = TypeVar("T")
-
 
 inherited_settings: dict[str, Any] = {}
 """The settings of torch that this worker has taken over from the script."""
@@ -28,7 +25,7 @@ def find_screen_log_level() -> int:
     return max(logging.root.level, handler_level)
 
 
-def apply_and_return(log_level: int, _is_seeded: bool, code: T) -> T:
+def apply_and_return[T](log_level: int, _is_seeded: bool, code: T) -> T:
     """Take over the state of the script. This runs in the worker, when `code` is unpickled.
 
     The second argument is unused, and stays because stored pickles pass it.

@@ -13,13 +13,11 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.base.concurrency import futures
 from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.errors import Closed, MisuseError
-
-T = TypeVar("T")
 
 CLOSED_MESSAGE = "the runtime of this process was closed meanwhile"
 
@@ -38,7 +36,7 @@ def build_refusal(what: str, instead: str) -> MisuseError:
     return MisuseError(f"{what} would block the runtime's own loop: use {instead} there")
 
 
-def run_blocking(
+def run_blocking[T](
     work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, what: str, instead: str
 ) -> T:
     """Run `work` on `loop`, block until it has ended, and return its result.
@@ -56,7 +54,7 @@ def run_blocking(
         raise Closed(CLOSED_MESSAGE) from None
 
 
-async def run_async(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+async def run_async[T](work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
     """Run `work` on `loop` and return its result. The caller may be on any loop, also on that one.
 
     Raise `Closed` if the loop ends before the work does.
@@ -74,7 +72,9 @@ async def run_async(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoo
         raise Closed(CLOSED_MESSAGE) from None
 
 
-def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> futures.SafeFuture[T]:
+def submit[T](
+    work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
+) -> futures.SafeFuture[T]:
     """Start `work` on `loop` from any thread. Raise `Closed` if the loop has been closed."""
     try:
         return futures.submit(work, loop)
@@ -82,7 +82,7 @@ def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> fut
         raise Closed(CLOSED_MESSAGE) from None
 
 
-def wait_or_cancel(future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
+def wait_or_cancel[T](future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
     """Return the result of work that has been started already.
 
     A timeout or an interruption cancels `future`. Call `refuse_blocking` before starting the work.

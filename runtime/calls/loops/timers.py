@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from itertools import count
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 _HEAP_REBUILD_MIN_STALE_ENTRIES = 64
 """The heap is never rebuilt to drop this many stale entries or fewer."""
@@ -22,11 +22,7 @@ class HasDeadline(Protocol):
     """The limit, on the loop's clock. It becomes None when the object expires or is forgotten."""
 
 
-T = TypeVar("T", bound=HasDeadline)
-ItemT = TypeVar("ItemT")
-
-
-class Timers(Generic[T]):
+class Timers[T: HasDeadline]:
     """Calls `on_expired(item)` on the loop for each item whose deadline has passed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_expired: Callable[[T], None]) -> None:
@@ -92,7 +88,7 @@ class Timers(Generic[T]):
         self._reset_timer()
 
 
-class OverdueWatch(Generic[ItemT]):
+class OverdueWatch[ItemT]:
     """Calls `on_overdue(item)` on the loop, once for each item that stays in `due_times` too long.
 
     Unlike `Timers`, it serves all threads. In return, items must become due in the order in which

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from runtime.base.messages import AnswerT
 from runtime.control.state_machine import ControlRequest
 
 
-class BaseMembershipRequest(ControlRequest[AnswerT]):
+class BaseMembershipRequest[AnswerT](ControlRequest[AnswerT]):
     """The base of all requests to the membership."""
 
     state_machine = "membership"
 
 
-class BaseMembershipQuery(BaseMembershipRequest[AnswerT]):
+class BaseMembershipQuery[AnswerT](BaseMembershipRequest[AnswerT]):
     """The base of the requests that change nothing."""
 
     read_only = True

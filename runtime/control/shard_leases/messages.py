@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple
 
-from runtime.base.messages import AnswerT, Payload
+from runtime.base.messages import Payload
 from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
 
@@ -48,7 +48,7 @@ class ShardLease(NamedTuple):
     generation: int
 
 
-class _ShardLeasesRequest(ControlRequest[AnswerT]):
+class _ShardLeasesRequest[AnswerT](ControlRequest[AnswerT]):
     """The base of all requests to the shard leases."""
 
     state_machine = "shard_leases"
@@ -135,7 +135,7 @@ class ListWeightChanges(_ShardLeasesRequest[list[tuple[str, int | float]]], tag=
     read_only = True
 
 
-class DatasetRequest(_ShardLeasesRequest[AnswerT], kw_only=True):
+class DatasetRequest[AnswerT](_ShardLeasesRequest[AnswerT], kw_only=True):
     """The base of the requests about a registered dataset."""
 
     dataset: str

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from runtime.base.checks import check_int
 from runtime.base.private_names import Feature
@@ -15,7 +15,6 @@ from runtime.errors import MisuseError
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
 
-T = TypeVar("T")
 
 _HELPERS = Feature(
     "making batches in helper processes",
@@ -25,7 +24,7 @@ _HELPERS = Feature(
 )
 
 
-class DataLoaderIter(Generic[T]):
+class DataLoaderIter[T]:
     """Gives the batches of `dataloader` in their order, each loop from the beginning.
 
     `num_actors` processes read its dataset and collate, each up to `prefetch` batches ahead;

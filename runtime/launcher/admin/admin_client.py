@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from runtime.base.checks import parse_seconds
-from runtime.base.messages import AnswerT, Request, decode, decode_answer, encode
+from runtime.base.messages import Request, decode, decode_answer, encode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.launcher.connections import ssh
@@ -53,11 +53,11 @@ class AdminConnection:
         """Whether a request has failed. Its answer may still come, or the agent has hung up."""
         self._exchange = exchange
 
-    async def ask(self, request: Request[AnswerT]) -> AnswerT:
+    async def ask[AnswerT](self, request: Request[AnswerT]) -> AnswerT:
         """Send a `HostRequest`, and return the endpoint's answer."""
         return decode_answer(request, await self._send(request))
 
-    async def ask_agent(self, request: Request[AnswerT]) -> AnswerT | None:
+    async def ask_agent[AnswerT](self, request: Request[AnswerT]) -> AnswerT | None:
         """Send an `AgentRequest`, and return the answer, or None if the host has no agent."""
         data = await self._send(request)
         if decode(data, AnswerCheck).gone:

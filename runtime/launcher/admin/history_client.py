@@ -10,7 +10,6 @@ import asyncio
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from runtime.base.messages import Request
 from runtime.base.version import VERSION
@@ -31,7 +30,7 @@ from runtime.status import jobs
 from runtime.status.history.curves import JobCurves, join_curves, select_curves
 from runtime.status.history.event_log import JobEvent, merge_events, parse_events
 from runtime.status.history.history_files import name_agent
-from runtime.status.history.recalling import EndT, add_recalled_progress, lacks_progress
+from runtime.status.history.recalling import add_recalled_progress, lacks_progress
 from runtime.status.history.time_records import JobTimes
 from runtime.status.messages import (
     CurvesAnswer,
@@ -41,9 +40,7 @@ from runtime.status.messages import (
     TimesAnswer,
     TimesRequest,
 )
-from runtime.status.records import JobHost, JobRecord
-
-T = TypeVar("T", EventsAnswer, CurvesAnswer, TimesAnswer)
+from runtime.status.records import EndedJob, JobHost, JobRecord, MissingJob
 
 
 async def fetch_events(job: JobRecord, *, only_here: bool = False) -> list[JobEvent]:
@@ -104,7 +101,9 @@ async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
     return JobTimes(files, problems)
 
 
-async def recall_progress(job: JobRecord, end: EndT, *, only_here: bool = True) -> EndT:
+async def recall_progress[EndT: EndedJob | MissingJob](
+    job: JobRecord, end: EndT, *, only_here: bool = True
+) -> EndT:
     """Return a job's end with the last reports and checkpoints that a lost host has left out.
 
     They come from the job's history. By default no other host is asked, since a lost one would
@@ -123,7 +122,7 @@ def _describe_only_host(job: JobRecord, subject: str) -> str:
     return f"the {subject} are only those of {job.hosts[0].name}; --host shows another host's"
 
 
-class _FileCollector(Generic[T]):
+class _FileCollector[T: (EventsAnswer, CurvesAnswer, TimesAnswer)]:
     """Asks for one file of each agent of a job. `make_request` gets the agent's name."""
 
     def __init__(self, job: JobRecord, make_request: Callable[[str], Request[T]]) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from runtime.control.failures import HOST_LOST
 from runtime.control.quorum import QUORUM_LOSS_ADVICE, VOTER_COUNT
@@ -35,8 +35,6 @@ _NEXT_HOST_DELAY_S = 1.0
 """If a host has not answered after this time, the search also tries the next one."""
 _DISK_TIMEOUT_S = 2.0
 
-T = TypeVar("T")
-
 
 class _SearchResult(NamedTuple):
     """The host at which a search has ended."""
@@ -57,7 +55,7 @@ async def find_admin_host(job: JobRecord) -> JobHost:
     return search.host
 
 
-async def run_on_admin_host(
+async def run_on_admin_host[T](
     job: JobRecord,
     work: Callable[[AdminConnection], Awaitable[T]],
     login_limit: asyncio.Semaphore | None = None,

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from runtime.agent.messages import AgentEvent, ConnectCommand, ListenCommand, ProbedEvent
 from runtime.errors import WireError
@@ -23,8 +23,6 @@ from runtime.launcher.connections.link import AgentLink, HostsFailed
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.hosts import HostFailure
 from runtime.processes.channel import FrameKind
-
-T = TypeVar("T")
 
 MAX_CANDIDATE_ADDRESSES = 16
 """At most this many addresses of a host are tried."""
@@ -122,7 +120,7 @@ def _warn_of_link_local(
     )
 
 
-async def _run_in_turns(steps: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
+async def _run_in_turns[T](steps: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
     """Run a step for each host, a few at once, so that no time limit is spent on other hosts."""
     turns = asyncio.Semaphore(HOSTS_AT_ONCE)
 

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from runtime.base.imports import get_imported
 from runtime.base.user_program import top_level
-
-T = TypeVar("T")
 
 _DEFAULT_BY_FUNCTION = {
     ("get_default_dtype", "set_default_dtype"): "torch.float32",
@@ -54,7 +52,7 @@ def find_changed() -> dict[str, Any]:
     return changed
 
 
-def apply_and_return(settings: dict[str, Any], code: T) -> T:
+def apply_and_return[T](settings: dict[str, Any], code: T) -> T:
     """Apply what `find_changed` has returned. This runs in the worker, when `code` is unpickled."""
     import torch
 

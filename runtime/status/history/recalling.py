@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import cast
 
 from runtime.control.failures import HOST_LOST
 from runtime.control.summaries import CheckpointStatus, LastReport, choose_last_report
 from runtime.status.history.curves import Curve
 from runtime.status.history.event_log import JobEvent
 from runtime.status.records import EndedJob, MissingJob
-
-EndT = TypeVar("EndT", bound=EndedJob | MissingJob)
 
 
 def lacks_progress(end: EndedJob | MissingJob) -> bool:
@@ -23,7 +21,7 @@ def lacks_progress(end: EndedJob | MissingJob) -> bool:
     return end.code == HOST_LOST or any(failure.lost for failure in end.outcome.failures)
 
 
-def add_recalled_progress(
+def add_recalled_progress[EndT: EndedJob | MissingJob](
     end: EndT, events: Sequence[JobEvent], curves: Sequence[Curve], now: float
 ) -> EndT:
     """Return a job's end with the last report and checkpoint of each role that it lacks."""

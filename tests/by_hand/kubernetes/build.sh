@@ -1,13 +1,12 @@
 #!/bin/bash
 # Install Kubernetes in the folder STATE, and build the image of examples/clusters/Dockerfile there.
 #
-#     build.sh STATE SITE_PACKAGES
+#     build.sh STATE
 #
-# It needs root, Debian 12 and micromamba. SITE_PACKAGES must have torch for Python 3.11.
+# It needs root, Debian 12 and micromamba.
 set -euo pipefail
 
 state=$(realpath --canonicalize-missing "$1")
-site_packages=$2
 repository=$(realpath "$(dirname "$0")/../../..")
 kubernetes_version=1.34
 
@@ -36,28 +35,19 @@ run_buildah() {
         --storage-driver overlay "$@"
 }
 
-# Make a stand-in for the Dockerfile's base from Debian's Python, so that no image is pulled.
+# Make a stand-in for the Dockerfile's base from Debian 13, so that no image is pulled. It has
+# Debian's torch, since pip would download gigabytes of CUDA.
 build_base_image() {
     [ ! -e "$state/pause.tar" ] || return 0
     local root=$state/base
     rm -rf "$root"
     unshare --mount mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io \
-        --include=ca-certificates,python-is-python3,python3-pip bookworm "$root"
-    rm "$root/usr/lib/python3.11/EXTERNALLY-MANAGED"
+        --include=ca-certificates,python-is-python3,python3-pip,python3-torch trixie "$root"
+    rm "$root/usr/lib/python3.13/EXTERNALLY-MANAGED"
 
     # pip in the image must trust the index that the machine's pip trusts.
     cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
     printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' >"$root/etc/pip.conf"
-
-    # pip would download gigabytes of CUDA. So the image finds torch and its requirements, and
-    # nothing else, in SITE_PACKAGES, which the build and the pods mount at /opt/site-packages.
-    local packages='torch|torchgen|functorch|filelock|fsspec|jinja2|markupsafe|mpmath|networkx'
-    packages+='|setuptools|sympy|typing_extensions'
-    mkdir -p "$root"/opt/{site-packages,torch} "$root/usr/local/lib/python3.11/dist-packages"
-    echo /opt/torch >"$root/usr/local/lib/python3.11/dist-packages/torch.pth"
-    for name in $(ls "$site_packages" | grep -iE "^($packages)(-.*-info|\.py)?$"); do
-        ln -s "/opt/site-packages/$name" "$root/opt/torch/"
-    done
 
     local container
     container=$(run_buildah from scratch)
@@ -73,7 +63,6 @@ build_base_image() {
 
 build_example_image() {
     run_buildah build --layers --isolation chroot --pull-never --format docker \
-        --volume "$site_packages:/opt/site-packages:ro" \
         --file "$repository/examples/clusters/Dockerfile" --tag train "$repository"
     save_image train train
 }

@@ -63,8 +63,6 @@ def apply(manifest: str, args: list[str] | None = None, nnodes: int | None = Non
         position = container["command"].index("--nnodes=2")
         container["command"][position] = f"--nnodes={nnodes}"
 
-    # The image finds torch on the node (see build.sh).
-    mount_from_node(pod, "/run/site-packages", "/opt/site-packages")
     if "nvidia.com/gpu" in container["resources"].get("limits", {}):
         # This looks like one GPU to the launcher, while torch stays on the CPU.
         mount_from_node(pod, "/dev/null", "/dev/nvidia0")

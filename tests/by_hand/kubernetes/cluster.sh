@@ -1,7 +1,7 @@
 #!/bin/bash
 # Start a Kubernetes of one node from what build.sh has put into STATE, and run a command beside it.
 #
-#     cluster.sh STATE SITE_PACKAGES COMMAND...
+#     cluster.sh STATE COMMAND...
 #
 # The node and the command share namespaces of their own, which end with the command. They have no
 # route out, and cannot write to /sys or /proc/sys. The daemons' logs stay in STATE/node/logs.
@@ -9,7 +9,6 @@ set -euo pipefail
 
 stage=${CLUSTER_STAGE:-outside}
 state=$(realpath "$1")
-site_packages=$2
 node=$state/node
 node_ip=10.88.0.1
 
@@ -83,7 +82,6 @@ mount_file_systems() {
     mount --bind "$node/var-lib" /var/lib
     mount --bind "$node/var-log" /var/log
     mount -t overlay -o "lowerdir=/etc,upperdir=$node/etc,workdir=$node/etc-work" none /etc
-    mount --mkdir --bind -o ro "$site_packages" /run/site-packages
     mount --mkdir --bind "$node/shared" /run/shared
 }
 
@@ -182,6 +180,6 @@ if [ "$stage" = outside ]; then
 else
     start_node
     # This shell stays the first process, since it reaps the orphans.
-    "${@:3}" &
+    "${@:2}" &
     wait $!
 fi

@@ -3,7 +3,7 @@
 #
 #     build.sh STATE PYTHON
 #
-# It needs root and Debian 12. PYTHON must be Python 3.11, and have pip.
+# The guests run Debian 13. It needs root and Debian, and PYTHON must have pip.
 set -euo pipefail
 
 state=$(realpath --canonicalize-missing "$1")
@@ -12,7 +12,7 @@ here=$(realpath "$(dirname "$0")")
 repository=$(realpath "$here/../../..")
 root=$state/root
 home=$root/export/home/ml
-site_packages=$home/venv/lib/python3.11/site-packages
+site_packages=$home/venv/lib/python3.13/site-packages
 
 # The kernel and the NFS server go only into the guests' root, so the machine gains no service.
 install_debian() {
@@ -24,7 +24,7 @@ install_debian() {
     packages+=,mount,procps
     rm -rf "$root"
     unshare --mount mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io \
-        --include=$packages bookworm "$root"
+        --include=$packages trixie "$root"
     chroot "$root" useradd --uid 1000 --shell /bin/bash --password '*' ml
 }
 
@@ -60,6 +60,7 @@ with open(sys.argv[1], "rb") as file:
 print("\n".join(line for line in requirements if not line.startswith("torch")))
 PYTHON
     "$python" -m pip install --quiet --root-user-action ignore --target "$site_packages" \
+        --no-compile --python-version 3.13 --only-binary :all: \
         --constraint "$repository/constraints.txt" --requirement "$state/requirements.txt"
 }
 
@@ -67,7 +68,7 @@ copy_code() {
     cp "$here"/programs/*.py "$home"
     rm -rf "$site_packages/runtime"
     cp -r "$repository"/{runtime,peer_runtime.py} "$site_packages"
-    "$python" -m compileall -q "$site_packages/runtime"
+    chroot "$root" python3 -m compileall -q -s /export -p / "${site_packages#"$root"}"
     cat >"$home/venv/bin/peer-runtime" <<'PYTHON'
 #!/home/ml/venv/bin/python
 import sys, peer_runtime

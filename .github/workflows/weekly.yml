@@ -26,9 +26,6 @@ jobs:
       image: python:3.14-bookworm
       # The tests need namespaces, and an init must reap the killed processes.
       options: --privileged --cgroupns=host --init --shm-size=8g
-    env:
-      # vLLM's CPU build needs that of torch. `newest` installs with uv, which ignores this.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v5
         with:

@@ -53,13 +53,18 @@ def _create(folder: Path, from_conda: Sequence[str]) -> None:
         subprocess.run([sys.executable, "-m", "venv", folder], check=True)
 
 
+def find_site_packages(folder: Path) -> Path:
+    # Resolve the paths, since conda adds a second name for the folder of its Python.
+    [packages] = {path.resolve() for path in folder.glob("lib/python*/site-packages")}
+    return packages
+
+
 def _add_start_hook(folder: Path) -> None:
     """Have the environment's Python import `collect_rarely.py` at its start, if a variable says so.
 
     A `sitecustomize` would not do, since many tests give their children a PYTHONPATH of their own.
     """
-    # Resolve the paths, since conda adds a second name for the folder of its Python.
-    [packages] = {path.resolve() for path in folder.glob("lib/python*/site-packages")}
+    packages = find_site_packages(folder)
     for name in ("collect_rarely.py", "collect_rarely.pth"):
         link = packages / name
         link.unlink(missing_ok=True)

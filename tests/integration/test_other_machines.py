@@ -16,8 +16,8 @@ ROOT = Path(__file__).parents[2]
 MACOS = """
 import os, signal, socket, sys, sysconfig, types
 sysconfig.get_config_vars()
-del os.sched_getaffinity, os.memfd_create, socket.SO_PEERCRED, socket.MSG_CMSG_CLOEXEC
-del signal.SIGRTMIN
+del os.sched_getaffinity, socket.SO_PEERCRED, socket.MSG_CMSG_CLOEXEC, signal.SIGRTMIN
+vars(os).pop("memfd_create", None)  # conda's Python lacks it already.
 sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 sys.platform = "darwin"
 """

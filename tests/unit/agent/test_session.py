@@ -308,7 +308,9 @@ async def test_what_the_launcher_knows_of_a_host_is_the_cause_of_its_loss() -> N
 async def test_an_agent_whose_launcher_is_gone_leaves_and_says_so() -> None:
     job = Several(2)
     async with job.running(1):
+        assert job.followers[1].admits_hosts
         await job.followers[1].handle_launcher_gone("the launcher is gone", 3.0)
+        assert not job.followers[1].admits_hosts
         assert job.supervisors[1].left[0] > 0
         assert job.supervisors[1].ended.result().code == 69
         assert job.supervisors[0].ops() == ["start", "stop"]

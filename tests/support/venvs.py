@@ -39,6 +39,8 @@ def install(
         pip = [folder / "bin" / "python", "-m", "pip", "install", "--no-compile"]
         subprocess.run([*pip, *arguments], check=True)
         _add_start_hook(folder)
+        if from_conda:
+            _give_pyarrow_condas_libstdcxx(folder)
         # This installation may have replaced versions that one of other inputs had put there.
         for other in folder.glob("installed-*"):
             if not other.name.startswith(prefix):
@@ -57,6 +59,13 @@ def find_site_packages(folder: Path) -> Path:
     # Resolve the paths, since conda adds a second name for the folder of its Python.
     [packages] = {path.resolve() for path in folder.glob("lib/python*/site-packages")}
     return packages
+
+
+def _give_pyarrow_condas_libstdcxx(folder: Path) -> None:
+    """Keep pyarrow from loading the system's libstdc++, after which conda's torch cannot load."""
+    link = find_site_packages(folder) / "pyarrow" / "libstdc++.so.6"
+    if link.parent.exists() and not link.exists():
+        link.symlink_to(folder / "lib" / link.name)
 
 
 def _add_start_hook(folder: Path) -> None:

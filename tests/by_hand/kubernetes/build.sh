@@ -52,8 +52,9 @@ build_base_image() {
     local container
     container=$(run_buildah from scratch)
     run_buildah copy --quiet "$container" "$root" /
+    # Debian builds torch without libuv.
     run_buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin --env LANG=C.UTF-8 \
-        --cmd "sleep infinity" "$container"
+        --env USE_LIBUV=0 --cmd "sleep infinity" "$container"
     run_buildah commit --quiet --rm "$container" docker.io/library/python:3.14-slim
     rm -rf "$root"
 

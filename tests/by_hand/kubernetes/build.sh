@@ -35,15 +35,17 @@ run_buildah() {
         --storage-driver overlay "$@"
 }
 
-# Make a stand-in for the Dockerfile's base from Debian 13, so that no image is pulled. It has
-# Debian's torch, since pip would download gigabytes of CUDA.
+# Make a stand-in for the Dockerfile's base, so that no image is pulled. Give it conda-forge's Python
+# and CPU build of torch, since pip would download gigabytes of CUDA.
 build_base_image() {
     [ ! -e "$state/pause.tar" ] || return 0
     local root=$state/base
     rm -rf "$root"
     unshare --mount mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io \
-        --include=ca-certificates,python-is-python3,python3-pip,python3-torch trixie "$root"
-    rm "$root/usr/lib/python3.13/EXTERNALLY-MANAGED"
+        --include=ca-certificates bookworm "$root"
+    micromamba create --yes --quiet --prefix "$root/usr/local/conda" \
+        --relocate-prefix /usr/local/conda --override-channels -c conda-forge \
+        python=3.12 'pytorch=2.13.0=cpu_mkl*' pip
 
     # pip in the image must trust the index that the machine's pip trusts.
     cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
@@ -52,9 +54,8 @@ build_base_image() {
     local container
     container=$(run_buildah from scratch)
     run_buildah copy --quiet "$container" "$root" /
-    # Debian builds torch without libuv.
-    run_buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin --env LANG=C.UTF-8 \
-        --env USE_LIBUV=0 --cmd "sleep infinity" "$container"
+    run_buildah config --env PATH=/usr/local/conda/bin:/usr/sbin:/usr/bin --env LANG=C.UTF-8 \
+        --cmd "sleep infinity" "$container"
     run_buildah commit --quiet --rm "$container" docker.io/library/python:3.14-slim
     rm -rf "$root"
 

@@ -154,7 +154,7 @@ def find_mismatches(hellos: Mapping[str, Hello], own: Hello) -> list[HostFailure
 
 
 def drop_patch_level(version: str) -> str:
-    """Return "3.11" for "3.11.7"."""
+    """Return "3.14" for "3.14.8"."""
     return ".".join(version.split(".")[:2])
 
 

@@ -41,8 +41,8 @@ _GPU_MODES = {
 }
 """The `GpuMode` that `encode` uses, indexed first by `wait_for_gpu` and then by `for_staging`."""
 
-# Pack with msgspec's function, which keeps no buffer between calls. So threads and finalizers
-# can share it, unlike a `msgpack.Packer`.
+# Pack with msgspec's function, which keeps no buffer between calls. A shared `msgpack.Packer`
+# could mix the bytes of two threads, or those of a finalizer.
 _pack = msgspec.msgpack.encode
 _PACK_ERRORS = (OverflowError, UnicodeEncodeError, msgspec.EncodeError)
 """What `_pack` raises for a huge int, a str with a surrogate, and a str of 4 GiB or more."""

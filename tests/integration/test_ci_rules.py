@@ -24,6 +24,7 @@ def run_pytest(tmp_path, shell):
     support.mkdir(parents=True)
     for name in ("flaky.py", "folders.py", "no_skips.py"):
         shutil.copy(ROOT / "tests" / "support" / name, support)
+    # Turn warnings off, since a plug-in's warning would change the counts that these tests read.
     plugins = "-p tests.support.flaky -p tests.support.no_skips -p no:warnings"
     return lambda options, code: shell(f"python -m pytest {plugins} {options}", code)
 

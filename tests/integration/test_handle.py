@@ -441,7 +441,7 @@ def test_a_job_ends_with_its_program_though_a_forked_child_lives(program, end):
         f"""
         runtime.start(SERVICE).group("s").wait_ready()
         import warnings
-        warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork")  # from Python 3.12 on
+        warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork")
         if os.fork() == 0:
             until(lambda: not os.listdir(os.environ["RUNTIME_TMPDIR"]))
             sys.exit("the job has gone")

@@ -13,7 +13,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 MICROMAMBA_CREATE = ["micromamba", "create", "--yes", "--override-channels", "-c", "conda-forge"]
-# The stand-in GPU needs this CPU build of torch, which PyPI lacks. verl needs this Python.
+# Take torch from conda-forge, since the stand-in GPU needs a CPU build and PyPI has none. Take
+# Python 3.12, since verl supports no later one.
 CONDA_PACKAGES = ("python=3.12", "pytorch=2.13.0=cpu_mkl*", "pip")
 
 
@@ -22,7 +23,8 @@ def install(
 ) -> None:
     """Run `pip install` in the environment `folder`, unless that was done with the same inputs.
 
-    A new environment has this Python, unless `from_conda` names its packages from conda-forge.
+    A missing environment is made from conda-forge's packages `from_conda`, or else is a virtual
+    environment of the running Python.
     """
     prefix = f"installed-{_hash(b''.join(file.read_bytes() for file in inputs))}"
     receipt = folder / f"{prefix}-{_hash(repr(list(arguments)).encode())}"
@@ -40,7 +42,7 @@ def install(
         subprocess.run([*pip, *arguments], check=True)
         _add_start_hook(folder)
         if from_conda:
-            _give_pyarrow_condas_libstdcxx(folder)
+            _link_libstdcxx_into_pyarrow(folder)
         # This installation may have replaced versions that one of other inputs had put there.
         for other in folder.glob("installed-*"):
             if not other.name.startswith(prefix):
@@ -61,8 +63,8 @@ def find_site_packages(folder: Path) -> Path:
     return packages
 
 
-def _give_pyarrow_condas_libstdcxx(folder: Path) -> None:
-    """Keep pyarrow from loading the system's libstdc++, after which conda's torch cannot load."""
+def _link_libstdcxx_into_pyarrow(folder: Path) -> None:
+    """Make pyarrow load conda's libstdc++. After the system's, conda's torch fails to import."""
     link = find_site_packages(folder) / "pyarrow" / "libstdc++.so.6"
     if link.parent.exists() and not link.exists():
         link.symlink_to(folder / "lib" / link.name)

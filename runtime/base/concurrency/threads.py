@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Protocol, TypeVarTuple
+from typing import Protocol
 
 from runtime.base import limits
 from runtime.base.awake_clock import split_timeout
@@ -25,7 +25,6 @@ from runtime.base.concurrency.wakeup import SafeQueue
 
 logger = logging.getLogger(__name__)
 
-Args = TypeVarTuple("Args")
 
 _IDLE_THREAD_TIMEOUT_S = 10.0
 """How long a thread of an `ElasticThreadPool` waits for more work, by default."""

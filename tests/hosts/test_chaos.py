@@ -12,6 +12,7 @@ import re
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -154,7 +155,8 @@ def _two_faults(hosts: Hosts, job: HostsJob, draw: random.Random) -> str:
         (job.cwd / "go").touch()
         for host in HOSTS:
             for pid in hosts.pids(host):
-                os.kill(pid, signal.SIGCONT)
+                with suppress(ProcessLookupError):  # The job may be ending already.
+                    os.kill(pid, signal.SIGCONT)
         assert job.wait() == 0, told + job.describe()
     else:
         assert job.wait(PATIENCE_S) in {fault.code for fault in faults}, told + job.describe()

@@ -95,7 +95,9 @@ def test_a_group_goes_on_while_its_ranks_are_in_step(run):
     send("hold", "cancelled", [0, 1])
     first, second, third = send("step", 6), send("step", 7), send("step", 8)
     assert second.cancel() and first.cancel() and third[1].cancel()
-    group.get_resource_usage()  # The workers have heard of it.
+    # Ask twice, since a worker may answer once before its tasks for the cancellations have run.
+    group.get_resource_usage()
+    group.get_resource_usage()
     open("cancelled", "w").close()
     assert third[0].result() == 8
     assert [steps[-4:] for steps in call("get_steps")] == [[3, 4, 5, 8]] * 2

@@ -5,7 +5,7 @@ import re
 # A launched process has the first format, and a program with `logging.basicConfig()` the second.
 WARNING = re.compile(r"(?:warning|error) runtime[\w.]*: .*|(?:WARNING|ERROR):runtime.*")
 # The stand-in GPU comes with the CPU build of torch, which has no NCCL.
-CAUSED_BY_THE_MACHINE = re.compile(r"has no function that dumps it for nccl:")
+CAUSED_BY_THE_MACHINE = re.compile(r"torch 2\.13\.0(\+cpu)? has no function that dumps it for nccl")
 
 
 def assert_quiet(output):

@@ -24,8 +24,7 @@ def install_connector() -> Path:
     peers = os.environ.get("BENCH_PEERS") or common.ROOT / ".cache" / "bench-peers"
     folder = Path(peers, "v-s3torchconnector")
     venvs.install(folder, ["--quiet", "--no-deps", *_REQUIREMENTS], inputs=[])
-    (site_packages,) = folder.glob("lib/python*/site-packages")
-    return site_packages
+    return venvs.find_site_packages(folder)
 
 
 def compare_on(server: str, turns: int, upload_args: str = "") -> Figures:

@@ -92,8 +92,7 @@ def install_verl() -> Path:
     venv = ROOT / "build" / "verl"
     requirements = PLUGIN_FOLDER / "requirements.txt"
     venvs.install(venv, ["--no-deps", "-r", str(requirements)], inputs=[requirements])
-    (site_packages,) = venv.glob("lib/python*/site-packages")
-    return site_packages
+    return venvs.find_site_packages(venv)
 
 
 def read_rewards(metrics_file: Path) -> list[float]:

@@ -15,8 +15,7 @@ def install_large_trainers() -> Path:
     venv = ROOT / "build" / "large-trainers"
     requirements = ROOT / "tests" / "libraries" / "requirements.txt"
     venvs.install(venv, ["--no-deps", "-r", str(requirements)], inputs=[requirements])
-    (site_packages,) = venv.glob("lib/python*/site-packages")
-    return site_packages
+    return venvs.find_site_packages(venv)
 
 
 def make_large_trainers_env(gpu_count: int) -> dict[str, str]:

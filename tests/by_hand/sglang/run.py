@@ -20,8 +20,7 @@ def install_sglang() -> Path:
     venv = venvs.ROOT / "build" / "sglang"
     requirements = HERE / "requirements.txt"
     venvs.install(venv, ["--no-deps", "-r", str(requirements)], inputs=[requirements])
-    (site_packages,) = venv.glob("lib/python*/site-packages")
-    return site_packages
+    return venvs.find_site_packages(venv)
 
 
 def main() -> None:

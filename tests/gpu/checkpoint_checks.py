@@ -34,7 +34,8 @@ from torch.utils._pytree import keystr, tree_leaves_with_path
 import runtime
 from tests.support.gpus import assert_copied
 
-GPU = torch.device("cuda:1")
+# Use the last GPU, since a thread that the runtime forgets to move is on the first.
+GPU = torch.device("cuda", torch.cuda.device_count() - 1)
 OTHER_GPU = torch.device("cuda:0")
 WIDTH = 256
 TENSOR_BYTES = WIDTH * WIDTH * 4

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from runtime import CheckpointManager
-from tests.support.gpus import need_standin, standin_env
+from tests.support.gpus import choose_gpu_count, need_standin, standin_env
 from tests.support.programs import SHARE_TORCH
 
 PROGRAM = Path(__file__).with_name("checkpoint_checks.py")
@@ -22,9 +22,8 @@ pytestmark = pytest.mark.timeout(600)
 @pytest.fixture(scope="module")
 def failures():
     """Run all checks in one process, since importing torch takes longer than most of them."""
-    ended = subprocess.run(
-        [sys.executable, PROGRAM], env=os.environ | standin_env(2), capture_output=True, text=True
-    )
+    env = os.environ | standin_env(choose_gpu_count(2, fallback=1))
+    ended = subprocess.run([sys.executable, PROGRAM], env=env, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     return json.loads(ended.stdout)
 

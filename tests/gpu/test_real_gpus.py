@@ -28,14 +28,16 @@ def test_real_gpus_are_taken_from_the_persons_mask(monkeypatch):
 def test_the_option_is_refused_with_torchs_reason(monkeypatch):
     # Importing the real torch would take seconds.
     monkeypatch.setattr(gpus, "PRINT_UUIDS", "raise RuntimeError('Found no NVIDIA driver')")
-    with pytest.raises(pytest.UsageError, match=r"needs two GPUs.*Found no NVIDIA driver"):
+    with pytest.raises(pytest.UsageError, match=r"needs a GPU.*Found no NVIDIA driver"):
         gpus.use_real_gpus()
 
 
-def test_one_gpu_is_refused_since_nearly_all_tests_would_be_skipped(monkeypatch):
+def test_one_gpu_is_enough_for_the_tests_that_fall_back_to_it(monkeypatch):
     monkeypatch.setattr(gpus, "PRINT_UUIDS", "print('first')")
-    with pytest.raises(pytest.UsageError, match="sees only one"):
-        gpus.use_real_gpus()
+    monkeypatch.setenv(gpus.REAL_GPUS_VARIABLE, "")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    gpus.use_real_gpus()
+    assert gpus.standin_env(gpus.choose_gpu_count(2, fallback=1))["CUDA_VISIBLE_DEVICES"] == "0"
 
 
 def test_the_report_goes_on_after_a_failure_and_a_hang(tmp_path):

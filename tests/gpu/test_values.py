@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gpus import standin_env
+from tests.support.gpus import choose_gpu_count, standin_env
 
 PROGRAMS = Path(__file__).parent / "values_programs"
 RANKS_BY_PROGRAM = {
@@ -31,13 +31,17 @@ pytestmark = pytest.mark.timeout(300)
 
 def test_gpu_tensors_travel_in_calls_queues_broadcasts_and_batches(write, launch):
     """Run each program as a role of one job, since the imports cost more than the checks."""
+    gpu_count = choose_gpu_count(2, fallback=1)
+    ranks_by_program = dict(RANKS_BY_PROGRAM)
+    if gpu_count == 1:
+        del ranks_by_program["sharded"]  # NCCL needs a GPU for each rank.
     roles = [
         ROLE.format(name=name, folder=PROGRAMS, ranks=ranks)
-        for name, ranks in RANKS_BY_PROGRAM.items()
+        for name, ranks in ranks_by_program.items()
     ]
-    job = launch("--job", write("job.toml", "".join(roles)), env=standin_env(2))
+    job = launch("--job", write("job.toml", "".join(roles)), env=standin_env(gpu_count))
     assert job.wait(280) == 0, job.describe()
-    assert job.out.count("passed") == sum(RANKS_BY_PROGRAM.values()), job.describe()
+    assert job.out.count("passed") == sum(ranks_by_program.values()), job.describe()
 
 
 def test_in_a_ray_program_gpu_tensors_arrive_on_the_gpu(launch):

@@ -70,7 +70,7 @@ def export_standin(count: int) -> str:
 
 
 def use_real_gpus() -> None:
-    """Make `standin_env` hand out the machine's GPUs. Raise `pytest.UsageError` without two."""
+    """Make `standin_env` hand out the machine's GPUs. Raise `pytest.UsageError` without any."""
     # A child asks, so that this process holds no GPU.
     asked = subprocess.run([sys.executable, "-c", PRINT_UUIDS], capture_output=True, text=True)
     uuids = asked.stdout.split()
@@ -78,11 +78,9 @@ def use_real_gpus() -> None:
         version = importlib.metadata.version("torch")
         last_line = asked.stderr.strip().rpartition("\n")[2]
         raise pytest.UsageError(
-            f"--real-gpus needs two GPUs, but torch {version} can use none: {last_line}\n"
+            f"--real-gpus needs a GPU, but torch {version} can use none: {last_line}\n"
             "Check `nvidia-smi`, CUDA_VISIBLE_DEVICES, and that torch is a CUDA build."
         )
-    if len(uuids) == 1:
-        raise pytest.UsageError("--real-gpus needs two GPUs, and torch sees only one.")
     os.environ[REAL_GPUS_VARIABLE] = ",".join(uuids)
 
 
@@ -95,10 +93,10 @@ def need_standin(what_for: str) -> None:
     need(not are_gpus_real(), f"the stand-in, {what_for}")
 
 
-def choose_gpu_count(best: int) -> int:
-    """Return `best`, or 2 on a machine with fewer real GPUs. The test must work with both."""
+def choose_gpu_count(best: int, *, fallback: int = 2) -> int:
+    """Return `best`, or `fallback` where there are fewer real GPUs. The test must allow both."""
     if are_gpus_real() and len(_list_real_gpus()) < best:
-        return 2
+        return fallback
     return best
 
 

@@ -22,7 +22,7 @@ from runtime.weights.tensor_group import _unstage
 from runtime.wire.gpu_copies import GpuCopy
 
 GPU = torch.device("cuda", 0)
-OTHER_GPU = torch.device("cuda", 1)
+OTHER_GPU = torch.device("cuda", torch.cuda.device_count() - 1)
 VALUES = bytes(range(64))
 
 

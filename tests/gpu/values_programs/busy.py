@@ -12,6 +12,7 @@ import torch
 import runtime
 from tests.support.gpus import assert_copied
 
+GPU = torch.device("cuda", torch.cuda.device_count() - 1)
 idle = threading.Event()
 seen = []
 waiting_devices = set()
@@ -24,7 +25,7 @@ class GatedEvent:
         self._event = CudaEvent(blocking=blocking)
 
     def record(self, stream):
-        assert stream.device == torch.device("cuda:1")
+        assert stream.device == GPU
         self._event.record(stream)
 
     def synchronize(self):
@@ -36,7 +37,7 @@ class GatedEvent:
 
 
 torch.cuda.Event = GatedEvent
-on_gpu = torch.zeros(4, device="cuda:1")
+on_gpu = torch.zeros(4, device=GPU)
 on_cpu = torch.zeros(100_000)
 handed_over = asyncio.Event()
 
@@ -149,7 +150,7 @@ if runtime.current_worker().actor_info.rank == 0:
     group = runtime.RoleGroup("busy")
     group[0].call("check_all", group).result()
     assert_copied(to_pageable=0)
-    assert waiting_devices == {1}
+    assert waiting_devices == {GPU.index}
 else:
     runtime.DataQueue("samples", is_master=True)
 runtime.barrier("done")

@@ -1,4 +1,4 @@
-"""Read batches with `pin_memory=True` in a process whose GPU is not the first."""
+"""Read batches with `pin_memory=True` in a process whose GPU is the last one."""
 
 import os
 import queue
@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from runtime import DataLoaderIter
 
+GPU = torch.cuda.device_count() - 1
 pinned = queue.SimpleQueue()
 
 
@@ -28,12 +29,12 @@ class Batch:
         return torch.tensor([self.number]).pin_memory()
 
 
-torch.cuda.set_device(1)
+torch.cuda.set_device(GPU)
 loader = DataLoader(range(7), collate_fn=Batch, pin_memory=True)
 batches = iter(DataLoaderIter(loader, num_actors=2))
 assert next(batches).is_pinned()
 # The second batch is pinned although nobody has asked for it.
-assert [pinned.get(timeout=60) for _ in range(2)] == [(0, False, 1), (1, False, 1)]
+assert [pinned.get(timeout=60) for _ in range(2)] == [(0, False, GPU), (1, False, GPU)]
 assert [next(batches).item() for _ in range(4)] == [1, 2, 3, 4]
 with pytest.raises(ValueError, match="cannot pin"):
     next(batches)

@@ -7,7 +7,7 @@ import torch
 
 import runtime
 
-GPU = 1
+GPU = torch.cuda.device_count() - 1
 torch.cuda.set_device(GPU)
 found = queue.SimpleQueue()
 may_answer = threading.Event()

@@ -9,7 +9,7 @@ from holders import describe, make_values
 import runtime
 from tests.support.gpus import are_gpus_real
 
-GPU = "cuda:1"
+GPU = f"cuda:{torch.cuda.device_count() - 1}"
 
 
 @runtime.rpc

@@ -19,6 +19,7 @@ import pytest
 
 from runtime.calls import context
 from runtime.checkpoint.manager import CheckpointManager
+from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError, MisuseError, Timeout
 from runtime.storage.files import FileSystem
 from tests.unit.checkpoint.faults import FailingFiles, RecordingFiles
@@ -340,15 +341,30 @@ async def test_statistics_count_what_was_done(make: Make) -> None:
 @pytest.mark.may_block
 async def test_two_managers_on_one_path_do_not_tear_each_other(make: Make) -> None:
     managers = [make(keep_last_n=None) for _ in range(4)]
-    async with asyncio.TaskGroup() as group:
-        for n, manager in enumerate(managers):
-            for step in range(5):
+    # Keep the managers in step. One that begins below a saved step would count as a new run.
+    for step in range(5):
+        async with asyncio.TaskGroup() as group:
+            for n, manager in enumerate(managers):
                 group.create_task(manager.save_async(b"%d" % n * 100_000, step))
-    for manager in managers:
-        await manager.wait()
+        for manager in managers:
+            await manager.wait()
     for step in range(5):
         data = await managers[0].load(step)
         assert data in {b"%d" % n * 100_000 for n in range(4)}
+
+
+def test_a_step_that_another_manager_saves_meanwhile_is_not_of_an_earlier_run(make, monkeypatch):
+    list_own_steps = Series.list_own_steps
+
+    def list_after_the_others_save(series, next_step):
+        monkeypatch.undo()
+        make().save_sync(b"first", 0)
+        return list_own_steps(series, next_step)
+
+    monkeypatch.setattr(Series, "list_own_steps", list_after_the_others_save)
+    manager = make()
+    manager.save_sync(b"second", 1)
+    assert manager.list_checkpoints_sync() == [0, 1]
 
 
 # Settings

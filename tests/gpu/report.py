@@ -19,7 +19,7 @@ from typing import NamedTuple, TextIO
 
 import pytest
 
-from tests.support.gpus import ROOT, use_real_gpus
+from tests.support.gpus import ROOT, choose_gpu_count, use_real_gpus
 
 # After Ctrl-C, pytest and the launcher end their processes and print what they know.
 INTERRUPT_GRACE_S = 60
@@ -45,7 +45,7 @@ def list_steps(tiny: bool) -> list[ReportStep]:
         ReportStep("Weights", ["-m", "bench.weights", "gloo", "reshard", "same", *weights], 45),
         ReportStep("Checkpoints", ["-m", "bench.checkpoint", *checkpoint], 30),
     ]
-    if importlib.util.find_spec("vllm"):
+    if importlib.util.find_spec("vllm") and choose_gpu_count(2, fallback=1) == 2:
         launch = ["-m", "runtime", "launch", "--nproc-per-node=2"]
         program = "tests/by_hand/vllm_slices/check_engine.py"
         steps.append(ReportStep("Sharded updates of vLLM", [*launch, program], 20))

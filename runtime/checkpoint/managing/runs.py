@@ -62,8 +62,8 @@ def continues_run(path: str, step: int) -> bool:
 
 def refuse_earlier_run(path: str, step: int, found_steps: Sequence[int], resume_call: str) -> None:
     """Raise `MisuseError` if a save that does not continue a run would harm `found_steps`."""
-    # Ask again whether the save continues a run. Another manager of this process may have written
-    # one of the steps while they were being listed.
+    # Ask whether the save continues a run, although the caller has done so before it listed the
+    # steps. Another manager of this process may have written one of them meanwhile.
     if not found_steps or continues_run(path, step):
         return
     # Let a resumed run take a snapshot before it trains on. Refuse one that has only fetched an old

@@ -61,9 +61,9 @@ async def test_what_is_known_replaces_a_late_verdict_with_a_note(
 class LateInspector:
     """Shows ranks that stand still, until pulses that are newer than the looks have come."""
 
-    def __init__(self, idle_s_in_new_pulses, pulse_delay_s):
+    def __init__(self, new_idle_times, pulse_delay_s):
         self._trainers = make_waiting_trainers(3, late=1)
-        self._idle_s_in_new_pulses = idle_s_in_new_pulses
+        self._new_idle_times = new_idle_times
         self._pulse_delay_s = pulse_delay_s
         self._clock = asyncio.get_running_loop().time
         self._looked_at = None
@@ -74,18 +74,22 @@ class LateInspector:
 
     async def fetch_activity(self):
         waited_s = 0 if self._looked_at is None else self._clock() - self._looked_at
-        for trainer in self._trainers:
+        for trainer, idle_s in zip(self._trainers, self._new_idle_times, strict=True):
             if waited_s < self._pulse_delay_s:
                 trainer.activity = {"step": 9, "pulse_age_s": waited_s + 0.5}
             else:
-                trainer.activity = {"step": 9, "idle_s": self._idle_s_in_new_pulses}
+                trainer.activity = {"step": 9, "idle_s": idle_s}
         return [trainer.look(0).activity for trainer in self._trainers]
 
 
 @pytest.mark.parametrize("pulse_delay_s", [0.5, 1.5], ids=["idle host", "crowded host"])
-@pytest.mark.parametrize(("idle_s", "report_count"), [(0, 0), (63, 1)], ids=["pause", "hang"])
+@pytest.mark.parametrize(
+    ("idle_times", "report_count"),
+    [([0, 0, 0], 0), ([63, 0, 63], 0), ([63, 63, 63], 1)],
+    ids=["all have moved", "the late rank has moved", "none has moved"],
+)
 async def test_a_hang_is_reported_only_if_the_next_pulses_confirm_it(
-    idle_s, report_count, pulse_delay_s
+    idle_times, report_count, pulse_delay_s
 ):
     async def ask(request, timeout_s):
         return RoleStates(is_running=True, roles={"trainer": RoleState()}, timeout_in_s=None)
@@ -94,7 +98,7 @@ async def test_a_hang_is_reported_only_if_the_next_pulses_confirm_it(
     options = WorkerOptions(hang_timeout=30)
     assignment = Assignment("j", JobSpec("j", {}), "h", "", "", "/", {}, options)
     session = SimpleNamespace(client=SimpleNamespace(ask=ask))
-    inspector = LateInspector(idle_s, pulse_delay_s)
+    inspector = LateInspector(idle_times, pulse_delay_s)
     async with Endpoint(MemoryNetwork(seed=1).transport("@agent-0.x"), role="@agent") as endpoint:
         outlets = MonitorOutlets(reports.append, event_log=[])
         await HangMonitor(assignment, endpoint, session, inspector, outlets)._check()

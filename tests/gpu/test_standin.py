@@ -14,7 +14,9 @@ from tests.support.gpus import are_gpus_real, standin_env
 from tests.support.stream_races import take_races
 
 PROGRAMS = Path(__file__).parent / "standin_programs"
-STREAM_CHECKS = re.findall(r"^def (check_\w+)", (PROGRAMS / "streams.py").read_text(), re.MULTILINE)
+CHECK_NAME = re.compile(r"^def (check_\w+)", re.MULTILINE)
+FAILURE_CHECKS = CHECK_NAME.findall((PROGRAMS / "failures.py").read_text())
+STREAM_CHECKS = CHECK_NAME.findall((PROGRAMS / "streams.py").read_text())
 RACES = [check for check in STREAM_CHECKS if check.startswith("check_race_")]
 
 pytestmark = [
@@ -23,11 +25,11 @@ pytestmark = [
 ]
 
 
-def run(program, gpus):
+def run(program, gpus, **variables):
     """Run a program, and return the lines that it printed."""
     ended = subprocess.run(
         [sys.executable, PROGRAMS / program],
-        env=os.environ | standin_env(gpus),
+        env=os.environ | standin_env(gpus) | variables,
         capture_output=True,
         text=True,
     )
@@ -41,6 +43,17 @@ def test_devices_keep_the_rules_of_cuda():
 
 def test_groups_keep_the_rules_of_nccl():
     assert run("groups.py", gpus=2)[-1] == "all rules hold"
+
+
+@pytest.fixture(scope="module")
+def failure_checks():
+    return json.loads(run("failures.py", gpus=2, PYTHON_STANDIN_GPU_BYTES=str(64 << 20))[-1])
+
+
+@pytest.mark.parametrize("check", FAILURE_CHECKS)
+def test_bad_indices_and_a_lack_of_memory_fail_as_in_cuda(failure_checks, check):
+    exit_code, errors = failure_checks[check]
+    assert exit_code == 0, errors
 
 
 @pytest.fixture(scope="module")

@@ -57,6 +57,7 @@ void run_collective(
     device = group->getBoundDeviceId()->index();
   }
   if (device) {
+    check_context();
     char error[ERROR_BYTES] = "";
     connect_group(group->getGroupName().c_str(), *device, peer, error);
     TORCH_CHECK_WITH(DistBackendError, error[0] == '\0', error);

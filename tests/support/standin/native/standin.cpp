@@ -54,8 +54,25 @@ REGISTER_CUDA_HOOKS(CUDAHooks)
 // What Python calls, through standin/library.py.
 extern "C" {
 
-void standin_install_devices(int count) {
+void standin_install_devices(int count, int64_t bytes_of_each) {
   installed_devices = count;
+  device_bytes = bytes_of_each;
+}
+
+int64_t standin_get_device_bytes() {
+  return device_bytes;
+}
+
+double standin_get_memory_fraction(int device) {
+  return memory_fractions[device].value_or(1);
+}
+
+void standin_set_memory_fraction(double fraction, int device) {
+  memory_fractions[device] = fraction;
+}
+
+bool standin_is_context_lost() {
+  return is_context_lost();
 }
 
 int standin_count_devices() {

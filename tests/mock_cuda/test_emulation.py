@@ -1,4 +1,4 @@
-"""Test the emulation itself: whether it does the work of NCCL's kernel and of CUDA IPC right."""
+"""Test the emulation itself: NCCL's kernel, CUDA IPC, and what the capture of a graph forbids."""
 
 import json
 import subprocess
@@ -32,6 +32,16 @@ def test_collectives_sends_and_receives_are_exact(launch, transport):
 
 def test_memory_is_shared_by_ipc_only_on_its_own_gpu():
     subprocess.run([sys.executable, PROGRAM.with_name("ipc.py")], env=mock_cuda_env(2), check=True)
+
+
+def test_a_capture_forbids_calls_by_its_mode_and_that_of_the_thread():
+    program = PROGRAM.with_name("capture_modes.py")
+    subprocess.run([sys.executable, program], env=mock_cuda_env(1), check=True)
+
+
+def test_a_copy_on_another_thread_ruins_torchs_capture_unless_a_mode_allows_it():
+    program = PROGRAM.with_name("captured_graph.py")
+    subprocess.run([sys.executable, program], env=mock_cuda_env(1), check=True)
 
 
 def test_an_unknown_release_of_nccl_is_refused_with_one_message(write, tmp_path):

@@ -46,7 +46,7 @@ cudaError_t cudaIpcGetMemHandle(cudaIpcMemHandle_t* result, void* address) {
     return cudaErrorInvalidValue;
   }
   // Queued work must not write to the memory while that moves.
-  cudaDeviceSynchronize();
+  mock::wait_for_device();
   int file = mock::move_into_file(address, size);
   struct stat status;
   fstat(file, &status);

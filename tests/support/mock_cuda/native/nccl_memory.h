@@ -108,11 +108,13 @@ inline int unmap(void* address) {
 // -- the runtime's functions ----------------------------------------------------------------------
 
 inline int allocate_on_device(void** address, size_t size) {
+  REFUSE_IF_UNSAFE()
   *address = map_allocation(Allocation::create(size, &device_bytes));
   return cudaSuccess;
 }
 
 inline int allocate_pinned(void** address, size_t size) {
+  REFUSE_IF_UNSAFE()
   *address = map_allocation(Allocation::create(size, &pinned_bytes));
   return cudaSuccess;
 }
@@ -122,7 +124,8 @@ inline int free_memory(void* address) {
   if (address == nullptr) {
     return cudaSuccess;
   }
-  cudaDeviceSynchronize();
+  REFUSE_IF_UNSAFE()
+  wait_for_device();
   return unmap(address);
 }
 

@@ -36,6 +36,7 @@ from tests.support.fixtures import launch, shell, write
 from tests.support.folders import TIMEOUTS, find_folder, is_in_long_file, starts_processes
 from tests.support.hosts import HAS_FAILED, hosts, own_homes, testbed
 from tests.support.processes import Process, all_pids, look_at
+from tests.support.real_gpu_runs import RealGpuRun
 from tests.support.s3 import s3, s3_server
 from tests.support.stream_races import no_stream_races  # noqa: F401 - every test uses it
 
@@ -79,18 +80,27 @@ def pytest_configure(config: pytest.Config) -> None:
     with suppress(OSError):  # Some sandboxes have only the default policy.
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
+    config.addinivalue_line("markers", "real_gpus: this test runs only with --real-gpus")
     if config.getoption("real_gpus"):
         # Only here, since importing that module makes a run compile the stand-in.
-        from tests.support.gpus import use_real_gpus
+        from tests.support.gpus import are_gpus_real, use_real_gpus
 
-        use_real_gpus()
+        # The workers of xdist inherit the answer, which takes seconds.
+        if not are_gpus_real():
+            use_real_gpus()
+        config.pluginmanager.register(RealGpuRun(config))
 
 
 def pytest_collectstart() -> None:
     gc.disable()  # The tests' imports make millions of objects, and hardly any garbage.
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("real_gpus"):
+        # Deselect these tests, since in CI a skipped test fails.
+        deselected = [test for test in items if test.get_closest_marker("real_gpus")]
+        config.hook.pytest_deselected(items=deselected)
+        items[:] = [test for test in items if not test.get_closest_marker("real_gpus")]
     # The many short files of this folder come last, so that all test processes end together.
     items.sort(key=lambda test: find_folder(test) == "integration")
     items.sort(key=is_in_long_file, reverse=True)

@@ -1,10 +1,11 @@
 """Tensors on GPUs in calls, queues, broadcasts and batches. The checks are in the programs."""
 
+import json
 from pathlib import Path
 
 import pytest
 
-from tests.support.gpus import choose_gpu_count, standin_env
+from tests.support.gpus import choose_gpu_count, should_test_with, standin_env
 
 PROGRAMS = Path(__file__).parent / "values_programs"
 RANKS_BY_PROGRAM = {
@@ -22,7 +23,7 @@ ROLE = """
 entry = "{folder}/{name}.py"
 kind = "elastic"
 total = {ranks}
-preload = ["torch._dynamo", "tensordict", "pytest"]
+preload = {preload}
 restart = {{ max = 0 }}
 """
 
@@ -35,8 +36,11 @@ def test_gpu_tensors_travel_in_calls_queues_broadcasts_and_batches(write, launch
     ranks_by_program = dict(RANKS_BY_PROGRAM)
     if gpu_count == 1:
         del ranks_by_program["sharded"]  # NCCL needs a GPU for each rank.
+    preload = ["torch._dynamo", "pytest"]
+    if should_test_with("tensordict"):
+        preload.append("tensordict")
     roles = [
-        ROLE.format(name=name, folder=PROGRAMS, ranks=ranks)
+        ROLE.format(name=name, folder=PROGRAMS, ranks=ranks, preload=json.dumps(preload))
         for name, ranks in ranks_by_program.items()
     ]
     job = launch("--job", write("job.toml", "".join(roles)), env=standin_env(gpu_count))

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support import posed_gpus
 from tests.support.gpus import SOURCES, standin_env
 
 CHECK = [sys.executable, "-m", "runtime", "check"]
@@ -37,6 +38,8 @@ def faulty_env(gpus, hosts):
     # Python runs only the first `sitecustomize` on its path, so ours must run the stand-in's.
     if gpus and "PYTHON_STANDIN_GPUS" in os.environ | env:
         faults["standin"] = str(SOURCES / "sitecustomize.py")
+    elif posed_gpus.COUNT_VARIABLE in env:
+        faults["standin"] = str(posed_gpus.HERE / "sitecustomize.py")
     inherited = env.get("PYTHONPATH") or os.environ.get("PYTHONPATH")
     return env | {
         "PYTHONPATH": os.pathsep.join(filter(None, [str(folder), inherited])),

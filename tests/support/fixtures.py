@@ -70,6 +70,9 @@ def shell(tmp_path: Path) -> Callable[..., str]:
         ) as bash:
             try:
                 text = bash.communicate(timeout=timeout)[0].decode(errors="replace")
+            except BaseException as interruption:  # A time limit has ended the wait.
+                interruption.add_note(_read_output_so_far(bash))
+                raise
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(bash.pid, signal.SIGKILL)
@@ -77,3 +80,11 @@ def shell(tmp_path: Path) -> Callable[..., str]:
         return text
 
     return shell
+
+
+def _read_output_so_far(process: subprocess.Popen[bytes]) -> str:
+    try:
+        output = process.communicate(timeout=0.1)[0]
+    except subprocess.TimeoutExpired as expired:
+        output = expired.output or b""
+    return output.decode(errors="replace")

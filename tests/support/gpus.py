@@ -1,6 +1,7 @@
 """Give child processes stand-in GPUs, or with `--real-gpus` those of the machine.
 
-`standin/README.md` says what the stand-in can show.
+`standin/README.md` says what the stand-in can show. Where a machine has too few real GPUs, its
+first one poses as several, as `posed_gpus/` describes.
 """
 
 import fcntl
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import posed_gpus
 from tests.support.needs import need
 from tests.support.stream_races import RACES_FILE
 
@@ -28,6 +30,9 @@ COMPILER = ["g++", "-std=c++20", "-O1", "-w", "-shared", "-fPIC", "-DUSE_DISTRIB
 
 # With `--real-gpus` this holds the UUIDs of the GPUs, for pytest and for all that it starts.
 REAL_GPUS_VARIABLE = "TEST_REAL_GPUS"
+# A test that can do with fewer GPUs gets at most so many posed ones, since their processes take
+# turns on the real GPU.
+MAX_CHOSEN_POSED_GPUS = 4
 PRINT_UUIDS = """
 import torch
 
@@ -42,11 +47,10 @@ def standin_env(count: int) -> dict[str, str]:
     """Return the variables that give a child process, and the jobs it starts, `count` GPUs."""
     inherited = os.environ.get("PYTHONPATH")
     if are_gpus_real():
-        names = _list_real_gpus()
-        need(len(names) >= count, f"{count} GPUs, but has {len(names)}")
-        # Ours comes last, so that an inherited stand-in can pose as the machine's GPUs.
-        folders = [inherited, str(SOURCES.with_name("real_gpus"))]
-        devices = {"CUDA_VISIBLE_DEVICES": ",".join(names[:count])}
+        devices = _choose_real_gpus(count)
+        posing = str(posed_gpus.HERE) if posed_gpus.COUNT_VARIABLE in devices else None
+        # `real_gpus` comes last, so that an inherited stand-in can act as the machine's GPUs.
+        folders = [posing, inherited, str(SOURCES.with_name("real_gpus"))]
     else:
         need(shutil.which("g++"), "g++, which builds the stand-in GPU")
         folders = [str(SOURCES), str(build_library()), inherited]
@@ -59,6 +63,21 @@ def standin_env(count: int) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "PYTHON_STANDIN_RACES": str(RACES_FILE),
     }
+
+
+def _choose_real_gpus(count: int) -> dict[str, str]:
+    """Return the variables that select `count` real GPUs, or else posed ones."""
+    names = list_real_gpus()
+    # Without these, NCCL and gloo would listen on the machine's network.
+    loopback = {"NCCL_SOCKET_IFNAME": "lo", "GLOO_SOCKET_IFNAME": "lo"}
+    if len(names) >= count:
+        return loopback | {"CUDA_VISIBLE_DEVICES": ",".join(names[:count])}
+
+    lack = f"{count} GPUs, but has {len(names)}. With {posed_gpus.REQUIREMENTS}, one is enough"
+    need(posed_gpus.can_pose(), lack)
+    real_uuid = os.environ[REAL_GPUS_VARIABLE].split(",")[0]
+    uuids = {REAL_GPUS_VARIABLE: ",".join(posed_gpus.list_uuids(count, real_uuid))}
+    return loopback | posed_gpus.posed_env(count, names[0]) | uuids
 
 
 def export_standin(count: int) -> str:
@@ -88,16 +107,29 @@ def are_gpus_real() -> bool:
     return REAL_GPUS_VARIABLE in os.environ
 
 
+def are_gpus_posed() -> bool:
+    """Return whether the GPUs of this process, which a test has started, are one real GPU."""
+    return posed_gpus.COUNT_VARIABLE in os.environ
+
+
 def need_standin(what_for: str) -> None:
     """Skip the test on real GPUs, and say what it needs the stand-in for."""
     need(not are_gpus_real(), f"the stand-in, {what_for}")
 
 
+def should_test_with(library: str) -> bool:
+    """Return False for a library that a machine with real GPUs lacks. Elsewhere it is required."""
+    return not are_gpus_real() or importlib.util.find_spec(library) is not None
+
+
 def choose_gpu_count(best: int, *, fallback: int = 2) -> int:
-    """Return `best`, or `fallback` where there are fewer real GPUs. The test must allow both."""
-    if are_gpus_real() and len(_list_real_gpus()) < best:
-        return fallback
-    return best
+    """Return `best`, or `fallback` where GPUs are short. The test must allow both."""
+    if not are_gpus_real():
+        return best
+    real_count = len(list_real_gpus())
+    # Pose only on a machine with one GPU, since two real GPUs show more than four posed ones.
+    may_pose = real_count == 1 and best <= MAX_CHOSEN_POSED_GPUS and posed_gpus.can_pose()
+    return best if real_count >= best or may_pose else fallback
 
 
 def assert_copied(**expected_bytes: int) -> None:
@@ -111,7 +143,7 @@ def assert_copied(**expected_bytes: int) -> None:
     assert counted_bytes == expected_bytes, counters
 
 
-def _list_real_gpus() -> list[str]:
+def list_real_gpus() -> list[str]:
     """Return the GPUs as a mask names them. A child's mask replaces ours, and must stay in it."""
     count = len(os.environ[REAL_GPUS_VARIABLE].split(","))
     mask = os.environ.get("CUDA_VISIBLE_DEVICES")

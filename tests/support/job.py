@@ -204,6 +204,9 @@ class Job:
             code = self.popen.wait(timeout)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"the job did not end in {timeout} s{self.describe()}") from None
+        except BaseException as interruption:  # The test's own time limit ends the wait so.
+            interruption.add_note(self.describe())
+            raise
         self.seconds = time.monotonic() - self.started
         for stream in self._streams:
             assert stream.wait_for_end(5.0), f"somebody still holds its output{self.describe()}"

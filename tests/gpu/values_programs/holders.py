@@ -3,21 +3,14 @@
 import dataclasses
 
 import torch
-from tensordict import LazyStackedTensorDict, TensorDict, tensorclass
-from tensordict.nn import TensorDictParams
-from torchao.quantization import Int8WeightOnlyConfig, quantize_
 from transformers import BatchEncoding
 from transformers.utils import ModelOutput
+
+from tests.support.gpus import should_test_with
 
 
 class Tagged(torch.Tensor):
     pass
-
-
-@tensorclass
-class Sample:
-    x: torch.Tensor
-    note: str
 
 
 @dataclasses.dataclass
@@ -30,44 +23,39 @@ def make_values(device):
     def numbers(count=6):
         return torch.arange(float(count)).to(device)
 
-    def nested():
-        entries = {"x": numbers(), "inner": {"y": numbers().long()}, "note": "text"}
-        return TensorDict(entries, [6], device=device)
-
-    def nested_on_cpu():
-        # `TensorDict.cpu()` queues its copies, and then waits only for the current device.
-        return nested().apply(torch.Tensor.cpu, device="cpu")
-
     tagged = numbers(4096).as_subclass(Tagged)[1:]
     tagged.extra = numbers()
     parameter = torch.nn.Parameter(numbers())
     parameter.extra = numbers()
     torch.manual_seed(0)
     module = torch.nn.Linear(32, 32).to(device)
-    # A real GPU would round the scales differently, so the CPU computes them for all devices.
-    quantized = torch.nn.Linear(32, 32)
-    quantize_(quantized, Int8WeightOnlyConfig())
-    quantized.to(device)
-    return {
+    values = {
         "subclass": tagged,
         "subclass in fp8": numbers().to(torch.float8_e4m3fn).as_subclass(Tagged),
         "empty subclass": numbers(0).as_subclass(Tagged),
         "parameter": parameter,
         "storage": numbers().untyped_storage(),
         "module": module,
-        "torchao tensor": quantized.weight,
-        "torchao state dict": quantized.state_dict(),
-        "tensordict": nested(),
-        "locked tensordict": nested().lock_(),
-        "tensordict without device": TensorDict({"inner": nested()}, [6]),
-        "consolidated": nested_on_cpu().consolidate(metadata=True).to(device),
-        "lazy stack": LazyStackedTensorDict(nested(), nested()),
-        "sub-tensordict": nested()._get_sub_tensordict(slice(0, 2)),
-        "tensordict of parameters": TensorDictParams(TensorDict({"x": numbers()}, device=device)),
-        "tensorclass": Sample(x=numbers(), note="text", batch_size=[6], device=device),
         "encoding": BatchEncoding({"input_ids": numbers().long()}),
         "output": Output(logits=numbers()),
     }
+    if should_test_with("torchao"):
+        values |= make_quantized_values(device)
+    if should_test_with("tensordict"):
+        import tensordict_holders
+
+        values |= tensordict_holders.make_values(device)
+    return values
+
+
+def make_quantized_values(device):
+    from torchao.quantization import Int8WeightOnlyConfig, quantize_
+
+    # A real GPU would round the scales differently, so the CPU computes them for all devices.
+    quantized = torch.nn.Linear(32, 32)
+    quantize_(quantized, Int8WeightOnlyConfig())
+    quantized.to(device)
+    return {"torchao tensor": quantized.weight, "torchao state dict": quantized.state_dict()}
 
 
 def describe(value):
@@ -80,7 +68,7 @@ def describe(value):
         return head + [describe(getattr(value, name)) for name in names]
     if torch.is_tensor(value):
         return [*head, value.float().tolist(), describe(getattr(value, "extra", None))]
-    if isinstance(value, LazyStackedTensorDict):
+    if type(value).__name__ == "LazyStackedTensorDict":
         return head + [describe(part) for part in value.tensordicts]
     if hasattr(value, "items"):
         return [*head, {key: describe(part) for key, part in value.items()}]

@@ -5,7 +5,6 @@ import dataclasses
 import pytest
 import torch
 import torch.distributed as dist
-from tensordict import TensorDict
 from torch.distributed import _functional_collectives as collectives
 from torch.distributed._shard import sharded_tensor
 from torch.distributed._shard.sharding_spec import ChunkShardingSpec
@@ -17,6 +16,7 @@ import runtime
 from runtime.dataflow.packets import pack
 from runtime.plan import shipping
 from runtime.wire import codec
+from tests.support.gpus import should_test_with
 
 rank = runtime.current_worker().actor_info.rank
 torch.cuda.set_device(rank)
@@ -53,8 +53,11 @@ def check_holders():
     module = torch.nn.Module()
     module.weight = torch.nn.Parameter(sharded)
     partial = DTensor.from_local(whole.cuda(), mesh, [Partial()])
-    in_tensordict = TensorDict({"x": sharded}, device=sharded.device)
-    holders = [module, module.weight, Holder(sharded), in_tensordict, model, optimizer]
+    holders = [module, module.weight, Holder(sharded), model, optimizer]
+    if should_test_with("tensordict"):
+        from tensordict import TensorDict
+
+        holders.append(TensorDict({"x": sharded}, device=sharded.device))
     for value in [partial, *holders, model.state_dict(), optimizer.state_dict()]:
         with refused():
             codec.encode(value)

@@ -1,6 +1,7 @@
 """Check what is special about NCCL, in a role of two ranks on GPUs.
 
-Each `check_` function runs on both ranks, and prints its name when it has passed.
+Each `check_` function runs on both ranks, and prints its name when it has passed. With
+ONLY_CHECK, only the function of that name runs.
 """
 
 import os
@@ -21,7 +22,7 @@ from runtime.weights.process_groups.side_group import (
     _read_backend_setting,
     describe_participant,
 )
-from tests.support.gpus import are_gpus_real
+from tests.support.gpus import are_gpus_posed, are_gpus_real
 
 RANK = runtime.current_worker().actor_info.rank
 OWN_GPU = torch.device("cuda", RANK)
@@ -82,6 +83,8 @@ def check_a_round_follows_the_gpu():
 
 
 def check_a_refusal_of_nccl_is_reported():
+    if are_gpus_posed():
+        return  # NCCL takes each process that sees several posed GPUs for a host of its own.
     group, other = join("duplicate", SHARED_GPU, gpu=f"a text of rank {RANK}")
     with pytest.raises(runtime.PeerLostError, match=r"(?s)NCCL group .*Duplicate GPU"):
         swap(group, other)[0].result()
@@ -102,8 +105,9 @@ def check_a_connect_that_hangs_is_left_behind():
 
 
 if __name__ == "__main__":
+    prefix = os.environ.get("ONLY_CHECK", "check_")
     for name, check in list(globals().items()):
-        if name.startswith("check_"):
+        if name.startswith(prefix):
             check()
             runtime.barrier(name)
             print("passed", name, flush=True)

@@ -28,6 +28,7 @@ def failures():
     return json.loads(ended.stdout)
 
 
+@pytest.mark.xdist_group("checkpoint_checks")
 @pytest.mark.parametrize("check", CHECKS)
 def test_one_process(failures, check):
     if check == "check_a_save_waits_once_for_each_gpu_after_its_copies":

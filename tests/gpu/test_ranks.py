@@ -180,6 +180,7 @@ def one_role(write, launch):
     return one_role
 
 
+@pytest.mark.xdist_group("ranks")
 def test_every_thread_of_a_class_is_on_the_gpu_of_its_rank(found):
     first, second = found["trainer-0"], found["trainer-1"]
     assert len(set(first["gpus"])) == len(set(second["gpus"])) == 1
@@ -187,17 +188,20 @@ def test_every_thread_of_a_class_is_on_the_gpu_of_its_rank(found):
     assert first["used"] == second["used"] == 1
 
 
+@pytest.mark.xdist_group("ranks")
 def test_the_group_takes_tensors_of_the_cpu_and_of_the_gpu(found):
     rank = found["trainer-1"]
     assert (rank["backend"], rank["sums"], rank["kind"]) == ("cpu:gloo,cuda:nccl", [2, 2], "GPU")
 
 
 @pytest.mark.parametrize("name", ["script-0", "script-1", "second-0"])
+@pytest.mark.xdist_group("ranks")
 def test_the_handlers_of_a_script_are_on_the_gpu_that_it_has_set(found, name):
     main, *handlers = found[name]["gpus"]
     assert handlers == [main] * 3
 
 
+@pytest.mark.xdist_group("ranks")
 def test_handlers_follow_a_constructor_that_sets_another_gpu(found):
     last = choose_gpu_count(8) - 1
     assert found["moved-0"]["gpus"] == {"plain": last, "awaited": [last, last]}

@@ -24,6 +24,7 @@ def outcomes():
     return json.loads(subprocess.check_output([sys.executable, PROGRAM], env=env))
 
 
+@pytest.mark.xdist_group("waits")
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_runtime_waits(outcomes, check):
     exit_code, errors = outcomes[check]

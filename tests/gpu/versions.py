@@ -11,7 +11,7 @@ import torch
 from runtime.base.version import VERSION
 from runtime.weights.process_groups import nccl_library
 
-LIBRARIES = ("transformers", "peft", "trl", "vllm")
+LIBRARIES = ("transformers", "accelerate", "peft", "tensordict", "torchao", "trl", "vllm")
 OTHER_PROGRAMS = (
     ["git", "describe", "--always", "--dirty"],
     ["nvidia-smi", "--query-gpu=index,name,driver_version,compute_mode", "--format=csv"],
@@ -22,10 +22,13 @@ OTHER_PROGRAMS = (
 def main():
     print("peer-runtime", VERSION)
     print("Python", platform.python_version(), "on", platform.platform())
+    print("cores", len(os.sched_getaffinity(0)))
     print("torch", torch.__version__)
     for name in LIBRARIES:
-        for installed in importlib.metadata.distributions(name=name):
-            print(name, installed.version)
+        try:
+            print(name, importlib.metadata.version(name))
+        except importlib.metadata.PackageNotFoundError:
+            print(name, "is not installed")
     print("CUDA", torch.version.cuda)
     print("NCCL", nccl_library.find_release())
     print("CUDA_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", "is not set"))

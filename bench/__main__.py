@@ -8,7 +8,6 @@ or `--scale`.
 from __future__ import annotations
 
 import argparse
-import compileall
 import importlib
 import os
 import subprocess
@@ -78,8 +77,7 @@ def main() -> int:
         if part not in PARTS:
             parser.error(f"there is no part {part!r}; the parts are {', '.join(PARTS)}")
 
-    # pip has compiled the peers. A checkout that is compiled at each start would be handicapped.
-    compileall.compile_dir(common.ROOT / "runtime", quiet=1)
+    common.compile_runtime()
     if len(options.parts) == 1:
         return run_part(options.parts[0], options)
 

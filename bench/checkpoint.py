@@ -1,11 +1,15 @@
-"""Time saving and restoring a state, beside `torch.distributed.checkpoint` with its defaults.
+"""Time saving and restoring a state, beside `torch.distributed.checkpoint`.
 
     python -m bench.checkpoint [--mib 1024] [--tensors 128] [--turns 5] [--device DEVICE]
                                [--dir FOLDER] [--only MEASUREMENT ...]
 
 One worker of a job runs both sides of each measurement in turn, and the side that begins changes.
-The first turn is not counted. Both sides sync their files, and neither deletes any while timed.
-The state is on the first GPU if there is one, and else on the CPU.
+Both sides have saved twice and restored once before. They sync their files, and neither deletes any
+while timed. The state is on the first GPU if there is one, and else on the CPU.
+
+torch's side has its asynchronous stager, which copies the state on a thread and a stream of its
+own. A trainer may compute its gradients meanwhile, and must wait only before its optimizer's step.
+`overlapped_wait` shows what is left of the wait then. A sleep stands for that computation.
 
 The first save is timed in a new program for each turn, ours under our launcher and torch's under
 torchrun. That matters, since our launcher lets `malloc` use huge pages, and torchrun does not.
@@ -30,11 +34,12 @@ from pathlib import Path
 from typing import Any
 
 from bench import common
-from bench.gpus import wait_for_gpu
+from bench.gpus import choose_device, wait_for_gpu, wait_for_stream
 
 MEASUREMENTS = {
     "first_wait": "wait for the first save, s (async_save)",
-    "later_wait": "wait for a later save, s (DefaultStager)",
+    "later_wait": "wait for a later save, s (async_save)",
+    "overlapped_wait": "the same beside 0.2 s of forward and backward",
     "durable": "save until it is durable, s (dcp.save)",
     "restore": "restore from the page cache, s (dcp.load)",
     "restore_cold": "restore from the disk, s (dcp.load)",
@@ -43,6 +48,7 @@ MEASUREMENTS = {
 """By the name of the method that both sides have: what it gives, and what torch's side uses."""
 
 FIRST_SAVE_LIMIT_S = 300
+FORWARD_AND_BACKWARD_S = 0.2
 
 
 class Side:
@@ -54,8 +60,11 @@ class Side:
         self._steps = itertools.count()
 
     def start_save(self, *, reuse_memory: bool) -> Any:
-        """Return when the state may be changed, with a future of the durable save."""
+        """Begin a save, and return a future of the durable save."""
         raise NotImplementedError
+
+    def wait_for_staging(self) -> None:
+        """Return when the state may be changed. By default, `start_save` has waited for that."""
 
     def save(self) -> None:
         """Return when the state is durable."""
@@ -65,11 +74,20 @@ class Side:
         """Fill the state's tensors in place."""
         raise NotImplementedError
 
+    def warm_up(self) -> None:
+        """Let the side allocate and pin the memory that it keeps. Ours has two buffers."""
+        self.later_wait()
+        self.later_wait()
+        self.load()
+
     def first_wait(self) -> float:
         return self._time_wait(reuse_memory=False)
 
     def later_wait(self) -> float:
         return self._time_wait(reuse_memory=True)
+
+    def overlapped_wait(self) -> float:
+        return self._time_wait(reuse_memory=True, compute_s=FORWARD_AND_BACKWARD_S)
 
     def durable(self) -> float:
         self._prepare()
@@ -86,18 +104,24 @@ class Side:
         self._prepare()
         before = measure_idle_rate()
         written = self.start_save(reuse_memory=False)
+        self.wait_for_staging()
         during = measure_loop_rate(written.done)
         written.result()
         return during / statistics.mean([before, measure_idle_rate()])
 
-    def _time_wait(self, *, reuse_memory: bool) -> float:
+    def _time_wait(self, *, reuse_memory: bool, compute_s: float = 0) -> float:
+        """Return what a save costs a trainer that changes its state `compute_s` afterwards."""
         self._prepare()
         wait_for_gpu()
         begun = time.perf_counter()
         written = self.start_save(reuse_memory=reuse_memory)
         # A copy that is only queued would hold up the trainer's next step.
+        wait_for_stream()
+        if compute_s:
+            time.sleep(compute_s)
+        self.wait_for_staging()
         wait_for_gpu()
-        waited = time.perf_counter() - begun
+        waited = time.perf_counter() - begun - compute_s
         written.result()
         return waited
 
@@ -156,32 +180,45 @@ class Torch(Side):
 
     def __init__(self, state: dict[str, Any], folder: Path) -> None:
         import torch.distributed.checkpoint as dcp
-        from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
         super().__init__(state, folder)
         self._dcp = dcp
-        # The stager keeps its memory, and can pin it only where there is a GPU. With a staging
-        # thread, the trainer would wait for the same copy before it changes the state.
-        is_on_gpu = any(tensor.is_cuda for tensor in state.values())
-        options = StagingOptions(
-            use_pinned_memory=is_on_gpu,
-            use_shared_memory=False,
-            use_async_staging=False,
-            use_non_blocking_copy=is_on_gpu,
-        )
-        self._stager = DefaultStager(options)
+        self._kept_stager = self._create_stager()
+        self._staged: Any = None
 
     def start_save(self, *, reuse_memory: bool) -> Any:
-        stager = self._stager if reuse_memory else None
-        return self._dcp.async_save(
+        stager = self._kept_stager if reuse_memory else self._create_stager()
+        response = self._dcp.async_save(
             self.state, checkpoint_id=self.folder, no_dist=True, async_stager=stager
         )
+        self._staged = response.staging_completion
+        return response.upload_completion
+
+    def wait_for_staging(self) -> None:
+        self._staged.result()
 
     def save(self) -> None:
         self._dcp.save(self.state, checkpoint_id=self.folder, no_dist=True)
 
     def load(self) -> None:
         self._dcp.load(self.state, checkpoint_id=self.folder, no_dist=True)
+
+    def _create_stager(self) -> Any:
+        """Return an asynchronous stager that keeps its memory. On a GPU it has all its defaults."""
+        from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
+
+        is_on_gpu = any(tensor.is_cuda for tensor in self.state.values())
+        options = StagingOptions(
+            use_pinned_memory=is_on_gpu,
+            use_shared_memory=is_on_gpu,
+            use_async_staging=True,
+            use_non_blocking_copy=is_on_gpu,
+        )
+        stager = DefaultStager(options)
+        # Keep the inner stager open, as torch 2.13 does. torch 2.11 closes it after each save,
+        # which frees its memory and empties its table of types, so that the second save raises.
+        stager._state_dict_stager.close = lambda: None
+        return stager
 
 
 def time_call(call: Callable[[], object]) -> float:
@@ -190,6 +227,19 @@ def time_call(call: Callable[[], object]) -> float:
     call()
     wait_for_gpu()
     return time.perf_counter() - begun
+
+
+def time_pinned_copy(state: dict[str, Any]) -> float:
+    """Return the seconds in which PCIe carries a state from its GPU to pinned memory."""
+    import torch
+
+    pinned = torch.empty_like(state["layer0"], device="cpu", pin_memory=True)
+
+    def copy() -> None:
+        for tensor in state.values():
+            pinned.copy_(tensor, non_blocking=True)
+
+    return min(time_call(copy) for _ in range(3))
 
 
 def measure_loop_rate(done: Callable[[], bool]) -> float:
@@ -236,16 +286,14 @@ def compare(
 ) -> tuple[list[float], list[float]]:
     """Print both medians and the turns' ratios, and return the figures of both sides."""
     figures: dict[Callable[[], float], list[float]] = {ours: [], theirs: []}
-    for turn in range(turns + 1):
-        order = (ours, theirs) if turn % 2 else (theirs, ours)
+    for turn in range(turns):
+        order = (theirs, ours) if turn % 2 else (ours, theirs)
         for side in order:
-            figure = side()
-            if turn > 0:
-                figures[side].append(figure)
+            figures[side].append(side())
     ratios = [own / other for own, other in zip(figures[ours], figures[theirs], strict=True)]
     medians = [statistics.median(column) for column in (figures[ours], figures[theirs], ratios)]
-    columns = "".join(f"{median:8.3f}" for median in medians)
-    print(f"{MEASUREMENTS[name]:<44}{columns}  {min(ratios):.2f} to {max(ratios):.2f}", flush=True)
+    columns = "".join(f"{median:9.4f}" for median in medians)
+    print(f"{MEASUREMENTS[name]:<46}{columns}  {min(ratios):.2f} to {max(ratios):.2f}", flush=True)
     return figures[ours], figures[theirs]
 
 
@@ -255,14 +303,13 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
 
     warnings.filterwarnings("ignore", "torch.distributed is disabled")
     torch.set_num_threads(1)
-    default_device = "cuda" if torch.cuda.is_available() else "cpu"
-    device = torch.device(options.device or default_device)
+    device = torch.device(options.device or choose_device())
     if device.type == "cuda":
         # `wait_for_gpu` waits for the current one.
         device = torch.device("cuda", device.index or 0)
         torch.cuda.set_device(device)
     floats = (options.mib << 20) // 4 // options.tensors
-    state = {f"layer{n}": torch.rand(floats).to(device) for n in range(options.tensors)}
+    state = {f"layer{n}": torch.rand(floats, device=device) for n in range(options.tensors)}
     if options.first_save_of:
         side_class = Ours if options.first_save_of == "ours" else Torch
         waited = side_class(state, folder / "first").first_wait()
@@ -271,7 +318,12 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
 
     ours = Ours(state, folder / "ours")
     theirs = Torch(state, folder / "torch")
-    print_heading(f"on {device}")
+    ours.warm_up()
+    theirs.warm_up()
+    print_heading(f"{options.mib} MiB on {device}")
+    if device.type == "cuda":
+        title = "PCIe's limit for a copy of the state, s"
+        print(f"{title:<46}{time_pinned_copy(state):9.4f}", flush=True)
     figures: dict[str, dict[str, list[float]]] = {"ours": {}, "torch": {}}
     for name in options.only:
         if name != "first_wait":
@@ -282,7 +334,7 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
 
 
 def print_heading(heading: str) -> None:
-    print(f"{heading:<44}{'ours':>8}{'torch':>8}{'ratio':>8}", flush=True)
+    print(f"{heading:<46}{'ours':>9}{'torch':>9}{'ratio':>9}", flush=True)
 
 
 def main() -> None:

@@ -10,6 +10,7 @@ least and the most beside it.
 from __future__ import annotations
 
 import argparse
+import compileall
 import contextlib
 import json
 import os
@@ -271,6 +272,11 @@ def parse_options(
         options.turns = quick if options.quick else turns
     os.environ["BENCH_SCALE"] = str(options.scale)
     return options
+
+
+def compile_runtime() -> None:
+    """Write the runtime's bytecode, as pip has for the peers, so that no start compiles it."""
+    compileall.compile_dir(ROOT / "runtime", quiet=1)
 
 
 def exit_on_sigterm() -> None:

@@ -16,6 +16,11 @@ def list_gpus() -> list[str]:
     return mask.split(",")[:count]
 
 
+def choose_device() -> str:
+    """Return where a measured program computes. The GPUs of `provide_gpus` cannot compute."""
+    return "cuda" if list_gpus() else "cpu"
+
+
 def provide_gpus(count: int) -> dict[str, str]:
     """Return the variables that give torch's CUDA build emulated GPUs, if it has no real ones.
 
@@ -37,3 +42,11 @@ def wait_for_gpu() -> None:
 
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()
+
+
+def wait_for_stream() -> None:
+    """Wait for the work that would hold up the next kernel, and not for other streams."""
+    import torch
+
+    if torch.cuda.is_initialized():
+        torch.cuda.current_stream().synchronize()

@@ -5,6 +5,9 @@ every 20 steps, and ours also holds each step in memory. Each fault comes half w
 checkpoints. The time *lost* runs from the fault to the end of the first new step, less one usual
 step. Every run must end with the weights of an undisturbed one.
 
+The ranks train on the GPUs if there are any, and share the GPU if there is only one. On test hosts
+they always train on the CPU.
+
 On one host, rank 1 is killed, then raises, and then hangs. On test hosts, which need root, the host
 of rank 1 loses its power while a third one waits.
 
@@ -38,7 +41,7 @@ RUN_LIMIT_S = 400
 ENV = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 KILL = "kill: lost, s"
-KILL_RESTART = "kill: lost without redone steps, s"
+KILL_RESTART = "kill: until the first finished step, s"
 EXCEPTION = "exception: lost, s"
 HANG = "hang: lost beyond its limit, s"
 POWER = "power loss: lost, s"
@@ -61,14 +64,16 @@ class Cost(NamedTuple):
 
     lost_s: float
     restart_s: float
-    """The part of that time until all ranks have restored their state."""
+    """The time from the fault until all ranks have finished a step, which may be a redone one."""
     redone_steps: int
 
 
 class Training:
     """The schedule of all runs, and the weights with which they must end."""
 
-    def __init__(self, interval: int) -> None:
+    def __init__(self, device: str) -> None:
+        self.device = device
+        interval = timing.scale_count(STEPS_BETWEEN_CHECKPOINTS, least=4)
         # The first checkpoint comes early, since the steps before it would only cost time.
         self.written_steps = [2, 2 + interval, 2 + 2 * interval]
         self.fault_steps = [step + interval // 2 + 1 for step in self.written_steps]
@@ -79,6 +84,7 @@ class Training:
         shutil.copy(common.ROOT / "bench" / "recovery_job.py", cwd / "train.py")
         plan = {
             "side": side,
+            "device": self.device,
             "steps": self.fault_steps[-1] + 2,
             "written_steps": self.written_steps,
             "faults": faults,
@@ -118,10 +124,12 @@ def compute_costs(stamps: Sequence[Stamp]) -> list[Cost]:
     for fault in select(stamps, "fault"):
         afterwards = [stamp for stamp in stamps if stamp.earlier_faults == fault.earlier_faults + 1]
         restored = select(afterwards, "restored")[-1]
-        new_step_at = max(end.at for end in select(afterwards, "step") if end.value == fault.value)
+        ends = select(afterwards, "step")
+        first_step_at = max(end.at for end in ends if end.value == restored.value + 1)
+        new_step_at = max(end.at for end in ends if end.value == fault.value)
         cost = Cost(
             lost_s=new_step_at - usual_step_s - fault.at,
-            restart_s=restored.at - fault.at,
+            restart_s=first_step_at - fault.at,
             redone_steps=fault.value - 1 - restored.value,
         )
         costs.append(cost)
@@ -142,7 +150,8 @@ def train_on_one_host(training: Training, side: str, faults: Mapping[int, str]) 
     options = ["--standalone", "--local-addr=127.0.0.1"]
     if side == "runtime":
         options = [f"--hang-timeout={HANG_LIMIT_S}", "--on-hang=restart"]
-    env = common.make_environment(**ENV, **gpus.provide_gpus(2), GLOO_SOCKET_IFNAME="lo")
+    loopback = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+    env = common.make_environment(**ENV, **gpus.provide_gpus(2), **loopback)
     with common.make_workdir() as cwd:
         training.prepare(cwd, side, faults)
         argv = make_argv(side, cwd, ["--nproc-per-node=2", *options])
@@ -217,25 +226,35 @@ def measure_power_loss(training: Training, side: str) -> dict[str, float]:
     return {POWER: power_loss.lost_s}
 
 
-def measure_rows(turns: int = 3) -> list[Row]:
-    training = Training(interval=timing.scale_count(STEPS_BETWEEN_CHECKPOINTS, least=4))
+def train_without_faults(training: Training) -> common.Figures:
+    undisturbed = Side("runtime", functools.partial(measure_undisturbed, training, "runtime"))
+    figures = common.take_turns(f"no faults, on {training.device}", [undisturbed], 1)
+    if figures.errors:
+        raise RuntimeError("the run without faults has failed, so no other can be checked")
+    return figures
 
-    def compare(title: str, measure: Callable[[Training, str], common.Metrics]) -> common.Figures:
+
+def measure_rows(turns: int = 3) -> list[Row]:
+    def compare(
+        title: str, measure: Callable[[Training, str], common.Metrics], training: Training
+    ) -> common.Figures:
         names = ("runtime", "torchrun")
         sides = [Side(name, functools.partial(measure, training, name)) for name in names]
         return common.take_turns(title, sides, turns)
 
-    undisturbed = Side("runtime", functools.partial(measure_undisturbed, training, "runtime"))
-    no_faults = common.take_turns("no faults", [undisturbed], 1)
-    if no_faults.errors:
-        raise RuntimeError("the run without faults has failed, so no other can be checked")
-    crashes = compare("crashes", measure_crashes)
-    power = compare("a power loss", measure_power_loss)
+    training = Training(gpus.choose_device())
+    no_faults = train_without_faults(training)
+    crashes = compare("crashes", measure_crashes, training)
+    if training.device != "cpu":
+        # Test hosts train on the CPU, which ends with other weights than a GPU.
+        training = Training("cpu")
+        train_without_faults(training)
+    power = compare("a power loss", measure_power_loss, training)
 
     peers = ["torchrun"]
     return [
         Row("time lost to a `kill -9`", crashes, KILL, "s", peers),
-        Row("the same without the recomputed steps", crashes, KILL_RESTART, "s", peers),
+        Row("from that kill to the first finished step", crashes, KILL_RESTART, "s", peers),
         Row("time lost to an exception", crashes, EXCEPTION, "s", peers),
         Row("time lost to a hang, beyond its limit", crashes, HANG, "s", peers),
         Row("most steps recomputed after these", crashes, REDONE, "", peers, has_ratio=False),

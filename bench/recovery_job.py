@@ -20,11 +20,15 @@ from torch.distributed.fsdp import fully_shard
 from transformers import AutoModelForCausalLM, LlamaConfig, get_cosine_schedule_with_warmup
 
 GPU_TIME_S = 0.2
-"""A sleep of this length stands for the GPU's share of a step."""
+"""A sleep of this length stands for the GPU's share of a real model's step."""
 
 PLAN = json.loads(Path("plan.json").read_text())
+DEVICE = PLAN["device"]
 RANK = int(os.environ["RANK"])
 EARLIER_FAULTS = len(list(Path().glob("fault.*")))
+
+# The module whose generator the dropout uses.
+generators = torch.cuda if DEVICE == "cuda" else torch
 
 
 class OurSaves:
@@ -41,19 +45,19 @@ class OurSaves:
             "optimizer": optimizer,
             "schedule": schedule,
             "data": self.batches,
-            "random": torch.get_rng_state(),
+            "random": generators.get_rng_state(),
             "step": 0,
         }
 
     def restore(self):
         with contextlib.suppress(FileNotFoundError):
             self._checkpoints.restore(self._state)
-        torch.set_rng_state(self._state["random"])
+        generators.set_rng_state(self._state["random"])
         return self._state["step"]
 
     def save(self, step, is_due):
         self._worker.report(step=step)
-        self._state.update(step=step, random=torch.get_rng_state())
+        self._state.update(step=step, random=generators.get_rng_state())
         self._checkpoints.save(self._state, step, durable=is_due)
 
     def wait(self):
@@ -70,7 +74,8 @@ class DcpSaves:
         self._model = model
         self._optimizer = optimizer
         self._schedule = schedule
-        self._group = dist.new_group()  # The background thread must not share the trainer's.
+        # The background thread must not share the trainer's group.
+        self._group = dist.new_group(backend="gloo")
         self._last_save = None
         self.batches = rows[RANK :: dist.get_world_size()].split(1)
 
@@ -88,7 +93,7 @@ class DcpSaves:
             optim_state_dict=state["optimizer"],
         )
         self._schedule.load_state_dict(state["schedule"])
-        torch.set_rng_state(state[f"random{RANK}"])
+        generators.set_rng_state(state[f"random{RANK}"])
         self.batches = self.batches[step:]
         return step
 
@@ -109,7 +114,7 @@ class DcpSaves:
             "model": weights,
             "optimizer": moments,
             "schedule": self._schedule.state_dict(),
-            f"random{RANK}": torch.get_rng_state(),
+            f"random{RANK}": generators.get_rng_state(),
         }
 
 
@@ -132,6 +137,21 @@ def strike(kind, step):
     time.sleep(3600)  # This is the hang, or else the benchmark now takes the host's power.
 
 
+def join_process_group():
+    if DEVICE == "cpu":
+        dist.init_process_group("gloo")
+        return
+    # Every run must end with the same weights.
+    os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
+    torch.use_deterministic_algorithms(True)
+    gpu_count = torch.cuda.device_count()
+    if gpu_count < int(os.environ["WORLD_SIZE"]):
+        # NCCL refuses two ranks on one GPU, unless it takes them for ranks of different hosts.
+        os.environ["NCCL_HOSTID"] = f"rank{RANK}"
+    torch.cuda.set_device(RANK % gpu_count)
+    dist.init_process_group("cpu:gloo,cuda:nccl")
+
+
 def build_model(mesh):
     torch.manual_seed(0)
     config = LlamaConfig(
@@ -152,13 +172,13 @@ def build_model(mesh):
 def hash_weights(model):
     digest = hashlib.sha256()
     for parameter in model.parameters():
-        digest.update(parameter.detach().full_tensor().numpy().tobytes())
+        digest.update(parameter.detach().full_tensor().cpu().numpy().tobytes())
     return digest.hexdigest()
 
 
 def main():
-    dist.init_process_group("gloo")
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    join_process_group()
+    mesh = init_device_mesh(DEVICE, (dist.get_world_size(),))
     model = build_model(mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     schedule = get_cosine_schedule_with_warmup(optimizer, 5, PLAN["steps"])
@@ -179,13 +199,16 @@ def main():
             dist.distributed_c10d._set_pg_timeout(limit, mesh.get_group())
         if fault not in (None, "kill"):
             strike(fault, step)
-        model(input_ids=batch, labels=batch).loss.backward()
+        tokens = batch.to(DEVICE)
+        loss = model(input_ids=tokens, labels=tokens).loss
+        loss.backward()
         time.sleep(GPU_TIME_S)
         if fault == "kill":
             strike(fault, step)  # After the last collective, rank 0 may get one step further.
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
+        loss.item()  # A step counts as finished only when the GPU has done its work.
 
         began = time.monotonic()
         saves.save(step, is_due=step in PLAN["written_steps"])

@@ -14,9 +14,11 @@ from tests.support.large_trainers import install_large_trainers
 
 TENSORS = 128
 DCP = "DCP"
+ASYNC_SAVE = "`dcp.async_save` with its stager"
 FIRST_WAIT = "the trainer's wait at the first save"
 IN_ONE_JOB = {
-    "later_wait": ("its wait at a later save", "`dcp.async_save` with a stager"),
+    "later_wait": ("its wait at a later save", ASYNC_SAVE),
+    "overlapped_wait": ("the same beside 0.2 s of forward and backward", ASYNC_SAVE),
     "durable": ("save until it is durable", "`dcp.save`"),
     "restore": ("restore from the page cache", "`dcp.load`"),
 }
@@ -59,7 +61,7 @@ def measure_rows(turns: int = 5) -> list[Row]:
     ]
     first = common.take_turns("the first save", sides, turns)
     later = compare_in_one_job(mib, turns)
-    rows = [Row(FIRST_WAIT, first, FIRST_WAIT, "s", [DCP], label="`dcp.async_save`")]
+    rows = [Row(FIRST_WAIT, first, FIRST_WAIT, "s", [DCP], label=ASYNC_SAVE)]
     for name, (title, baseline) in IN_ONE_JOB.items():
         rows.append(Row(title, later, name, "s", [DCP], label=baseline))
     zero = compare_with_deepspeed(mib, turns)

@@ -20,13 +20,19 @@ MIB = 1 << 20
 TRANSFER = "transfer, GB/s"
 WHOLE_STEP = "with the trainers' copy or gathering, GB/s"
 UPDATE = "publish and update, ms"
+FIRST_SYNC = "the first version, s"
+LATER_SYNC = "a later version, s"
 RECEIVED = "received, MB"
 BY_NCCL = "by NCCL (1), or else by shared memory or gloo (0)"
 
 
+def get_scale() -> float:
+    return float(os.environ.get("BENCH_SCALE", "1"))
+
+
 def scale_count(amount: float, least: int = 1) -> int:
     """Return a number of repetitions at the scale of this run."""
-    return max(least, int(amount * float(os.environ.get("BENCH_SCALE", "1"))))
+    return max(least, int(amount * get_scale()))
 
 
 def time_median(work: Callable[[], object], expected: object, count: int) -> float:

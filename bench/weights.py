@@ -12,6 +12,9 @@ Where there are GPUs, the other parts put the weights on them, and each title na
 A comparison stays on the CPU if it has too few GPUs: `gloo` needs two, and the others one for each
 trainer. With fewer GPUs than workers, the replica shares the trainers'. One group of NCCL cannot
 have two ranks on a GPU, so there `reshard` and `same` compare with our own `RoleGroup.broadcast`.
+
+`ipc` needs a GPU, which a trainer and an engine share. It moves 8 GiB, and compares with CUDA IPC
+as verl uses it, and with the time that PCIe needs to carry the bytes to the host and back.
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from bench import common
+from bench import common, timing
 from bench.common import Figures, Side
 from bench.gpus import list_gpus
 from bench.results import Row
-from bench.timing import WHOLE_STEP
+from bench.timing import LATER_SYNC, WHOLE_STEP
 from tests.support.hosts import Hosts, make_testbed
 
 OURS = "WeightSender"
@@ -33,6 +36,8 @@ GLOO = "bare gloo"
 NCCL = "bare NCCL"
 COLLECTIVE = "`dist.broadcast`"
 BROADCAST = "runtime, by `RoleGroup.broadcast`"
+IPC = "CUDA IPC, as in verl"
+PCIE = "PCIe's limit, there and back"
 ADAPTER_ONLY = "adapter_only"
 MERGE_LORA = "merge_lora"
 SLICED = "sliced"
@@ -69,6 +74,19 @@ entry = "bench.weights_job:measure_bare_nccl"
 kind = "elastic"
 total = 2
 resource = { accelerator = 1 }
+"""
+
+_SHARED_GPU_JOB_FILE = """
+config = {{ way = "{way}" }}
+
+[roles.trainer]
+entry = "bench.weights_ipc_job:Trainer"
+resource = {{ accelerator = 0.5 }}
+
+[roles.engine]
+entry = "bench.weights_ipc_job:Engine"
+resource = {{ accelerator = 0.5 }}
+driver = false
 """
 
 
@@ -128,6 +146,11 @@ def run_between_gpus(way: str, ranks: int, gpus: Sequence[str]) -> dict[str, flo
     return common.run_job(job_file, limit_s=_LIMIT_S, hosts=f"a:{ranks}:trainer,b:{ranks}:replica")
 
 
+def run_on_shared_gpu(way: str) -> dict[str, float]:
+    """Run one turn with a trainer and an engine on one GPU."""
+    return common.run_job(_SHARED_GPU_JOB_FILE.format(way=way), limit_s=_LIMIT_S)
+
+
 def compare_between_hosts(
     title: str, ways: Mapping[str, str], ranks: int, turns: int, gpus: Sequence[str]
 ) -> list[Figures]:
@@ -184,6 +207,17 @@ def compare_layouts_within_host(turns: int) -> list[Figures]:
     ]
 
 
+def compare_with_ipc(turns: int) -> list[Figures]:
+    """Compare a transfer within one GPU with CUDA IPC and PCIe's limit, if there is a GPU."""
+    if not list_gpus():
+        print("  ipc is left out, since it needs a GPU", file=sys.stderr)
+        return []
+    ways = {OURS: "sender", IPC: "ipc", PCIE: "pcie"}
+    sides = [Side(name, functools.partial(run_on_shared_gpu, way)) for name, way in ways.items()]
+    title = f"{8 * timing.get_scale():g} GiB to an engine on the trainer's GPU"
+    return [common.take_turns(title, sides, turns)]
+
+
 def measure_rows(turns: int = 3) -> list[Row]:
     comparisons = compare_resharding(turns)
     comparisons.append(compare_within_host("one to one, one host", 1, turns))
@@ -191,6 +225,8 @@ def measure_rows(turns: int = 3) -> list[Row]:
     for figures in comparisons:
         baselines = [name for name in figures.turns if name != OURS]
         rows.append(Row(figures.title, figures, WHOLE_STEP, "GB/s", baselines, ours=OURS))
+    for figures in compare_with_ipc(turns):
+        rows.append(Row(figures.title, figures, LATER_SYNC, "s", [IPC, PCIE], ours=OURS))
     return rows
 
 
@@ -198,6 +234,7 @@ PARTS = {
     "gloo": compare_with_gloo,
     "reshard": compare_resharding,
     "same": compare_layouts_within_host,
+    "ipc": compare_with_ipc,
     "lora": compare_lora,
     "slices": compare_slices,
 }

@@ -12,9 +12,11 @@ from bench import (
     busy_work,
     cache,
     calls,
+    checkpoint,
     common,
     coordination,
     endurance,
+    launch,
     long_run,
     recovery,
     rollouts,
@@ -35,7 +37,28 @@ def test_the_time_lost_to_a_fault_includes_the_redone_steps() -> None:
     stamps.append(recovery.Stamp("fault", 4, 5, 1, 0))
     stamps.append(recovery.Stamp("restored", 11, 2, 1, 1))
     stamps += [recovery.Stamp("step", 9 + step, step, 1, 1) for step in (3, 4, 5, 6)]
-    assert recovery.compute_costs(stamps) == [recovery.Cost(lost_s=9, restart_s=7, redone_steps=2)]
+    assert recovery.compute_costs(stamps) == [recovery.Cost(lost_s=9, restart_s=8, redone_steps=2)]
+
+
+def test_a_start_and_a_restart_are_timed(monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    figures = launch.measure("runtime", launch.CASES["nothing"], "cpu", common.make_environment())
+    assert figures[launch.START] > 0
+    assert figures[launch.RESTART] > 0
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_the_stager_of_dcp_serves_several_saves(tmp_path):
+    import torch
+
+    state = {"layer0": torch.zeros(4)}
+    side = checkpoint.Torch(state, tmp_path / "saves")
+    side.later_wait()
+    state["layer0"].fill_(2)
+    side.later_wait()
+    state["layer0"].zero_()
+    side.load()
+    assert state["layer0"].tolist() == [2, 2, 2, 2]
 
 
 def test_our_side_of_the_calls_gives_a_figure_for_each_row(monkeypatch):

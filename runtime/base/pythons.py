@@ -17,7 +17,7 @@ OWN_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 """The folder that contains the package."""
 
-_PACKAGE_FOLDER_NAMES = ("site-packages", "dist-packages")
+PACKAGE_FOLDER_NAMES = ("site-packages", "dist-packages")
 _DISTRIBUTION_BY_NEEDED_MODULE = {
     "cloudpickle": "cloudpickle",
     "msgpack": "msgpack",
@@ -67,7 +67,7 @@ def _is_uv_run_without_python(words: Sequence[str]) -> bool:
 
 def describe_packages() -> str:
     """Return this Python's version and the folders of its packages, for `borrow_packages`."""
-    folders = [folder for folder in sys.path if os.path.basename(folder) in _PACKAGE_FOLDER_NAMES]
+    folders = [folder for folder in sys.path if os.path.basename(folder) in PACKAGE_FOLDER_NAMES]
     return os.pathsep.join([OWN_VERSION, *folders])
 
 
@@ -82,7 +82,7 @@ def borrow_packages(description: str) -> None:
             sys.path.append(folder)
             borrowed_folders.append(folder)
 
-    is_checkout = os.path.basename(ROOT) not in _PACKAGE_FOLDER_NAMES
+    is_checkout = os.path.basename(ROOT) not in PACKAGE_FOLDER_NAMES
     if ROOT not in sys.path and (is_checkout or version == OWN_VERSION):
         sys.path.append(ROOT)
 

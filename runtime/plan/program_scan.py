@@ -13,7 +13,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from runtime.plan.sources import find_module_files, find_relative_module_files, read_source
+from runtime.plan.sources import (
+    find_module_files,
+    find_relative_module_files,
+    is_installed_file,
+    read_source,
+)
 
 _MAX_SCANNED_FILES = 256
 """How many of a project's files are read for one entry."""
@@ -134,6 +139,8 @@ class ProgramScan:
     def __init__(self, sources: EntrySources) -> None:
         self._folder = sources.folder
         self._project_folders = [sources.folder, *sources.python_path]
+        self._python_path = sources.python_path
+        self._library_folders = [*sources.python_path, *sys.path]
         self._seen_files: set[str] = set()
         self._seen_modules: set[str] = set()
         self._has_surely_imported_torch = False
@@ -227,7 +234,10 @@ class ProgramScan:
         if re.match(_PATCHING_PACKAGE_PATTERN, package):
             self._note_variable("")
 
-        own_files = find_module_files(name, self._project_folders, installed=False)
+        # Leave out the libraries on `PYTHONPATH`, where Spack, Nix and Bazel put all of them. Read
+        # like the project, their thousands of files would rule out every preload.
+        found_files = find_module_files(name, self._project_folders, installed=False)
+        own_files = [each for each in found_files if not is_installed_file(each, self._python_path)]
         # A folder without Python files, such as one of data, does not hide an installed module.
         if any(own_files):
             self.read_files(own_files, is_certain=is_certain)
@@ -245,7 +255,7 @@ class ProgramScan:
             self.imports_library_before_torch = True
         if package not in ("torch", "transformers") and name not in self._seen_modules:
             self._seen_modules.add(name)
-            files = find_module_files(name, sys.path)
+            files = find_module_files(name, self._library_folders)
             self._read_installed_files(files, is_certain=is_certain)
             if not files and self.may_prepare_imports:
                 # The module may be in a folder that the program adds to `sys.path`.
@@ -259,7 +269,7 @@ class ProgramScan:
         for file in files:
             if not file.endswith(".py") or file in self._seen_files:
                 continue
-            if not re.search(r"/(site|dist)-packages/", file):
+            if not is_installed_file(file, self._library_folders):
                 self.read_files([file], is_certain=is_certain)
                 continue
             self._seen_files.add(file)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+
+from runtime.base.pythons import PACKAGE_FOLDER_NAMES
 
 _MAX_READ_CHARACTERS = 1 << 20
 
@@ -43,6 +47,30 @@ def _find_installed_module(name: str) -> ModuleSpec | None:
         if spec is not None:
             return spec
     return None
+
+
+def is_installed_file(file: str, path: Sequence[str]) -> bool:
+    """Return whether `file` belongs to a library that is installed in a folder of `path`.
+
+    The source folder of an editable install does not count, since the user works on it.
+    """
+    for folder in map(Path, path):
+        if not Path(file).is_relative_to(folder):
+            continue
+        # Trust the usual folders without a record, since Debian's packages have none.
+        if folder.name in PACKAGE_FOLDER_NAMES:
+            return True
+        if str(Path(file).relative_to(folder)) in _list_recorded_files(folder):
+            return True
+    return False
+
+
+@functools.cache
+def _list_recorded_files(folder: Path) -> set[str]:
+    """Return the files that an installer has put into `folder`, as `pip install --target` does."""
+    records = folder.glob("*.dist-info/RECORD")
+    rows = [row for record in records for row in read_source(str(record)).splitlines()]
+    return {row.partition(",")[0] for row in rows}
 
 
 def read_source(file: str) -> str:

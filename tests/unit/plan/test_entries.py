@@ -130,6 +130,24 @@ def test_only_torch_is_preloaded_if_the_program_prepares_the_other_imports(
     assert choose_preload(tmp_path / "job") == ("torch",)
 
 
+@pytest.mark.parametrize("is_on_python_path", [False, True])
+@pytest.mark.parametrize("folder_name", ["site-packages", "target"])
+def test_an_installed_library_is_not_read_like_the_project_wherever_it_is(
+    tmp_path, monkeypatch, folder_name, is_on_python_path
+):
+    files = {
+        "job/t.py": "import torch\nimport library\ntorch.optim.SGD(parameters)",
+        f"{folder_name}/library/__init__.py": "from . import tools",
+        f"{folder_name}/library/tools.py": "def run():\n    sys.stdout = Tee()",
+        "target/library-1.0.dist-info/RECORD": "library/__init__.py,,\nlibrary/tools.py,,\n",
+    }
+    write_files(tmp_path, files)
+    monkeypatch.syspath_prepend(tmp_path / folder_name)
+    if is_on_python_path:
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path / folder_name))
+    assert choose_preload(tmp_path / "job") == COMPILER
+
+
 def choose_preload_after(line, folder, monkeypatch):
     sets = "os.environ['TORCH_LOGS'] = 'all'"
     files = {

@@ -155,4 +155,4 @@ def test_a_second_outage_right_after_the_first_skips_nothing():
 def test_many_prompts_that_kill_workers_get_no_more_tries_than_one():
     world = World(lambda position, _: (CALL_S, FAILURE if position < 8 else True), LOST_WORKER)
     world.play(WindowLimits(96, 32, 0, 0))
-    assert [world.calls[position] for position in range(8)] == [9] * 8
+    assert [world.calls[position] for position in range(8)] == [3] * 8

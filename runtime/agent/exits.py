@@ -142,6 +142,9 @@ def add_error_file(death: Death, path: str) -> Death:
             error["first"] = encode(decode(record.get("first"), _FirstError))
         step = _read_training_step(record.get("step"))
         death = replace(death, error=put_real_error_first(shorten_texts(error)), step=step)
+        if death.is_broken:
+            # Give the reason as the cause, since only the cause reaches the worker's callers.
+            death = replace(death, cause=death.summary)
 
         if "monotonic" in record:
             return _backdate_death_to_error(death, float(record["monotonic"]))

@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, cast
 
+from runtime.base import gpu
 from runtime.base.concurrency.running_loop import find_running_loop
 from runtime.base.concurrency.threads import ThreadRunner
 from runtime.errors import MisuseError
@@ -84,6 +85,7 @@ class PayloadStager:
         """Wait on a thread for the GPU `copies`, and resolve `staging` with the buffers to send."""
         try:
             for copy in copies:
+                gpu.prepare_thread(copy.device)
                 copy.wait()
             staged = self._stage([copy.view for copy in copies], broadcast)
         except Exception as error:  # noqa: BLE001 - the error of any earlier kernel shows here

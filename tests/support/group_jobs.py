@@ -45,3 +45,14 @@ def describe_waiting_engine(engine_count, *, with_kill=False):
         + describe_role("slow", program, host="second", **engine)
         + describe_role("engine", program, host="third", total=engine_count, **engine)
     )
+
+
+def run_capture_beside_transfers(write, launch, env):
+    """Run `captures.py` on one GPU, and assert that its engine has captured a graph."""
+    write("captures.py", (PROGRAMS / "captures.py").read_text())
+    share = {"accelerator": 0.3}
+    trainer = describe_role("trainer", "captures:train", resource=share)
+    engines = describe_role("engine", "captures:Engine", total=2, resource=share)
+    job = launch("--job", write("job.toml", trainer + engines), env=env)
+    assert job.wait(170) == 0, job.describe()
+    assert "captured" in job.out

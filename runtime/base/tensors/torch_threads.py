@@ -26,7 +26,7 @@ def bind_to_callers_settings[**P, T](target: Callable[P, T]) -> Callable[P, T]:
 
     def run_like_caller(*args: P.args, **kwargs: P.kwargs) -> T:
         if stream is not None:
-            torch.cuda.set_device(stream.device)
+            gpu.prepare_thread(stream.device)
             torch.cuda.set_stream(stream)
         with torch.inference_mode(is_in_inference_mode), torch.set_grad_enabled(is_grad_enabled):
             return target(*args, **kwargs)

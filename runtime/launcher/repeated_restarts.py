@@ -29,7 +29,9 @@ class RestartLines:
         # and would make every restart look new.
         cause = ""
         if restart.failure is not None:
-            cause = restart.failure.category + re.sub(r"\d+", "", restart.failure.cause)
+            cause = restart.failure.category
+            if not restart.failure.is_broken:
+                cause += re.sub(r"\d+", "", restart.failure.cause)
         key = (restart.role, cause)
         self._counts[key] += 1
         count = self._counts[key]

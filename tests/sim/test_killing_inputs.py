@@ -19,7 +19,10 @@ pytestmark = [pytest.mark.looptime(noop_cycles=0), pytest.mark.may_block]
 
 
 class Pool:
-    """Engines that die of the inputs in `killers`, and at the times in `kills`."""
+    """Engines that die of the inputs in `killers`, and after each pause in `kills`."""
+
+    is_gang = False
+    raising_inputs = ()
 
     def __init__(self, engines, slots, *, killers=(), kills=(), call_s=1):
         self.engines = engines
@@ -36,8 +39,11 @@ class Pool:
         async def generate(number):
             await asyncio.sleep(self.call_s * self.rng.uniform(0.5, 1.5))
             if number in self.killers:
-                self.death_signals[rank].set()
+                for dying in range(self.engines) if self.is_gang else [rank]:
+                    self.death_signals[dying].set()
                 await asyncio.Event().wait()
+            if number in self.raising_inputs:
+                raise ValueError("a bad input")
             return {}
 
         while True:
@@ -104,9 +110,24 @@ async def test_many_slow_suspects_cost_a_fourth_death_instead_of_hours(clock, tm
     assert clock.monotonic() - began_at < 3600
 
 
-@pytest.mark.parametrize(("engines", "slots", "count"), [(2, 1, 100), (2, 32, 1500)])
-async def test_engines_that_keep_dying_by_chance_cost_no_input(engines, slots, count, tmp_path):
-    rng = random.Random(0)
+async def test_a_killer_ends_a_gang_three_times(tmp_path):
+    pool = Pool(4, 4, killers=[50])
+    pool.is_gang = True
+    assert await pool.map(100, tmp_path) == [50]
+    assert pool.deaths == 3 * 4
+
+
+async def test_neither_a_lost_host_nor_other_bad_inputs_add_deaths(tmp_path):
+    pool = Pool(4, 4, killers=[150], kills=[2, 0])
+    pool.raising_inputs = (149, 151, 152)
+    assert await pool.map(200, tmp_path) == [149, 150, 151, 152]
+    assert pool.deaths == 2 + 3
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("engines", "slots"), [(1, 1), (1, 4), (2, 4)])
+async def test_engines_that_keep_dying_by_chance_cost_no_input(engines, slots, seed, tmp_path):
+    rng = random.Random(seed)
     pool = Pool(engines, slots, kills=[rng.expovariate(1 / 3) for _ in range(1000)])
-    assert await pool.map(count, tmp_path) == []
+    assert await pool.map(50 * slots, tmp_path) == []
     assert pool.deaths > 6

@@ -156,3 +156,16 @@ def test_many_prompts_that_kill_workers_get_no_more_tries_than_one():
     world = World(lambda position, _: (CALL_S, FAILURE if position < 8 else True), LOST_WORKER)
     world.play(WindowLimits(96, 32, 0, 0))
     assert [world.calls[position] for position in range(8)] == [3] * 8
+
+
+def test_a_prompt_that_three_chance_deaths_have_hit_is_trained_if_deaths_go_on():
+    deaths_left = {10: 3, 30: 1}
+
+    def answer(position, _):
+        if deaths_left.get(position):
+            deaths_left[position] -= 1
+            return CALL_S, FAILURE
+        return CALL_S, True
+
+    world = World(answer, LOST_WORKER)
+    assert world.play(WindowLimits(48, 4, 0, 0))[-1] == [10, 45, 46, 47]

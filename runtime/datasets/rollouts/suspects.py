@@ -25,7 +25,7 @@ _MEMORY_CALLS = 100
 """A death is recent for the time of so many mean calls."""
 
 
-class _Death(NamedTuple):
+class _ProcessDeath(NamedTuple):
     worker: str
     incident: int
     """Deaths without a pause between them, as those of a gang or a host, share this number."""
@@ -41,8 +41,8 @@ class Suspects[Prompt]:
         """The number of the latest incident, or 0 if no worker has died."""
         self._explained_incidents = set[int]()
         self._last_loss_at = -math.inf
-        self._deaths_by_prompt = defaultdict[Prompt, list[_Death]](list)
-        self._victims_by_death = defaultdict[_Death, set[Prompt]](set)
+        self._deaths_by_prompt = defaultdict[Prompt, list[_ProcessDeath]](list)
+        self._victims_by_death = defaultdict[_ProcessDeath, set[Prompt]](set)
         self._chance_death_times = deque([-math.inf], maxlen=2)
         self._due: list[Prompt] = []
         self.waiting = deque[Prompt]()
@@ -56,7 +56,7 @@ class Suspects[Prompt]:
         if now >= self._last_loss_at + self._pause_s:
             self.incident += 1
         self._last_loss_at = now
-        death = _Death(worker, self.incident)
+        death = _ProcessDeath(worker, self.incident)
         self._deaths_by_prompt[prompt].append(death)
         self._victims_by_death[death].add(prompt)
         if self._are_deaths_common(now):

@@ -87,14 +87,13 @@ def test_a_loop_that_counts_its_batches_finds_no_epoch_empty(drop_last):
     whole, counted, held, resumed = (make() for _ in range(4))
     for epoch in range(3):
         expected = flat(whole)
-        assert counted.epoch == epoch
         assert flat(islice(counted, len(counted))) == flat(resumed) == expected
-        assert counted.dataset.epoch == epoch + 1
+        assert counted.state_dict()["epoch"] == epoch + 1
         (resumed := make()).load_state_dict(counted.state_dict())
         assert flat(islice(loop := iter(held), len(held))) == expected
-        assert held.dataset.epoch == epoch
+        assert held.state_dict()["epoch"] == epoch
     (resumed := make()).load_state_dict(held.state_dict())  # as if saved in the last step
-    assert (resumed.dataset.epoch, flat(resumed), flat(loop)) == (2, [], [])
+    assert (resumed.state_dict()["epoch"], flat(resumed), flat(loop)) == (2, [], [])
 
 
 @pytest.mark.parametrize("persistent", [False, True])
@@ -105,7 +104,7 @@ def test_the_workers_of_a_plain_data_loader_follow_the_dataset(persistent):
     assert sorted(flat(source)) == ALL
     dataset.load_state_dict(state)
     assert [flat(source), flat(source)] == rest
-    assert pickle.loads(pickle.dumps(dataset)).epoch == 2
+    assert list(pickle.loads(pickle.dumps(dataset)).epochs(3)) == [2]
     with pytest.raises(MisuseError):
         dataset.state_dict()
     next(loop := iter(source))

@@ -80,16 +80,18 @@ def test_a_resume_on_other_ranks_goes_on_in_the_same_order(tmp_path, steps, befo
         return [loader(make_blend(), rank=rank, **options) for rank in range(world)]
 
     def take(loaders, count):
-        batches = [list(islice(chain(one, one, one, one), count)) for one in loaders]
-        return [sample for step in zip(*batches, strict=True) for batch in step for sample in batch]
+        """Return the samples of so many steps, and the position in the last step."""
+        loops = [chain(one, one, one, one) for one in loaders]
+        steps = islice(zip(*loops, strict=True), count)
+        samples = [sample for step in steps for batch in step for sample in batch]
+        return samples, loaders[-1].state_dict()
 
-    first = make_loaders(before)
-    seen = take(first, steps)
+    seen, state = take(make_loaders(before), steps)
     second = make_loaders(after)
     for one in second:
-        one.load_state_dict(json.loads(json.dumps(first[-1].state_dict())))
-    seen += take(second, 12 - steps)
-    assert seen == list(chain(*read_epochs(make_blend(), 3)))
+        one.load_state_dict(json.loads(json.dumps(state)))
+    rest, _ = take(second, 12 - steps)
+    assert seen + rest == list(chain(*read_epochs(make_blend(), 3)))
 
 
 def test_a_resume_reads_nothing_that_was_consumed():

@@ -48,7 +48,8 @@ def test_each_dataset_goes_on_where_it_stood_on_any_ranks(mixes, epoch_size, cha
         world = chance.randint(1, 3)
         loaders = [make_loader(blended, state, rank=r, world_size=world) for r in range(world)]
         steps = chance.randint(0, 12)
-        by_rank = [list(islice(chain(one, one, one), steps)) for one in loaders]
+        loops = [chain(one, one, one) for one in loaders]
+        by_rank = [list(islice(loop, steps)) for loop in loops]
         samples = [sample for step in zip(*by_rank, strict=True) for sample in chain(*step)]
         for letter, weight in zip(SIZES, weights, strict=False):
             assert abs(len(select(samples, letter)) - len(samples) * weight / sum(weights)) < 4
@@ -95,7 +96,7 @@ def test_what_was_read_counts_towards_the_epoch(epoch_size, counts):
         state = batches.state_dict()
     assert [len(select(seen, letter)) for letter in "ab"] == pytest.approx(counts, abs=1)
     assert epoch_size != "first_exhausted" or len(set(seen)) == len(seen)
-    assert batches.epoch == 1
+    assert batches.state_dict()["epoch"] == 1
 
 
 @pytest.fixture
@@ -160,7 +161,8 @@ def test_the_refusal_names_the_option(state, weights):
 def test_a_change_within_a_step_is_refused():
     options = {"batch_size": 8, "rank": 0, "world_size": 2}
     dataset = ShardedDataset(make_blend([3, 1]), **options)
-    next(iter(dataset))
+    samples = iter(dataset)
+    next(samples)
     ShardedDataset(make_blend([3, 1]), **options).load_state_dict(dataset.state_dict())
     with pytest.raises(MisuseError, match="cannot change at this position"):
         ShardedDataset(make_blend([1, 1]), **options).load_state_dict(dataset.state_dict())

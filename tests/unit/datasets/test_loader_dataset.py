@@ -48,7 +48,7 @@ def test_it_describes_itself_as_a_dataloader_does(size, drop_last):
 def test_changes_reach_the_users_dataset():
     loader = runtime.data.loader(Numbers(), 7, collate_fn=min)
     loader.dataset.set_epoch(3)
-    assert (loader.epoch, list(loader)) == (3, [300])
+    assert (loader.state_dict()["epoch"], list(loader)) == (3, [300])
     loader.dataset.offset = 5
     assert list(loader) == [5]
     loader.dataset.set_epoch(6, stride=10)

@@ -1,252 +1,247 @@
-"""Only the training loop moves a loader's position."""
+"""Which loops move a loader's position, and where each loop begins."""
 
-import math
+import copy
+import pickle
 import random
+from functools import partial
 from itertools import chain, islice, repeat
+from pathlib import Path
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from runtime import MisuseError, ShardedDataset
+from runtime import DatasetRegistry, ShardedDataset
 from runtime.data import loader
+from tests.unit.datasets.ordinary_loops import PROGRAMS, Kind, evaluate, hold, look, take
 
 ALL = list(range(23))
 BATCHES = list(DataLoader(ALL, 4, collate_fn=list))
-SEEDS = 60
+
+KNOWN_LIMITS = {
+    # After a `break`, `epochs` begins the next epoch, as a `range` does with torch's loader.
+    "stretches_under_epochs": ["plain", "shuffled", "ranks", "files"],
+    # Each look gets the same batch, as with a `DistributedSampler`.
+    "look_at_each_step": ["ranks"],
+    # The first loop after a restore reads the rest of the epoch, as with torchdata's loader.
+    "resume_with_first_whole_evaluation": ["plain", "shuffled", "ranks", "files"],
+}
+"""The programs whose authors expect another result, with the kinds of loader for which they do."""
 
 
 def make_loader(dataset=ALL, **options):
     return loader(dataset, 4, collate_fn=list, **options)
 
 
-def evaluate(batches, count=None):
-    with torch.no_grad():
-        return list(islice(batches, count))
+def get_place(batches):
+    state = batches.state_dict()
+    return state["epoch"], state["position"]
 
 
-class TorchTraining:
-    """Trains with torch's loader. One iterator lasts an epoch, and a resume skips batches."""
-
-    def __init__(self, orders):
-        self.orders = orders
-        self.epoch = 0
-        self.step = 0
-        self.validation = self.loader
-
-    @property
-    def loader(self):
-        return DataLoader(ALL, 4, sampler=self.orders[self.epoch], collate_fn=list)
-
-    def set_epoch(self, epoch):
-        assert epoch == self.epoch
-
-    def train(self):
-        for batch in islice(self.loader, self.step, None):
-            self.step += 1
-            yield batch
-
-    def end_loop(self):
-        if self.step == len(BATCHES):
-            self.epoch += 1
-            self.step = 0
-
-    def save(self):
-        return self.epoch * len(BATCHES) + self.step
-
-    def resume(self):
-        pass
+def resume(batches, **options):
+    resumed = make_loader(**options)
+    resumed.load_state_dict(batches.state_dict())
+    return resumed
 
 
-class OurTraining:
-    def __init__(self, shuffle):
-        self.shuffle = shuffle
-        self.loader = make_loader(shuffle=shuffle)
-        self.validation = make_loader(shuffle=shuffle)
+@pytest.mark.usefixtures("eleven")
+@pytest.mark.parametrize("kind", ["plain", "shuffled", "ranks", "files"])
+def test_ordinary_loops_give_what_their_authors_expect(kind, tmp_path):
+    path = tmp_path / "forty.jsonl"
+    path.write_text("".join(f"{number}\n" for number in range(40)))
+    DatasetRegistry().register("forty", path, "jsonl", shuffle=True, seed=1)
+    dataset, options = {
+        "plain": (range(40), {}),
+        "shuffled": (range(40), {"shuffle": True}),
+        "ranks": (range(80), {"shuffle": True, "rank": 0, "world_size": 2}),
+        "files": ("forty", {}),
+    }[kind]
+    make = partial(loader, dataset, 4, collate_fn=tuple, **options)
 
-    @property
-    def epoch(self):
-        return self.loader.epoch
-
-    def set_epoch(self, epoch):
-        self.loader.set_epoch(epoch)
-
-    def train(self):
-        return iter(self.loader)
-
-    def end_loop(self):
-        pass
-
-    def save(self):
-        """Keep the state, and return how many steps it counts."""
-        self.state = self.loader.state_dict()
-        return self.state["epoch"] * len(BATCHES) + math.ceil(self.state["position"] / 4)
-
-    def resume(self):
-        self.loader = make_loader(shuffle=self.shuffle)
-        self.loader.load_state_dict(self.state)
+    wrong = {}
+    for name, run in PROGRAMS.items():
+        try:
+            run(Kind(make, is_shuffled=kind != "plain"))
+        except AssertionError as error:
+            wrong[name] = error
+    assert set(wrong) == {name for name, kinds in KNOWN_LIMITS.items() if kind in kinds}, wrong
 
 
-CLEAR_READS = ["nothing", "look", "dataset", "no_grad"]
-UNCLEAR_READS = ["gradients", "validation"]
+@pytest.mark.parametrize("seed", range(4))
+def test_epochs_train_each_sample_once_whatever_else_the_ranks_read(seed, caplog):
+    """Each rank makes its own random passes, and the job resumes from random saves."""
+    chance = random.Random(seed)
+    options = {"shuffle": True, "rank": 1, "world_size": 2}
+    ordering = make_loader(range(40), **options)
+    expected = [batch for _ in range(3) for batch in ordering]
 
+    def read_beside(batches):
+        for _ in range(chance.randrange(3)):
+            chance.choice([take, evaluate])(batches, chance.choice([1, 2, None]))
 
-def run_random_program(training, seed, is_clear):
-    """Yield what a program of loops, looks, breaks and resumes trains and evaluates.
+    def train(batches, step):
+        """Return the saves of a run from `step` on, each with the step that it counts."""
+        saves = []
+        _held = hold(batches, chance.randrange(3))
+        read_beside(batches)
+        for _ in batches.epochs(3):
+            read_beside(batches)
+            for number, batch in enumerate(batches):
+                assert batch == expected[step]
+                step += 1
+                # In the first step, a whole pass with gradients is taken for the training.
+                if number:
+                    read_beside(batches)
+                else:
+                    take(batches, chance.randrange(3))
+                    evaluate(batches, chance.choice([0, 1, 2, None]))
+                if chance.random() < 0.2:
+                    saves.append((step, batches.state_dict()))
+            read_beside(batches)
+            saves.append((step, batches.state_dict()))
+        read_beside(batches)
+        assert (step, get_place(batches)) == (len(expected), (3, 0))
+        return saves
 
-    A clear program has none of the loops that may be refused.
-    """
-    rng = random.Random(seed)
-    kinds = CLEAR_READS + ([] if is_clear else rng.sample(UNCLEAR_READS, rng.randrange(3)))
-    sets_epochs = rng.random() < 0.3
-    has_broken_off = False
-    is_resumed = False
-
-    def read_beside(kinds):
-        kind = rng.choice(kinds)
-        count = rng.choice([2, 3, None])
-        if kind == "look":
-            next(iter(training.loader))
-        elif kind == "dataset":
-            yield kind, list(training.loader.dataset)
-        elif kind == "no_grad" and not (is_clear and is_resumed):
-            yield kind, evaluate(training.loader, count)
-        elif kind == "gradients":
-            yield kind, list(islice(training.loader, count))
-        elif kind == "validation":
-            yield kind, list(islice(training.validation, count))
-
-    epoch = 0
-    yield from read_beside(kinds)
-    while (epoch if sets_epochs else training.epoch) < 3:
-        if sets_epochs:
-            training.set_epoch(epoch)
-        # A loop with gradients that stood here would be the announced one.
-        yield from read_beside(CLEAR_READS)
-        length = 9 if sets_epochs else rng.choice([1, 2, 3, 5, 9])
-        for step, batch in enumerate(training.train(), 1):
-            is_resumed = False
-            yield "trained", batch
-            if step > 1:
-                yield from read_beside([*kinds, "gradients"])
-            else:
-                # Inside a loop of one batch, one with gradients is a training beside a held look.
-                yield from read_beside(kinds if length > 1 else CLEAR_READS)
-            if rng.random() < 0.1:
-                yield "epoch", training.epoch
-            if rng.random() < 0.1:
-                yield "saved", training.save()
-            if step == length:
-                break
-        training.end_loop()
-        epoch += 1
-
-        # Until a loop has been left, only a save tells a training of one batch from a look.
-        is_like_look = length == 1 and not has_broken_off
-        has_broken_off |= step == length
-        if is_like_look or rng.random() < 0.5:
-            yield "saved", training.save()
-            if rng.random() < 0.5:
-                training.resume()
-                is_resumed = True
-                has_broken_off = False
-        if length > 1:
-            yield from read_beside(kinds)
-
-
-def compare_with_torch(shuffle, seed, is_clear):
-    """Check a random program against torch's loader. Return the error if ours refuses it."""
-    ordering = make_loader(shuffle=shuffle)
-    orders = [list(chain(*ordering)) for _ in range(4)]
-    expected = list(run_random_program(TorchTraining(orders), seed, is_clear))
-    try:
-        events = list(run_random_program(OurTraining(shuffle), seed, is_clear))
-    except MisuseError as error:
-        return str(error)
-
-    def describe(kind, batches):
-        """Leave out the order of a shuffled evaluation, which torch's loader draws anew."""
-        if kind not in ("no_grad", *UNCLEAR_READS) or not shuffle:
-            return kind, batches
-        return kind, len(batches), len(set(chain(*batches)))
-
-    assert [describe(*each) for each in events] == [describe(*each) for each in expected], seed
-    return None
-
-
-@pytest.mark.parametrize("shuffle", [False, True])
-def test_clear_random_programs_train_and_evaluate_as_with_torchs_loader(shuffle, caplog):
-    for seed in range(SEEDS):
-        assert compare_with_torch(shuffle, seed, is_clear=True) is None, seed
+    saves = [(0, make_loader(range(40), **options).state_dict())]
+    for _ in range(25):
+        step, state = chance.choice(saves)
+        batches = make_loader(range(40), **options)
+        batches.load_state_dict(state)
+        saves += train(batches, step)
     assert not caplog.text
 
 
-@pytest.mark.parametrize("shuffle", [False, True])
-def test_any_random_program_runs_as_with_torchs_loader_or_is_refused(shuffle):
-    refusals = [compare_with_torch(shuffle, seed, is_clear=False) for seed in range(SEEDS)]
-    assert None in refusals
-    for problem in ("was not announced", "only the rest of a resumed epoch", "was left early"):
-        assert any(problem in refusal for refusal in filter(None, refusals)), problem
-
-
-@pytest.mark.parametrize("count", [3, len(ALL)])
-def test_a_look_before_each_epoch_costs_no_step(count):
-    batches = make_loader(ALL[:count], shuffle=True)
-    for epoch in range(6):
-        next(iter(batches))
-        batches.sampler.set_epoch(epoch)
-        assert batches.epoch == epoch
-        assert sorted(chain(*batches)) == ALL[:count]
-
-
-def test_a_held_look_leaves_the_training_alone():
+def test_reading_epoch_says_what_to_write():
     batches = make_loader()
-    look = iter(batches)
-    assert next(look) == BATCHES[0]
-    assert batches.epoch == 0
+    for owner in (batches, batches.dataset, ShardedDataset(ALL)):
+        with pytest.raises(AttributeError, match=r"for epoch in (loader|dataset)\.epochs\(n\):"):
+            _ = owner.epoch
+
+
+def test_epochs_go_on_where_they_were_left_and_follow_a_restore():
+    batches = make_loader()
+    for _ in batches.epochs(2):
+        take(batches, 1)
+        break
+    state = batches.state_dict()
+    seen = []
+    for epoch in batches.epochs(2):
+        batches.set_epoch(epoch)
+        seen.append((epoch, take(batches)))
+        if len(seen) == 2:
+            batches.load_state_dict(state)
+    assert seen == [(0, BATCHES[1:]), (1, BATCHES)] * 2
+    assert list(batches.epochs(3)) == [2]
+
+
+@pytest.mark.parametrize("mode", ["ordered", "dynamic"])
+def test_a_dataset_counts_its_epochs_too(eleven, mode):
+    dataset = ShardedDataset(eleven, mode=mode)
+    look(dataset)
+    assert [(epoch, take(dataset)) for epoch in dataset.epochs(2)] == [(0, ALL[:11]), (1, ALL[:11])]
+    assert dataset.state_dict()["epoch"] == 2
+
+
+@pytest.mark.parametrize("count", [1, 2, None])
+def test_an_evaluation_on_one_rank_leaves_the_ranks_in_one_order(count):
+    loaders = [make_loader(shuffle=True, rank=rank, world_size=2) for rank in range(2)]
+    for _ in range(3):
+        for _ in range(6):
+            evaluate(loaders[0], count)
+            look(loaders[0])
+        assert sorted(chain(*loaders[0], *loaders[1])) == ALL
+        evaluate(loaders[0], count)
+        assert get_place(loaders[0]) == get_place(loaders[1])
+
+
+def test_an_evaluation_is_whole_although_the_training_stands_within_an_epoch():
+    batches = make_loader()
+    take(batches, 2)
+    resumed = resume(batches)
+    assert evaluate(batches) == BATCHES
+    assert take(batches) == BATCHES[2:]
+    assert [(batch, evaluate(resumed)) for batch in resumed] == [(b, BATCHES) for b in BATCHES[2:]]
+
+
+def test_saves_follow_a_later_phase_that_reads_without_gradients():
+    batches = make_loader()
+    take(batches)
+    places = []
+    for _ in range(3):
+        evaluate(batches)
+        places.append(get_place(batches))
+    # The first of these passes cannot be told from an evaluation.
+    assert places == [(1, 0), (3, 0), (4, 0)]
+
+
+@pytest.mark.parametrize("declares", [False, True])
+def test_a_loop_with_saves_takes_over_from_an_iterator_that_is_held(declares):
+    expected = take(make_loader(shuffle=True))
+    batches = make_loader(shuffle=True)
+    for _ in batches.epochs(1) if declares else range(1):
+        _held = hold(batches, 2)
+        steps = [(batch, get_place(batches)) for batch in batches]
+    assert [batch for batch, _ in steps] == expected
+    assert [place for _, place in steps[1:]] == [(0, 8), (0, 12), (0, 16), (0, 20), (0, 23)]
+    assert get_place(batches) == (1, 0)
+
+
+def test_loops_in_the_first_step_and_beside_a_held_look_cost_nothing():
+    batches = make_loader()
+    assert [(batch, list(batches)) for batch in batches] == [(each, BATCHES) for each in BATCHES]
+    assert list(zip(batches, batches, strict=False)) == list(zip(BATCHES, BATCHES, strict=True))
+    held = hold(batches, 1)
     trained = []
     for batch in batches:
         trained.append(batch)
         if len(trained) == 3:
-            assert next(look) == BATCHES[1]
-    assert (trained, batches.epoch) == (BATCHES, 1)
+            assert next(held) == BATCHES[1]
+    assert (trained, get_place(batches)) == (BATCHES, (3, 0))
 
 
-def test_an_evaluation_with_gradients_in_the_first_step_works_unless_it_is_saved():
+def test_a_look_is_not_saved():
     batches = make_loader()
-    assert [(batch, list(batches)) for batch in batches] == [(each, BATCHES) for each in BATCHES]
-    assert list(zip(batches, batches, strict=False)) == list(zip(BATCHES, BATCHES, strict=True))
+    look(batches)
+    assert get_place(batches) == (0, 0)
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_set_epoch_begins_anew_after_a_break_unless_that_was_saved(saves):
     batches = make_loader()
-    with pytest.raises(MisuseError, match="has taken samples from this one"):
-        [(list(batches), batches.state_dict()) for _ in batches]
-
-
-def test_an_evaluation_that_breaks_begins_anew_or_is_refused():
-    batches = make_loader()
-    assert [evaluate(batches, 2) for _ in range(5)] == [BATCHES[:2]] * 5
-    assert [next(iter(batches)) for _ in range(5)] == [BATCHES[0]] * 5
-    assert list(islice(batches, 2)) == BATCHES[:2]
-    with pytest.raises(MisuseError, match=r"left early.*torch\.no_grad"):
-        list(batches)
-
-
-@pytest.mark.parametrize("shuffle", [False, True])
-def test_after_a_break_set_epoch_does_not_say_whether_to_go_on(shuffle):
-    batches = make_loader(shuffle=shuffle)
     batches.set_epoch(0)
-    list(islice(batches, 2))
+    take(batches, 2)
+    if saves:
+        batches.state_dict()
     batches.set_epoch(0)
-    with pytest.raises(MisuseError, match="left early"):
-        list(batches)
+    assert take(batches) == BATCHES[2 * saves :]
 
 
-def test_a_training_goes_on_although_it_holds_its_last_iterator():
+def test_a_sampler_goes_on_after_a_break_only_while_its_epochs_count_up():
     batches = make_loader()
-    trained = []
-    while batches.epoch < 2:
-        loop = iter(batches)
-        trained += islice(loop, 4)
-    assert trained == BATCHES * 2
+    for epoch in range(2):
+        batches.sampler.set_epoch(epoch)
+        assert take(batches, 2) == BATCHES[2 * epoch :][:2]
+    batches.sampler.set_epoch(0)
+    assert take(batches) == BATCHES
+
+
+def test_a_copy_goes_on_where_the_training_stands():
+    batches = make_loader()
+    for _ in batches.epochs(1):
+        _held = hold(batches, 2)
+        copied = copy.deepcopy(batches)
+    assert [take(copied) for _ in copied.epochs(2)] == [BATCHES[2:], BATCHES]
+
+
+def test_loaders_that_version_0_35_has_pickled_go_on_with_the_same_batches():
+    # Each entry has the pickle of a loader, and the next two loops that version 0.35 gave.
+    stored = Path(__file__).with_name("released") / "loaders-0.35.pickle"
+    for moment, (pickled, loops) in pickle.loads(stored.read_bytes()).items():
+        batches = pickle.loads(pickled)
+        assert [take(batches), take(batches)] == loops, moment
+        batches = pickle.loads(pickle.dumps(pickle.loads(pickled)))
+        assert take((take(batches) for _ in batches.epochs(9)), 2) == loops, moment
 
 
 def test_a_training_that_saves_goes_on_after_a_break_without_counting_epochs():
@@ -265,24 +260,7 @@ def test_set_epoch_undoes_an_unannounced_loop(count, owner):
     list(islice(batches, count))
     owner(batches).set_epoch(0)
     assert list(batches) == BATCHES
-    assert batches.epoch == 1
-
-
-@pytest.mark.parametrize("count", [3, None])
-def test_an_epoch_that_may_count_an_evaluation_is_refused(count):
-    batches = make_loader()
-    list(islice(batches, count))
-    with pytest.raises(MisuseError, match=r"not announced.*while loader\.epoch.*torch\.no_grad"):
-        _ = batches.epoch
-
-
-def test_a_look_after_a_read_of_the_epoch_costs_no_step():
-    batches = make_loader()
-    for epoch in range(3):
-        assert batches.epoch == epoch
-        next(iter(batches))
-        assert batches.epoch == epoch
-        assert list(batches) == BATCHES
+    assert batches.state_dict()["epoch"] == 1
 
 
 def test_a_save_after_one_batch_counts_an_announced_step_but_no_look():
@@ -294,83 +272,6 @@ def test_a_save_after_one_batch_counts_an_announced_step_but_no_look():
     batches.set_epoch(1)
     next(iter(batches))
     assert batches.state_dict()["position"] == 4
-
-
-def test_epochs_without_gradients_count_and_are_shuffled_anew_after_a_look():
-    expected = make_loader(shuffle=True)
-    epochs = [list(expected) for _ in range(3)]
-    batches = make_loader(shuffle=True)
-    next(iter(batches))
-    assert [evaluate(batches) for _ in range(3)] == epochs
-    seen = []
-    while batches.epoch < 3:
-        next(iter(batches))
-        seen.append(evaluate(batches))
-    assert seen == epochs
-
-
-def test_a_loop_without_gradients_resumes_but_is_refused_as_an_evaluation():
-    batches = make_loader()
-    batches.load_state_dict(batches.state_dict() | {"position": 8})
-    assert evaluate(batches) == BATCHES[2:]
-    with pytest.raises(MisuseError, match=r"only the rest.*a loader of its own"):
-        list(batches)
-
-
-def test_a_resumed_training_may_first_evaluate_a_few_shuffled_batches():
-    expected = list(make_loader(shuffle=True))
-    batches = make_loader(shuffle=True)
-    state = batches.state_dict() | {"position": 8}
-    batches.load_state_dict(state)
-    assert len(evaluate(batches, 3)) == 3
-    assert list(batches) == expected[2:]
-
-    batches = make_loader(shuffle=True)
-    batches.load_state_dict(state)
-    evaluate(batches, 4)
-    with pytest.raises(MisuseError, match="only the rest"):
-        list(batches)
-
-
-def test_an_inference_without_gradients_counts_epochs_and_resumes():
-    batches = make_loader()
-    assert evaluate(batches, 2) == BATCHES[:2]
-    resumed = make_loader()
-    resumed.load_state_dict(batches.state_dict())
-    seen = []
-    while resumed.epoch < 2:
-        seen += evaluate(resumed, 3)
-    assert seen == BATCHES[2:] + BATCHES
-
-
-def test_a_training_of_one_step_is_saved():
-    batches = make_loader()
-    seen = []
-    while batches.epoch < 1:
-        seen.append(next(iter(batches)))
-        batches.state_dict()
-    assert seen == BATCHES
-
-
-@pytest.mark.parametrize(("has_gradients", "world_size"), [(True, None), (False, 2)])
-def test_a_look_at_each_step_is_refused_until_it_sets_the_epoch(has_gradients, world_size):
-    group = {"rank": 1, "world_size": world_size} if world_size else {}
-    batches = make_loader(shuffle=True, **group)
-    looks = set()
-    with torch.set_grad_enabled(has_gradients):
-        with pytest.raises(MisuseError, match=r"one iterator.*set_epoch"):
-            [next(iter(batches)) for _ in range(5)]
-        batches = make_loader(shuffle=True, **group)
-        for step in range(9):
-            batches.set_epoch(step)
-            looks.add(tuple(next(iter(batches))))
-    assert len(looks) == 9
-
-
-def test_a_look_at_each_step_is_refused_also_between_evaluations():
-    batches = make_loader(shuffle=True)
-    with pytest.raises(MisuseError, match="one iterator"):
-        [(next(iter(batches)), evaluate(batches)) for _ in range(5)]
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -438,63 +339,12 @@ def test_a_loop_may_set_its_own_epoch_at_each_step(has_gradients):
     assert seen == BATCHES
 
 
-def test_a_sampler_goes_on_after_a_break_only_while_its_epochs_count_up():
-    batches = make_loader()
-    for epoch in range(2):
-        batches.sampler.set_epoch(epoch)
-        assert list(islice(batches, 2)) == BATCHES[2 * epoch :][:2]
-    batches.sampler.set_epoch(0)
-    with pytest.raises(MisuseError, match=r"left early.*reset\(\)"):
-        list(batches)
-    batches.dataset.reset()
-    assert list(batches) == BATCHES
-
-
-def test_a_sampler_does_not_let_a_training_go_on_behind_a_held_iterator():
-    batches = make_loader()
-    held = iter(batches)
-    list(islice(held, 2))
-    batches.sampler.set_epoch(0)
-    with pytest.raises(MisuseError, match="left early"):
-        list(batches)
-
-
-@pytest.mark.parametrize("shuffle", [False, True])
-def test_epochs_of_a_few_steps_begin_anew_as_their_refusal_says(shuffle):
-    batches = make_loader(shuffle=shuffle)
-    with pytest.raises(MisuseError, match=r"loader\.set_epoch\(epoch\)"):
-        [list(islice(batches, 4)) for _ in range(2)]
-    ordering = make_loader(shuffle=shuffle)
-    batches = make_loader(shuffle=shuffle)
-    for epoch in range(3):
-        batches.set_epoch(epoch)
-        assert list(islice(batches, 4)) == list(ordering)[:4]
-
-
-def test_a_training_after_a_saved_look_is_refused():
-    batches = make_loader()
-    next(iter(batches))
-    batches.state_dict()
-    with pytest.raises(MisuseError, match="could go on or begin anew"):
-        list(batches)
-
-
-def test_a_training_beside_an_open_iterator_is_refused():
-    batches = make_loader()
-    held = iter(batches)
-    list(islice(held, 2))
-    with pytest.raises(MisuseError, match="does not move the position"):
-        [batches.state_dict() for _ in batches]
-    with pytest.raises(MisuseError, match="does not move the position"):
-        [list(batches) for _ in range(9) if batches.epoch < 1]
-
-
 def test_loops_over_a_sharded_dataset_leave_its_loader_alone():
     dataset = ShardedDataset(ALL)
     assert list(dataset) == ALL
     batches = make_loader(dataset)
     assert list(dataset) == list(batches.dataset) == ALL
-    assert batches.epoch == 0
+    assert batches.state_dict()["epoch"] == 0
     assert list(batches) == BATCHES
 
 
@@ -502,7 +352,7 @@ def test_the_dataset_of_a_loader_has_all_samples_and_can_get_a_second_loader(ele
     for dataset in (eleven, range(11)):
         batches = make_loader(dataset, rank=1, world_size=2)
         assert list(batches.dataset) == list(chain(*make_loader(batches.dataset))) == ALL[:11]
-        assert batches.epoch == 0
+        assert batches.state_dict()["epoch"] == 0
 
 
 def test_a_stop_iteration_of_a_dataset_does_not_end_the_epoch():

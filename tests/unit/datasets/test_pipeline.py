@@ -36,4 +36,4 @@ def test_released_datasets_load_and_are_pickled_again_without_their_files(tmp_pa
     datasets = pickle.loads(pickle.dumps(load_datasets(tmp_path)))
 
     assert datasets["ordered"].state_dict()["own"] == [1, 2, 4, 1, True]
-    assert datasets["dynamic"].epoch == 3
+    assert datasets["dynamic"]._progress.cursor.epoch == 3

@@ -116,7 +116,7 @@ def test_new_readers_begin_in_the_current_epoch(registry, rows):
     registry.register("d", rows, "jsonl")
     assert registry.current_epoch("d") == 0
     assert [registry.advance_epoch("d"), registry.advance_epoch("d")] == [1, 2]
-    assert registry.current_epoch("d") == ShardedDataset("d").epoch == 2
+    assert registry.current_epoch("d") == ShardedDataset("d").state_dict()["epoch"] == 2
 
 
 def test_a_closed_dataset_gives_its_leased_shards_back(registry, rows):

@@ -161,8 +161,7 @@ def test_the_refusal_names_the_option(state, weights):
 def test_a_change_within_a_step_is_refused():
     options = {"batch_size": 8, "rank": 0, "world_size": 2}
     dataset = ShardedDataset(make_blend([3, 1]), **options)
-    samples = iter(dataset)
-    next(samples)
+    next(iter(dataset))
     ShardedDataset(make_blend([3, 1]), **options).load_state_dict(dataset.state_dict())
     with pytest.raises(MisuseError, match="cannot change at this position"):
         ShardedDataset(make_blend([1, 1]), **options).load_state_dict(dataset.state_dict())

@@ -35,7 +35,6 @@ def test_ranks_and_batch_size_can_change_only_between_steps_of_all_ranks(
     size, count, has_filter, is_for_all
 ):
     dataset = make_dataset(size=size)
-    dataset.set_epoch(0)
     list(islice(dataset.filter(str) if has_filter else dataset, count))
     alone = make_dataset(world=1)
     larger = make_dataset(size=6)

@@ -135,6 +135,15 @@ def test_epochs_go_on_where_they_were_left_and_follow_a_restore():
     assert list(batches.epochs(3)) == [2]
 
 
+def test_a_save_after_leaving_epochs_counts_a_loop_that_was_still_open():
+    batches = make_loader()
+    for _ in batches.epochs(2):
+        held = hold(batches, 3)
+        break
+    del held
+    assert get_place(batches) == (0, 12)
+
+
 @pytest.mark.parametrize("mode", ["ordered", "dynamic"])
 def test_a_dataset_counts_its_epochs_too(eleven, mode):
     dataset = ShardedDataset(eleven, mode=mode)

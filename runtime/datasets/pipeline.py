@@ -1,19 +1,21 @@
-"""Convert a `ShardedDataset` that version 0.1 has pickled, such as one among hyper-parameters.
+"""Convert a `ShardedDataset` that an earlier release has pickled, as among hyper-parameters.
 
-Those pickles name this module, so it keeps its name. They also name `_Progress` in `dataset.py`,
-`Registered` in `registry.py`, and `Task`, `Ordered` and `Dynamic` in `cursors.py`. No file of the
-dataset is opened until it is read, so the checkpoint around it also loads where they are missing.
+Pickles of version 0.1 name this module, so it keeps its name. They also name `_Progress` in
+`dataset.py`, `Registered` in `registry.py`, and `Task`, `Ordered` and `Dynamic` in `cursors.py`. No
+file of the dataset is opened until it is read, so its checkpoint also loads where they are missing.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
 from dataclasses import replace
+from typing import Any
 
 from runtime.config import DatasetConfig
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReaderGroup
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.leases import DynamicCursor
+from runtime.datasets.policies.loops import Loop, LoopHistory
 
 
 def _discard_reader(*_arguments: object) -> None:
@@ -49,3 +51,17 @@ def _convert_dynamic_cursor(stored: Namespace, source: FileSource) -> DynamicCur
     cursor.rank = stored.rank
     vars(cursor).update(dataset=None, _alone=stored._alone, generation=None, leases={})
     return cursor
+
+
+def convert_history(stored: Any, history: LoopHistory) -> None:
+    """Fill a new history from that of version 0.35. For earlier versions, `stored` is None."""
+    history.has_loader = getattr(stored, "has_loader", False)
+    # Version 0.35 has kept a look or an evaluation as `_provisional`. Any other position is final.
+    provisional = getattr(stored, "_provisional", None)
+    last_loop = Loop(is_of_loader=False, has_gradients=False, start=history.trained)
+    if provisional is None:
+        last_loop.has_come_back = last_loop.has_save = True
+    else:
+        last_loop.has_come_back = provisional.has_come_back
+        history.settle(provisional.before)
+    history.owner = last_loop

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from runtime import DatasetRegistry, ShardedDataset
 from runtime.data import loader
-from tests.unit.datasets.ordinary_loops import PROGRAMS, Kind, evaluate, hold, look, take
+from tests.unit.datasets.ordinary_loops import PROGRAMS, Bar, Kind, evaluate, hold, look, take
 
 ALL = list(range(23))
 BATCHES = list(DataLoader(ALL, 4, collate_fn=list))
@@ -89,17 +89,19 @@ def test_epochs_train_each_sample_once_whatever_else_the_ranks_read(seed, caplog
             for number, batch in enumerate(batches):
                 assert batch == expected[step]
                 step += 1
-                # In the first step, a whole pass with gradients is taken for the training.
+                # In the first step, a pass with gradients is taken for the training if it reaches
+                # the epoch's end.
                 if number:
                     read_beside(batches)
                 else:
-                    take(batches, chance.randrange(3))
+                    steps_left = -step % len(batches)
+                    take(batches, min(chance.randrange(3), steps_left))
                     evaluate(batches, chance.choice([0, 1, 2, None]))
                 if chance.random() < 0.2:
                     saves.append((step, batches.state_dict()))
             read_beside(batches)
             saves.append((step, batches.state_dict()))
-        read_beside(batches)
+        evaluate(batches, chance.choice([1, 2, None]))
         assert (step, get_place(batches)) == (len(expected), (3, 0))
         return saves
 
@@ -209,6 +211,75 @@ def test_loops_in_the_first_step_and_beside_a_held_look_cost_nothing():
     assert (trained, get_place(batches)) == (BATCHES, (3, 0))
 
 
+@pytest.mark.parametrize("count", [2, None])
+@pytest.mark.parametrize("place", [(0, 0), (1, 8)])
+def test_a_save_within_epochs_counts_no_evaluation(place, count):
+    epoch, position = place
+    batches = make_loader()
+    batches.load_state_dict(batches.state_dict() | {"epoch": epoch, "position": position})
+    for _ in batches.epochs(epoch + 1):
+        evaluate(batches, count)
+        assert get_place(batches) == place
+        assert take(batches) == BATCHES[position // 4 :]
+
+
+def test_a_short_pass_and_a_save_within_epochs_cost_the_training_nothing():
+    batches = make_loader()
+    for _ in batches.epochs(2):
+        take(batches, 2)
+        batches.state_dict()
+        assert take(batches) == BATCHES
+
+
+@pytest.mark.parametrize(
+    ("count", "places"), [(2, [(1, 8), (1, 16), (2, 0)]), (None, [(2, 0), (3, 0), (4, 0)])]
+)
+def test_the_plain_rules_hold_after_epochs(count, places):
+    batches = make_loader()
+    for _ in batches.epochs(1):
+        take(batches)
+    for place in places:
+        take(batches, count)
+        assert get_place(batches) == place
+
+
+def test_a_break_ends_the_declaration_although_a_progress_bar_holds_the_epochs():
+    batches = make_loader()
+    bar = Bar(batches.epochs(5), disable=True)
+    for _ in bar:
+        take(batches)
+        break
+    take(batches)
+    take(batches)
+    assert get_place(batches) == (3, 0)
+
+
+def test_an_iterator_of_epochs_that_is_freed_leaves_a_later_declaration_alone():
+    batches = make_loader()
+    earlier = iter(batches.epochs(3))
+    next(earlier)
+    for epoch in batches.epochs(2):
+        earlier = None
+        take(batches)
+        assert {get_place(batches)[0] for _ in batches} == {epoch}
+
+
+def test_a_program_may_keep_an_epoch_of_its_own_on_a_loader_or_a_dataset():
+    for owner in (make_loader(), ShardedDataset(ALL)):
+        owner.epoch = 3
+        assert (owner.epoch, get_place(owner)) == (3, (0, 0))
+        with pytest.raises(AttributeError, match="object has no attribute 'missing'"):
+            _ = owner.missing
+
+
+def test_set_epoch_gives_a_validation_one_order_after_a_pass_on_one_rank():
+    loaders = [make_loader(shuffle=True, rank=rank, world_size=2) for rank in range(2)]
+    evaluate(loaders[0])
+    for batches in loaders:
+        batches.set_epoch(0)
+    assert sorted(chain(*evaluate(loaders[0]), *evaluate(loaders[1]))) == ALL
+
+
 def test_a_look_is_not_saved():
     batches = make_loader()
     look(batches)
@@ -256,7 +327,7 @@ def test_loaders_that_version_0_35_has_pickled_go_on_with_the_same_batches():
 def test_a_training_that_saves_goes_on_after_a_break_without_counting_epochs():
     batches = make_loader()
     trained = []
-    for length in (2, 1, 3):
+    for length in (2, 2, 2):
         trained += islice(batches, length)
         batches.state_dict()
     assert trained == BATCHES
@@ -264,7 +335,7 @@ def test_a_training_that_saves_goes_on_after_a_break_without_counting_epochs():
 
 @pytest.mark.parametrize("count", [3, None])
 @pytest.mark.parametrize("owner", [lambda batches: batches, lambda batches: batches.sampler])
-def test_set_epoch_undoes_an_unannounced_loop(count, owner):
+def test_set_epoch_undoes_an_undeclared_loop(count, owner):
     batches = make_loader()
     list(islice(batches, count))
     owner(batches).set_epoch(0)
@@ -272,7 +343,7 @@ def test_set_epoch_undoes_an_unannounced_loop(count, owner):
     assert batches.state_dict()["epoch"] == 1
 
 
-def test_a_save_after_one_batch_counts_an_announced_step_but_no_look():
+def test_a_save_after_one_batch_counts_a_declared_step_but_no_look():
     batches = make_loader()
     batches.set_epoch(0)
     list(batches)

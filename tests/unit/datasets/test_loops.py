@@ -223,8 +223,43 @@ def test_a_save_within_epochs_counts_no_evaluation(place, count):
         assert take(batches) == BATCHES[position // 4 :]
 
 
-def test_a_short_pass_and_a_save_within_epochs_cost_the_training_nothing():
+def test_a_whole_evaluation_before_epochs_is_not_saved():
     batches = make_loader()
+    evaluate(batches)
+    assert get_place(batches) == (0, 0)
+    take(batches, 2)
+    resumed = resume(batches)
+    evaluate(resumed)
+    assert get_place(resumed) == (0, 8)
+
+
+def test_each_save_counts_the_pieces_that_are_read_without_gradients():
+    batches = make_loader()
+    for start in (0, 2):
+        assert evaluate(batches, 2) == BATCHES[start : start + 2]
+        batches = resume(batches)
+
+
+def test_a_sampler_goes_on_as_a_resume_does_after_a_saved_batch_of_a_cycled_loader():
+    batches = make_loader()
+    batches.sampler.set_epoch(0)
+    _held = hold(chain(batches, batches), len(BATCHES) + 1)
+    for each in (resume(batches), batches):
+        each.sampler.set_epoch(1)
+        assert take(each) == BATCHES[1:]
+
+
+def test_the_length_of_epochs_counts_those_that_are_left():
+    batches = make_loader()
+    assert len(batches.epochs(3)) == 3
+    take(batches)
+    assert [len(resume(batches).epochs(count)) for count in (0, 1, 3)] == [0, 0, 2]
+
+
+def test_a_short_pass_and_a_save_before_or_within_epochs_cost_the_training_nothing():
+    batches = make_loader()
+    take(batches, 2)
+    batches.state_dict()
     for _ in batches.epochs(2):
         take(batches, 2)
         batches.state_dict()

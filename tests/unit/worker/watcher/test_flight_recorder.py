@@ -16,6 +16,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from runtime.base import gpu
 from runtime.worker.watcher import flight_recorder
 from runtime.worker.watcher.flight_recorder import FlightRecorder
 
@@ -111,6 +112,8 @@ def test_the_reading_thread_ignores_graph_captures_before_cuda_is_asked(
 
     driver = SimpleNamespace(cuThreadExchangeStreamCaptureMode=exchange_mode)
     monkeypatch.setattr(ctypes, "CDLL", lambda name, mode: driver)
+    monkeypatch.setattr(gpu, "is_cuda_started", lambda: True)
+    monkeypatch.setattr(gpu._thread_gpu, "ignores_captures", False)
     assert recorder.list_arrivals()
     assert modes_and_reads == [(1, 0)]
 

@@ -21,7 +21,7 @@ last_bytes = [str(torch.cuda.get_device_properties(device).uuid)[-2:] for device
 assert last_bytes == ["00", "01", "02", "03"]
 assert [device for device in range(4) if torch._C._cuda_hasPrimaryContext(device)] == [own_device]
 
-dist.init_process_group("nccl")
+dist.init_process_group("nccl", device_id=total.device)
 dist.all_reduce(total)
 print("sum", total.item())
 dist.destroy_process_group()

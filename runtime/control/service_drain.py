@@ -23,7 +23,7 @@ from runtime.calls import unread
 from runtime.calls.activity import QueueDrain
 from runtime.calls.context import Context, get_identity
 from runtime.calls.loops import peer_loop
-from runtime.calls.service_work import CleanupWork, HandlerTasks, WorkToDrain
+from runtime.calls.service_work import CleanupWork, WorkToDrain
 from runtime.control.membership.messages import ReportDrained, ReportEndWait, WaitForDrain
 from runtime.control.public import get_client
 from runtime.errors import PeerLostError, RuntimeFault
@@ -64,8 +64,7 @@ class ServiceDrain:
         self._drained_progress: object = None
         """How many calls this process had served, and items it had moved, at its last round."""
         self._has_stalled = False
-        """True if calls or items were left at the last poll. The tasks of handlers do not count."""
-        self._handlers_with_endless_tasks: set[object] = set()
+        """True if calls or items were left at the last poll."""
         self._has_reported_cleanup = False
         ending.add(ending.Step.FINISH_WORK, self._finish_cleanup)
 
@@ -166,12 +165,11 @@ class ServiceDrain:
         queues = self._open_queue_drain()
         endpoint = self._context.endpoint
         calls = WorkToDrain(endpoint, self._awaited_methods, queues.has_unwanted_results)
-        tasks = HandlerTasks(endpoint, self._stall_limit_s, self._handlers_with_endless_tasks)
 
         async def list_outstanding() -> list[Outstanding]:
             works = await calls.list_outstanding() + await queues.list_outstanding()
             self._has_stalled = bool(works)
-            return works if queues.has_unwanted_results() else works + tasks.list_outstanding()
+            return works
 
         def poll() -> Sequence[Outstanding]:
             return peer_loop.submit(list_outstanding(), self._context.loop).result()
@@ -184,8 +182,6 @@ class ServiceDrain:
                 left = await asyncio.wrap_future(run_on_thread("runtime-drain", wait))
         finally:
             await calls.close()
-        if left:
-            tasks.give_up()
         if ending.is_stopped():
             return ""
         return ending.judge_stalled_work(left, self._stall_limit_s)

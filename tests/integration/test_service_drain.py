@@ -190,6 +190,10 @@ class Writer:
         mark(name)
 
     @runtime.rpc
+    async def hang(self):
+        await asyncio.sleep(1000)
+
+    @runtime.rpc
     def fail(self):
         raise OSError("no space")
 
@@ -203,12 +207,21 @@ class Buffer:
     async def add(self, number):
         await self.prompts.put_async(number)
         self.tasks.append(asyncio.create_task(self.forward(number)))
+        if number == 0:
+            self.endless_task = asyncio.create_task(self.wait_for_ever())
 
     async def forward(self, number):
         await find("writer").call("write", f"{number}-first")
         await find("writer").call("write", f"{number}-second")
 
-    def teardown(self):
+    async def wait_for_ever(self):
+        try:
+            await find("writer").call("hang")
+        finally:
+            mark("cancelled")
+
+    async def teardown(self):
+        await asyncio.gather(*self.tasks)
         find("writer").call("write", "call")
         find("writer").cast("write", "cast")
 
@@ -297,7 +310,7 @@ def test_chains_of_queues_tasks_and_clean_ups_are_finished(write, shell, tmp_pat
     )
     assert "warning" not in shell("peer-runtime launch --job job.toml")
     names = {f"{number}-{kind}" for number in range(5) for kind in ("first", "second", "row")}
-    names |= {"start", "call", "cast", "finally"}
+    names |= {"start", "call", "cast", "finally", "cancelled"}
     assert {path.name.removeprefix("done-") for path in tmp_path.glob("done-*")} == names
 
 

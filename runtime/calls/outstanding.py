@@ -3,7 +3,7 @@
 `base/user_program/ending.py` has the rule. This module says what counts under it:
 
 - A call is owed, unless a daemon thread waits for it, or the program has seen it time out.
-- A cast is owed until it begins. It is then waited for but fails nobody, since it may be a loop.
+- A cast is such a call until it begins. It is then waited for but not owed, since it may be a loop.
 - The calls of Ray's API are not waited for, and those that `rollouts` has made ahead are cancelled.
 - A service is stopped while its program runs, so it owes less (`ServiceWork`). `service_work.py`
   says what it has to finish before that stop, and in its clean-up.
@@ -22,7 +22,6 @@ from runtime.base import waits
 from runtime.base.user_program import ending
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls import unread
-from runtime.calls.calling.routes import Route
 from runtime.calls.discovery.directory import get_role_name
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, abandoned_futures, name_method
@@ -63,8 +62,6 @@ class OpenWork:
         """The calls that were open when the wait began."""
         self._arrived_casts: list[IncomingCall] = []
         self._probes: dict[str, asyncio.Task[None]] = {}
-        self._begun_cast_counts: dict[str, int] = {}
-        """For each callee that may still run casts of ours, how many it has last reported."""
         self._queue_positions: dict[str, int] = {}
         """For each callee, how many calls it has last reported as queued before ours."""
 
@@ -74,7 +71,7 @@ class OpenWork:
         await self._endpoint.mailbox.wait_for_posted_work()
         if self._first_calls is None:
             self._begin()
-        return [*self._describe_calls(), *self._describe_begun_casts(), *self._describe_arrived()]
+        return [*self._describe_calls(), *self._describe_arrived()]
 
     async def close(self, cause: str | None = None) -> None:
         """Stop asking the callees. With a `cause`, cancel the calls that are left, and fail them.
@@ -97,7 +94,7 @@ class OpenWork:
             self._fail(call, PeerLostError(f"{call!r}: {cause}", role=role, rank=rank, cause=cause))
 
     def _list_calls(self) -> list[OutgoingCall]:
-        """Return the open calls, and the casts that have not begun, that this wait is for."""
+        """Return the open calls that this wait is for."""
         return list_calls(self._endpoint, self._roles)
 
     def _cancel_calls_made_ahead(self) -> None:
@@ -113,10 +110,7 @@ class OpenWork:
             casts = self._endpoint.list_incoming_casts()
             self._arrived_casts = [cast for cast in casts if cast.method.is_users]
 
-        for target in self._endpoint.caller.cast_targets:
-            if _is_among(target, self._roles):
-                self._begun_cast_counts[target] = 1
-        for target in {*self._begun_cast_counts, *(call.target for call in self._first_calls)}:
+        for target in {call.target for call in self._first_calls}:
             self._probes[target] = self._endpoint.spawn(self._follow_callee(target), "backlog")
 
     def _fail(self, call: OutgoingCall, error: RuntimeFault) -> None:
@@ -129,8 +123,7 @@ class OpenWork:
     async def _follow_callee(self, target: str) -> None:
         """Keep asking `target` how far it is with our work, until it has none left or is gone.
 
-        Nothing else tells when a cast has ended, or that the calls of other processes which are
-        queued before ours are advancing.
+        Nothing else tells that the calls of other processes, queued before ours, are advancing.
         """
         caller = self._endpoint.caller
         interval_s = _FIRST_PROBE_INTERVAL_S
@@ -138,31 +131,17 @@ class OpenWork:
         # otherwise change for ever, and the wait would never end.
         first_probe_id = None
         with suppress(RuntimeFault):
-            while True:
+            while caller.get_load(target):
                 route = caller.routes.find(target)
-                has_unsent_casts = route is not None and self._has_unsent_casts(route)
-                cast_count = 0
                 if route is not None and route.link is not None:
                     arguments = codec.encode_arguments((first_probe_id,), None)
                     probe = caller.call_async(target, BACKLOG_METHOD, arguments)
                     first_probe_id = first_probe_id or probe.call.id
-                    # A link keeps its order, so the answer counts all casts that had been sent.
-                    cast_count, self._queue_positions[target] = await probe
-                if cast_count:
-                    self._begun_cast_counts[target] = cast_count
-                elif not has_unsent_casts:
-                    self._begun_cast_counts.pop(target, None)
-                    if not caller.get_load(target):
-                        return
+                    self._queue_positions[target] = await probe
                 await asyncio.sleep(interval_s)
                 interval_s = min(2 * interval_s, _MAX_PROBE_INTERVAL_S)
-        self._begun_cast_counts.pop(target, None)
-
-    def _has_unsent_casts(self, route: Route) -> bool:
-        return bool(route.list_waiting_casts())
 
     def _describe_calls(self) -> list[Outstanding]:
-        """Describe the open calls, and the casts that have not begun."""
         assert self._first_calls is not None
         calls = self._list_calls()
         if not calls:
@@ -188,20 +167,6 @@ class OpenWork:
                 patience=kind.patience,
             )
             for kind, targets in targets_by_kind.items()
-        ]
-
-    def _describe_begun_casts(self) -> list[Outstanding]:
-        return [
-            Outstanding(
-                f"casts that {target} has not finished",
-                count,
-                _CAST_REMEDY,
-                kind="call",
-                on=(target,),
-                progress=count,
-                is_owed=False,
-            )
-            for target, count in self._begun_cast_counts.items()
         ]
 
     def _describe_arrived(self) -> list[Outstanding]:
@@ -273,6 +238,9 @@ class _CallClassifier:
     def classify(self, call: OutgoingCall) -> _CallKind | None:
         """Return the kind of `call`, or None if it is not waited for."""
         name = name_method(call)
+        # A cast of a service's clean-up stays owed, since a stopped process waits for nothing else.
+        if call.is_running_cast and not call.options.is_cleanup:
+            return _CallKind(f"casts of {name} that still run", _CAST_REMEDY, is_owed=False)
         if call.options.kind == messages.CAST:
             return _CallKind(f"casts of {name}", _CAST_REMEDY)
         if call in self._left_to_daemons:
@@ -292,12 +260,8 @@ def _collect_calls(futures: Iterable[Any]) -> set[OutgoingCall]:
     }
 
 
-def _is_among(target: str, roles: Collection[str] | None) -> bool:
-    return roles is None or parse_actor_name(target).role in roles
-
-
 def list_calls(endpoint: Endpoint, roles: Collection[str] | None) -> list[OutgoingCall]:
-    """Return the open calls and the casts that have not begun, to the user's methods in `roles`.
+    """Return the open calls and casts to the user's methods in `roles`.
 
     A stream is left out, since it may wait for its consumer for ever.
     """
@@ -307,8 +271,7 @@ def list_calls(endpoint: Endpoint, roles: Collection[str] | None) -> list[Outgoi
         if call.options.kind != messages.STREAM
         and call.options.fails_program_at_exit
         and not is_internal(call.method)
-        and not (call.options.kind == messages.CAST and call.route.is_fixed)
-        and _is_among(call.target, roles)
+        and (roles is None or parse_actor_name(call.target).role in roles)
     ]
 
 

@@ -8,10 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from runtime.base import waits
-from runtime.base.user_program import cleanup
 from runtime.base.user_program.ending import Outstanding
 from runtime.calls.activity import QueueDrain
-from runtime.calls.calling.routes import Route
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import abandoned_futures, name_method
 from runtime.calls.outgoing import OutgoingCall
@@ -65,9 +63,6 @@ class WorkToDrain(OpenWork):
     def _cancel_calls_made_ahead(self) -> None:
         pass  # A loop that still runs would get their errors.
 
-    def _has_unsent_casts(self, route: Route) -> bool:
-        return not set(route.list_waiting_casts()).isdisjoint(self._first_calls or ())
-
     def _describe_arrived(self) -> list[Outstanding]:
         return []  # Their senders wait for them.
 
@@ -78,7 +73,6 @@ class CleanupWork(OpenWork):
     def __init__(self, endpoint: Endpoint, queues: QueueDrain) -> None:
         self._queues = queues
         targets = {call.target for call in list_calls(endpoint, None) if call.options.is_cleanup}
-        targets |= cleanup.state.cast_targets
         super().__init__(endpoint, {parse_actor_name(target).role for target in targets})
 
     async def list_outstanding(self) -> list[Outstanding]:
@@ -86,11 +80,3 @@ class CleanupWork(OpenWork):
 
     def _list_calls(self) -> list[OutgoingCall]:
         return [call for call in super()._list_calls() if call.options.is_cleanup]
-
-    def _describe_begun_casts(self) -> list[Outstanding]:
-        # Count them as owed, since a stopped process waits for nothing else.
-        return [
-            work._replace(is_owed=True)
-            for work in super()._describe_begun_casts()
-            if not cleanup.state.cast_targets.isdisjoint(work.on)
-        ]

@@ -2,8 +2,10 @@
 
 from typing import NamedTuple
 
-from runtime.calls.calling.caller import _log_undelivered_cast
+from runtime.calls import submit
 from runtime.calls.endpoint import Endpoint
+from runtime.calls.outgoing import DEFAULT_OPTIONS
+from runtime.calls.unread import count_event
 from runtime.wire import codec
 
 
@@ -28,12 +30,11 @@ def count_calls(endpoint: Endpoint) -> CallCounts:
     caller = endpoint.caller
     callee = endpoint._callee
     executor = callee._executor
-    callbacks = [call.callback for call in caller.list_open_calls()]
     queues = [executor.sync_limit, *executor._limit_by_method.values(), executor._posted_calls]
     return CallCounts(
         calls_out=caller.calls_made,
         calls_in=callee.calls_received,
-        outstanding=sum(callback is not _log_undelivered_cast for callback in callbacks),
+        outstanding=len(caller.list_open_calls()),
         running=sum(map(len, callee._calls.copy().values())),
         queued=sum(map(len, queues)),
         late_answers=caller.late_answers,
@@ -41,6 +42,7 @@ def count_calls(endpoint: Endpoint) -> CallCounts:
 
 
 def send_cast(endpoint, target, method, args=(), kwargs=None):
-    """Call `method` of `target` from the peer loop, without an answer."""
+    """Call `method` of `target` from the peer loop, and drop the result."""
     payload = endpoint.stage(codec.encode_arguments(args, kwargs, wait_for_gpu=False))
-    endpoint.caller.cast(target, method, payload)
+    prepared = submit.PreparedCall(method, payload, DEFAULT_OPTIONS)
+    submit.start_cast(endpoint, target, prepared, count_event())

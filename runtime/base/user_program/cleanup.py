@@ -20,8 +20,8 @@ class FailedCall(NamedTuple):
 
     method: str
     error: BaseException
-    number: int | None = None
-    """The `Origin.number` of a call. A cast has none, since nobody can read its error."""
+    number: int
+    """The `Origin.number` of the call."""
 
 
 @dataclass(slots=True)
@@ -32,7 +32,6 @@ class CleanupState:
     """Only a service sets this."""
     has_teardown: bool = False
     has_raised: bool = False
-    cast_targets: set[str] = field(default_factory=set)
     failed_calls: list[FailedCall] = field(default_factory=list)
 
 

@@ -22,7 +22,7 @@ from runtime.calls.calling.caller import Caller
 from runtime.calls.handlers.incoming import CLOSED, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.loops.mailbox import Mailbox
 from runtime.calls.method import RESERVED_PREFIX
-from runtime.calls.outgoing import CallOptions
+from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.errors import MisuseError
 from runtime.wire.codec import encode_arguments
 
@@ -136,10 +136,14 @@ class CycleDetector:
                 if awaited.link is not None and awaited.callback is not None:
                     probe = encode_arguments([initiator, path, awaited.id])
                     options = CallOptions(parent=handler)
-                    self._caller.cast(awaited.target, PROBE_METHOD, probe, options)
+                    self._caller.call(awaited.target, PROBE_METHOD, probe, _ignore_answer, options)
 
     def _format_handler_name(self, call: IncomingCall) -> str:
         return f"{self._actor_name}.{call.method.name}"[:_MAX_HANDLER_NAME_LENGTH]
+
+
+def _ignore_answer(call: OutgoingCall, value: object, error: Exception | None) -> None:
+    """Drop the answer to a probe. A probe that is lost is sent again while the handler waits."""
 
 
 def _make_global_call_id(call: IncomingCall) -> str:

@@ -416,24 +416,6 @@ async def test_a_cast_is_answered_by_nobody() -> None:
         assert count_calls(a).outstanding == count_calls(b).running == 0
 
 
-async def test_a_cast_that_fails_is_told_to_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    async def f() -> None:
-        raise KeyError("needle")
-
-    async with world(a=1, b=1) as job:
-        a = await job.start("a-0")
-        _ = await job.start("b-0", f=f)
-        send_cast(a, "b-0", "f")
-        send_cast(a, "b-0", "nothing")
-        send_cast(a, "c-0", "f")
-        await asyncio.sleep(0.1)
-    text = caplog.text
-    assert "one-way call of a-0" in text
-    assert "needle" in text
-    assert "no method 'nothing'" in text
-    assert "c-0.f() was not delivered" in text
-
-
 async def test_a_cast_runs_although_its_caller_has_left() -> None:
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")

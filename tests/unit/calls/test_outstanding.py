@@ -10,7 +10,6 @@ from runtime.base import waits
 from runtime.calls.group import RoleGroup
 from runtime.calls.outstanding import OpenWork
 from runtime.errors import Closed, PeerLostError, Timeout
-from runtime.wire import codec
 from tests.support.endpoints import send_cast
 from tests.unit.calls.support import Handlers, world
 
@@ -101,7 +100,7 @@ async def test_casts_are_owed_until_they_begin_and_followed_until_they_end(pair)
     sent, arrived = OpenWork(pair.caller), OpenWork(pair.callee)
     assert await list_left(sent) == {
         "casts of b.wait()": (4, True),
-        "casts that b-0 has not finished": (5, False),
+        "casts of b.wait() that still run": (1, False),
     }
     assert await list_left(arrived) == {
         "casts of wait() that run here": (1, False),
@@ -112,12 +111,11 @@ async def test_casts_are_owed_until_they_begin_and_followed_until_they_end(pair)
 
 
 async def test_a_cast_from_another_thread_is_followed_into_a_callee_that_starts_late(pair):
-    arguments = codec.encode_arguments((), None)
-    pair.caller.mailbox.post(pair.caller.caller.cast, "b-1", "hang", arguments)
+    pair.caller.mailbox.post(send_cast, pair.caller, "b-1", "hang")
     work = OpenWork(pair.caller)
     assert (await list_left(work))["casts of b.hang()"] == (1, True)
     late = await pair.start("b-1", hang=Handlers().hang)
-    assert await list_left(work) == {"casts that b-1 has not finished": (1, False)}
+    assert await list_left(work) == {"casts of b.hang() that still run": (1, False)}
     await pair.kill(late)
     assert await list_left(work) == {}
 

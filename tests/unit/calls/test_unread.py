@@ -1,6 +1,7 @@
 """An error that nobody reads fails the program, unless the program has caused or seen its cause."""
 
 import asyncio
+import threading
 from contextlib import suppress
 
 import pytest
@@ -47,6 +48,37 @@ async def test_an_unread_error_fails_the_program_by_name(job, caplog, is_kept):
         futures.clear()
     assert "nobody has read the error of b.save() (ValueError: no space)" in await end()
     assert caplog.text.count("never retrieved") == 1
+
+
+@pytest.mark.parametrize("method", ["save", "unknown"])
+async def test_a_cast_that_raises_or_is_refused_fails_the_program(job, method):
+    RoleGroup("b").cast(method)
+    assert f"nobody has read the error of b.{method}()" in await end()
+
+
+@pytest.mark.parametrize(
+    ("method", "cast_count", "cause", "fails"),
+    [("hang", 1, "SIGKILL", True), ("hang", 1, "exit 0", False), ("in_turn", 2, "exit 0", True)],
+)
+async def test_a_lost_cast_fails_the_program_unless_it_ran_at_a_clean_exit(
+    job, method, cast_count, cause, fails
+):
+    job.callee.export("in_turn", Handlers().hang, concurrency=1)
+    for _ in range(cast_count):
+        RoleGroup("b")[0].cast(method)
+    await asyncio.sleep(1)
+    await job.kill(job.callee, cause)
+    assert bool(await end()) == fails
+
+
+async def test_a_cast_has_no_timeout_and_its_result_is_not_sent(job, caplog):
+    async def make_lock():
+        await asyncio.sleep(0.5)
+        return threading.Lock()
+
+    job.callee.export("make_lock", make_lock)
+    RoleGroup("b")[0].options(timeout=0.1).cast("make_lock")
+    assert await end() == caplog.text == ""
 
 
 async def test_an_error_that_is_only_passed_on_is_still_unread(job):

@@ -14,6 +14,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
 from runtime.errors import Timeout
 from runtime.wire import codec
+from tests.support.endpoints import send_cast
 from tests.unit.calls.support import Handlers, echo, until, world
 
 MIB = 1024**2
@@ -34,9 +35,8 @@ class Receiver:
 def send(endpoint: Endpoint, count: int, size: int, sent: list[int]) -> None:
     """On a thread: what a cast of a group does."""
     for number in range(count):
-        parcel = codec.encode_arguments((number, bytes(size)))
         endpoint.wait_for_window(["b-0"], size, 10)
-        endpoint.mailbox.post(endpoint.caller.cast, "b-0", "take", parcel)
+        endpoint.mailbox.post(send_cast, endpoint, "b-0", "take", (number, bytes(size)))
         sent.append(number)
 
 

@@ -10,7 +10,7 @@ from runtime.calls.calling.routes import SEND_WINDOW_BYTES
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CALL_OVERHEAD_BYTES, CallOptions
 from runtime.calls.serving import callee
-from runtime.errors import Full, PeerLostError, Timeout
+from runtime.errors import PeerLostError, Timeout
 from runtime.wire import codec
 from tests.support.endpoints import count_calls, send_cast
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
@@ -66,27 +66,19 @@ async def test_what_queues_at_a_slow_receiver_stays_within_the_window(cast: bool
         a, b, slow = await slow_pair(job)
         await a.call("b-0", "echo", (1,))
         calls = []
-        refused = 0
         data = bytes(MIB)
         count = 60
         for number in range(count):
-            if not cast:
+            if cast:
+                send_cast(a, "b-0", "one", (number, data))
+            else:
                 calls.append(a.call("b-0", "one", (number, data)))
-                continue
-            while True:
-                try:
-                    send_cast(a, "b-0", "one", (number, data))
-                    break
-                except Full:
-                    refused += 1
-                    await asyncio.sleep(0.01)
         most = 0
         while len(slow.seen) < count:
             most = max(most, queued_at(b))
             await asyncio.sleep(0.005)
         assert SEND_WINDOW_BYTES / 2 < most <= SEND_WINDOW_BYTES + MIB + 2 * CALL_OVERHEAD_BYTES
         assert slow.seen == list(range(count))
-        assert not cast or refused
         await asyncio.gather(*calls)
         await asyncio.sleep(1)
         assert on_way(a) == 0
@@ -244,12 +236,12 @@ def cast_many(endpoint: Endpoint, count: int) -> None:
 async def test_casts_to_a_callee_that_still_starts_are_bounded_too() -> None:
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")
-        with pytest.raises(Full, match=r"b-0\.one\(\).*[1-9]\d+ wait"):
-            cast_many(a, 100)
+        cast_many(a, 100)
+        assert a.caller.routes.list_full(["b-0"])
         handlers = Handlers()
         await job.start("b-0", one=handlers.hang)
-        await settle()
-        send_cast(a, "b-0", "one")
+        await asyncio.sleep(1)
+        assert not a.caller.routes.list_full(["b-0"])
 
 
 @pytest.mark.looptime
@@ -298,6 +290,5 @@ async def test_the_runtimes_own_requests_neither_wait_for_the_window_nor_fill_it
         await asyncio.sleep(1)
         assert a.caller.routes.list_full(["b-0"])
         await a.call("b-0", "runtime.ping", timeout=1)
-        a.caller.cast("b-0", "runtime.ping", codec.encode_arguments(()))
         slow.gate.set()
         await asyncio.gather(*own_calls, *calls)

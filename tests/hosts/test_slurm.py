@@ -146,7 +146,7 @@ with runtime.start(SERVICE, log_dir="/tmp/logs") as run:
     outside = {name: value for name, value in os.environ.items() if "SLURM" not in name}
     outside["SLURM_MEM_PER_NODE"] = "9000"  # The user's shell is a job with more memory.
     subprocess.run([sys.executable, "-m", "runtime", "stop"], env=outside, check=True)
-    assert run.wait() == 143
+    assert run.wait(check=False) == 143
 """
 
 

@@ -173,7 +173,7 @@ def test_a_program_that_ends_before_its_submitted_job_fails(program):
     job.assert_nothing_left()
 
 
-@pytest.mark.parametrize(("last_line", "code"), [("pass", 1), ("assert run.wait() == 1", 0)])
+@pytest.mark.parametrize(("last_line", "code"), [("pass", 1), ("run.wait(check=False)", 0)])
 def test_a_program_that_never_asks_about_its_failed_job_fails(program, last_line, code):
     text = f"""
         run = JobBuilder().run(lambda: 1 / 0).build().submit(blocking=False)
@@ -284,7 +284,7 @@ def test_a_failure_ends_what_the_program_waits_for_and_is_raised_once(program):
             assert raised.value.failures[0][:2] == ("default", 0)
         with runtime.start(SERVICE) as run:
             os.kill(run.group("s")[1].call("pid").result(), signal.SIGKILL)
-            assert run.wait() == 137
+            assert run.wait(check=False) == 137
         with raises(KeyError), runtime.start(SERVICE):
             raise KeyError
     """)
@@ -342,7 +342,7 @@ def test_programs_attach_to_a_detached_job_and_leave_it_running(program):
         run = asyncio.run(runtime.attach_async())
         assert repr(run) == f"<Run of job {job_id} (far)>"
         assert run.stop() == 143
-        assert runtime.attach(job_id).wait() == 143
+        raises(runtime.WorkerFailureError, runtime.attach(job_id).wait).match("stopped")
     """)
 
 
@@ -371,12 +371,12 @@ def test_children_handlers_loop_and_threads_are_left_alone_even_when_the_agent_i
                 assert signal.getsignal(signal.SIGTERM) is before[0][signal.SIGTERM - 1]
                 await run.group("s").call("do", os.system, "setsid sleep 100 &")
                 other = JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build()
-                assert await asyncio.to_thread(other.submit) == 3
+                assert await asyncio.to_thread(other.submit, check=False) == 3
                 os.kill((await run.status_async()).hosts[0].pid, signal.SIGKILL)
-                assert await run.wait_async() == 69
+                assert await run.wait_async(check=False) == 69
             with raises(TimeoutError):
                 await asyncio.wait_for(runtime.start_async(SERVICE, name="cancelled"), 0.01)
-            assert runtime.attach("cancelled").wait() == 143
+            assert runtime.attach("cancelled").wait(check=False) == 143
             with runtime.start(SERVICE) as run:
                 await run.group("s")[0].call("do", print, "x")
             assert [line async for line in run.logs_async()] == ["[s 0] x"]
@@ -386,7 +386,7 @@ def test_children_handlers_loop_and_threads_are_left_alone_even_when_the_agent_i
         assert (child.poll(), ended.wait()) == (None, 7)
         child.kill()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-        assert JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build().submit() == 3
+        assert JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build().submit(check=False) == 3
     """)
 
 
@@ -423,14 +423,11 @@ def test_what_cannot_start_says_why(program):
             runtime.start(SERVICE, log_dir="/dev/null/x")
         with raises(runtime.ConfigError, match="no such file"):
             JobBuilder.by_run_cmd("torchrun no.py").build().submit()
-        assert JobBuilder().run("os:nope").build().submit() == 2
-        assert JobBuilder().run(lambda: SERVICE.submit()).restart(max=0).build().submit() == 1
-        assert (
-            SERVICE.submit(
-                hosts=["localhost:2"], timeout=0.5, env={"A": 1}, port_range=(20000, 20100)
-            )
-            == 124
-        )
+        assert JobBuilder().run("os:nope").build().submit(check=False) == 2
+        nested = JobBuilder().run(lambda: SERVICE.submit()).restart(max=0).build()
+        assert nested.submit(check=False) == 1
+        options = dict(timeout=0.5, env={"A": 1}, port_range=(20000, 20100))
+        assert SERVICE.submit(hosts=["localhost:2"], check=False, **options) == 124
     """)
     assert "would start a job itself" in job.err
 

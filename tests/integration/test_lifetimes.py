@@ -275,47 +275,38 @@ def test_a_launched_program_fails_its_job_if_its_end_cuts_off_a_call(run, tmp_pa
     assert (tmp_path / "saved").exists()
 
 
-def test_a_failed_job_whose_exit_code_is_dropped_fails_the_program(run):
+FAILING_JOB = "job = runtime.JobBuilder().run(lambda: 1 / 0).restart(max=0).build()\n"
+
+
+def test_a_failed_job_raises_once_and_only_with_check(run):
     program = """
-    job = runtime.JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build()
-    assert job.submit() == 3
-    job.submit()
-    print("the program goes on")
+    raises(runtime.WorkerFailureError, job.submit).match("ZeroDivisionError")
+    assert job.submit(check=False) == 1
+
+    with runtime.start(job) as started:
+        raises(runtime.WorkerFailureError, asyncio.run, started.wait_async())
+        assert started.stop() == 1
+
+    submitted = job.submit(blocking=False)
+    until(lambda: submitted.outcome)
+    raises(runtime.WorkerFailureError, submitted.stop)
     """
-    said = run(program, 1)
-    assert "the program goes on" in said
-    assert said.count("has ended with exit code 3") == 1
+    run(FAILING_JOB + dedent(program))
 
 
 @pytest.mark.parametrize(
-    ("ending", "code"),
+    ("text", "shown"),
     [
-        ("submit(3); sys.exit(0)", 0),
-        ("submit(3); sys.exit()", 0),
-        ("submit(3, 0); raise SystemExit(0)", 0),
-        ("sys.exit(submit(3, 0) or 0)", 0),
-        ("submit(3, 0)", 1),
-        ("sys.exit(submit(3))", 1),
-        ("sys.exit(submit(3, 0))", 1),
-        ("def main(): submit(3, 0); return 0\nsys.exit(main())", 0),
-        ("import asyncio\nasync def main(): submit(3, 0)\nsys.exit(asyncio.run(main()))", 1),
-        ("submit(3, 0); exec(compile('sys.exit(0)', '/site-packages/click.py', 'exec'))", 1),
-        ("submit(3)\nwith suppress(SystemExit): sys.exit(0)", 1),
-        ("submit(3); ending.fail('a call was cut off'); sys.exit(0)", 1),
+        ("def main(): return job.submit()\nmain()", "WorkerFailureError: job "),
+        ("with runtime.start(job) as r: sys.exit(r.wait())", "WorkerFailureError: job "),
+        ("try: {}['own']\nfinally: job.submit()", "KeyError: 'own'"),
     ],
 )
-def test_only_an_exit_on_purpose_wins_over_a_dropped_exit_code(write, shell, ending, code):
-    head = """
-    import sys
-    from contextlib import suppress
-    from runtime.base.user_program import ending, program
-
-    def submit(*codes):
-        ending.arrange()
-        for code in codes:
-            program.note_job_result("j1", code)
-    """
-    shell(f"python {write('mine.py', dedent(head) + ending)}", code)
+def test_an_uncaught_failure_ends_the_program_with_the_jobs_code(run, text, shown):
+    job = "job = runtime.JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build()\n"
+    said = run(job + text, 3)
+    assert shown in said
+    assert ("in _report_end" in said) == ("KeyError" in shown)
 
 
 def test_descriptors_do_not_pile_up_over_jobs_even_with_the_collector_off(run):

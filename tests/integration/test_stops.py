@@ -304,34 +304,3 @@ def test_a_scripts_own_handler_of_ctrl_c_runs(write, shell):
     assert "Ctrl-C in 0" in output
     assert "Ctrl-C in 1" in output
     assert "code 130" in output
-
-
-WAIT = """
-import asyncio, runtime
-
-job = runtime.JobBuilder().no_setup_process_group().role("default").train("fails.py").build()
-
-async def main():
-    async with await runtime.start_async(job) as run:
-        await run.wait_async()
-        print("ignored", run.job_id)
-    async with await runtime.start_async(job) as run:
-        assert await asyncio.create_task(run.wait_async()) == 3
-
-with runtime.start(job) as run:
-    run.wait()
-    print("ignored", run.job_id)
-with runtime.start(job) as run:
-    run.wait()
-    assert run.outcome.code == 3
-asyncio.run(main())
-"""
-
-
-def test_a_program_fails_for_exactly_the_failed_jobs_that_it_ignores(write, shell):
-    write("fails.py", "raise SystemExit(3)")
-    write("main.py", WAIT)
-    output = shell("python main.py || exit", 1)
-    blamed = re.findall(r"job (\S+) has ended with exit code 3", output)
-    assert blamed == re.findall(r"ignored (\S+)", output)
-    assert len(blamed) == 2

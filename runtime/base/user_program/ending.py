@@ -419,7 +419,6 @@ def _collect_failures() -> dict[str, int]:
 def _run_at_exit(state: _EndState) -> None:
     if state is not _state:
         return  # A forked child has inherited this handler.
-    program.release_main_module()
     run()
     state.has_exit_handler_run = True
     _exit_if_failed()

@@ -452,6 +452,39 @@ def test_a_job_ends_with_its_program_though_a_forked_child_lives(program, end):
     assert job.err == "the job has gone\n"
 
 
+CALL_AND_WAIT = """
+def call(run):
+    return run.group("s")[0].call("do", lambda: print("sleeps", flush=True) or time.sleep(600))
+
+async def main():
+    async with await runtime.start_async(SERVICE) as run:
+        await call(run)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "with runtime.start(SERVICE) as run: call(run).result()",
+        "call(runtime.start(SERVICE)).result()",
+        "run = runtime.start(SERVICE)\ntry: call(run).result()\nfinally: run.stop()",
+        "asyncio.run(main())",
+    ],
+)
+def test_ctrl_c_says_what_the_stop_waits_for_and_a_second_one_kills(program, text):
+    job = program(CALL_AND_WAIT + text, wait=False)
+    job.wait_for_text("sleeps")
+    job.signal(signal.SIGINT)
+    job.wait_for_text("workers have 60 s to end their calls and exit")
+    job.signal(signal.SIGINT)
+    job.wait(20)
+    assert job.popen.returncode == -signal.SIGINT, job.describe()
+    assert job.err.count("stopping the job") == 1, job.describe()
+    job.assert_nothing_left()
+
+
 def test_ctrl_c_stops_a_submitted_job(program):
     job = program(
         """

@@ -123,6 +123,8 @@ class ServiceDrain:
         """Report the work for which the clean-up still waits, shortly before it is killed."""
         while ending.may_wait(0.0, math.inf):  # noqa: ASYNC110 - a signal handler sets the deadline
             await asyncio.sleep(_RETRY_INTERVAL_S)
+        # Answer the casts now. The sender of an endless loop would take the kill for a crash.
+        self._context.endpoint.give_up_running_casts()
         work = await self._open_cleanup_work()
         left = await work.list_outstanding()
         await work.close()

@@ -263,6 +263,31 @@ def test_the_end_of_a_program_finishes_its_work_or_is_a_failure(
     assert (tmp_path / "saved").exists() == is_saved
 
 
+def test_endless_loops_that_were_cast_do_not_fail_a_program_that_waits_for_its_job(run):
+    program = """
+    class Loops:
+        @runtime.rpc
+        def block(self):
+            open("blocks", "w").close()
+            time.sleep(999)
+        @runtime.rpc
+        async def idle(self):
+            open("idles", "w").close()
+            await asyncio.sleep(999)
+
+    def drive():
+        while not (os.path.exists("blocks") and os.path.exists("idles")):
+            time.sleep(0.02)
+
+    job = runtime.JobBuilder().role("loops").run(Loops).total(2).not_driver().role("d").run(drive)
+    with runtime.start(job.build(), shutdown_timeout=3) as started:
+        started.group("loops")[0].cast("block")
+        started.group("loops")[1].cast("idle")
+        started.wait()
+    """
+    assert "Traceback" not in run(program)
+
+
 def test_a_program_that_ctrl_c_has_ended_dies_of_sigint(run):
     run(GROUP + "raise KeyboardInterrupt", code=-signal.SIGINT, how="exec python")
 

@@ -37,6 +37,14 @@ def wait_until(condition, what):
         time.sleep(0.05)
 
 
+def send_without_waiting(hand, method, *args):
+    """Cast only to rank 0, which is never killed, since a lost cast would fail the job."""
+    if hand.rank == 0:
+        hand.cast(method, *args)
+    else:
+        hand.call(method, *args).add_done_callback(lambda done: done.exception())
+
+
 class Hand:
     """Holds futures by key. It reads one only as it drops it, so no copy hides an early release."""
 
@@ -70,14 +78,14 @@ class Hand:
         """Hand a future over to the worker `rank`, or get one from it. Then die, if told to."""
         other = self.hands[rank]
         if way == "cast":
-            other.cast("keep", self.choose(seed))
+            send_without_waiting(other, "keep", self.choose(seed))
         elif way == "call":
             other.call("keep", self.choose(seed)).exception()
         elif way == "put":
             other.call("keep", runtime.put(self.choose(seed))).exception()
         elif way == "queue":
             self.queue.put(self.choose(seed))
-            other.cast("take_from_queue")
+            send_without_waiting(other, "take_from_queue")
         else:
             given = other.call("give", seed)
             self.futures.update({} if given.exception() else given.result())

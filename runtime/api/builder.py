@@ -175,11 +175,11 @@ class JobBuilder:
         return self._switch_to_role(str(role))
 
     def run(self, entrypoint: Runnable) -> Self:
-        """Make this a simple role, whose workers run `entrypoint` and restart individually."""
+        """Make this a simple role, whose workers run `entrypoint` independently."""
         return self._find_role_without_entry()._set_role_options(kind="simple", entry=entrypoint)
 
     def train(self, entrypoint: Runnable) -> Self:
-        """Make this an elastic role, whose workers run `entrypoint` and are restarted together.
+        """Make this an elastic role, whose workers run `entrypoint` as a gang.
 
         They get torchrun's variables and a process group.
         """
@@ -278,11 +278,11 @@ class JobBuilder:
         *,
         together_with: str | Sequence[str] | None = None,
     ) -> Self:
-        """Allow `max` restarts. The `policy` is "gang" (the whole role), "one" or "never".
+        """Restart a worker that fails, up to `max` times. Without this, a failure ends the job.
 
         `max` defaults to 3, and in a role that is not a driver the count then resets with each
-        answered call. This role and those in `together_with` restart together, whichever of them
-        fails.
+        answered call. The `policy` is "gang" (the whole role), "one" or "never". This role and
+        those in `together_with` restart together, whichever of them fails.
         """
         given = {"max": max, "policy": policy or None, "together_with": together_with}
         restart = {key: value for key, value in given.items() if value is not None}

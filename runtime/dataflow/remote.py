@@ -144,7 +144,7 @@ def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRo
         resource=Resource(accelerator=node.gpus),
         # Restart any process that fails, since it must have crashed. An error of the operator does
         # not fail the process: the task reports it.
-        restart=Restart("one", node.max_restarts),
+        restart=Restart("one" if node.max_restarts else "never", node.max_restarts),
     )
     try:
         # Pickle the operator once by itself. If workers cannot import its module, the pickler

@@ -6,27 +6,31 @@ and also through others.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from runtime.errors import suggest_name
-from runtime.job import JobSpec, Restart, RoleSpec
+from runtime.job import JobSpec, Restart, RoleSpec, is_unset
 
 
 def resolve_restart(job: JobSpec, role: RoleSpec) -> Restart:
     """Return the policy that holds for a role, with all its partners in `together_with`."""
     partners = _list_partners(job, role)
+    restart = role.restart
+    if is_unset(restart) and (partners or role.min_total is not None):
+        # Both settings say that the role's workers can start again.
+        restart = replace(restart, max=Restart.max)
     if not partners:
-        return role.restart
+        return restart
 
     members = [role, *partners]
     limits = [member.restart.max for member in members if not member.restart.has_default_max]
-    limit = role.restart.max
-    if role.restart.has_default_max and limits:
+    limit = restart.max
+    if restart.has_default_max and limits:
         limit = max(limits)
     # Turn `has_default_max` off if any of these roles is a driver (a role whose end the job waits
     # for). With that flag, each answered call resets a service's restart count, so the service
     # could restart the driver from its beginning for ever.
     has_driver = any(member.driver for member in members)
-    # Leave `only_killed` off, so that errors cause a restart too. When one of these roles dies,
-    # that often shows as an error in another.
     return Restart(
         "gang",
         limit,

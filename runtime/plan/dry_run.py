@@ -138,7 +138,7 @@ def _format_restart_policy(restart: Restart, has_spares: bool) -> str:
         words = "never"
     if restart.together_with:
         words += f", together with {' and '.join(restart.together_with)}"
-    return f"{words} if killed" if restart.only_killed else words
+    return words
 
 
 def _format_env(env: Mapping[str, str]) -> str:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from msgspec import field
 
 from runtime.base.messages import Payload
-from runtime.job import JobSpec, Kind, RoleSpec
+from runtime.job import JobSpec, Kind, RoleSpec, is_unset
 from runtime.job.restarts import resolve_restart
 from runtime.job.servers import list_awaited_servers, list_named_servers
 from runtime.plan.devices import get_device_request
@@ -35,6 +35,8 @@ class JobSettings(Payload):
     """How long a job or role that has too few hosts waits for another one to join."""
     waits_after_loss: bool = True
     """True if `join_timeout_s` also applies once the job has begun."""
+    expects_host_loss: bool = False
+    """Whether the launch asks for spares, for a range of hosts, or to wait for a new host."""
     node_num: int | None = None
     """The `JobSpec.node_num` of the job."""
     embedded: bool = False
@@ -90,8 +92,10 @@ class RoleDescription(Payload):
     """The restart policy. "none" means that somebody else starts the role's processes."""
     max: int | float = 0
     """How often a gang, or a single actor, may be restarted after a failure. It may be infinite."""
-    only_killed: bool = False
-    """Whether only a death by signal leads to a restart."""
+    is_restart_unset: bool = False
+    """Whether the job says nothing of the role's restarts."""
+    restart_advice: str = ""
+    """What the user has to write so that the role restarts, unless the user has decided that."""
     has_default_max: bool = False
     """Whether the workers earn their restarts back by answering calls, unless they are drivers."""
     together_with: list[str] = field(default_factory=list)
@@ -149,6 +153,7 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         # The upper bound may be `math.inf`, for a role that takes every host.
         nnodes = [int(min(count, sys.maxsize)) for count in role.nnodes]
     restart = resolve_restart(job, role)
+    is_restart_unset = is_unset(restart)
     return RoleDescription(
         name=role.name,
         kind=role.kind,
@@ -164,8 +169,9 @@ def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescri
         collocation=collocation,
         policy=restart.policy,
         max=restart.max,
-        only_killed=bool(restart.only_killed),
-        has_default_max=bool(restart.has_default_max),
+        is_restart_unset=is_restart_unset,
+        restart_advice=f".restart() to the role {role.name}" if is_restart_unset else "",
+        has_default_max=bool(restart.has_default_max) and not is_restart_unset,
         together_with=list(restart.together_with),
         driver=bool(role.driver),
         is_explicit_driver=role.is_explicit_driver,

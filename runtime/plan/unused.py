@@ -7,6 +7,7 @@ import logging
 from runtime.base.logs import warn_once
 from runtime.errors import ConfigError
 from runtime.job import JobSpec
+from runtime.job.restarts import resolve_restart
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ def refuse_unenforced_resources(job: JobSpec) -> None:
 
 def warn_of_hang_action(job: JobSpec, on_hang: str) -> None:
     """Warn if hung workers are to be restarted, though no role has a restart."""
-    restarts = [role.restart for role in job.roles.values()]
+    restarts = [resolve_restart(job, role) for role in job.roles.values()]
     can_restart = any(restart.policy != "never" and restart.max for restart in restarts)
     if on_hang == "restart" and restarts and not can_restart:
         warn_once(

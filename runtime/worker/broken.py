@@ -1,4 +1,4 @@
-"""End a worker that has found itself unable to work, so that it is restarted."""
+"""End a worker that has found itself unable to work, so that a new one can replace it."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A starting server is probed until it is ready, and the master learns of each cha
 is probed now and then, and killed if it keeps failing, so that its restart policy applies. One
 that gives no answer may only be busy, so that is left to the verdict on hangs.
 
-A server that exits with 0 is restarted too. Other workers are not, since they may have done their
+A server that exits with 0 has failed too. Other workers have not, since they may have done their
 work.
 """
 

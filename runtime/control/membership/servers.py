@@ -113,9 +113,11 @@ def _handle_changed_urls(job: JobState, client: Role, server: str, why: str) -> 
     if not outdated:
         return
     names = fold_names([actor.name for actor in outdated], _MAX_NAME_RANGES)
-    if server not in client.named_servers or client.policy == "never":
+    has_min_total = job.roles[server].min_total is not None
+    may_restart = job.may_move(client) or (has_min_total and client.policy != "never")
+    if server not in client.named_servers or not may_restart:
         remedy = f"runtime.server_url({server!r}) returns the new one"
-        if job.roles[server].min_total is not None:
+        if has_min_total:
             remedy = f"runtime.server_urls({server!r}) returns those in use"
         job.notify_user(f"{why}, and the variables of {names} keep the old one; {remedy}")
         return

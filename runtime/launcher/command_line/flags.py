@@ -377,7 +377,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "Failures and the end": (
         Flag(
             "--max-restarts",
-            "how often all workers are restarted when one fails (default: 0)",
+            "how often all workers are restarted when one fails (default: 0); with --job, the "
+            "limit of each role that has no restart",
             "N",
             parse_count,
         ),

@@ -32,7 +32,7 @@ def drop_unfit_hosts(job: JobState) -> None:
                 continue
             # Keep the host if the job cannot do without it, and the actor may still be restarted. A
             # missing file may yet appear, whereas dropping the host is certain to end the job.
-            if restart.may_restart(job, role, actors, failures) and not _can_job_do_without_node(
+            if restart.may_restart(role, actors, failures) and not _can_job_do_without_node(
                 job, actor.node
             ):
                 continue
@@ -48,7 +48,7 @@ def move_ranks_off_failing_hosts(job: JobState) -> set[str]:
     held_back: set[str] = set()
     for role, actors, failures in _find_due_restarts(job):
         is_displaced = any(actor.displaced for actor in actors)
-        if is_displaced or not restart.may_restart(job, role, actors, failures):
+        if is_displaced or not restart.may_restart(role, actors, failures):
             continue
 
         first_failure = sort_causes_first(failures)[0]
@@ -121,7 +121,7 @@ def _can_job_do_without_node(job: JobState, node: int) -> bool:
 
 def _can_actor_be_restarted(job: JobState, actor: Actor) -> bool:
     """Return whether an actor that runs may be stopped, and then be started on another host."""
-    return not actor.returned and job.roles[actor.role].policy != "never"
+    return not actor.returned and job.may_move(job.roles[actor.role])
 
 
 def _stop_actors_moving_along(job: JobState, partners: list[Actor], why: str) -> None:

@@ -60,7 +60,7 @@ def _may_start_again(job: JobState, role: Role) -> bool:
     is_free = not failures or any(actor.displaced for actor in role.actors)
     if role.edit_deadline is not None:
         return False
-    return is_free or restart.may_restart(job, role, role.actors, failures)
+    return is_free or restart.may_restart(role, role.actors, failures)
 
 
 def _include_in_restart(job: JobState, partner: Role, origin: Role) -> None:

@@ -60,8 +60,8 @@ class Count:
 if __name__ == "__main__":
     environment_class = LocalEnvironment if "--local" in sys.argv else Environment
     env = environment_class("words")
-    # A restarted vocabulary would give the words other numbers.
-    env.register_service("vocabulary", Vocabulary).options(restarts=0)
+    # The vocabulary gets no restarts, since a new one would give the words other numbers.
+    env.register_service("vocabulary", Vocabulary)
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     counts = (
         env.from_collection(paths)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from runtime.base import ray_path
 from runtime.base.user_program import start_variables
 from runtime.job import ActorInfo, JobSpec, RoleSpec
+from runtime.job.restarts import resolve_restart
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, bypass_proxy, make_url_env
 from runtime.job.validation import IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE, VIRTUAL_LOCAL_RANK_VARIABLE, parse_mask
@@ -101,7 +102,7 @@ def plan_worker_envs(
             env[MASK_VARIABLE] = mask
         env.update(role.env)
         if role.rank_variables:
-            env.update(_make_torchrun_env(role, info, node_counts[info.role], facts.job_id))
+            env.update(_make_torchrun_env(job, info, node_counts[info.role], facts.job_id))
         if ROLE_LABEL_VARIABLE in env:
             env["ROLE_NAME"] = env.pop(ROLE_LABEL_VARIABLE)
         env["RUNTIME_JOB_ID"] = facts.job_id
@@ -133,10 +134,11 @@ def _make_default_env(role: RoleSpec, workers_on_host: int, facts: Facts) -> dic
 
 
 def _make_torchrun_env(
-    role: RoleSpec, info: ActorInfo, node_count: int, job_id: str
+    job: JobSpec, info: ActorInfo, node_count: int, job_id: str
 ) -> dict[str, str]:
     """Return the variables by which torchrun identifies a worker, with ranks counted per role."""
-    max_restarts = 0 if role.restart.policy == "never" else role.restart.max
+    restart = resolve_restart(job, job.roles[info.role])
+    max_restarts = 0 if restart.policy == "never" else restart.max
     return {
         "RANK": str(info.rank),
         "LOCAL_RANK": str(info.local_rank),
@@ -145,7 +147,7 @@ def _make_torchrun_env(
         "NODE_RANK": str(info.node_rank),
         "GROUP_RANK": str(info.node_rank),
         "GROUP_WORLD_SIZE": str(node_count),
-        "ROLE_NAME": role.name,
+        "ROLE_NAME": info.role,
         "ROLE_RANK": str(info.rank),
         "ROLE_WORLD_SIZE": str(info.world_size),
         "TORCHELASTIC_MAX_RESTARTS": str(max_restarts),

@@ -354,9 +354,9 @@ def build_job(trainer, rollout, **engine_options):
     }
     builder = runtime.JobBuilder().config(options)
     builder = builder.role("trainer").run(trainer).not_driver().wait_for()
-    builder = builder.role("rollout").run(rollout).not_driver()
+    builder = builder.role("rollout").run(rollout).restart().not_driver()
     if rollout is ServerRollout:
-        server = builder.role("vllm").run(build_server_command(options))
+        server = builder.role("vllm").run(build_server_command(options)).restart()
         builder = server.ready("/health").env({"VLLM_SERVER_DEV_MODE": "1"})
     return builder.build()
 

@@ -240,7 +240,8 @@ def test_the_evaluator_of_checkpoints_survives_a_kill_and_needs_only_the_model(w
     evaluating = find_fragment("checkpoints.md", "def evaluate")
     ending = textwrap.indent(find_fragment("checkpoints.md", "kv.put"), 4 * " ")
     write("recipe.py", EVALUATED_CHECKPOINTS.format(evaluating=evaluating, ending=ending))
-    write("job.toml", TRAINER_ROLE + '[roles.evaluator]\nentry = "recipe:evaluate"\n')
+    evaluator = '[roles.evaluator]\nentry = "recipe:evaluate"\nrestart = true\n'
+    write("job.toml", TRAINER_ROLE + evaluator)
     output = shell("peer-runtime launch --job job.toml")
     assert "SIGKILL" in output
     assert output.count("step 2 has the score 7") == 1
@@ -285,7 +286,7 @@ def test_the_evaluator_of_rollouts_survives_a_kill(write, shell):
         waiting=textwrap.indent(find_fragment("rl.md", "evaluation.result"), 4 * " "),
     )
     write("recipe.py", program)
-    evaluator = '[roles.evaluator]\nentry = "recipe:Evaluator"\ndriver = false\n'
+    evaluator = '[roles.evaluator]\nentry = "recipe:Evaluator"\ndriver = false\nrestart = true\n'
     rollout = '[roles.rollout]\nentry = "recipe:Rollout"\ndriver = false\n'
     write("job.toml", TRAINER_ROLE + evaluator + rollout)
     output = shell("peer-runtime launch --job job.toml")

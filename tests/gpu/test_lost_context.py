@@ -14,6 +14,7 @@ total = 2
 driver = false
 preload = ["torch"]
 resource = {{ accelerator = 0.4 }}
+restart = true
 
 [roles.caller]
 entry = "lost_context_program:{check}"

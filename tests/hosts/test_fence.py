@@ -17,9 +17,11 @@ ROLES = """
 [roles.rollout]
 entry = "roles:Rollout"
 driver = false
+restart = true
 
 [roles.trainer]
 entry = "roles:trainer"
+restart = true
 """
 
 LOST_TRAINER = """

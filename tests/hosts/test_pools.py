@@ -112,11 +112,13 @@ entry = "program:play"
 entry = "program:Engine"
 total = 4
 driver = false
+restart = true
 
 [roles.tool]
 entry = "program:Tool"
 total = 4
 driver = false
+restart = true
 """
 
 

@@ -13,6 +13,7 @@ JOB = """
 [roles.trainer]
 entry = "loop:train"
 resource = { accelerator = 1 }
+restart = true
 
 [roles.rollout]
 entry = "loop:Rollout"

@@ -404,8 +404,9 @@ def kills_lose_nothing(kind):
         def execute(self, n):
             self.file.write(f"{(n == 1200 and die('sink')) or n}\n")
 
-    (env := kind()).register_service("s", lambda n: die("service") or n)
+    (env := kind()).register_service("s", lambda n: die("service") or n).options(restarts=1)
     numbers = env.from_source(lambda: ((n == 700 and die("source")) or n for n in range(2000)))
+    numbers.options(restarts=1)
     numbers.map(Passes, parallelism=2).options(restarts=3).sink(Gathers).options(replay=True)
     numbers.sink(Writes).options(restarts=3)
     assert env.submit().restarts == 5

@@ -99,6 +99,7 @@ entry = "tools:main"
 entry = "tools:Tool"
 total = 4
 driver = false
+restart = true
 """
 
 GROUP = """

@@ -104,7 +104,7 @@ def drive():
 
 
 if __name__ == "__main__":
-    job = build_role("engine", Engine).total(2).role("driver").run(drive)
+    job = build_role("engine", Engine).total(2).restart().role("driver").run(drive)
     with runtime.start(job.build()) as run:
         sys.exit(run.wait())
 '''

@@ -26,8 +26,8 @@ def get_writer():
     return run.status().roles["writer"][0]
 
 job = JobBuilder().config({"path": PATH})
-job.role("engine").run(Engine).total(2).not_driver()
-job.role("writer").run(write)
+job.role("engine").run(Engine).total(2).restart().not_driver()
+job.role("writer").run(write).restart()
 with runtime.start(job.build(), preload="none") as run:
     until(lambda: get_writer().metrics.get("map/done") == 100)
     assert get_writer().metrics["map/left"] == 100

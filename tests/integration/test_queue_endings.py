@@ -215,7 +215,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("WriterAfterToThread", SERVICE, "fill", ""),
         ("go_on_to_another_queue", SERVICE, "fill", ""),
         ("read_and_meet", SERVICE, "fill", ""),
-        ("read_through_a_kill", SERVICE, "fill", ""),
+        ("read_through_a_kill", f"{SERVICE}\nrestart = true", "fill", ""),
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
         ("Counter", SERVICE, "close_and_wait_while_handling_an_error", ""),
         ("read_and_meet", "", "fill_on_rank_0", "total = 2"),

@@ -44,10 +44,12 @@ entry = "tools:play"
 [roles.tool]
 entry = "tools:Tool"
 driver = false
+restart = true
 
 [roles.script]
 entry = "script.py"
 driver = false
+restart = true
 """
 
 SERVER = """

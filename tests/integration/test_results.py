@@ -41,7 +41,7 @@ def test_each_role_gives_its_results_or_the_reason_why_not(run_program):
             return [np.broadcast_to(np.zeros(1), 1 << 40)]  # A copy would need 8 TiB.
 
         job = runtime.JobBuilder()
-        job.role("trainer").run(train).total(2)
+        job.role("trainer").run(train).total(2).restart()
         job.role("evaluator").run(Evaluator)
         job.role("quiet").run(lambda: None)
         job.role("model").run(return_model)
@@ -93,9 +93,9 @@ def test_a_job_outlives_the_kills_of_a_teacher_and_of_a_producer(run_program):
             return [queue.get(1)[0] for _ in range(6)]
 
         job = runtime.JobBuilder()
-        job.role("teacher").run(Teacher).not_driver()
-        job.role("student").run(study)
-        job.role("producer").run(produce).not_driver()
+        job.role("teacher").run(Teacher).restart().not_driver()
+        job.role("student").run(study).restart()
+        job.role("producer").run(produce).restart().not_driver()
         job.role("consumer").run(consume)
         run = job.build().submit(blocking=False)
         assert run.results("student") == {0: ([1], 1)}

@@ -225,7 +225,8 @@ def test_ranks_loop_in_a_sync_handler_unless_call_any_has_started_it(write, shel
 JOB = """
 if __name__ == "__main__":
     job = runtime.JobBuilder().role("trainer").run(train).total(int(sys.argv[1]))
-    sys.exit(job.role("agent").run(Agent).total(2).not_driver().build().submit(preload="torch,pytest"))
+    job.role("agent").run(Agent).total(2).restart().not_driver()
+    sys.exit(job.build().submit(preload="torch,pytest"))
 """
 
 
@@ -426,8 +427,8 @@ def test_only_the_prompt_that_is_at_fault_is_skipped_when_tools_fail(write, laun
     write("services.py", dedent(services))
     write("program.py", make_program(program))
     roles = '[roles.trainer]\nentry = "program:train"\nrestart = { policy = "never" }\n'
-    roles += '[roles.agent]\nentry = "services:ToolUser"\ndriver = false\n'
-    roles += '[roles.tool]\nentry = "services:Tool"\ndriver = false\n'
+    roles += '[roles.agent]\nentry = "services:ToolUser"\ndriver = false\nrestart = true\n'
+    roles += '[roles.tool]\nentry = "services:Tool"\ndriver = false\nrestart = true\n'
     job = launch("--job", write("job.toml", roles))
     assert job.wait(120) != 0
     assert "ok" in job.out, job.describe()
@@ -474,7 +475,7 @@ def test_a_first_rank_that_restarts_alone_fails_the_others(write, launch):
         list(rollouts(DeadlyPrompts(range(4)), RoleGroup("agent"), "echo", global_batch_size=2))
     """
     write("program.py", HEAD + dedent(program))
-    roles = '[roles.trainer]\nentry = "program:train"\ntotal = 2\n'
+    roles = '[roles.trainer]\nentry = "program:train"\ntotal = 2\nrestart = true\n'
     roles += '[roles.agent]\nentry = "program:Agent"\ndriver = false\n'
     job = launch("--preload", "torch,pytest", "--job", write("job.toml", roles))
     assert job.wait(120) != 0

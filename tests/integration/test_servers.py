@@ -59,6 +59,7 @@ def test_a_client_waits_for_its_servers_and_finds_them_again_after_a_restart(wri
         entry = "{COMMAND}"
         ready = "/health"
         total = 2
+        restart = true
         [roles.client]
         entry = "client.py --url=$RUNTIME_URL_MY_LLM $HOME"
         env = {{ API = "$RUNTIME_URL_MY_LLM/v1" }}
@@ -120,7 +121,7 @@ class Replica:
             worker.exit_as_broken("the engine is dead")
         return "text"
 
-job = runtime.JobBuilder().role("rollout").run(Replica).not_driver()
+job = runtime.JobBuilder().role("rollout").run(Replica).restart().not_driver()
 with runtime.start(job.build()) as run:
     runtime.add_roles(runtime.JobBuilder().role("llm").run({COMMAND!r}).ready("/health"))
     print("answer", get(runtime.server_url("llm"))[0])

@@ -373,10 +373,12 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
         [roles.trainer]
         entry = "trainer:Trainer"
         driver = false
+        restart = true
         [roles.engine]
         entry = "engine:Engine"
         total = 2
         driver = false
+        restart = true
         [roles.rank]
         entry = "engine:Rank"
         total = 2

@@ -17,6 +17,7 @@ restart = {{ policy = "never" }}
 entry = "{PROGRAM}:Worker"
 total = 2
 driver = false
+restart = true
 
 [roles.early]
 entry = "{PROGRAM}:publish_and_return"

@@ -102,7 +102,6 @@ class Job:
             "driver": True,
             "accelerator": 0.5,
             "policy": random.choice(["gang"] * 9 + ["never"]),
-            "only_killed": random.random() < 0.3,
         }
         roles = [
             self.role("t") | elastic,
@@ -113,7 +112,7 @@ class Job:
             roles[0] |= {"collocation": "t+w"}
         if self.policies.random() < 0.25:
             for role, partner in zip(roles, "wt", strict=True):
-                role |= {"policy": "gang", "only_killed": False, "has_default_max": False}
+                role |= {"policy": "gang", "has_default_max": False}
                 role |= {"together_with": [partner]}
         return roles
 

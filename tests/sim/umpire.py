@@ -40,8 +40,7 @@ class Umpire:
         self._causes: dict[Any, set[str]] = defaultdict(set)
         """By unit, since its last start: "failed", "lost", "asked", "joined", "unfit", "partner".
 
-        "killed" says that one of the failures was a kill, and "together" that the unit restarts
-        with another role."""
+        "together" says that the unit restarts with another role."""
         self._limits: dict[tuple[str, int], int] = {}
         """By role and addition, the restarts that each unit may use."""
         self._met: dict[str, set[str]] = defaultdict(set)
@@ -92,8 +91,6 @@ class Umpire:
             return
         if seat.desired == "run" or causes & {"unfit", "partner", "together"}:
             causes.add("failed")
-        if report.get("signal") and "failed" in causes:
-            causes.add("killed")
         if seat.unit[0] == "t":
             self._failed_places.add((seat.peer.partition(".")[0], seat.node))
 
@@ -216,7 +213,7 @@ class Umpire:
         """Demand that the only rank that fails leaves its host the second time, if it can."""
         self.seen["left a failing host"] |= bool(role.failing_nodes)
         self.seen["dropped"] |= "unfit" in causes
-        if role.name != "t" or role.collocation or causes - {"killed"} != {"failed"}:
+        if role.name != "t" or role.collocation or causes != {"failed"}:
             return
         self._plain_restarts += 1
         has_spare = any(node.spare and node.state == "up" for node in job.nodes)
@@ -284,8 +281,6 @@ class Umpire:
         for unit in {_unit(role, actor) for actor in role.actors}:
             causes = self._causes[unit]
             if role.policy == "never" and causes & {"failed", "lost", "unfit"}:
-                return True
-            if role.only_killed and "failed" in causes and "killed" not in causes:
                 return True
             if (
                 "failed" in causes

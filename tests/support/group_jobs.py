@@ -11,7 +11,7 @@ PROGRAMS = Path(__file__).parent / "group_programs"
 def run_side_group_checks(write, launch, env):
     """Run `side_groups.py`, and assert that all its checks have passed."""
     program = PROGRAMS / "side_groups.py"
-    write("job.toml", f'[roles.t]\nentry = "{program}"\ntotal = 3\n')
+    write("job.toml", f'[roles.t]\nentry = "{program}"\ntotal = 3\nrestart = true\n')
     job = launch("--job", "job.toml", env=env)
     assert_checks_pass(job, program)
 
@@ -20,7 +20,7 @@ def run_tensor_group_checks(write, launch, env):
     """Run `tensor_groups.py`, and assert that all its checks have passed."""
     program = PROGRAMS / "tensor_groups.py"
     roles = f'[roles.teacher]\nentry = "{program}"\n'
-    roles += f'[roles.student]\nentry = "{program}"\ntotal = 2\n'
+    roles += f'[roles.student]\nentry = "{program}"\ntotal = 2\nrestart = true\n'
     write("job.toml", roles)
     assert_checks_pass(launch("--job", "job.toml", env=env), program)
 

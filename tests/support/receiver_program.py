@@ -448,7 +448,7 @@ def main(hosts=None):
     builder = runtime.JobBuilder()
     builder.role("parallel").train(TensorParallelEngine).total(4).resource(resource).not_driver()
     builder.role("trainer").train(Trainer).total(2).resource(resource).restart(1).not_driver()
-    builder.role("plain").run(PlainEngine).total(2).resource(resource).not_driver()
+    builder.role("plain").run(PlainEngine).total(2).resource(resource).restart().not_driver()
     options = {} if hosts is None else {"hosts": hosts}
     # Otherwise each worker would import these, which takes longer than all checks.
     preload = "torch.distributed.fsdp,torch._dynamo,pytest"

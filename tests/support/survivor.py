@@ -19,14 +19,17 @@ entry = "tests.support.survivor:train"
 kind = "elastic"
 nnodes = "2:3"
 nproc_per_node = 1
+restart = true
 [roles.rollout]
 entry = "tests.support.survivor:Rollout"
 total = 6
 driver = false
+restart = true
 [roles.feeder]
 entry = "tests.support.survivor:feed"
 total = 3
 driver = false
+restart = true
 """
 
 

@@ -110,7 +110,7 @@ def test_getting_started(job):
 
     job.kill("default-1")
     job.finish()
-    assert re.search(r"resuming from .*step \d+0\b", job.output)
+    assert "restarting all 2" in job.output
     assert (job.folder / "adapter/adapter_model.safetensors").exists()
 
 

@@ -136,8 +136,8 @@ def main(names):
         sys.exit(f"the checks are: {' '.join(CHECKS)}")
     os.environ.update(ENVIRONMENT)
     builder = runtime.JobBuilder()
-    builder.role("trainer").train(Trainer).total(2).not_driver()
-    builder.role("rollout").train(Rank).total(4).not_driver()
+    builder.role("trainer").train(Trainer).total(2).restart().not_driver()
+    builder.role("rollout").train(Rank).total(4).restart().not_driver()
     failed = []
     with tempfile.TemporaryDirectory() as root, runtime.start(builder.build()) as run:
         rig = Rig(run, root)

@@ -104,7 +104,7 @@ def test_the_forms_of_a_simple_role_are_alike(role):
     job = JobBuilder().role(role).run(f"m:{name}").build()
     assert job == getattr(JobBuilder(), role)("m", name).build()
     assert job == JobBuilder().workload("m", name).build()
-    assert job.roles[role].restart == Restart("one", 3)
+    assert job.roles[role].restart == Restart("one", 0)
 
 
 def test_a_builder_in_a_variable_stays_at_its_role_and_a_built_job_as_it_was():

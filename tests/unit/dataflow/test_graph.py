@@ -1,7 +1,5 @@
 """Building a pipeline: names and options, and the mistakes that are found before anything runs."""
 
-from functools import partial
-
 import pytest
 
 from runtime import LocalEnvironment, MisuseError
@@ -70,31 +68,17 @@ def test_options_change_only_what_they_name(env, stream):
     assert (node.gpus, node.max_restarts, node.replay) == (0.5, 1, True)
 
 
-def test_only_what_can_recover_is_restarted_by_default(env, stream):
-    class Counts:
-        def __call__(self, item):
-            pass
-
-    class Flushes(Counts):
-        def flush(self):
-            pass
-
-    class Produces:
-        def execute(self):
-            pass
-
-    recovering = [
-        *map(stream.map, [abs, str, str.upper, lambda item: item, partial(max, 1), Flushes]),
-        stream.map(Scale).options(replay=True),
-        env.from_source(Produces),
+def test_an_operator_restarts_only_with_restarts_or_replay(env, stream):
+    keyed = stream.key_by(double)
+    plain = [
+        stream.map(abs),
+        keyed.connect(keyed).join(max),
+        env.from_source(lambda: [1]),
         env.register_service("function", abs),
     ]
-    others = [
-        *map(stream.map, [Scale, Counts, Counts(), Counts().__call__, set().add]),
-        env.register_service("object", Flushes),
-    ]
-    assert {handle._node.max_restarts for handle in recovering} == {3}
-    assert {handle._node.max_restarts for handle in others} == {0}
+    assert {handle._node.max_restarts for handle in plain} == {0}
+    assert {handle.options(replay=True)._node.max_restarts for handle in plain} == {3}
+    assert {handle.options(restarts=0)._node.max_restarts for handle in plain} == {0}
 
 
 def test_a_join_gets_its_items_again_after_a_restart_unless_told_otherwise(env, stream):

@@ -25,7 +25,7 @@ def resolve(job):
 def test_partners_are_linked_in_both_directions_and_through_others():
     restarts = resolve(read_job(a='together_with = ["b"]', c='together_with = "b"'))
     assert ["".join(sorted(each.together_with)) for each in restarts] == ["bc", "ac", "ab"]
-    assert {(each.policy, each.max, each.only_killed) for each in restarts} == {("gang", 3, False)}
+    assert {(each.policy, each.max) for each in restarts} == {("gang", 3)}
 
 
 def test_a_partner_without_a_max_takes_the_largest():
@@ -53,7 +53,7 @@ def test_the_builder_sets_only_what_it_is_given():
     builder = JobBuilder().role("a").run("a.py").restart()
     builder.role("b").run("b.py").restart(together_with=["a"]).restart(5)
     a, b = (role.restart for role in builder.build().roles.values())
-    assert (a.max, a.has_default_max, a.only_killed) == (3, True, False)
+    assert (a.max, a.has_default_max) == (3, True)
     assert (b.max, b.has_default_max, b.together_with) == (5, False, ("a",))
 
 

@@ -621,6 +621,17 @@ def test_the_json_form_survives_what_a_users_config_may_hold() -> None:
 
 
 @pytest.mark.usefixtures("usual_huge_pages")
+def test_max_restarts_holds_for_the_roles_of_a_job_file_that_have_no_restart() -> None:
+    files = {"j.toml": '[roles.a]\nentry = "a.py"\n[roles.b]\nentry = "b.py"\nrestart = true'}
+    roles = planned("--job j.toml --max-restarts 5", files=files).begin.roles
+    assert [(role.max, role.restart_advice) for role in roles] == [(5, ""), (3, "")]
+
+    first, _ = planned("--job j.toml", files=files).begin.roles
+    assert (first.max, first.restart_advice) == (0, "restart = true to [roles.a]")
+    (script,) = planned("t.py").begin.roles
+    assert script.restart_advice == "--max-restarts 3 to the launch"
+
+
 def test_the_text_form_reads_well() -> None:
     text = """
     [global_env]
@@ -638,13 +649,13 @@ def test_the_text_form_reads_well() -> None:
         "job j1 (sft): 3 workers\n"
         "host localhost: 3 slots, this machine\n"
         "\n"
-        "role train: elastic, 2 workers, restart gang, 3x if killed\n"
+        "role train: elastic, 2 workers, restart never\n"
         "  /usr/bin/python3 -m runtime.worker --entry m:f\n"
         "  all: GLIBC_TUNABLES=glibc.malloc.hugetlb=1 GROUP_RANK=0 GROUP_WORLD_SIZE=1 K='a b' "
         "LOCAL_WORLD_SIZE=2 NODE_RANK=0 OMP_NUM_THREADS=1 "
         "PYTHONFAULTHANDLER=1 ROLE_NAME=train ROLE_WORLD_SIZE=2 RUNTIME_GLOBAL_WORLD_SIZE=3 "
         "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=train RUNTIME_ROLES=train,eval "
-        "TORCHELASTIC_MAX_RESTARTS=3 "
+        "TORCHELASTIC_MAX_RESTARTS=0 "
         "TORCHELASTIC_RUN_ID=j1 TORCHELASTIC_USE_AGENT_STORE=False "
         "TORCH_NCCL_ASYNC_ERROR_HANDLING=1 WORLD_SIZE=2\n"
         "  train-0 on localhost: LOCAL_RANK=0 RANK=0 ROLE_RANK=0 RUNTIME_ACTOR=train-0 "
@@ -652,7 +663,7 @@ def test_the_text_form_reads_well() -> None:
         "  train-1 on localhost: LOCAL_RANK=1 RANK=1 ROLE_RANK=1 RUNTIME_ACTOR=train-1 "
         "RUNTIME_GLOBAL_RANK=1\n"
         "\n"
-        "role eval: simple, 1 worker, restart one, 3x if killed, no driver\n"
+        "role eval: simple, 1 worker, restart never, no driver\n"
         "  /usr/bin/python3 eval.py --n 1\n"
         "  eval-0 on localhost: GLIBC_TUNABLES=glibc.malloc.hugetlb=1 GROUP_RANK=0 "
         "GROUP_WORLD_SIZE=1 "
@@ -660,7 +671,7 @@ def test_the_text_form_reads_well() -> None:
         "NODE_RANK=0 OMP_NUM_THREADS=1 PYTHONFAULTHANDLER=1 RANK=0 ROLE_NAME=eval ROLE_RANK=0 "
         "ROLE_WORLD_SIZE=1 RUNTIME_ACTOR=eval-0 RUNTIME_GLOBAL_RANK=2 RUNTIME_GLOBAL_WORLD_SIZE=3 "
         "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=eval RUNTIME_ROLES=train,eval "
-        "TORCHELASTIC_MAX_RESTARTS=3 "
+        "TORCHELASTIC_MAX_RESTARTS=0 "
         "TORCHELASTIC_RUN_ID=j1 TORCHELASTIC_USE_AGENT_STORE=False WORLD_SIZE=1\n"
     )
 

@@ -89,11 +89,6 @@ def test_nobody_waits_for_an_added_server_that_is_gone():
         rig.ask("urls", role="llm")
 
 
-def test_a_broken_worker_is_restarted_as_a_killed_one_is():
-    rig = Rig(role("rollout", 1, "one", only_killed=True))
-    assert ops(rig.raises("rollout-0", kind="runtime.BrokenWorkerError")) == ["start"]
-
-
 def test_a_server_is_starting_until_its_health_check_passes_and_waits_say_why():
     def list_states():
         return [member["state"] for member in rig.ask("members")]

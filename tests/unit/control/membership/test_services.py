@@ -15,7 +15,7 @@ RAISED = EXITED | {"error": {"type": "ValueError", "message": "bad"}}
 
 
 def service(policy="one", **more):
-    options = {"driver": False, "has_default_max": True, "only_killed": True} | more
+    options = {"driver": False, "has_default_max": True} | more
     return role("tool", 2, policy, **options)
 
 
@@ -36,11 +36,9 @@ def count_restarts(rig, deaths):
         pytest.param({}, [ANSWERED, *[KILLED] * 30], 10, id="answers-no-more"),
         pytest.param({"has_default_max": False}, [ANSWERED] * 30, 3, id="max-is-set"),
         pytest.param({"driver": True}, [ANSWERED] * 30, 3, id="driver"),
-        pytest.param({}, [EXITED | {"was_serving": True}] * 30, 3, id="exits-in-every-call"),
-        pytest.param({}, [EXITED | {"has_answered": True}], 0, id="its-program-exits"),
-        pytest.param({}, [RAISED | {"was_serving": True}], 0, id="raises"),
+        pytest.param({}, [EXITED] * 30, 3, id="exits-in-every-call"),
         pytest.param(
-            {"only_killed": False},
+            {},
             [RAISED | {"has_answered": True, "step": 5}] * 30,
             30,
             id="same-error-after-answers",
@@ -100,26 +98,3 @@ def test_crashes_do_not_grow_the_control_plane(monkeypatch):
     tell("agent", op="begin", roles=roles, nodes=[{"name": "h0"}], settings={}, address="a")
     _, size = crash_and_measure(300)
     assert crash_and_measure(1000) == (1300, size)
-
-
-@pytest.mark.parametrize(
-    ("callee_end", "kind", "is_restarted"),
-    [
-        pytest.param(KILLED, "runtime.errors.PeerLostError", True, id="killed"),
-        pytest.param(KILLED, "runtime.errors.CallGroupError", True, id="killed-in-a-group"),
-        pytest.param(None, "runtime.errors.PeerLostError", True, id="not-missed-yet"),
-        pytest.param({"code": 0}, "runtime.errors.PeerLostError", False, id="finished"),
-        pytest.param(KILLED, "runtime.errors.BarrierBroken", False, id="no-call"),
-    ],
-)
-def test_a_caller_is_restarted_if_its_lost_callee_is(callee_end, kind, is_restarted):
-    rig = Rig(role("player", 1, "one", only_killed=True), service())
-    if callee_end is not None:
-        rig.exits("tool-1", **callee_end)
-    assert (ops(rig.raises("player-0", kind, blames=["tool-1"])) == ["start"]) == is_restarted
-
-
-def test_a_callers_own_error_after_a_kill_of_its_callee_ends_the_job():
-    rig = Rig(role("player", 1, "one", only_killed=True), service())
-    rig.exits("tool-1", **KILLED)
-    assert "start" not in ops(rig.raises("player-0"))

@@ -36,7 +36,7 @@ def grown(most=0, nnodes=(2, 3), **more) -> Rig:
 
 @pytest.mark.parametrize("how", [NO_ENTRY, NO_LIBRARY, NO_PROGRAM])
 def test_an_unfit_host_that_has_joined_is_dropped_without_a_restart(how):
-    rig = grown(only_killed=True)
+    rig = grown()
     assert ops(fail(rig, "t-2", how)) == ["stop", "start"]
     assert rig.where() == "t-0@h0 t-1@h1"
     assert rig.said[-1] == "host new is dropped: unfit for t: no module"

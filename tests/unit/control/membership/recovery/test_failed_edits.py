@@ -14,7 +14,7 @@ def restart_trainer(rig: Rig, *, is_for_edit: bool = True) -> None:
 
 @pytest.mark.parametrize("policy", ["one", "gang", "never"])
 def test_all_ranks_start_again_after_the_next_edit(policy):
-    rig = Rig(role("trainer", 2, policy) | {"only_killed": True}, role("engine", 1, driver=False))
+    rig = Rig(role("trainer", 2, policy, most=0), role("engine", 1, driver=False))
     rig.tell(op="restart", role="trainer", is_for_edit=True)
     rig.exits("trainer-0", **STOPPED)
     rig.exits("trainer-1", **STOPPED)

@@ -12,6 +12,7 @@ from runtime.control.commits.events import SaveCommitted
 from runtime.control.membership.events import ActorsRestarting
 from runtime.errors import MisuseError
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.job_toml import job_from_toml
 from runtime.plan.job_setup import make_role_descriptions
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
@@ -386,23 +387,75 @@ def test_a_restart_on_request_uses_up_none():
     assert end["reason"] == "a-0 has used up its restarts (max = 1)"
 
 
-@pytest.mark.parametrize("policy", ["one", "gang"])
-def test_by_default_what_was_killed_is_restarted_and_what_raised_is_not(policy):
-    rig = Rig(role("a", 1, policy) | {"only_killed": True})
-    assert ops(rig.exits("a-0", **KILLED)) == ops(rig.exits("a-0", code=143)) == ["start"]
-    assert "not killed" in end_of(rig.raises("a-0"))["reason"]
+def describe_role(name, keys=""):
+    """Describe a role of a job file that has these further keys."""
+    job = job_from_toml(f'[roles.{name}]\nentry = "program.py"\n{keys}')
+    (description,) = make_role_descriptions(job)
+    return encode(description)
 
 
-@pytest.mark.parametrize("signal", [9, 11, 6])
-@pytest.mark.parametrize("later_s", [-5.0, 0.0, 0.9])
-def test_a_gang_in_which_any_rank_was_killed_restarts_whatever_the_order(signal, later_s):
-    rig = Rig(spread("a") | {"only_killed": True})
-    assert ops(rig.raises("a-0", "RuntimeError", "connection reset")) == ["stop"]
-    assert ops(rig.exits("a-1", at=rig.now + later_s, signal=signal)) == ["start"]
+@pytest.mark.parametrize("keys", ["", 'kind = "elastic"', "driver = false", 'ready = "tcp"'])
+def test_a_kill_ends_the_job_unless_the_role_has_restart(keys):
+    end = end_of(Rig(describe_role("a", keys)).exits("a-0", **KILLED, has_answered=True))
+    assert end["code"] == 137
+    assert "add .restart() to the role a" in end["reason"]
+
+    rig = Rig(describe_role("a", f"{keys}\nrestart = true"))
+    assert ops(rig.exits("a-0", **KILLED)) == ops(rig.raises("a-0")) == ["start"]
+    assert rig.said == []
 
 
-def test_a_rank_that_aborts_when_it_is_stopped_does_not_restart_a_gang_that_raised():
-    rig = Rig(spread("a") | {"only_killed": True})
+@pytest.mark.parametrize(
+    ("keys", "error", "is_advised"),
+    [
+        ("", "ValueError", False),
+        ("", "runtime.BrokenWorkerError", True),
+        ("restart = false", "runtime.BrokenWorkerError", False),
+        ("restart = { max = 0 }", "runtime.BrokenWorkerError", False),
+    ],
+)
+def test_a_restart_is_advised_only_where_it_could_have_helped(keys, error, is_advised):
+    end = end_of(Rig(describe_role("a", keys)).raises("a-0", error))
+    assert ("restart" in end["reason"]) == is_advised
+
+
+def test_the_caller_of_a_restarted_worker_needs_its_own_restart():
+    rig = Rig(describe_role("a"), describe_role("b", "restart = true"))
+    rig.exits("b-0", **KILLED)
+    rig.raises("a-0", "runtime.errors.PeerLostError", blames=["b-0"])
+    assert "add .restart() to the role a" in end_of(rig.exits("b-0", **STOPPED))["reason"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "expects_host_loss", "moves"),
+    [
+        ("", False, False),
+        ("", True, True),
+        ("restart = true", False, True),
+        ("driver = false\nmin_total = 1", False, True),
+    ],
+)
+def test_the_workers_of_a_lost_host_move_only_if_the_job_asks(keys, expects_host_loss, moves):
+    engines = describe_role("a", f"total = 2\n{keys}")
+    rig = Rig(engines, nodes=[{}, {}], expects_host_loss=expects_host_loss)
+    assert rig.where() == "a-0@h0 a-1@h1"
+    assert ops(rig.loses(1)) == ["start" if moves else "stop"]
+    if not moves:
+        end = end_of(rig.exits("a-0", **STOPPED))
+        assert end["code"] == 69
+        assert "add .restart() to the role a" in end["reason"]
+
+
+def test_a_role_without_restart_waits_for_no_new_host():
+    nodes = [{"devices": ["0"]}, {"devices": ["0"]}]
+    engines = describe_role("a", "total = 2\nresource = { accelerator = 1 }")
+    rig = Rig(engines, nodes=nodes, join_timeout_s=600.0)
+    assert ops(rig.loses(1)) == ["stop"]
+    assert end_of(rig.exits("a-0", **STOPPED))["reason"].startswith("no other host has room")
+
+
+def test_a_rank_that_aborts_when_it_is_stopped_is_not_the_cause_of_the_end():
+    rig = Rig(spread("a", most=0))
     rig.raises("a-0")
     end = end_of(rig.exits("a-1", signal=6))
     assert (end["first"]["name"], end["code"], end["others"]) == ("a-0", 1, [])
@@ -477,15 +530,3 @@ def test_the_save_that_follows_a_failure_earns_nothing() -> None:
     commit_after(rig, 0, 100)
     assert rig.said == []
     assert end_of(rig.exits("trainer-0", **STOPPED))["code"] == 137
-
-
-@pytest.mark.parametrize(
-    ("driver", "has_saved", "count"), [(True, False, 1), (True, True, 1), (False, False, 0)]
-)
-def test_a_restarted_program_is_told_once_that_it_begins_again(driver, has_saved, count):
-    rig = Rig(role("trainer", 2, "one", driver=driver))
-    if has_saved:
-        commit_after(rig, 0, 100)
-    rig.exits("trainer-1", **KILLED)
-    rig.exits("trainer-0", **KILLED)
-    assert sum("from the beginning" in line for line in rig.said) == count

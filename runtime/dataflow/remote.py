@@ -144,6 +144,7 @@ def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRo
         resource=Resource(accelerator=node.gpus),
         # Restart any process that fails, since it must have crashed. An error of the operator does
         # not fail the process: the task reports it.
+        # Without restarts the policy is "never", or a lost host would still restart the replica.
         restart=Restart("one" if node.max_restarts else "never", node.max_restarts),
     )
     try:

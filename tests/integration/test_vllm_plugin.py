@@ -373,7 +373,6 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
         [roles.trainer]
         entry = "trainer:Trainer"
         driver = false
-        restart = true
         [roles.engine]
         entry = "engine:Engine"
         total = 2
@@ -387,6 +386,7 @@ def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
         entry = "engine:BlockingEngine"
         total = 2
         driver = false
+        restart = true
         [roles.rollout]
         entry = "rollout.py"
         restart = { max = 0 }

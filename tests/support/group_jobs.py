@@ -19,7 +19,7 @@ def run_side_group_checks(write, launch, env):
 def run_tensor_group_checks(write, launch, env):
     """Run `tensor_groups.py`, and assert that all its checks have passed."""
     program = PROGRAMS / "tensor_groups.py"
-    roles = f'[roles.teacher]\nentry = "{program}"\n'
+    roles = f'[roles.teacher]\nentry = "{program}"\nrestart = true\n'
     roles += f'[roles.student]\nentry = "{program}"\ntotal = 2\nrestart = true\n'
     write("job.toml", roles)
     assert_checks_pass(launch("--job", "job.toml", env=env), program)

@@ -380,8 +380,8 @@ def test_what_a_job_file_leaves_out_has_defaults() -> None:
     found = job_from_toml(text, "dir/my.toml")
     assert found.name == "my"
     assert found.roles["a"] == RoleSpec("a", "simple", Entry("object", "m:f"))
-    assert found.roles["a"].restart == Restart("one", 3)
-    assert found.roles["b"].restart == Restart("gang", 3)
+    assert found.roles["a"].restart == Restart("one", 0)
+    assert found.roles["b"].restart == Restart("gang", 0)
     assert found.roles["b"].total == 6
 
 

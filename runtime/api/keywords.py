@@ -30,7 +30,6 @@ _OPTIONS_WITHOUT_KEYWORD = (
     "module",
     "no_python",
     "nnodes",
-    "max_restarts",
     "numa_binding",
     *PER_ROLE_FLAGS,
 )

@@ -187,7 +187,7 @@ def _add_plain_process(options: LaunchOptions, launch: AccelerateLaunch) -> Laun
         options.role,
         "simple",
         options.entry,
-        restart=Restart("one", options.max_restarts),
+        restart=Restart("one", options.max_restarts, has_default_max=not options.max_restarts),
         init_process_group=options.init_process_group,
         rank_variables=False,
     )

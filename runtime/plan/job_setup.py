@@ -36,7 +36,7 @@ class JobSettings(Payload):
     waits_after_loss: bool = True
     """True if `join_timeout_s` also applies once the job has begun."""
     expects_host_loss: bool = False
-    """Whether the launch asks for spares, for a range of hosts, or to wait for a new host."""
+    """Whether the launch asks for a range of hosts, or to wait for a new host."""
     node_num: int | None = None
     """The `JobSpec.node_num` of the job."""
     embedded: bool = False

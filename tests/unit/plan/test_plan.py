@@ -630,6 +630,7 @@ def test_max_restarts_holds_for_the_roles_of_a_job_file_that_have_no_restart() -
     assert (first.max, first.restart_advice) == (0, "restart = true to [roles.a]")
     (script,) = planned("t.py").begin.roles
     assert script.restart_advice == "--max-restarts 3 to the launch"
+    assert script.is_restart_unset
 
 
 def test_the_text_form_reads_well() -> None:

@@ -35,7 +35,7 @@ def announce_early_ends(job: JobState) -> None:
         names = fold_names(job.early_ends, _MAX_NAME_RANGES)
         job.notify_user(
             f"{names} ended with exit code 0 before the drivers, and will not start again; "
-            'a server is restarted if its role has ready = "/health" or "tcp"'
+            'a server is restarted if its role has restart, and ready = "/health" or "tcp"'
         )
     job.early_ends = []
     job.early_ends_deadline = None

@@ -446,6 +446,12 @@ def test_the_workers_of_a_lost_host_move_only_if_the_job_asks(keys, expects_host
         assert "add .restart() to the role a" in end["reason"]
 
 
+def test_a_spare_takes_the_workers_of_a_lost_host_in_a_role_without_restart():
+    rig = Rig(describe_role("a", "total = 2"), nodes=[{}, {}, {"spare": True}])
+    assert ops(rig.loses(1)) == ["start"]
+    assert rig.where() == "a-0@h0 a-1@h2"
+
+
 def test_a_role_without_restart_waits_for_no_new_host():
     nodes = [{"devices": ["0"]}, {"devices": ["0"]}]
     engines = describe_role("a", "total = 2\nresource = { accelerator = 1 }")

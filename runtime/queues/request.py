@@ -43,6 +43,7 @@ class PendingRequest[AnswerT]:
 
     __slots__ = (
         "__weakref__",
+        "answered_by",
         "answered_call_id",
         "call",
         "client",
@@ -72,6 +73,8 @@ class PendingRequest[AnswerT]:
         """The call that carries the request now."""
         self.answered_call_id = 0
         """The id of the call that was answered. The owner knows a get's items by it."""
+        self.answered_by = ""
+        """The owner that has answered."""
         self.unix_breaks = 0
         self.is_awaited_by_thread = False
         """True for a blocking put. One that is open at the program's end is a daemon thread's."""

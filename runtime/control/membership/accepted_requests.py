@@ -45,6 +45,7 @@ MembershipChange = (
     | messages.JoinJob
     | messages.LeaveJob
     | messages.ReportFinished
+    | messages.ReportHandover
     | messages.ReportReturned
     | messages.ReportEndWait
     | messages.ReportDrained

@@ -153,6 +153,8 @@ class Actor(Payload):
     """Whether the actor restarts only to change its host, which does not count against the restart
     limit.
     """
+    is_handing_over: bool = False
+    """Whether the actor's program has returned, while the job must still wait for its items."""
     returned: bool = False
     """Whether the actor's program has returned, while its process stays to serve others."""
     closed_by: tuple[str, ...] = ()

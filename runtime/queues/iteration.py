@@ -1,29 +1,56 @@
-"""Loop over the items of a queue."""
+"""Loop over the items of a queue, so that the item at which a reader dies comes again.
+
+The owner keeps a loop's items until the loop's next get names them as finished. `owner.py` says
+what becomes of the item at which a loop is left.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Self
-
-from msgspec.structs import replace
+from contextvars import ContextVar
+from typing import Any, NamedTuple, Self
 
 from runtime.errors import Closed
-from runtime.queues.messages import GetResult
-from runtime.queues.request import PendingRequest
+from runtime.queues.client import QueueClient
+from runtime.queues.messages import ConfirmDelivery, LeaveLoop
+
+
+class LoopFetch(NamedTuple):
+    """One call of `get` that a loop makes. The `get` of a subclass may ask the owner often."""
+
+    client: QueueClient
+    finished: tuple[int, ...]
+    """The call ids of the earlier gets, whose items the loop is done with."""
+    places: dict[int, Sequence[int]]
+    """For each answered get, by its call id, the indices of the items that were decoded."""
+
+
+current_fetch = ContextVar[LoopFetch | None]("current_fetch", default=None)
+"""Tells `DataQueue.get` that a loop has called it, also through the `get` of a subclass."""
 
 
 class QueueIterator[T]:
     """One loop over a queue. Unlike a generator, it goes on after a cancelled or interrupted wait.
 
-    It gets a whole group at a time. What is left of that goes back when it is closed or dropped.
+    It gets a whole group at a time. What is left of that goes back when it is closed or dropped,
+    unless the queue `overrides_get`. Such a `get` may change or filter the items, so nothing tells
+    which of them are unused.
     """
 
-    def __init__(self, queue: Any) -> None:
+    def __init__(self, queue: Any, *, overrides_get: bool) -> None:
         self._queue = queue
         """The `DataQueue`. Its module imports this one, so it has no type here."""
-        self._groups = deque[tuple[PendingRequest[GetResult], deque[T]]]()
-        """The gets whose items are not used up, with those items. Tasks may share an iterator."""
+        self._client: QueueClient = queue._client
+        self._overrides_get = overrides_get
+        self._values = deque[tuple[T, int, int]]()
+        """The items that are still to be yielded, each with its get's call id and its index."""
+        self._open_ids: list[int] = []
+        """The call ids of the gets whose items the loop is at."""
+        self._finished_ids: set[int] = set()
+        """The call ids of the finished gets, until the owner is known to have heard of them."""
+        queue._part.loops[id(self)] = self
 
     def __iter__(self) -> Self:
         return self
@@ -32,101 +59,79 @@ class QueueIterator[T]:
         return self
 
     def __next__(self) -> T:
-        if self._groups:
-            return self._take_from_group()
-        self._queue._refuse_on_peer_loop("get_async")
-        request = self._queue._build_get_request(1, None, 1, lease=False, min_version=None)
-        try:
-            return self._take_first(request, self._queue._run_get(request))
-        except Closed as error:
-            # Stop quietly only if the queue is closed and empty. The end of the job also raises
-            # `Closed`, and must not look like the end of the items.
-            if error.drained:
+        while not self._values:
+            fetch = self._begin_fetch()
+            token = current_fetch.set(fetch)
+            try:
+                self._store_values(fetch, self._queue.get())
+            except Closed as error:
+                # Stop quietly only if the queue is closed and empty. The end of the job also raises
+                # `Closed`, and must not look like the end of the items.
+                if not error.drained:
+                    raise
+                self._finished_ids.difference_update(fetch.finished)
                 raise StopIteration from None
-            raise
+            finally:
+                current_fetch.reset(token)
+                self._open_ids += fetch.places
+        value, _, _ = self._values.popleft()
+        return value
 
     async def __anext__(self) -> T:
-        if self._groups:
-            return self._take_from_group()
-        request = self._queue._build_get_request(1, None, 1, lease=False, min_version=None)
-        try:
-            return self._take_first(request, await self._queue._run_get_async(request))
-        except Closed as error:
-            if error.drained:
+        while not self._values:
+            fetch = self._begin_fetch()
+            token = current_fetch.set(fetch)
+            try:
+                self._store_values(fetch, await self._queue.get_async())
+            except Closed as error:
+                if not error.drained:
+                    raise
+                self._finished_ids.difference_update(fetch.finished)
                 raise StopAsyncIteration from None
-            raise
+            finally:
+                # The garbage collector closes the coroutine of a forgotten task in another context.
+                with suppress(ValueError):
+                    current_fetch.reset(token)
+                self._open_ids += fetch.places
+        value, _, _ = self._values.popleft()
+        return value
 
-    def _take_first(self, request: PendingRequest[GetResult], values: list[T]) -> T:
-        if len(values) > 1:
-            self._groups.append((request, deque(values[1:])))
-        return values[0]
+    def _begin_fetch(self) -> LoopFetch:
+        self._finished_ids.update(self._take_open_ids())
+        return LoopFetch(self._client, tuple(self._finished_ids), {})
 
-    def _take_from_group(self) -> T:
-        _, values = self._groups[0]
-        if len(values) == 1:
-            self._groups.popleft()
-        return values.popleft()
+    def _take_open_ids(self) -> list[int]:
+        open_ids = self._open_ids
+        self._open_ids = []
+        return open_ids
+
+    def _store_values(self, fetch: LoopFetch, values: list[T]) -> None:
+        if fetch.places:
+            self._finished_ids.difference_update(fetch.finished)
+        if self._overrides_get:
+            self._values.extend((value, 0, 0) for value in values)
+            return
+        [(call_id, places)] = fetch.places.items()
+        for value, place in zip(values, places, strict=True):
+            self._values.append((value, call_id, place))
 
     def close(self) -> None:
-        """Give the rest of a group back to the queue."""
-        while self._groups:
-            request, values = self._groups.popleft()
-            result, items = request.future.result()
-            (group,) = result.groups
-            rest = GetResult([replace(group, count=len(values))], None), items[-len(values) :]
-            # Post this even on the loop's own thread, which the garbage collector may interrupt.
-            client = self._queue._client
-            with suppress(Closed):
-                client.endpoint.mailbox.post(client.return_unused, request, rest)
+        """Leave the loop, and give the rest of a group back to the queue."""
+        first_unused: dict[int, int] = {}
+        while self._values:
+            _, call_id, place = self._values.popleft()
+            first_unused.setdefault(call_id, place)
+        # Post the requests even on the loop's thread, which the garbage collector may interrupt.
+        post = self._client.endpoint.mailbox.post
+        with suppress(Closed):
+            while self._finished_ids:
+                post(self._client.send_back, ConfirmDelivery(self._finished_ids.pop()))
+            for call_id in self._take_open_ids():
+                self._queue._part.has_left_loop = True
+                post(self._client.send_back, LeaveLoop(call_id, first_unused.get(call_id)))
 
     async def aclose(self) -> None:
         """Do `close`, for `contextlib.aclosing`."""
         self.close()
 
     __del__ = close
-
-
-class SubclassIterator[T]:
-    """One loop over a queue whose class has its own `get` or `get_async`.
-
-    That method may change or filter the items. So nothing tells which of them are unused, and the
-    rest of a group cannot go back.
-    """
-
-    def __init__(self, queue: Any) -> None:
-        self._queue = queue
-        self._values = deque[T]()
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __aiter__(self) -> Self:
-        return self
-
-    def __next__(self) -> T:
-        try:
-            while not self._values:
-                self._values.extend(self._queue.get())
-        except Closed as error:
-            if error.drained:
-                raise StopIteration from None
-            raise
-        return self._values.popleft()
-
-    async def __anext__(self) -> T:
-        try:
-            while not self._values:
-                self._values.extend(await self._queue.get_async())
-        except Closed as error:
-            if error.drained:
-                raise StopAsyncIteration from None
-            raise
-        return self._values.popleft()
-
-    def close(self) -> None:
-        """Drop the rest of a group."""
-        self._values.clear()
-
-    async def aclose(self) -> None:
-        """Do `close`, for `contextlib.aclosing`."""
-        self.close()

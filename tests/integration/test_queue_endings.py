@@ -7,7 +7,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import asyncio, os, threading, time
+import asyncio, glob, os, threading, time
 import runtime
 from runtime import DataQueue
 
@@ -111,6 +111,31 @@ def read_through_a_kill():
         os.kill(os.getpid(), 9)
     print("rows:", len(set(queue)))
 
+def raise_once_in_a_loop():
+    for row in DataQueue("rows", is_master=True):
+        if row == 10 and is_first_run():
+            raise RuntimeError("out of memory")
+        open(f"row-{row}", "w").close()
+    print("rows:", len(glob.glob("row-*")))
+
+def take_long_for_the_last_row():
+    for row in DataQueue("rows", is_master=True):
+        time.sleep(3 * (row == 19))
+    time.sleep(0.3)
+    print("rows:", row + 1)
+
+def kill_the_producer_after_its_return():
+    queue = DataQueue("rows", is_master=True)
+    pid = next(runtime.kv.watch("closed")).value
+    rows = []
+    for row in queue:
+        if not rows:
+            time.sleep(2)
+            os.kill(pid, 9)
+            time.sleep(1)
+        rows.append(row)
+    print("rows:", len(rows))
+
 def get_stuck():
     DataQueue("rows", is_master=True).get()
     time.sleep(600)
@@ -126,7 +151,7 @@ def fill():
     for row in range(20):
         queue.put_async(row)
     queue.close()
-    runtime.kv.put("closed", True)
+    runtime.kv.put("closed", os.getpid())
 
 def fill_and_leave_open():
     queue = DataQueue("rows")
@@ -152,17 +177,18 @@ class Counter:
 
 def close_and_wait_while_handling_an_error():
     counting = runtime.RoleGroup("reader")[0].call("count")
-    queue = DataQueue("rows")
     try:
-        queue.put(*range(20))
         raise EOFError
     except EOFError:
-        queue.close()
+        with DataQueue("rows") as queue:
+            queue.put(*range(20))
         print("rows:", counting.result())
 
 def fill_on_rank_0():
     if get_rank() == 0:
-        fill()
+        queue = DataQueue("rows")
+        queue.put(*range(20))
+        queue.close(for_all=True)
     runtime.barrier("done", role="*")
 
 def fill_half_when_the_other_is_ready():
@@ -187,6 +213,8 @@ def fill_or_return():
         DataQueue("rows").put(*range(20))
 """
 SERVICE = "driver = false"
+RESTART = "restart = { max = 3 }"
+LATE_READERS = ("never_read", "kill_the_producer_after_its_return")
 LATE_ROLE = f'[roles.late]\nentry = "program:open_and_fill_later"\n{SERVICE}'
 
 
@@ -197,7 +225,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         f'[roles.producer]\nentry = "program:{producer}"\n{producer_keys}\n'
     )
     command = [sys.executable, "-m", "runtime", "launch", "--timeout", "50", "--job", "job.toml"]
-    env = os.environ | {"HOME": str(folder)} | ({} if reader == "never_read" else {"READS": "1"})
+    env = os.environ | {"HOME": str(folder)} | ({} if reader in LATE_READERS else {"READS": "1"})
     return subprocess.run([*command, *options], cwd=folder, env=env, capture_output=True, text=True)
 
 
@@ -215,7 +243,9 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("WriterAfterToThread", SERVICE, "fill", ""),
         ("go_on_to_another_queue", SERVICE, "fill", ""),
         ("read_and_meet", SERVICE, "fill", ""),
-        ("read_through_a_kill", f"{SERVICE}\nrestart = true", "fill", ""),
+        ("read_through_a_kill", f"{SERVICE}\n{RESTART}", "fill", ""),
+        ("raise_once_in_a_loop", RESTART, "fill", ""),
+        ("kill_the_producer_after_its_return", "", "fill", RESTART),
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
         ("Counter", SERVICE, "close_and_wait_while_handling_an_error", ""),
         ("read_and_meet", "", "fill_on_rank_0", "total = 2"),
@@ -228,6 +258,19 @@ def test_all_rows_arrive(tmp_path, roles):
     ended = run_job(tmp_path, *roles)
     assert ended.returncode == 0, ended.stderr
     assert "rows: 20" in ended.stdout
+
+
+def test_a_loop_may_take_longer_for_a_row_than_any_timeout(tmp_path):
+    limits = ("--drain-timeout", "1", "--shutdown-timeout", "2")
+    ended = run_job(tmp_path, "take_long_for_the_last_row", SERVICE, "fill", "", *limits)
+    assert ended.returncode == 0, ended.stderr
+    assert "rows: 20" in ended.stdout
+
+
+def test_a_driver_that_is_killed_while_a_service_reads_its_rows_does_not_run_again(tmp_path):
+    ended = run_job(tmp_path, "kill_the_producer_after_its_return", SERVICE, "fill", RESTART)
+    assert ended.returncode == 137, ended.stderr
+    assert "its program had returned" in ended.stderr
 
 
 def test_a_driver_fails_for_the_rows_that_a_service_does_not_read(tmp_path):

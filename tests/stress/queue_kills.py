@@ -12,7 +12,6 @@ import sys
 import threading
 import time
 from collections import Counter
-from contextlib import suppress
 from pathlib import Path
 
 import runtime
@@ -139,5 +138,4 @@ def read():
             assert data == _make_data(name)
             _append_line("read", name)
             if is_leased:
-                with suppress(runtime.LeaseLost):
-                    item.ack()
+                item.ack()

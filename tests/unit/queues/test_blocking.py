@@ -146,7 +146,7 @@ def test_the_items_of_an_interrupted_get_come_back_in_order(queue, monkeypatch, 
 
 def test_a_closed_queue_gives_what_is_left_and_is_then_empty(queue):
     queue.put("a", "b")
-    queue.close()
+    queue.close(for_all=True)
     assert list(queue) == ["a", "b"]
     with pytest.raises(Empty, match="closed and empty"):
         queue.get_nowait()
@@ -199,9 +199,8 @@ def test_a_name_can_be_taken_over_only_after_its_owner_has_died(job, owner, queu
     find_wait("items of queue 'q'")
 
     job.kill("owner-0")
-    with pytest.raises(LeaseLost, match="has lost its owner"):
-        leased.ack()
     job["user-1"].run(DataQueue, "q", is_master=True)
+    leased.ack()  # The lease has died with the owner, so the item comes again.
     assert getting.result(WAIT_S) == ["kept"]
     assert "queue q: its owner is lost" in caplog.text
 
@@ -228,6 +227,17 @@ def test_an_owner_that_has_returned_stays_until_its_queue_is_drained(job, queue)
     job.kill("owner-0", for_good=True)
     with pytest.raises(Empty, match="its owner has returned"):
         DataQueue("q").get_nowait()
+
+
+def test_an_expired_lease_is_lost_also_after_its_owner_has_returned(job):
+    job["owner-0"].run(DataQueue, "q", is_master=True, lease_s=0.01).put("a")
+    (expired,) = DataQueue("q").get(lease=True)
+    assert job["user-1"].run(DataQueue, "q").get() == ["a"]
+    (draining,) = job.end_program("owner-0")
+    draining.result(WAIT_S)
+    job.kill("owner-0", for_good=True)
+    with pytest.raises(LeaseLost):
+        expired.ack()
 
 
 def test_clients_wait_for_the_next_owner_if_one_leaves_a_job_that_goes_on(job, queue):
@@ -282,7 +292,7 @@ def test_a_queue_has_a_level_until_it_is_both_closed_and_empty(job, monkeypatch)
     (list_levels,) = waits.queue_level_sources
     assert len(list_levels()) == 1
     queue.put("a")
-    queue.close()
+    queue.close(for_all=True)
     assert len(list_levels()) == 1
     assert list(queue) == ["a"]
     assert list_levels() == []
@@ -330,7 +340,7 @@ def test_a_loop_reads_through_the_get_of_a_subclass(job, is_async):
     queue = DoubledOddNumbers("numbers", is_master=True)
     queue.put(1, 2)
     queue.put(3, 4, 5, group=0)
-    queue.close()
+    queue.close(for_all=True)
     assert (asyncio.run(read()) if is_async else list(queue)) == [2, 6, 10]
 
 

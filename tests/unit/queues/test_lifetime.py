@@ -1,16 +1,15 @@
 """A queue ends with its last producer, and its items outlive its owner."""
 
 import asyncio
-import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
+from runtime.base import waits
 from runtime.base.user_program import ending
 from runtime.control.membership.messages import GetMembershipStatus
 from runtime.control.public import ask_sync, barrier
-from runtime.errors import Closed, Empty, Full, Timeout
+from runtime.errors import Closed, Empty, Full, MisuseError, Timeout
 from runtime.queues import receipts
 from runtime.queues.messages import ListQueueUsers
 from runtime.queues.owner import QueueOwner
@@ -110,20 +109,57 @@ def test_after_a_barrier_one_producer_closes_for_its_role(job, owner, queue, oth
     assert queue.statistics().closed
 
 
-def test_a_put_that_the_producers_have_shut_out_fails_the_job(job, queue, other):
+@pytest.mark.parametrize("worker", ["user-0", "late-0"])
+@pytest.mark.parametrize("for_all", [False, True])
+def test_a_put_after_the_producers_closes_fails_the_job(job, queue, other, worker, for_all):
     queue.put("a")
-    queue.close()
-    other.close()
+    queue.close(for_all=for_all)
+    if not for_all:
+        other.close()
+    late = job[worker].run(DataQueue, "q")
     with pytest.raises(Closed) as caught:
-        queue.put("its own mistake")
+        late.put("may be lost", version=0)
     assert caught.value.ends_service
     assert not job.failures
 
-    with pytest.raises(Closed, match="shut out items of late-0") as caught:
-        job["late-0"].run(DataQueue, "q").put("b")
+    with pytest.raises(Closed, match=f"shut out items of {worker}") as caught:
+        late.put("b")
     assert not caught.value.ends_service
     assert job.failures == [str(caught.value)]
     wait_until(has_job_failed)
+
+
+def test_an_owner_that_has_not_put_closes_only_for_itself(job, other):
+    queue = DataQueue("q", is_master=True)
+    queue.close()
+    other.put("a")
+    other.close()
+    assert list(queue) == ["a"]
+
+
+def test_a_queue_waits_for_a_role_that_its_owner_names(job, other):
+    with pytest.raises(MisuseError, match="a list of roles"):
+        DataQueue("q", is_master=True, producers="late")
+    queue = DataQueue("q", is_master=True, producers=["late"])
+    with queue, other:
+        queue.put("a")
+    with job["late-0"].run(DataQueue, "q") as late:
+        late.put("b")
+    assert list(queue) == ["a", "b"]
+
+
+def test_a_level_names_who_has_not_closed(job, monkeypatch, other):
+    def list_unclosed():
+        (level,) = list_levels()
+        return level.unclosed
+
+    monkeypatch.setattr(waits, "queue_level_sources", set())
+    job["owner-0"].run(DataQueue, "q", is_master=True, producers=["late"])
+    (list_levels,) = waits.queue_level_sources
+    other.put("a")
+    assert list_unclosed() == ("user-1", "late")
+    other.close()
+    assert list_unclosed() == ("late-0", "user-0")
 
 
 def test_a_reader_closes_for_all_and_fails_nobody(job, owner, queue, other):
@@ -145,73 +181,84 @@ def test_a_refusal_is_unread_only_if_no_thread_waits_for_it(owner, queue, is_blo
     assert isinstance(put.exception(), Closed)
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-def test_a_close_in_finally_counts_only_once_the_error_is_caught(queue, other, is_async):
-    def fail():
-        try:
-            raise EOFError
-        finally:
-            queue.close()
-            time.sleep(0.3)
-            assert not queue.statistics().closed
-
-    async def fail_and_go_on():
-        with suppress(EOFError):
-            try:
-                raise EOFError
-            finally:
-                await queue.close_async()
-                await asyncio.sleep(0.3)
-                assert not (await queue.statistics_async()).closed
-        while not (await queue.statistics_async()).closed:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
+@pytest.mark.parametrize("for_all", [False, True])
+def test_a_close_during_an_error_counts_only_at_the_return(job, queue, other, for_all):
     other.close()
     queue.put("a")
-    if is_async:
-        asyncio.run(asyncio.wait_for(fail_and_go_on(), WAIT_S))
-        return
     with suppress(EOFError):
-        fail()
-    wait_until(lambda: queue.statistics().closed)
-
-
-def test_a_close_in_a_failed_task_counts_only_once_that_was_awaited(queue, other):
-    async def fail():
         try:
             raise EOFError
         finally:
-            await queue.close_async()
-
-    async def await_later():
-        task = asyncio.create_task(fail())
-        await asyncio.sleep(0.4)
-        assert not (await queue.statistics_async()).closed
-        with suppress(EOFError):
-            await task
-
-    other.close()
-    queue.put("a")
-    asyncio.run(await_later())
-    wait_until(lambda: queue.statistics().closed)
-
-
-def test_a_close_in_a_failed_job_of_a_thread_pool_counts_only_once_that_was_read(queue, other):
-    def fail():
-        try:
-            raise EOFError
-        finally:
-            queue.close()
-
-    other.close()
-    queue.put("a")
-    with ThreadPoolExecutor(1) as pool:
-        future = pool.submit(fail)
-    time.sleep(0.4)
+            queue.close(for_all=for_all)
     assert not queue.statistics().closed
-    with suppress(EOFError):
-        future.result()
-    wait_until(lambda: queue.statistics().closed)
+    job.loop.submit(queue._part.finish()).result(WAIT_S)
+    assert queue.statistics().closed
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_block_closes_its_queue_only_if_it_succeeds(queue, other, is_async):
+    async def fill(text):
+        if is_async:
+            async with queue:
+                await queue.put_async(int(text))
+        else:
+            with queue:
+                queue.put(int(text))
+
+    other.close()
+    try:
+        asyncio.run(fill("no number"))
+    except ValueError:
+        assert not queue.statistics().closed
+        asyncio.run(fill("1"))
+        assert queue.statistics().closed
+
+
+# -- loops ----------------------------------------------------------------------------------------
+
+
+class OwnGet(DataQueue):
+    def get(self):
+        return super().get()
+
+
+@pytest.mark.parametrize("queue_class", [DataQueue, OwnGet])
+def test_the_item_at_which_a_reader_is_killed_comes_again(job, queue, queue_class):
+    queue.put(*"abc")
+    items = iter(job["user-1"].run(queue_class, "q"))
+    assert [next(items), next(items)] == ["a", "b"]
+    job.kill("user-1")
+    assert queue.get(3) == ["b", "c"]
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_the_item_at_which_a_loop_is_left_comes_again_only_after_a_failure(
+    job, queue, other, has_failed
+):
+    queue.put(*"abc", group=0)
+    for _ in other:
+        break
+    assert queue.get() == ["b", "c"]
+    if has_failed:
+        job.loop.submit(other._part.undo_loops()).result(WAIT_S)
+    job.kill("user-1")
+    assert queue.get_nowait() == (["a"] if has_failed else [])
+    wait_until(lambda: not count_kept(queue))
+
+
+def test_a_loop_that_was_left_does_not_hold_up_an_owner_that_has_returned(job, queue):
+    queue.put("a")
+    assert next(iter(queue)) == "a"
+    (draining,) = job.end_program("owner-0")
+    draining.result(WAIT_S)
+
+
+def test_a_loop_ends_while_another_is_at_its_last_item(queue, other):
+    queue.put("a", "b")
+    queue.close(for_all=True)
+    items = iter(other)
+    assert next(items) == "a"
+    assert list(queue) == ["b"]
 
 
 # -- the owner's death ----------------------------------------------------------------------------

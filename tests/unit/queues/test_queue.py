@@ -8,6 +8,7 @@ import pickle
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -147,7 +148,7 @@ async def test_a_lease_is_kept_by_ack_and_given_back_by_nack() -> None:
 async def test_iteration_ends_when_the_queue_is_closed_and_empty() -> None:
     async with _pair() as (owner, other):
         await other.put_async(1, 2, 3)
-        await owner.close_async()
+        await owner.close_async(for_all=True)
         with pytest.raises(Closed):
             await other.put_async(4)
         assert [item async for item in other] == [1, 2, 3]
@@ -269,7 +270,7 @@ async def test_waits_levels_and_moved_items_are_visible_to_a_watcher() -> None:
         await asyncio.sleep(1)
         assert list_awaited() == [("queue put", "q", ("a-0",))]
         level = QueueLevel("q", "a-0", 2, 2, ("a-0",), ("a-1",), put_total=3, waiting=("a-0",))
-        assert waits.list_queue_levels() == [level]
+        assert waits.list_queue_levels() == [replace(level, unclosed=("a-0",))]
         assert waits.list_served_calls() == []
 
         await other.get_async()

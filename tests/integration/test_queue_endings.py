@@ -159,6 +159,9 @@ def fill_and_leave_open():
         time.sleep(0.01)
     queue.put(*range(20))
 
+def fill_without_close():
+    DataQueue("rows").put(get_rank())
+
 def crash_once():
     queue = DataQueue("rows")
     try:
@@ -267,10 +270,12 @@ def test_a_loop_may_take_longer_for_a_row_than_any_timeout(tmp_path):
     assert "rows: 20" in ended.stdout
 
 
-def test_a_driver_that_is_killed_while_a_service_reads_its_rows_does_not_run_again(tmp_path):
-    ended = run_job(tmp_path, "kill_the_producer_after_its_return", SERVICE, "fill", RESTART)
-    assert ended.returncode == 137, ended.stderr
-    assert "its program had returned" in ended.stderr
+def test_the_hang_report_names_the_producers_that_have_not_closed(tmp_path):
+    options = ("--hang-timeout", "2", "--on-hang", "fail")
+    ended = run_job(tmp_path, "read", "", "fill_without_close", "total = 2", *options)
+    assert ended.returncode == 124, ended.stderr
+    assert "no close() yet by producer-[0-1]" in " ".join(ended.stderr.split())
+    assert "write queue.close()" in ended.stderr
 
 
 def test_a_driver_fails_for_the_rows_that_a_service_does_not_read(tmp_path):

@@ -89,6 +89,21 @@ def test_a_gang_restarts_whole_once_all_have_stopped() -> None:
     assert rig.emitted[-1]["failure"]["name"] == "trainer-1"
 
 
+def test_one_that_is_killed_after_its_return_has_finished() -> None:
+    rig = Rig(role("trainer", 2))
+    rig.tell(rig.peers["trainer-0"], op="returned")
+    assert rig.exits("trainer-0", **KILLED) == []
+    assert end_of(rig.exits("trainer-1", **WELL))["code"] == 0
+
+
+def test_one_that_is_killed_while_it_hands_its_items_over_fails_the_job() -> None:
+    rig = Rig(role("trainer", 1))
+    rig.tell(rig.peers["trainer-0"], op="handover")
+    end = end_of(rig.exits("trainer-0", **KILLED))
+    assert end["code"] == 137
+    assert "its program had returned" in end["reason"]
+
+
 def test_one_that_had_returned_starts_again_with_its_gang() -> None:
     rig = Rig(role("trainer", 2))
     rig.exits("trainer-0", **WELL)

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from itertools import repeat
 from typing import Any, NamedTuple, Self
 
 from runtime.errors import Closed
@@ -112,8 +113,7 @@ class QueueIterator[T]:
             self._values.extend((value, 0, 0) for value in values)
             return
         [(call_id, places)] = fetch.places.items()
-        for value, place in zip(values, places, strict=True):
-            self._values.append((value, call_id, place))
+        self._values.extend(zip(values, repeat(call_id), places))
 
     def close(self) -> None:
         """Leave the loop, and give the rest of a group back to the queue."""

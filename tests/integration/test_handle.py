@@ -468,6 +468,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
     "text",
     [
         "with runtime.start(SERVICE) as run: call(run).result()",
+        "with runtime.start(SERVICE) as run: call(run)",
         "call(runtime.start(SERVICE)).result()",
         "run = runtime.start(SERVICE)\ntry: call(run).result()\nfinally: run.stop()",
         "asyncio.run(main())",

@@ -140,6 +140,8 @@ def test_an_owner_that_has_not_put_closes_only_for_itself(job, other):
 def test_a_queue_waits_for_a_role_that_its_owner_names(job, other):
     with pytest.raises(MisuseError, match="a list of roles"):
         DataQueue("q", is_master=True, producers="late")
+    with pytest.raises(MisuseError, match="no role 'lates'"):
+        DataQueue("q", is_master=True, producers=["lates"])
     queue = DataQueue("q", is_master=True, producers=["late"])
     with queue, other:
         queue.put("a")

@@ -5,7 +5,6 @@ RUNTIME_TEST_KILLS=n sets how often each of them is killed.
 """
 
 import os
-from collections import Counter
 
 import pytest
 
@@ -13,7 +12,7 @@ from tests.support.hosts_job import HostsJob
 
 KILLS = int(os.environ.get("RUNTIME_TEST_KILLS", "4"))
 PROGRAM = """
-import itertools, os, random, threading
+import contextlib, itertools, os, random, threading
 import runtime
 
 def doomed(log):
@@ -41,9 +40,11 @@ def produce():
 
 def consume():
     queue, (_, dies, note) = runtime.DataQueue("q"), doomed("got")
-    for name, data in queue:
-        note(name)
-        assert data == name.encode() * (len(data) // len(name))
+    items = queue if LOOPS else (queue.get()[0] for _ in itertools.count())
+    with contextlib.suppress(runtime.Closed):
+        for name, data in items:
+            note(name)
+            assert data == name.encode() * (len(data) // len(name))
     if dies:
         threading.Event().wait()
 """
@@ -60,15 +61,16 @@ entry = "program:consume"
 total = 2
 restart = {{ max = {0} }}
 """
+THREE_HOSTS = "host1 role=owner\nhost2 role=producer\nhost3 role=consumer"
 
 
 @pytest.mark.parametrize(
-    "where",
-    ["localhost", "host1 role=owner\nhost2 role=producer\nhost3 role=consumer"],
-    ids=["one host", "three hosts"],
+    ("where", "loops"),
+    [("localhost", True), ("localhost", False), (THREE_HOSTS, True), (THREE_HOSTS, False)],
+    ids=["one host, loop", "one host, get", "three hosts, loop", "three hosts, get"],
 )
-def test_no_item_is_given_twice_and_none_is_lost_but_in_a_killed_hand(hosts, tmp_path, where):
-    (tmp_path / "program.py").write_text(f"KILLS = {KILLS}{PROGRAM}")
+def test_a_loop_loses_no_item_and_a_get_repeats_none(hosts, tmp_path, where, loops):
+    (tmp_path / "program.py").write_text(f"KILLS = {KILLS}\nLOOPS = {loops}{PROGRAM}")
     (tmp_path / "job.toml").write_text(JOB.format(KILLS))
     (tmp_path / "hosts").write_text(where)
     job = HostsJob(hosts, "--hostfile", "hosts", "--job", "job.toml", cwd=tmp_path)
@@ -78,9 +80,12 @@ def test_no_item_is_given_twice_and_none_is_lost_but_in_a_killed_hand(hosts, tmp
     finally:
         job.close()
     put, got = ((tmp_path / log).read_text().split() for log in ("put", "got"))
-    assert [name for name, times in Counter(got).items() if times > 1] == []
     assert len(put) >= 100
-    # A consumer can die between the return of `get` and its note, and a producer likewise.
-    lost, unnoted = set(put) - set(got), set(got) - set(put)
-    print(f"{len(put)} put, {len(lost)} lost and {len(unnoted)} not noted in {4 * KILLS} kills")
-    assert max(len(lost), len(unnoted)) <= 2 * KILLS
+    lost = set(put) - set(got)
+    repeat_count = len(got) - len(set(got))
+    # A killed consumer's loop gives its item back, but the item of a `get` dies with it.
+    kill_count = 2 * KILLS
+    assert len(lost) <= (0 if loops else kill_count)
+    assert repeat_count <= (kill_count if loops else 0)
+    # A producer can die between the return of `put` and its note.
+    assert len(set(got) - set(put)) <= kill_count

@@ -29,6 +29,7 @@ spec:
             - launch
             - --nnodes=4
             - --rdzv-endpoint=train-0.train:29400
+            - --join-timeout=600
             - --log-dir=/shared/logs
           args: [--job=job.toml]
           env:

@@ -51,6 +51,7 @@ spec:
             - --nnodes=2
             - --node-rank=$(JOB_COMPLETION_INDEX)
             - --rdzv-endpoint=$(JOB_NAME)-0.train:29400
+            - --join-timeout=600  # Wait for an evicted pod's replacement, and then restart.
             - --shutdown-timeout=150
             - --log-dir=/shared/logs
           args: [--nproc-per-node=gpu, train.py, --steps=100000, --out=/shared/checkpoints]

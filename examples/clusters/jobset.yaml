@@ -36,6 +36,7 @@ spec:
                     - --nnodes=2
                     - --node-rank=$(JOB_COMPLETION_INDEX)
                     - --rdzv-endpoint=train-node-0-0.train:29400
+                    - --join-timeout=600
                     - --shutdown-timeout=150
                     - --log-dir=/shared/logs
                   args: [--nproc-per-node=gpu, train.py, --steps=100000, --out=/shared/checkpoints]

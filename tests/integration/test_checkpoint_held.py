@@ -163,6 +163,7 @@ def test_an_evicted_node_writes_its_part_and_no_node_joins_the_stopping_job(writ
     script = write("t.py", HEAD + dedent(program))
     port = PortChooser(None).choose()
     options = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--drain-timeout=100"]
+    options.append("--join-timeout=600")
     key = {"RUNTIME_JOB_KEY": "k"}  # Each launch has a home of its own.
     first, second = (launch(*options, f"--node-rank={rank}", "t.py", env=key) for rank in (0, 1))
     first.wait_for_text("held")

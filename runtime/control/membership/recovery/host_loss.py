@@ -38,6 +38,7 @@ def lose_workers(job: JobState, number: int, cause: str, verb: str = "lost") -> 
         return
     node.state = "lost"
     node.cause = cause
+    job.has_had_spare |= job.has_spare()
     job.mark_stage_changed()
     if job.stage != "ended":
         job.notify_user(f"host {node.name} is {verb}: {cause}")

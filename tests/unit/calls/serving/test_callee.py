@@ -428,6 +428,7 @@ async def test_the_death_of_all_callers_costs_linear_work() -> None:
             callers = [await job.start(f"w-{rank}") for rank in range(size)]
             calls = [caller.call("me-0", "hang") for caller in callers]
             await until(lambda: count_calls(me).running == size)
+            await settle()  # Cancelling a task that has not taken its first step costs fewer lines.
             with LineCounter() as lines:
                 for caller in callers:
                     me.mark_dead(caller.peer, "SIGKILL")

@@ -36,7 +36,7 @@ _PROT_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 # The `mmap` module of Python 3.12 does not define these constants.
 _MAP_NORESERVE = 0x4000
 _MAP_FIXED = 0x10
-_MADV_COLLAPSE = 25
+MADV_COLLAPSE = 25
 _MAP_FAILED = ctypes.c_size_t(-1).value
 
 # Call libc's `mmap` directly, since Python's would keep one more descriptor open for each mapping.
@@ -103,7 +103,7 @@ class SharedSegment:
         Return whether it is worth asking for more. This takes about as long as the first copy did.
         Each receiver then maps and unmaps the page in a ninth of the time.
         """
-        failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, _MADV_COLLAPSE)
+        failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, MADV_COLLAPSE)
         # EAGAIN means that only this page has failed, so further pages are still worth trying.
         return not failed or ctypes.get_errno() == errno.EAGAIN
 
@@ -280,10 +280,11 @@ def _map_aligned_to_huge_page(fd: int, size: int, flags: int) -> int:
     A segment that may lie in huge pages is mapped at the start of one. Otherwise the kernel would
     map it in small pages.
     """
-    if not size or size % HUGE_PAGE_BYTES:
+    if size < HUGE_PAGE_BYTES:
         return _call_mmap(None, size, _PROT_READ_WRITE, flags, fd)
 
     # Reserve one huge page more than is needed, and map the segment at the boundary within that.
+    size += -size % mmap.PAGESIZE
     reserved_size = size + HUGE_PAGE_BYTES
     reserved_address = _call_mmap(None, reserved_size, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1)
     padding = -reserved_address % HUGE_PAGE_BYTES

@@ -57,6 +57,19 @@ _SLOW_IMPORTS = (
         r"\b(transformers|trl)[\w.]*( import (\([^)]*|.*))?Trainer\b",
         needs_transformers=True,
     ),
+    # Preload what Lightning imports through torchmetrics, since both read the rank at their own
+    # import. Matplotlib stays out: each fork would delete its temporary cache folder at its exit.
+    _SlowImport(
+        (
+            "torch._dynamo",
+            "scipy.signal",
+            "torchvision",
+            "transformers.models.auto.modeling_auto",
+            "transformers.models.auto.tokenization_auto",
+        ),
+        r"\b(import|from) (pytorch_)?lightning\b",
+        needs_transformers=False,
+    ),
 )
 
 
@@ -82,15 +95,19 @@ def choose_preload(role: RoleSpec, scan: ProgramScan | None) -> tuple[str, ...]:
         may_preload_torch = (names_torch or runtime_needs_torch) and not may_set_variable
         return ("torch",) if may_preload_torch else ()
 
-    if scan.may_set_variable_before_torch or not (scan.imports_torch or runtime_needs_torch):
+    # Judge the safety by all code, and the need only by the code that the program refers to. An
+    # overlooked call then costs time, and changes no result.
+    _, _, entry_name = role.entry.target.partition(":")
+    used = scan.leave_out_unused_functions(entry_name)
+    if scan.may_set_variable_before_torch or not (used.imports_torch or runtime_needs_torch):
         return ()
     if scan.may_prepare_imports:
         return ("torch",)
 
     modules = ["torch"]
     for slow in _SLOW_IMPORTS:
-        is_named = any(re.search(slow.use_pattern, text) for text in scan.texts)
-        if is_named and (scan.imports_transformers or not slow.needs_transformers):
+        is_named = any(re.search(slow.use_pattern, text) for text in used.texts)
+        if is_named and (used.imports_transformers or not slow.needs_transformers):
             modules += [name for name in slow.modules if _is_installed(name)]
     return tuple(dict.fromkeys(modules))
 

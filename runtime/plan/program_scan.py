@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -82,6 +83,10 @@ _STATEMENT_PATTERN = (
 )
 _DEFINITION_PATTERN = r"(?m)^(?:async def|def|class|if __name__) .*(?:\n(?:[ \t)].*)?$)*"
 """This matches a block whose code does not run when its module is imported."""
+_FUNCTION_PATTERN = (
+    r"(?m)^(?P<decorators>@.*(?:\n[ \t)].*)*\n)*(?:async )?def (?P<name>\w+).*(?:\n(?:[ \t)].*)?$)*"
+)
+"""This matches a function at the top level of its module."""
 _DOTENV_VARIABLE_PATTERN = r"(?m)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*="
 _STRING_OR_COMMENT_PATTERN = (
     r'"""[\s\S]*?"""|'
@@ -136,7 +141,9 @@ def _has_dotenv_for_libraries(folder: str) -> bool:
 class ProgramScan:
     """What a program's own files do, read in the order in which they run."""
 
-    def __init__(self, sources: EntrySources) -> None:
+    def __init__(self, sources: EntrySources, skipped_functions: Collection[str] = ()) -> None:
+        self._sources = sources
+        self._skipped_functions = skipped_functions
         self._folder = sources.folder
         self._project_folders = [sources.folder, *sources.python_path]
         self._python_path = sources.python_path
@@ -164,8 +171,32 @@ class ProgramScan:
             self._seen_files.add(file)
             self._read_file(file, is_certain=is_certain)
 
+    def leave_out_unused_functions(self, entry_name: str) -> ProgramScan:
+        """Return the scan without the functions that import something and that nothing names.
+
+        The entry `entry_name` counts as used, and so does a function with a decorator.
+        """
+        code = "\n".join(self.texts)
+        importing_functions = [
+            function["name"]
+            for function in re.finditer(_FUNCTION_PATTERN, code)
+            if not function["decorators"] and "import" in function[0]
+        ]
+        if not importing_functions:
+            return self
+        mentions = Counter(re.findall(r"\w+", f"{entry_name} {code}"))
+        unused_functions = [name for name in importing_functions if mentions[name] == 1]
+        if not unused_functions:
+            return self
+        scan = ProgramScan(self._sources, unused_functions)
+        scan.read_files(self._sources.files, is_certain=True)
+        return scan
+
     def _read_file(self, file: str, *, is_certain: bool) -> None:
         text = _read_code(file)
+        for function in re.finditer(_FUNCTION_PATTERN, text):
+            if function["name"] in self._skipped_functions:
+                text = text.replace(function[0], "")
         self.texts.append(text)
         if re.search(_PREPARES_IMPORTS_PATTERN, text):
             self.may_prepare_imports = True

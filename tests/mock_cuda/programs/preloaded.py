@@ -5,12 +5,15 @@ import sys
 
 preloaded = set(sys.modules)
 
+import lightning  # noqa: E402
 import torch  # noqa: E402
 from datasets.fingerprint import generate_random_fingerprint  # noqa: E402
 from sympy.core.random import random  # noqa: E402
 from transformers import Trainer  # noqa: E402, F401
 
 assert {"torch._dynamo", "transformers.modeling_utils", "transformers.trainer"} <= preloaded
+assert "transformers.models.auto.tokenization_auto" in preloaded
+assert lightning.pytorch.utilities.rank_zero_only.rank == int(os.environ.get("RANK", "0"))
 assert not torch.cuda.is_initialized()
 assert "JE_ARROW_MALLOC_CONF" not in os.environ
 

@@ -18,7 +18,13 @@ def job(**entries):
     [
         ("t.py", {"t.py": "import os, torch.nn as nn"}, True),
         ("t.py", {"t.py": "\ufeffimport os; import torch\r\n"}, True),
-        ("t.py", {"t.py": "def f():\n    from transformers import (\n  x)"}, True),
+        ("t.py", {"t.py": "def f():\n    from transformers import (\n  x)\nf()"}, True),
+        ("t.py", {"t.py": "from u import g", "u.py": "def f():\n    import torch\ng = 1"}, False),
+        ("t.py", {"t.py": "def f(\n):\n\n    import u", "u.py": "import torch"}, False),
+        ("t.py", {"t.py": "@command(\n    a,\n)\ndef f():\n    import torch"}, True),
+        ("t.py", {"t.py": "class A:\n    def f():\n        import torch"}, True),
+        ("t:f", {"t.py": "async def f():\n    import torch"}, True),
+        ("t.py", {"t.py": "def f():\n    import a\n    load_dotenv()\nimport torch"}, False),
         ("s/t.py", {"s/t.py": "import model", "s/model.py": "import torch"}, True),
         ("p.a:f", {"p/a.py": "from . import b", "p/b.py": "from torch import nn"}, True),
         ("-m p", {"p/__main__.py": "from p.q.b import *", "p/q/b.py": "import torch"}, True),
@@ -71,6 +77,7 @@ USES_MODEL = "from transformers import AutoModel"
         (f"{USES_MODEL}\nos.environ.setdefault(\n    'WANDB_PROJECT', 'p')", MODELS),
         (f"{USES_MODEL}\ntorch.backends.cudnn.benchmark = True\nos.environ['HF_HOME']", MODELS),
         (f"import datasets, matplotlib, numpy, vllm\n{USES_MODEL}", MODELS),
+        (f"import torch\ndef unused():\n    {USES_MODEL}", ("torch",)),
     ],
 )
 def test_slow_modules_are_preloaded_where_the_source_shows_their_use(
@@ -85,6 +92,15 @@ def test_slow_modules_are_preloaded_where_the_source_shows_their_use(
     files = {"t.py": source, "model.py": USES_MODEL, "datasets/train.jsonl": ""}
     write_files(tmp_path, files)
     assert choose_preload(tmp_path) == preload
+
+
+@pytest.mark.parametrize("line", ["import lightning as L", "from pytorch_lightning import Trainer"])
+def test_the_libraries_below_lightning_are_preloaded_without_it(tmp_path, monkeypatch, line):
+    write_files(tmp_path, {"job/t.py": line, "site-packages/torchvision/__init__.py": ""})
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    preload = choose_preload(tmp_path / "job")
+    assert {*COMPILER, "torchvision"} <= set(preload)
+    assert not [name for name in preload if "lightning" in name or "torchmetrics" in name]
 
 
 @pytest.mark.parametrize(

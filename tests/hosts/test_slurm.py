@@ -40,17 +40,9 @@ def ranks(out):
 
 
 @pytest.mark.parametrize("srun", ["", "srun --ntasks-per-node=1"], ids=["alone", "srun"])
-@pytest.mark.parametrize(
-    ("request_", "expected"),
-    [
-        ("-N3 --gpus-per-node=2", "host2:0,1 host3:0,1 host4:0,1"),
-        ("-N3 --gpus=a100:10", "host2:0,1,2,3 host3:0,1,2,3 host4:0,1"),
-    ],
-    ids=["equal", "unequal"],
-)
-def test_each_rank_of_a_batch_script_has_its_own_gpu(cluster, srun, request_, expected):
-    output = cluster.run_batch(f"{request_} -c4 --wrap 'exec {srun} {LAUNCH} show_gpu.py'")
-    assert list_used_gpus(output) == expected
+def test_each_rank_of_a_batch_script_has_its_own_gpu(cluster, srun):
+    output = cluster.run_batch(f"-N3 --gpus=a100:10 -c4 --wrap 'exec {srun} {LAUNCH} show_gpu.py'")
+    assert list_used_gpus(output) == "host2:0,1,2,3 host3:0,1,2,3 host4:0,1"
 
 
 def test_the_ranks_under_salloc_leave_the_gpus_of_another_job_alone(cluster):

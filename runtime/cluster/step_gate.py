@@ -133,8 +133,8 @@ class StepGate:
                 self._refuse_collectives_in_rescue(call)
                 return result
             except BaseException:
-                # Hold only the calls that come after this one. It may have overtaken earlier sync
-                # calls, and the other ranks may be waiting for those to run here.
+                # Hold only the calls that come after this one. Earlier async calls may still
+                # wait for their arguments, and the other ranks may be waiting for those calls.
                 self._note_step_failure(ticket, holds_above=ticket.number)
                 raise
             finally:

@@ -49,6 +49,11 @@ def test_the_forms_of_a_call(run):
     run("""
     decorated = lambda run: lambda method: functools.wraps(method)(lambda self: run(method(self)))
     class Tied(W):
+        def set_weights(self, weights):
+            time.sleep(0.2)
+            self.weights = weights
+        async def generate(self):
+            return self.weights
         @decorated(lambda coroutine: coroutine)
         async def passed_on(self):
             return self.rank
@@ -65,6 +70,12 @@ def test_the_forms_of_a_call(run):
         sharding_annotations=NamedSharding([[0, 1], [2, 3]], ["dp", "tp"]),
         bundle_indices_list=[(0, [0, 1]), (1, [0, 1])],
     )
+    answers = []
+    for weights in ("old", "new"):
+        g.run_rank_0_async("set_weights", weights)
+        g.run_rank_0_async("generate").cancel()
+        answers.append(g.run_rank_0_async("generate"))
+    assert answers[0].result() in ("old", "new") and answers[1].result() == "new"
     single, multiple, sharded = (
         g.run_all_workers_single_data,
         g.run_all_workers_multiple_data,

@@ -1,8 +1,8 @@
 """Cut the sequences in a micro-batch of dynamic batching, and leave its other columns whole.
 
 Unless the program lists the sequences, a column counts as one if it is as wide as the token ids.
-Other data may have that width too. Integers show that by what lies behind the cut, and floats, such
-as a sound or an embedding, by keeping their width in a batch whose tokens have another one.
+Other data, such as a sound or an embedding, may have that width too. So only padding is cut from a
+column that is not listed, and a column stays whole if it has kept its width beside other tokens.
 """
 
 from __future__ import annotations
@@ -36,8 +36,6 @@ _SizedColumn = tuple[Any, ...]
 """The kind of a batch, the path of a column in it, and that column's width."""
 _fixed_columns: set[_SizedColumn] = set()
 """The columns that have had their width beside tokens of another width."""
-_cut_float_columns: set[_SizedColumn] = set()
-"""The columns that were cut by their width alone."""
 
 
 class SequenceCutter:
@@ -63,8 +61,8 @@ class SequenceCutter:
         if not has_width or self._dim != 1 or length >= self._width or not len(mask):
             return
         # Look behind the cut first, so that the rest is not read if the padding is on the right.
-        # Of integers, `cut` checks all that lies there, so their last position is enough.
-        is_checked_by_cut = self._listed is None and _has_integers(mask)
+        # Without a list, `cut` checks all that lies there, so the last position is enough.
+        is_checked_by_cut = self._listed is None and _has_numbers(mask)
         tail = mask[:, -1] if is_checked_by_cut else mask[:, length:]
         if tail.max() <= 0:
             return
@@ -101,38 +99,31 @@ class SequenceCutter:
 
         sized_column = (self._batch_kind, path, value.shape[self._dim])
         if not has_width:
-            if sized_column in _cut_float_columns:
-                raise MisuseError(
-                    f"dynamic batching has cut {_format_path(path)!r} in an earlier batch, where "
-                    f"it was as wide as {self._input_key!r}. It keeps that width beside other "
-                    f"tokens, so it has no value for each token: {self._advise_listing()}"
-                )
             _fixed_columns.add(sized_column)
         if sized_column in _fixed_columns:
             return value
-        if length < self._width and not _has_integers(value):
-            _cut_float_columns.add(sized_column)
         self._refuse_to_cut_off_values(path, value, length)
         return truncate(value, self._dim, length)
 
     def _refuse_to_cut_off_values(self, path: tuple[Any, ...], value: Any, length: int) -> None:
-        """Raise `MisuseError` if `value` has integers behind `length` that are not padding."""
+        """Raise `MisuseError` if `value` has numbers behind `length` that are not padding."""
         if is_tensordict(value):
             for key, entry in split_into_columns(value).items():
                 self._refuse_to_cut_off_values((*path, key), entry, length)
             return
-        if self._dim == 0 or length >= self._width or not _has_integers(value):
+        if self._dim == 0 or length >= self._width or not _has_numbers(value):
             return
         tail = self._take_tail(value, length)
         # Try a single pad value first, which is both the usual case and the fastest comparison.
-        if 0 in tail.shape or (tail == tail[0, 0]).all():
+        if 0 in tail.shape or _are_equal(tail, tail[0, 0]):
             return
-        if (tail == tail[:, :1]).all() or self._is_tail_of_all_rows(path, tail, length):
+        if _are_equal(tail, tail[:, :1]) or self._is_tail_of_all_rows(path, tail, length):
             return
         raise MisuseError(
             f"dynamic batching cuts these rows to {length} positions, but {_format_path(path)!r} "
             "has more than padding behind those. If it is padded on the left, pad on the right. "
-            f"Otherwise {self._advise_listing()}"
+            "Otherwise list the columns to cut in dynamic_batching_args, as in "
+            f"'sequence_keys': [{self._input_key!r}, 'attention_mask']. The others stay whole"
         )
 
     def _is_tail_of_all_rows(self, path: tuple[Any, ...], tail: Any, length: int) -> bool:
@@ -144,30 +135,33 @@ class SequenceCutter:
         if len(column) == 1:
             return bool(tail.flatten().tolist() == list(range(length, self._width)))
         outer_rows = (column[:1], column[-1:])
-        return all((tail == self._take_tail(row, length)).all() for row in outer_rows)
+        return all(_are_equal(tail, self._take_tail(row, length)) for row in outer_rows)
 
     def _take_tail(self, value: Any, length: int) -> Any:
         """Return a view of what lies behind the cut, with the sequence as dimension 1."""
         # Compare with numpy where possible, which takes a fraction of torch's time on one core.
-        if type(value) is torch.Tensor and value.is_cpu:
+        # Floats stay in torch, since they may need gradients, and numpy has no bfloat16.
+        is_plain = type(value) is torch.Tensor and value.is_cpu
+        if is_plain and not (value.is_floating_point() or value.is_complex()):
             value = value.numpy()
         return value.swapaxes(1, self._dim)[:, length:]
-
-    def _advise_listing(self) -> str:
-        return (
-            "list the columns to cut in dynamic_batching_args, as in "
-            f"'sequence_keys': [{self._input_key!r}, 'attention_mask']. The others stay whole"
-        )
 
 
 def _format_path(path: tuple[Any, ...]) -> str:
     return ".".join(map(str, path))
 
 
-def _has_integers(value: Any) -> bool:
-    """Return whether `value` is a dense tensor or an array of integers or booleans."""
+def _are_equal(values: Any, others: Any) -> bool:
+    """Return whether all `values` equal `others`. NaN equals NaN, since it serves as padding."""
+    is_equal = values == others
+    if is_equal.all():
+        return True
+    is_nan_in_both = (values != values) & (others != others)  # noqa: PLR0124 - a test for NaN
+    return bool((is_equal | is_nan_in_both).all())
+
+
+def _has_numbers(value: Any) -> bool:
+    """Return whether `value` is a dense tensor or an array of numbers or booleans."""
     if isinstance(value, np.ndarray):
-        return value.dtype.kind in "biu"
-    if not isinstance(value, torch.Tensor) or value.layout != torch.strided or value.is_meta:
-        return False
-    return not (value.is_floating_point() or value.is_complex())
+        return value.dtype.kind in "biufc"
+    return isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_meta

@@ -11,7 +11,6 @@ from runtime.cluster import sequences
 @pytest.fixture(autouse=True)
 def _forget_earlier_batches():
     sequences._fixed_columns.clear()
-    sequences._cut_float_columns.clear()
 
 
 def cut(width, input_key="ids", **columns):
@@ -37,20 +36,24 @@ def test_patches_that_are_the_sequences_are_cut():
 
 def test_a_column_of_a_fixed_width_stays_whole_where_the_tokens_have_that_width():
     for width in (7, 8, 9, 8):
-        micro_batch = cut(width, frames=torch.rand(2, 8), logprobs=torch.rand(2, width))
+        micro_batch = cut(width, frames=torch.rand(2, 8), logprobs=torch.ones(2, width))
         assert micro_batch["frames"].shape == (1, 8)
         assert micro_batch["logprobs"].shape == (1, 2)
 
 
-def test_a_column_that_was_cut_is_refused_once_its_width_turns_out_to_be_fixed():
-    cut(8, frames=torch.rand(2, 8))
-    with pytest.raises(MisuseError, match=r"has cut 'frames' in an earlier batch.*sequence_keys"):
-        cut(9, frames=torch.rand(2, 8))
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_only_padding_is_cut_from_floats(dtype):
+    values = torch.arange(16, dtype=dtype).reshape(2, 8)
+    with pytest.raises(MisuseError, match=r"'frames' has more than padding.*sequence_keys"):
+        cut(8, frames=values)
+    for padding in (0, -torch.inf, torch.nan):
+        values[0, 2:] = padding
+        assert cut(8, logprobs=values.clone().requires_grad_())["logprobs"].tolist() == [[0, 1]]
 
 
 def test_a_name_may_stand_for_a_value_of_each_token_and_then_of_each_row():
     for _ in range(2):
-        assert cut(8, advantages=torch.rand(2, 8))["advantages"].shape == (1, 2)
+        assert cut(8, advantages=torch.rand(2, 1).expand(2, 8))["advantages"].shape == (1, 2)
         assert cut(8, advantages=torch.rand(2, 1))["advantages"].shape == (1, 1)
 
 
@@ -59,7 +62,7 @@ def test_a_list_of_rows_stays_whole():
 
 
 def test_features_of_tokens_are_cut_quietly_under_any_name(caplog):
-    assert cut(8, image_embeds=torch.rand(2, 8, 3))["image_embeds"].shape == (1, 2, 3)
+    assert cut(8, image_embeds=torch.ones(2, 8, 3))["image_embeds"].shape == (1, 2, 3)
     assert not caplog.text
 
 

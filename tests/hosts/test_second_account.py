@@ -25,6 +25,7 @@ DASHBOARD = ("http with a token", "loopback")  # It demands the token.
 LOCAL_STORE = ("store", "loopback")  # Our records in it are signed. Those of gloo are torch's.
 SIGNED_STORE = ("store", "everywhere")  # Our records in it are signed.
 GROUP_STORE = ("store", "network")  # It has only gloo's addresses, and is as open as gloo.
+LOCAL_GLOO = ("", "loopback")  # No other host can join the job.
 GLOO = ("", "network")  # It is torch's own, and open.
 
 OTHER_LAUNCHERS = ("salloc", "srun", "mpirun", "orted", "pt_elastic")
@@ -83,7 +84,7 @@ WAYS = {
     "mpirun on one host": (f"{MPIRUN} python rank.py", 2, {LOCAL_STORE}),
     "mpirun": (f"{MPIRUN} -H host1,host2 {sys.executable} rank.py", 2, {CURVE, SIGNED_STORE}),
     "torchrun": ("python -m torch.distributed.run --standalone rank.py", 1, set()),
-    "worker group": ("python group.py 2", 1, {LOCAL_STORE, GLOO}),
+    "worker group": ("python group.py 2", 1, {LOCAL_STORE, LOCAL_GLOO}),
     "worker group on nodes": ("salloc -N 2 python group.py 1 1", 1, {CURVE, GROUP_STORE, GLOO}),
 }
 

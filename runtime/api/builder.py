@@ -20,7 +20,7 @@ from runtime.job import Entry, JobSpec, convert_role_to_table
 from runtime.job_toml import UNKNOWN_ENTRY, parse_job_table
 from runtime.launcher.facts import gather_facts
 from runtime.launcher.prepare import build_job
-from runtime.plan import shipping, unused
+from runtime.plan import shipping
 from runtime.plan.plan import Host
 
 Runnable = str | os.PathLike[str] | Callable[..., Any]
@@ -104,7 +104,6 @@ class JobBuilder:
         table["collocation"] = table["collocation"] + self._expand_collocations_of_all()
         table["roles"] = {name: self._build_role_table(name, problems) for name in self._roles}
         job = parse_job_table(table, problems)
-        unused.refuse_unenforced_resources(job)
         return replace(job, config=config)
 
     # -- the job ------------------------------------------------------------------------------
@@ -263,7 +262,8 @@ class JobBuilder:
         """Say what each worker needs. `accelerator` counts GPUs, and may be a fraction.
 
         Without `accelerator`, a role that is not collocated sees every GPU of its host.
-        Nothing else is reserved, so `cpu`, `memory` and `disk` are refused.
+        `cpu`, `memory`, `disk` and `extra` are accepted, as in DLRover, but reserve nothing. To
+        limit a worker's memory, use `memory_limit`.
         """
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 

@@ -5,26 +5,10 @@ from __future__ import annotations
 import logging
 
 from runtime.base.logs import warn_once
-from runtime.errors import ConfigError
 from runtime.job import JobSpec
 from runtime.job.restarts import resolve_restart
 
 log = logging.getLogger(__name__)
-
-_UNENFORCED_RESOURCES = ("cpu", "memory", "disk", "extra")
-"""The resources that nothing reserves or limits. Stored jobs may still have them."""
-
-
-def refuse_unenforced_resources(job: JobSpec) -> None:
-    """Raise `ConfigError` if a role asks for resources that are neither reserved nor limited."""
-    for role in job.roles.values():
-        asked = [kind for kind in _UNENFORCED_RESOURCES if getattr(role.resource, kind)]
-        if asked:
-            raise ConfigError(
-                f"roles.{role.name}.resource: remove {', '.join(asked)}, since nothing but "
-                "`accelerator` is reserved. Place workers with `per_group`, and limit their "
-                "memory with `memory_limit`"
-            )
 
 
 def warn_of_hang_action(job: JobSpec, on_hang: str) -> None:

@@ -1,10 +1,9 @@
-"""Settings that promise something and have no effect are refused or warned of; labels are not."""
+"""Settings that promise something and have no effect are warned of; labels are not."""
 
 import pytest
 
 from runtime.api.builder import JobBuilder
 from runtime.base.logs import warn_once
-from runtime.errors import ConfigError
 from runtime.plan.unused import warn_of_hang_action
 
 
@@ -13,11 +12,11 @@ def forget_earlier_warnings():
     warn_once.cache_clear()
 
 
-def test_resources_that_are_not_reserved_are_refused():
-    builder = JobBuilder().dl_type("RL").run("m:f").resource(accelerator=1)
-    builder.build()
-    with pytest.raises(ConfigError, match="remove cpu, memory, since"):
-        builder.resource(cpu=2, memory=64).build()
+def test_the_resources_of_dlrover_are_accepted_quietly(caplog):
+    job = JobBuilder().dl_type("RL").run("m:f").resource(cpu=2, memory=64).build()
+    [role] = job.roles.values()
+    assert (role.resource.cpu, role.resource.memory) == (2, 64)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(

@@ -268,7 +268,7 @@ evaluations = []
 class Rollout:
     @runtime.rpc
     def generate(self, prompt):
-        return dict(reward=prompt)
+        return dict(reward=prompt, version=7) if prompt != 1 else None
 
 {evaluator}
 
@@ -291,4 +291,5 @@ def test_the_evaluator_of_rollouts_survives_a_kill(write, shell):
     write("job.toml", TRAINER_ROLE + evaluator + rollout)
     output = shell("peer-runtime launch --job job.toml")
     assert "SIGKILL" in output
-    assert_printed("[evaluator 0] 1 1.5\n[evaluator 0] 2 1.5", output)
+    for step in (1, 2):
+        assert f"after step {step}: reward 1.25 with versions [7], 1 missing" in output

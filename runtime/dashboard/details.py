@@ -37,7 +37,7 @@ def build_stacks(look: JobLook, job_id: str) -> dict[str, Any]:
 
 
 def build_recorded_stacks(verdict: Verdict, worker: str) -> dict[str, Any]:
-    """Return `stack.json` for a job that has ended, from the frames that its verdict has kept."""
+    """Return `stack.json` from the frames that the last verdict on a job has kept."""
     frames: list[StackFrame] = []
     for wait in verdict.waits:
         if wait.worker == worker and wait.frame is not None:
@@ -46,10 +46,10 @@ def build_recorded_stacks(verdict: Verdict, worker: str) -> dict[str, Any]:
         if culprit.worker == worker and culprit.frames:
             frames = list(culprit.frames)
     if not frames:
-        note = "The job has ended, and no stack of this worker was recorded."
+        note = "No stack of this worker was recorded."
         return {"is_live": False, "stacks": [], "notes": [note]}
     stack = {"title": "as recorded in the verdict", "frames": frames, "is_open": True}
-    return {"is_live": False, "stacks": [stack], "notes": ["The job has ended."]}
+    return {"is_live": False, "stacks": [stack], "notes": []}
 
 
 def _describe_stacks(stacks: Sequence[ThreadStack], title_prefix: str) -> list[dict[str, Any]]:

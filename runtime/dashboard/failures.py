@@ -103,6 +103,6 @@ class ErrorReader:
             return {"text": sanitize(traceback), "note": ""}
         if error is None:
             return {"text": "", "note": "The files of this attempt were not found."}
-        note = "It has raised no exception. Its standard error "
+        note = "The worker's standard error "
         note += "ends with these lines." if error.text else "is empty."
         return {"text": sanitize(error.text), "note": note}

@@ -67,12 +67,14 @@ def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
 def rebuild_roles(
     job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent], curves: Sequence[Curve]
 ) -> dict[str, list[WorkerStatus]]:
-    """Return the last status of each worker of a job that is over, by role."""
+    """Return the last status of each worker of a job that does not answer, by role."""
+    state_by_kind = _STATE_BY_KIND | ({"start": "unknown"} if end.stage == "unknown" else {})
     # Start from the job's record, and apply the job's outcome after the events. Unlike the events,
     # the record and the outcome also cover the hosts whose files cannot be read.
     workers = {
         format_actor_name(role, rank): _make_ended_worker(role, rank, host.name)._replace(
-            restart_count=host.since.get(format_actor_name(role, rank), 0)
+            state=state_by_kind["start"],
+            restart_count=host.since.get(format_actor_name(role, rank), 0),
         )
         for host in job.hosts
         for role, rank in host.ranks
@@ -82,7 +84,7 @@ def rebuild_roles(
         if event.kind in _STATE_BY_KIND:
             rank = parse_actor_name(event.worker).rank
             workers[event.worker] = _make_ended_worker(event.role, rank, event.host)._replace(
-                state=_STATE_BY_KIND[event.kind],
+                state=state_by_kind[event.kind],
                 exit_code=event.exit_code,
                 restart_count=event.incarnation or 0,
                 step=event.step,

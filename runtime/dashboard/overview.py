@@ -104,6 +104,7 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
         "culprits": snapshot.verdict.culprits,
         "workers": workers,
         "usage": usage.build_table(),
+        "usage_workers": [[each.name for each in row] for row in usage.group_workers()],
         "highlights": list_highlights(status),
         "ending": snapshot.ending,
         "waits": _group_waits(waits),
@@ -117,7 +118,12 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     verdict = snapshot.verdict
     title = status.stage.capitalize()
     tone = _TONE_BY_STAGE.get(status.stage, "plain")
-    if verdict.verdict != "none" and status.stage != "finished":
+    in_phases = {worker.name for worker in snapshot.workers if worker.phase}
+    culprits = {culprit.worker for culprit in verdict.culprits}
+    # A phase that has outlasted its timeout is not excused here, since its verdict is "hang".
+    if verdict.verdict in ("stall", "busy") and culprits and culprits <= in_phases:
+        title, tone = "In a phase", "good"
+    elif verdict.verdict != "none" and status.stage not in ("finished", "lost", "unknown"):
         title, tone = _TITLE_AND_TONE_BY_VERDICT[verdict.verdict]
         if snapshot.has_ended and verdict.verdict != "failed":
             title = f"Ended: {verdict.verdict}"
@@ -129,11 +135,13 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     first_culprits = verdict.culprits[:1]
     notes = [f"{each.worker} is inside {each.inside}" for each in first_culprits if each.inside]
     notes += verdict.notes
-    for worker in verdict.also_standing[:_MAX_STANDING_NOTES]:
+    also_standing = [each for each in verdict.also_standing if each.worker not in in_phases]
+    for worker in also_standing[:_MAX_STANDING_NOTES]:
         notes.append(f"{worker.worker} has stalled too ({describe_state(worker)})")
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
     notes += [note for note in slow_rank_notes if note != verdict.summary]
-    if status.reason and status.reason not in notes and not snapshot.has_ended:
+    is_reason_shown = any(status.reason in text for text in (verdict.summary, *notes))
+    if status.reason and not is_reason_shown and not snapshot.has_ended:
         notes.append(status.reason)
     notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]
     notes += snapshot.problems
@@ -180,8 +188,10 @@ def _choose_conditions(snapshot: JobSnapshot, waits: Sequence[WorkerWait]) -> di
     for name, finding in findings.items():
         if conditions.get(name) == "running":
             conditions[name] = finding
+    condition = _CULPRIT_CONDITION_BY_VERDICT.get(verdict.verdict, "culprit")
     for culprit in verdict.culprits:
-        conditions[culprit.worker] = _CULPRIT_CONDITION_BY_VERDICT.get(verdict.verdict, "culprit")
+        if condition not in ("standing", "busy") or conditions.get(culprit.worker) != "phase":
+            conditions[culprit.worker] = condition
     return conditions
 
 
@@ -191,9 +201,11 @@ def _describe_process(worker: WorkerStatus, silent_hosts: Collection[str]) -> st
         return "failed"
     if worker.state == "exited":
         return "ended"
-    if worker.host in silent_hosts:
+    if worker.state == "unknown" or worker.host in silent_hosts:
         return "unknown"
-    return "running" if worker.state == "running" else "starting"
+    if worker.state != "running":
+        return "starting"
+    return "phase" if worker.phase else "running"
 
 
 def _group_waits(waits: Sequence[WorkerWait]) -> list[dict[str, Any]]:
@@ -203,8 +215,8 @@ def _group_waits(waits: Sequence[WorkerWait]) -> list[dict[str, Any]]:
         groups[wait.what, wait.detail, frozenset(wait.on), wait.frame].append(wait)
     return [
         {
-            "waiters": _describe_names({wait.worker for wait in group}),
-            "on": _describe_names(group[0].on),
+            "waiters": describe_names({wait.worker for wait in group}),
+            "on": describe_names(group[0].on),
             "what": f"{group[0].what} {group[0].detail}".rstrip(),
             "frame": group[0].frame,
             "seconds": max(wait.seconds for wait in group),
@@ -219,10 +231,11 @@ def _describe_queue(queue: QueueLevel) -> dict[str, Any]:
         "size": queue.size,
         "capacity": queue.capacity,
         "drops": queue.describe_drops(),
-        "producers": _describe_names(queue.producers),
-        "consumers": _describe_names(queue.consumers),
+        "producers": describe_names(queue.producers),
+        "consumers": describe_names(queue.consumers),
     }
 
 
-def _describe_names(names: Collection[str]) -> dict[str, Any]:
+def describe_names(names: Collection[str]) -> dict[str, Any]:
+    """Return the folded names of some workers and their count. The page links a single one."""
     return {"text": fold_names(names, _MAX_NAME_RANGES), "count": len(names)}

@@ -22,7 +22,6 @@ from runtime.status import screens
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.explaining import explain_end
 from runtime.status.history.history_files import choose_store_interval
-from runtime.status.history.recalling import add_recalled_progress, lacks_progress
 from runtime.status.history.time_shares import describe_times
 from runtime.status.log_windows import Attempt
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob, WorkerStatus
@@ -66,19 +65,20 @@ class JobReader:
         """By a worker's name, the state of its process, and the stacks in that state."""
         self._workers_by_name: dict[str, WorkerStatus] = {}
         self._final_verdict: Verdict | None = None
-        """The verdict on the job once it has ended."""
+        """The verdict on the job, if the last snapshot was rebuilt from its files."""
+        self._is_stage_known = False
 
-    async def read_charts(self) -> CachedAnswer[Any]:
-        """Return the document with the charts."""
+    async def read_charts(self, worker: str | None) -> CachedAnswer[Any]:
+        """Return the document with the charts of one worker, or with None those of all."""
         curves = await self.curves.read()
         if curves.value is None:
             return curves
         delay_s = 0.0
         if self._final_verdict is None:
             delay_s = choose_store_interval(read_wall_clock() - self._job.started)
-        return CachedAnswer(
-            charts.build_charts(curves.value, delay_s), curves.age_s, curves.problem
-        )
+        # Use a thread, since a million points take a second, and the overview must not wait.
+        document = await asyncio.to_thread(charts.build_charts, curves.value, delay_s, worker)
+        return CachedAnswer(document, curves.age_s, curves.problem)
 
     async def read_stack(self, name: str) -> CachedAnswer[Any]:
         """Return the document with one worker's stacks."""
@@ -130,17 +130,19 @@ class JobReader:
     # The job as a whole
 
     async def _fetch_snapshot(self) -> JobSnapshot:
-        state = await job_client.query_state(self._job, with_details=True)
-        if isinstance(state, MissingJob) and state.stage == "unknown":
-            raise RuntimeFault(state.reason)
-        # Reload the job's record. `query_state` has stored in it the hosts that have joined, and
+        state = await job_client.read_job(self._job)
+        if isinstance(state, MissingJob) and state.stage == "unknown" and self._is_stage_known:
+            raise RuntimeFault(state.reason)  # Its last answer stays, and says more than its files.
+        # Reload the job's record. `read_job` has stored in it the hosts that have joined, and
         # the workers that have moved.
         self._job = await load_learned_hosts(self._job)
 
         if isinstance(state, JobStatus):
+            self._final_verdict = None
             snapshot = await self._complete_running_job(state)
         else:
-            snapshot = await self._complete_ended_job(state)
+            snapshot = await self._rebuild_from_files(state)
+        self._is_stage_known = state.stage != "unknown"
         self._workers_by_name = {worker.name: worker for worker in snapshot.workers}
         log_folder = self._job.log_dir if self._job.is_from_log_folder else ""
         return replace(snapshot, time_notes=self._time_notes, log_folder=log_folder)
@@ -162,21 +164,20 @@ class JobReader:
         newest_levels = {(queue.owner, queue.name): queue for queue in levels}
         return JobSnapshot(status, standing_verdict, list(newest_levels.values()), problems)
 
-    async def _complete_ended_job(self, end: EndedJob | MissingJob) -> JobSnapshot:
-        """Rebuild the last state of a job from the files that it has left."""
-        if self._final_verdict is None:
+    async def _rebuild_from_files(self, end: EndedJob | MissingJob) -> JobSnapshot:
+        """Rebuild the last state of a job that has ended, or that cannot be asked."""
+        had_ended = self._final_verdict is not None and self._is_stage_known
+        if end.stage != "unknown" and not had_ended:
             self._errors.final = end.outcome.failures if isinstance(end, EndedJob) else ()
-            for cache in (self.events, self.curves, self._times):
+            for cache in (self.snapshot, self.events, self.curves, self._times):
                 cache.expire()
                 cache.pause_s = _ENDED_JOB_PAUSE_S
         past, job_curves = await asyncio.gather(self.events.read(), self.curves.read())
         events = past.value.events if past.value else []
         curves = job_curves.value.curves if job_curves.value else []
-        if lacks_progress(end):
-            end = add_recalled_progress(end, events, curves, read_wall_clock())
         roles = history.rebuild_roles(self._job, end, events, curves)
         status = screens.build_ended_status(self._job, end)._replace(roles=roles)
-        ending = screens.list_progress_rows(end) + screens.list_launch_rows(status)
+        ending = screens.list_progress_rows(end) + screens.list_launch_rows(self._job)
         self._final_verdict = explain_end(end, events)
         return JobSnapshot(status, self._final_verdict, self._final_verdict.queues, ending=ending)
 

@@ -116,7 +116,7 @@ class Dashboard:
             case "/error.json":
                 return encode_answer(await reader.read_error(query))
             case "/curves.json":
-                return encode_answer(await reader.read_charts())
+                return encode_answer(await reader.read_charts(query.get("worker")))
             case "/stack.json":
                 return encode_answer(await reader.read_stack(query.get("worker", "")))
             case "/log.json":
@@ -127,9 +127,10 @@ class Dashboard:
                 return encode_answer(await reader.read_attempt(logs.fetch_match, query))
             case "/metrics":
                 snapshot = await reader.snapshot.read()
-                # If the job could not be asked, leave out the cached values. Prometheus would store
+                # If the job could not be asked, leave out the old values. Prometheus would store
                 # them as if they were new.
-                current = None if snapshot.problem else snapshot.value
+                is_unknown = snapshot.value is not None and snapshot.value.status.stage == "unknown"
+                current = None if snapshot.problem or is_unknown else snapshot.value
                 body = prometheus.format_metrics(self._job_id, current)
                 return HttpResponse(body, prometheus.CONTENT_TYPE)
         return None

@@ -33,8 +33,8 @@ class UsageDescriber:
         # Report the fullest GPU, since that is the first to run out of memory.
         return {"busy": worker.gpu_percent, "full": max(fills, default=None)}
 
-    def build_table(self) -> list[list[str]]:
-        """Return the titles and a row for each role, without the columns that are empty."""
+    def group_workers(self) -> list[list[WorkerStatus]]:
+        """Return the workers of each row of the table."""
         roles = [
             [worker for worker in workers if worker.state == "running"]
             for workers in self._roles.values()
@@ -45,7 +45,11 @@ class UsageDescriber:
             # largest roles a row each, and merge the rest into the last row.
             groups.sort(key=len, reverse=True)
             groups[_MAX_ROWS - 1 :] = [list(chain.from_iterable(groups[_MAX_ROWS - 1 :]))]
-        rows = [self._build_row(workers) for workers in groups]
+        return groups
+
+    def build_table(self) -> list[list[str]]:
+        """Return the titles and a row for each role, without the columns that are empty."""
+        rows = [self._build_row(workers) for workers in self.group_workers()]
         if not rows:
             return []
         titles = [title for title in rows[0] if any(row[title] for row in rows)]

@@ -241,10 +241,9 @@ def _answer_with_curves(files: history_files.HistoryFiles) -> Payload:
         # An agent whose workers have reported nothing has only an event log.
         return CurvesAnswer(is_found=os.path.exists(files.events))
     try:
-        curves, omitted_count = read_curves(content)
+        return CurvesAnswer(is_found=True, curves=read_curves(content))
     except WireError as error:
         return Problem(f"{files.curves}: {error}")
-    return CurvesAnswer(is_found=True, curves=curves, omitted=omitted_count)
 
 
 def _answer_with_times(files: history_files.HistoryFiles, with_runs: bool) -> Payload:

@@ -15,17 +15,21 @@ from io import FileIO
 from typing import NamedTuple
 
 from runtime.base.messages import Payload
+from runtime.base.text.columns import ESCAPE_SEQUENCE_PATTERN
 from runtime.processes.stdio.lines import BARS_SUFFIX
 
 WINDOW_BYTES = 32 * 1024
 MAX_SEARCH_TEXT_LENGTH = 500
 _SEARCH_BLOCK_BYTES = 256 * 1024
-_SEARCH_BYTES = 64 * _SEARCH_BLOCK_BYTES
+_SEARCH_BYTES = 16 * _SEARCH_BLOCK_BYTES
 """One request searches so much. The reader asks again, and can give up in between."""
+_SEARCH_MARGIN_BYTES = 16 * 1024
+"""A block is read with this much around it, since a match or a colour code may cross its ends."""
 _MAX_CHARACTER_BYTES = 4
 _MAX_ERROR_FILE_BYTES = 8 * 1024 * 1024
 _MAX_LAST_LINES = 20
 _CRASH_HEADLINE = b"Fatal Python error: "
+_TRACEBACK_HEADLINE = b"Traceback (most recent call last):"
 LOG_NAME_PATTERN = r"std(out|err)\.log([.-][0-9]+)?"
 """The names of a worker's logs, and those that they get when they are rotated."""
 
@@ -70,7 +74,7 @@ class ErrorText(Payload):
 
     text: str
     is_traceback: bool
-    """False if there is no traceback, so that `text` has the last lines of standard error."""
+    """False if there is no error file, so that `text` has the last lines of standard error."""
 
 
 def read_ends(folder: str) -> list[LogWindow]:
@@ -141,10 +145,10 @@ def _read_bars(folder: str, name: str) -> bytes:
 def search(folder: str, name: str, text: str, offset: int, *, backwards: bool) -> LogSearchResult:
     """Look for the first `text` that begins at `offset` or later, or for the last one before it.
 
-    Upper and lower case are alike.
+    Only what a terminal would show counts. Upper and lower case are alike, and so are all runs of
+    spaces and tabs.
     """
     pattern = _compile_search(text)
-    overlap = len(text) * _MAX_CHARACTER_BYTES
     with _open_file(folder, name) as file:
         size = os.fstat(file.fileno()).st_size
         offset = min(offset, size)
@@ -153,28 +157,44 @@ def search(folder: str, name: str, text: str, offset: int, *, backwards: bool) -
             end = offset if backwards else min(size, offset + _SEARCH_BLOCK_BYTES)
             if start == end:
                 return LogSearchResult(size)
-            block = os.pread(file.fileno(), end - start + overlap, start).lower()
+            origin = max(0, start - _SEARCH_MARGIN_BYTES)
+            block = os.pread(file.fileno(), end + _SEARCH_MARGIN_BYTES - origin, origin)
             found = None
-            for match in pattern.finditer(block):
-                if match.start() >= end - start:
+            for match in pattern.finditer(_mask_hidden_bytes(block).lower(), start - origin):
+                if origin + match.start() >= end:
                     break
                 found = match
                 if not backwards:
                     break
             if found is not None:
-                return LogSearchResult(size, (start + found.start(), start + found.end()))
+                return LogSearchResult(size, (origin + found.start(), origin + found.end()))
             offset = start if backwards else end
     return LogSearchResult(size, resume_at=offset)
 
 
+def _mask_hidden_bytes(data: bytes) -> bytes:
+    """Overwrite colour codes and redrawn text with ESC bytes, so that all offsets stay."""
+
+    def mask(match: re.Match[bytes]) -> bytes:
+        return b"\x1b" * len(match[0])
+
+    if b"\r" in data:
+        data = re.sub(rb"(?m)^.*\r(?=[^\r\n])", mask, data)
+    return re.sub(ESCAPE_SEQUENCE_PATTERN.encode(), mask, data)
+
+
 def _compile_search(text: str) -> re.Pattern[bytes]:
-    """Return a pattern for bytes to which `lower` was applied, which changes only ASCII."""
-    parts = []
-    for character in text:
+    """Return a pattern for masked bytes to which `lower` was applied, which changes only ASCII."""
+    parts: list[bytes] = []
+    for character in re.sub(r"[ \t]+", " ", text):
+        if character == " ":
+            # Let no match begin with a run, or a long blank would take quadratic time to search.
+            parts.append(rb"[ \t][ \t\x1b]*+" if parts else rb"[ \t]")
+            continue
         cases = {character, character.lower(), character.upper()}
         spellings = {case.encode(errors="replace").lower() for case in cases}
         parts.append(b"(?:%s)" % b"|".join(map(re.escape, sorted(spellings))))
-    return re.compile(b"".join(parts))
+    return re.compile(rb"\x1b*+".join(parts))
 
 
 def read_error(folder: str) -> ErrorText:
@@ -192,9 +212,10 @@ def read_error(folder: str) -> ErrorText:
         output = read_window(folder, "stderr.log", None, None).data
     except FileNotFoundError:
         output = b""
-    crash_start = output.rfind(_CRASH_HEADLINE)
-    # After a crash in native code, `faulthandler` has printed the stacks. Keep all of them, and the
-    # lines above them, which have the library's own message.
+    # Keep the whole of the stacks that `faulthandler` has printed after a crash in native code, or
+    # of a traceback, such as that of a Python below a shell script. Also keep the lines above,
+    # which have the library's own message.
+    crash_start = max(output.rfind(_CRASH_HEADLINE), output.rfind(_TRACEBACK_HEADLINE))
     if crash_start < 0:
         crash_start = len(output)
     stacks = output[crash_start:]

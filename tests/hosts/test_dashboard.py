@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import select
 import socket
 import socketserver
@@ -19,8 +20,10 @@ import pytest
 
 from tests.hosts.test_cli import Away
 from tests.integration.test_cli import STEPS
+from tests.integration.test_status_details import NVIDIA_SMI
 from tests.support.browser import open_browser
 from tests.support.dashboards import find_url_file
+from tests.support.gpus import standin_env
 from tests.support.hosts import OWN_HOME, Hosts, make_heartbeat_env
 
 GET = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(input()).read())"
@@ -77,14 +80,26 @@ def test_the_page_keeps_its_logins_and_says_when_the_job_is_out_of_reach(
 
 
 TRAINING = """
-import os, time, runtime
-print("the first line of rank", os.environ["RANK"])
+import os, time, runtime, torch
+rank = int(os.environ["RANK"])
+loss = torch.tensor(0.25 + rank, device="cuda")
+print("the first line of rank", rank)
 print("a line\\n" * 20_000, flush=True)
 runtime.notify_checkpoint(5, "/data/run")
 for step in range(10_000):
-    runtime.current_worker().report(min(step, 7), loss=0.25)
+    runtime.current_worker().report(min(step, 7), loss=loss.item())
     time.sleep(0.2)
 """
+
+
+def install_nvidia_smi(hosts: Hosts, host: str, folder: Path, percent: int) -> None:
+    """Give a host an `nvidia-smi` that shows one GPU, since the stand-in GPU has none."""
+    folder.mkdir()
+    (folder / "nvidia-smi").write_text(NVIDIA_SMI)
+    (folder / "nvidia-smi").chmod(0o755)
+    (folder / "gpu").write_text(f"0, GPU-aa11, {percent}, 40960, 81920, NVIDIA H100 80GB HBM3\n")
+    (folder / "compute-apps").touch()
+    hosts.mount(host, folder, "/usr/local/sbin")
 
 
 @contextmanager
@@ -126,13 +141,18 @@ def forward_port(hosts: Hosts, port: int) -> Iterator[int]:
 
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("own_homes")
-def test_a_browser_follows_two_hosts_through_a_forwarded_port_and_sees_one_lost(
+def test_a_browser_follows_two_gpu_hosts_through_a_forwarded_port_and_sees_one_lost(
     hosts: Hosts, tmp_path: Path
 ) -> None:
     (tmp_path / "t.py").write_text(TRAINING)
-    env = {"HOME": OWN_HOME, **make_heartbeat_env(6)}
+    install_nvidia_smi(hosts, "host1", tmp_path / "busy", 20)
+    install_nvidia_smi(hosts, "host2", tmp_path / "busier", 97)
+    gpu_env = {**standin_env(1), "CUDA_VISIBLE_DEVICES": "0"}
+    exports = [f"-x{name}={value}" for name, value in gpu_env.items()]
+    path = f"/usr/local/sbin:{os.environ['PATH']}"
+    env = {"HOME": OWN_HOME, "PATH": path, **make_heartbeat_env(6)}
     launch = ("-m", "runtime.launch", "--detach", "--hosts", "host1,host2", "--hang-timeout", "0")
-    hosts.python("host1", *launch, "t.py", env=env, cwd=tmp_path, timeout=120)
+    hosts.python("host1", *launch, *exports, "t.py", env=env, cwd=tmp_path, timeout=120)
     argv = (sys.executable, "-m", "runtime", "dashboard", "--port", "8600")
     server = hosts.popen("host1", *argv, env=env, stdout=subprocess.PIPE)
     with server.stdout:
@@ -144,7 +164,10 @@ def test_a_browser_follows_two_hosts_through_a_forwarded_port_and_sees_one_lost(
         browser.wait_for_text("#job-facts", "2 workers on 2 hosts")
         browser.wait_for_text(".chart-legend", "default-1")
         browser.wait_for_text(".readout", "step 7")
-        browser.click('.square[data-worker="default-1"]')
+        browser.wait_for_text("#usage", "2: 20-97 %, 40.0 of 80.0 GiB\nhighest use: default-1")
+        browser.click('#usage [data-worker="default-1"]')
+        browser.wait_for_text("#details-facts", "GPU use 97 %, GPU memory 50 %")
+        browser.wait_for_text("#worker-curves .chart-legend", "1.25")
         browser.wait_for_text("#log", "a line")
         browser.type("#log input[type=search]", "first line")
         browser.wait_for_text("#log", "the first line of rank 1")

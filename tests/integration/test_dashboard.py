@@ -144,7 +144,7 @@ def check_ended_job(browser: Browser) -> None:
     browser.wait_for_text("#curves", SHOWN_ODD_NAME)
     browser.wait_for_text("#events", "grader-0 has failed")
     browser.click("#verdict .worker-link")
-    browser.wait_for_text("#stack", "The job has ended")
+    browser.wait_for_text("#stack", "recorded")
     browser.wait_for_text("#log", MARKUP)
     assert_all_is_text(browser)
 
@@ -178,6 +178,34 @@ def test_a_hung_job_is_explained_and_can_still_be_read_after_its_end(
         check_ended_job(browser)
 
 
+def check_odd_workers(browser: Browser) -> None:
+    assert "3.4 s..34 s\nhighest: rollout-80" in browser.read("#usage")[0]
+    assert browser.read('.square:not([style*="--delay: 0%"])', "dataset")[0] == {
+        "worker": "rollout-80",
+        "condition": "running",
+    }
+    browser.click('#usage [data-worker="rollout-80"]')
+    browser.wait_for_text("#details-facts", "34 s · the median of its role is 3.4 s")
+    browser.click('.square[data-worker="trainer-10"]')
+    browser.wait_for_text("#worker-curves .chart-legend", "trainer-10")
+    browser.press("ESCAPE")
+
+
+def check_zoom_and_scale(browser: Browser) -> None:
+    """Zoom to a spike that is lower than the loss at the start, and whose worker has no line."""
+    get_texts = browser.record_canvas_texts()
+    browser.drag("#curves .u-over", 100)
+    browser.point_at("#curves .reset-zoom")
+    browser.wait_for_text("#curves .band-legend", "highest trainer-10 2 at step 4560")
+    browser.wait_until(lambda: "2" in get_texts(), "the spike at the top of the axis")
+
+    linear_texts = get_texts()
+    browser.click("#curves .log-scale")
+    browser.wait_until(lambda: get_texts() - linear_texts, "another middle of the axis")
+    browser.click("#curves .reset-zoom")
+    browser.wait_until(lambda: "4560" not in browser.read(".band-legend")[0], "the whole curve")
+
+
 def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) -> None:
     with serve_snapshot(make_large_snapshot()) as url:
         browser.open(url)
@@ -199,12 +227,15 @@ def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) 
         assert browser.read("#details", "hidden") == [True]
         assert browser.get_focused_worker() == "trainer-9"
         browser.press("TAB")
-        assert browser.get_focused_worker() == "trainer-205", "all squares are one stop"
+        assert browser.read("#usage :focus"), "all squares are one stop"
 
         browser.wait_for_text("#loop-metrics", "rollout loop")
         assert "rollouts/play/oldest" not in browser.read("body")[0]
         browser.click("#loop-metrics summary")
         browser.wait_for_text("body", "rollouts/play/oldest")
+
+        check_odd_workers(browser)
+        check_zoom_and_scale(browser)
 
         colours = set()
         for scheme in ("light", "dark"):
@@ -215,3 +246,7 @@ def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) 
         assert browser.list_errors() == []
         with pytest.raises(Exception, match="TrustedHTML"):
             browser.driver.execute_script("document.body.innerHTML = '<b>x</b>'")
+
+    # The server has ended as that of a killed launcher does, without the job's outcome.
+    browser.wait_for_text("#verdict h2", "No answer")
+    assert "running" not in browser.read("#job-facts")[0] + browser.read("#legend")[0]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -12,7 +14,7 @@ import pytest
 
 from tests.integration.test_cli import Terminal
 from tests.integration.test_dashboard import assert_all_is_text, run_dashboard_command
-from tests.support.browser import Browser, open_browser
+from tests.support.browser import Browser, open_browser, request
 from tests.support.dashboards import URL_NOTICE, read_url
 from tests.support.job import Job
 
@@ -92,6 +94,19 @@ def check_failures(browser: Browser, count: int) -> None:
     browser.press("ESCAPE")
 
 
+def check_address(browser: Browser) -> None:
+    """Go back to the log that `check_failures` has closed, reload it, and go on."""
+    browser.driver.back()
+    browser.wait_for_text(STDOUT, "before the crash 0")
+    browser.click("#log-attempt option:nth-child(3)")
+    browser.driver.refresh()
+    browser.wait_for_text(STDOUT, "before the crash 2")
+    browser.driver.back()
+    browser.wait_for_text(STDOUT, "before the crash 0")
+    browser.driver.back()
+    browser.wait_until(lambda: browser.read("#details", "hidden") == [True], "a closed panel")
+
+
 def check_charts(browser: Browser) -> None:
     """Check the legends, and what uPlot writes on its canvases."""
     browser.wait_for_text("#curves .problem", "default-1: NaN at step 2000")
@@ -101,19 +116,10 @@ def check_charts(browser: Browser) -> None:
     assert narrow == ["default-0", "1,234.56", "default-1", "1,234.86"]
     assert norm == ["default-0", "1", "default-1", "NaN"]
 
-    browser.driver.execute_script("""
-        const { fillText } = CanvasRenderingContext2D.prototype;
-        window.labels = [];
-        CanvasRenderingContext2D.prototype.fillText = function (text, ...place) {
-          labels.push(text);
-          fillText.call(this, text, ...place);
-        };
-    """)
+    get_texts = browser.record_canvas_texts()
     browser.set_color_scheme("dark")
     labels = {"epoch 1", "epoch 2", "epoch 3", "58.22", "1.001", "1,234.56", "1,234.86"}
-    browser.wait_until(
-        lambda: labels <= set(browser.driver.execute_script("return labels")), "axes"
-    )
+    browser.wait_until(lambda: labels <= get_texts(), "axes")
     browser.set_color_scheme("light")
 
 
@@ -146,6 +152,8 @@ def check_live_log(browser: Browser, job: Job) -> None:
     browser.click('.square[data-worker="default-1"]')
     browser.wait_for_text(STDOUT, "x" * 5000 + " the rest")
     browser.wait_for_text(STDERR, "bar 20%")
+    browser.type(f"{STDERR} input[type=search]", "BAR 2")
+    browser.wait_for_text(f"{STDERR} mark", "bar 2")
     browser.driver.refresh()
     browser.wait_for_text(f"{STDOUT} .log-state", "following the end")
     check_search(browser)
@@ -200,6 +208,7 @@ def test_a_job_that_fails_tells_its_whole_story(
     job.wait_for_text(URL_NOTICE, timeout=60)
     browser.open(read_url(job.err))
     check_failures(browser, 4)
+    check_address(browser)
     check_charts(browser)
     check_live_log(browser, job)
     assert_all_is_text(browser)
@@ -220,9 +229,24 @@ def test_a_job_that_fails_tells_its_whole_story(
     browser.list_errors()
 
     check_commands(job)
-    with run_dashboard_command(job) as url:
+    with run_dashboard_command(job, Terminal(job).json("status")["log_dir"]) as url:
         browser.open(url)
         browser.wait_for_text("#ending", "default last committed step 1500 in /data/run-7")
         assert "-x API_KEY --hang-timeout" in browser.read("#ending")[0]
         check_failures(browser, 5)
         assert_all_is_text(browser)
+
+
+def test_each_attempt_of_a_python_below_a_shell_script_shows_its_exception(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write("program.py", "raise KeyError('no such column')")
+    script = write("run.sh", f"{sys.executable} program.py\nexit $?\n")
+    job = launch("--max-restarts", "1", "--no-python", "bash", script)
+    assert job.wait() == 1, job.describe()
+    with run_dashboard_command(job) as url:
+        failures = json.loads(request(f"{url}events.json").text)["data"]["failures"]
+    assert [failure["attempt"] for failure in failures] == [0, 1]
+    for failure in failures:
+        assert "has failed: KeyError: 'no such column'" in failure["text"]
+        assert failure["error"]["text"].endswith("KeyError: 'no such column'\n")

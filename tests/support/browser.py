@@ -96,6 +96,26 @@ class Browser:
         element = self.driver.find_element("css selector", selector)
         ActionChains(self.driver).move_to_element(element).perform()
 
+    def drag(self, selector: str, right: int) -> None:
+        """Drag the pointer across the middle of an element, by so many pixels."""
+        from selenium.webdriver import ActionChains
+
+        element = self.driver.find_element("css selector", selector)
+        actions = ActionChains(self.driver).move_to_element_with_offset(element, -right // 2, 0)
+        actions.click_and_hold().move_by_offset(right, 0).release().perform()
+
+    def record_canvas_texts(self) -> Callable[[], set[str]]:
+        """Return a function that gives the texts which canvases have drawn since now."""
+        self.driver.execute_script("""
+            const { fillText } = CanvasRenderingContext2D.prototype;
+            window.labels = [];
+            CanvasRenderingContext2D.prototype.fillText = function (text, ...place) {
+              labels.push(text);
+              fillText.call(this, text, ...place);
+            };
+        """)
+        return lambda: set(self.driver.execute_script("return labels"))
+
     def press(self, *keys: str) -> None:
         """Press keys by selenium's names for them, such as "TAB"."""
         from selenium.webdriver import ActionChains, Keys

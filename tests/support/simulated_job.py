@@ -7,7 +7,7 @@ import random
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from runtime.base.wait_records import QueueLevel
@@ -46,6 +46,7 @@ def make_large_snapshot() -> JobSnapshot:
         for rank in range(size):
             host = f"node-{count // _WORKERS_PER_HOST:02}"
             worker = make_worker(role, rank, host, step=9120, gpu_count=1)
+            worker.step_time_s = 34.0 if worker.name == "rollout-80" else 3.4
             if host != _SILENT_HOST:
                 percent = noise.randint(90, 100) if role == "trainer" else noise.randint(0, 80)
                 used_bytes = noise.randint(55, 70) * _GIB
@@ -99,13 +100,15 @@ def _make_curves() -> JobCurves:
     noise = random.Random(0)
     steps = list(range(0, 9120, 16))
     curves = []
-    for rank in range(4):
+    for rank in range(12):
         losses = [0.4 + 2 * math.exp(-step / 2000) + noise.gauss(0, 0.04) for step in steps]
         norms = [abs(noise.gauss(1, 0.1)) if step < 8800 else math.nan for step in steps]
+        if rank == 10:
+            losses[285] = 2.0
         for metric, values in (("loss", losses), ("grad_norm", norms)):
             curves.append(Curve(f"trainer-{rank}", "trainer", rank, metric, "step", steps, values))
     curves.append(Curve("trainer-0", "trainer", 0, "rollouts/play/oldest", "step", steps, steps))
-    return JobCurves(curves, omitted=760)
+    return JobCurves(curves)
 
 
 @contextmanager
@@ -118,10 +121,12 @@ def serve_snapshot(snapshot: JobSnapshot) -> Iterator[str]:
     documents = {
         "/overview.json": build_overview(snapshot, time.time()),
         "/events.json": history.build_events(starts),
-        "/curves.json": charts.build_charts(_make_curves()),
     }
+    curves = _make_curves()
 
-    def fetch_document(path: str, query: object) -> object:
+    def fetch_document(path: str, query: Mapping[str, str]) -> object:
+        if path == "/curves.json":
+            return encode_answer(CachedAnswer(charts.build_charts(curves, 0, query.get("worker"))))
         return encode_answer(CachedAnswer(documents.get(path)))
 
     with PageServer(0, TOKEN, fetch_document) as server:

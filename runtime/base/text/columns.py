@@ -10,7 +10,7 @@ UNSAFE_CHARACTER_PATTERN = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800
 `str.isprintable` would not do. It also rejects the spaces and joiners of other scripts, and all
 characters that are newer than the running Python.
 """
-_ESCAPE_SEQUENCE_PATTERN = r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-_])"
+ESCAPE_SEQUENCE_PATTERN = r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-_])"
 
 
 def sanitize(text: str) -> str:
@@ -19,7 +19,7 @@ def sanitize(text: str) -> str:
     Surrogates, which stand for the undecodable bytes of a file name, are escaped.
     """
     text = text.encode(errors="backslashreplace").decode()
-    text = re.sub(_ESCAPE_SEQUENCE_PATTERN, "", text)
+    text = re.sub(ESCAPE_SEQUENCE_PATTERN, "", text)
     return re.sub(rf"(?!\n){UNSAFE_CHARACTER_PATTERN}", "\ufffd", text.expandtabs(4))
 
 

@@ -1,12 +1,15 @@
-// Draw the panel of one worker: its state, its stack and its logs.
+// Draw the panel of one worker: its state, its curves, its stack and its logs.
 
 import { fetchDocument } from "./api.js";
-import { byId, makeBox, makeText, renderIfChanged, setText } from "./dom.js";
+import { ChartGroup } from "./curves.js";
+import { byId, makeBox, makeText, renderIfChanged, setText, setTextOrHide } from "./dom.js";
 import { formatBytes, formatCount, formatDuration, formatFrame } from "./format.js";
-import { formatNumber, formatTime, joinFacts } from "./format.js";
+import { formatNumber, formatStepTime, formatTime, joinFacts } from "./format.js";
 import { refreshLogs, selectLogs, updateLogWorker } from "./logs.js";
-import { CONDITIONS, describeGpus, focusSquare, listSquares } from "./workers.js";
+import { CONDITIONS, describeGpus, findMedianStepTime, focusSquare } from "./workers.js";
+import { listSquares } from "./workers.js";
 
+const charts = new ChartGroup("worker-");
 let workersByName = new Map();
 /** The name of the worker whose panel is open, or null. */
 let selectedName = null;
@@ -18,41 +21,58 @@ let lookCount = 0;
 
 /** Open the panel of a worker, with the logs of `attempt`, or else of its last attempt. */
 export function openDetails(name, attempt = null) {
-  selectedName = name;
-  // The address names the worker, so that the panel outlasts a reload.
-  history.replaceState(null, "", `#${new URLSearchParams({ worker: name })}`);
-  byId("details").hidden = false;
-  setText(byId("details-name"), name);
-  byId("details-name").focus();
-  renderSelection();
-  selectLogs(findSelectedWorker(), attempt);
-  refreshStack();
-}
-
-export function reopenDetails() {
-  const name = new URLSearchParams(location.hash.slice(1)).get("worker");
-  if (name !== null) {
-    openDetails(name);
-  }
+  const query = attempt === null ? { worker: name } : { worker: name, attempt };
+  navigate(`#${new URLSearchParams(query)}`);
 }
 
 export function closeDetails() {
-  const square = listSquares().find((candidate) => candidate.dataset.worker === selectedName);
-  selectedName = null;
-  history.replaceState(null, "", location.pathname);
-  selectLogs(null, null);
-  byId("details").hidden = true;
-  renderSelection();
-  if (square !== undefined) {
-    focusSquare(square);
+  navigate("");
+}
+
+export function handleAttemptChoice() {
+  openDetails(selectedName, byId("log-attempt").selectedIndex);
+}
+
+/** Put the panel into the address and the browser's history, so that reload and Back work. */
+function navigate(hash) {
+  if (hash !== location.hash) {
+    history.pushState(null, "", location.pathname + hash);
   }
+  showAddressedPanel();
+}
+
+/** Show the worker and the attempt that the address names, or close the panel if it names none. */
+export function showAddressedPanel() {
+  const query = new URLSearchParams(location.hash.slice(1));
+  const attempt = /^\d{1,5}$/.test(query.get("attempt")) ? Number(query.get("attempt")) : null;
+  const earlierName = selectedName;
+  selectedName = query.get("worker");
+  byId("details").hidden = selectedName === null;
+  renderSelection();
+  selectLogs(selectedName === null ? null : findSelectedWorker(), attempt);
+  if (selectedName === earlierName) {
+    return;
+  }
+
+  charts.clear();
+  if (selectedName === null) {
+    const square = listSquares().find((candidate) => candidate.dataset.worker === earlierName);
+    if (square !== undefined) {
+      focusSquare(square);
+    }
+    return;
+  }
+  setText(byId("details-name"), selectedName);
+  byId("details-name").focus();
+  refreshWorkerCurves();
+  refreshStack();
 }
 
 /** Bring the panel up to date. The promise is kept once its stack and its logs are, too. */
 export async function updateDetails(overview) {
   workersByName = new Map(overview.workers.map((worker) => [worker.name, worker]));
   hasJobEnded = overview.job.has_ended;
-  byId("stack-again").hidden = hasJobEnded;
+  byId("stack-again").hidden = hasJobEnded || overview.job.stage === "unknown";
   renderSelection();
   if (selectedName === null) {
     return;
@@ -102,6 +122,7 @@ function listFacts(worker) {
     ["state", joinFacts([CONDITIONS[worker.condition].label, worker.cause, restarts])],
     ["where", joinFacts([worker.host, worker.pid && `pid ${worker.pid}`])],
     ["step", worker.step === null ? "" : joinFacts([String(worker.step), stepAge])],
+    ["step time", describeStepTime(worker)],
     ["phase", worker.phase],
     ["waits for", worker.waits_for],
     ["oldest call", worker.oldest_call],
@@ -112,11 +133,33 @@ function listFacts(worker) {
   return facts.filter(([, text]) => text);
 }
 
+function describeStepTime({ role, step_time_s }) {
+  if (step_time_s === null) {
+    return "";
+  }
+  const members = [...workersByName.values()].filter((worker) => worker.role === role);
+  const median = `the median of its role is ${formatStepTime(findMedianStepTime(members))}`;
+  return joinFacts([formatStepTime(step_time_s), members.length > 1 && median]);
+}
+
 function buildFacts(facts) {
   return facts.flatMap(([label, text]) => [
     makeText("dt", "muted", label),
     makeText("dd", "", text),
   ]);
+}
+
+/** Draw the curves of the selected worker. After a failure, they stay as they are. */
+export async function refreshWorkerCurves() {
+  const name = selectedName;
+  const answer = name === null ? null : await fetchDocument("curves.json", { worker: name });
+  if (answer === null || name !== selectedName) {
+    return;
+  }
+  setTextOrHide(byId("worker-curves-problem"), answer.problem);
+  if (answer.data !== null) {
+    charts.render(answer.data);
+  }
 }
 
 /** Take a look at the worker: when the user asks for it, and when its process has changed. */

@@ -66,6 +66,14 @@ export function makeWorkerLink(name, label = name) {
   return button;
 }
 
+/** Return a list of workers such as "trainer-[0-7]". A single worker becomes a link. */
+export function makeWorkerNames({ text, count }) {
+  if (count === 0) {
+    return makeText("span", "muted", "not known");
+  }
+  return count === 1 ? makeWorkerLink(text) : makeText("span", "names", text);
+}
+
 /** Fill `container` with the elements that `build(data)` returns, unless it shows that data. */
 export function renderIfChanged(container, data, build) {
   const serialized = JSON.stringify(data);

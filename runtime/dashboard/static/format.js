@@ -18,6 +18,11 @@ export function formatDuration(seconds) {
   return `${Math.floor(hours / 24)} days`;
 }
 
+/** Format the time of a step, as usage.py does. */
+export function formatStepTime(seconds) {
+  return `${seconds < 10 ? Number(seconds.toPrecision(2)) : Math.round(seconds)} s`;
+}
+
 /** Format a metric. JSON has no NaN or infinity, so those arrive as "nan", "inf" and "-inf". */
 export function formatNumber(value) {
   if (typeof value === "string") {

@@ -21,11 +21,12 @@ export class LogView {
     this.isFollowing = true;
     /** Whether the log may still grow. */
     this.isLive = false;
-    /** The text and the offsets of the match that is marked, or null. */
+    /** The text and the offsets of the match that is marked, or null. One in a bar `isInBars`. */
     this.match = null;
     /** This counts the user's jumps. The answer to an earlier one is dropped. */
     this.jumpCount = 0;
     this.isExtending = false;
+    this.shownBars = "";
     this.lastScrollTop = 0;
     this.build();
   }
@@ -126,8 +127,10 @@ export class LogView {
     const { start } = this.windows[0];
     const { end } = this.windows.at(-1);
     const barText = end >= size ? bars : "";
-    if (this.bars.textContent !== barText) {
-      this.bars.textContent = barText;
+    const barParts = splitAtMatch(barText, this.match?.isInBars ? this.match.text : "");
+    if (JSON.stringify(barParts) !== this.shownBars) {
+      this.shownBars = JSON.stringify(barParts);
+      this.bars.replaceChildren(...buildParts(barParts));
       this.stayAtEnd();
     }
     const { scrollTop, scrollHeight, clientHeight } = this.box;
@@ -225,6 +228,12 @@ export class LogView {
       return;
     }
     const last = this.match?.text === text ? this.match : null;
+    // The running bars follow the log's last line, and are not in its file.
+    const isInBars = !last?.isInBars && splitAtMatch(this.end.bars, text).length > 1;
+    if (isInBars && backwards && last === null) {
+      this.showMatchInBars(text);
+      return;
+    }
     let offset = backwards ? (last?.start ?? this.end.size) : (last?.end ?? 0);
     while (offset !== null) {
       const result = await this.fetch("log-search.json", { text, offset, backwards });
@@ -241,8 +250,18 @@ export class LogView {
       offset = result.resume_at;
       setTextOrHide(this.notice, `Searching at ${Math.floor((100 * offset) / result.size)} %…`);
     }
+    if (isInBars && !backwards) {
+      this.showMatchInBars(text);
+      return;
+    }
     const direction = backwards ? "earlier" : "later";
     setTextOrHide(this.notice, last ? `There is no ${direction} match.` : "The log has no match.");
+  }
+
+  showMatchInBars(text) {
+    this.match = { text, start: this.end.size, end: this.end.size, isInBars: true };
+    setTextOrHide(this.notice, "");
+    this.showEnd();
   }
 
   /** Return a document, or null if it cannot be had or is no longer wanted. */
@@ -261,6 +280,20 @@ export class LogView {
 
 /** Add an element to a window. It is inline, so a line may go on in the next window. */
 function buildWindow({ start, end, parts }) {
-  const nodes = parts.map((part, index) => makeOutput(index === 1 ? "mark" : "span", "", part));
-  return { start, end, node: makeBox("span", "", nodes) };
+  return { start, end, node: makeBox("span", "", buildParts(parts)) };
+}
+
+function buildParts(parts) {
+  return parts.map((part, index) => makeOutput(index === 1 ? "mark" : "span", "", part));
+}
+
+/** Return the text before the first match, the match and the rest, or else only the whole text. */
+function splitAtMatch(text, wanted) {
+  // Match as log_windows.py does: upper and lower case are alike, and so are all runs of blanks.
+  const pattern = wanted.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&").replace(/[ \t]+/g, " +");
+  const match = wanted === "" ? null : new RegExp(pattern, "i").exec(text);
+  if (match === null) {
+    return [text];
+  }
+  return [text.slice(0, match.index), match[0], text.slice(match.index + match[0].length)];
 }

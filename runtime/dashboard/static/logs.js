@@ -41,10 +41,6 @@ export function updateLogWorker(newWorker) {
   select.selectedIndex = shownAttempt ?? chosenAttempt ?? count - 1;
 }
 
-export function handleAttemptChoice() {
-  selectLogs(worker, byId("log-attempt").selectedIndex);
-}
-
 export async function refreshLogs() {
   if (worker === null) {
     return;

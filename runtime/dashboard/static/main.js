@@ -1,14 +1,14 @@
 // Keep the page up to date. Each other script draws one part of it.
 
 import { fetchDocument, repeatWhileVisible, setJobArgument, sleep } from "./api.js";
-import { renderCurves } from "./curves.js";
-import { closeDetails, openDetails, refreshStack, reopenDetails } from "./details.js";
-import { updateDetails } from "./details.js";
+import { ChartGroup } from "./curves.js";
+import { closeDetails, handleAttemptChoice, openDetails, refreshStack } from "./details.js";
+import { refreshWorkerCurves, showAddressedPanel, updateDetails } from "./details.js";
 import { byId, setText, setTextOrHide } from "./dom.js";
 import { renderEvents } from "./events.js";
 import { formatCount, formatDuration, joinFacts } from "./format.js";
 import { renderGlance } from "./glance.js";
-import { handleAttemptChoice, refreshLogs } from "./logs.js";
+import { refreshLogs } from "./logs.js";
 import { renderVerdict } from "./verdict.js";
 import { renderQueues, renderWaits } from "./waits.js";
 import { moveFocusByKey, renderWorkers } from "./workers.js";
@@ -17,6 +17,7 @@ const OVERVIEW_PAUSE_S = 2;
 const HISTORY_PAUSE_S = 5;
 const STALE_AFTER_S = 30;
 
+const charts = new ChartGroup("");
 /** When the job has given the overview that is shown, in milliseconds since the epoch. */
 let answeredAt = null;
 let overviewProblem = "";
@@ -29,24 +30,51 @@ async function refreshOverview() {
   const hadEnded = hasEnded();
   // An answer that was overtaken by the one with the job's end must not revive the job.
   if (answer.data === null || (hadEnded && !answer.data.job.has_ended)) {
+    if (!isFirst) {
+      renderOverview(markIfUnanswered(lastOverview));
+      updateDetails(markIfUnanswered(lastOverview));
+    }
     renderFreshness();
     return;
   }
   answeredAt = Date.now() - answer.age_s * 1000;
   lastOverview = answer.data;
   setJobArgument(answer.data.job.argument);
-  renderOverview(answer.data);
+  renderOverview(markIfUnanswered(answer.data));
   renderFreshness();
-  const panelUpdate = updateDetails(answer.data);
+  const panelUpdate = updateDetails(markIfUnanswered(answer.data));
   if (isFirst) {
-    reopenDetails();
+    showAddressedPanel();
   }
   const parts = hasEnded() && !hadEnded ? refreshHistory() : null;
   await Promise.all([panelUpdate, parts]);
 }
 
+/** Return the overview, without its claim that the job runs if the job no longer answers. */
+function markIfUnanswered(overview) {
+  if (overviewProblem === "" || overview.job.has_ended) {
+    return overview;
+  }
+  const summary = "The job may have died. The page shows its last answer.";
+  const workers = overview.workers.map((worker) => {
+    const isOver = ["ended", "failed"].includes(worker.condition);
+    return isOver ? worker : { ...worker, condition: "unknown" };
+  });
+  return {
+    ...overview,
+    job: { ...overview.job, stage: "no answer", stage_age_s: null },
+    headline: { ...overview.headline, title: "No answer", tone: "warn", summary },
+    workers,
+  };
+}
+
+function refreshCurves() {
+  const pageUpdate = refreshPart("curves", (data) => charts.render(data));
+  return Promise.all([pageUpdate, refreshWorkerCurves()]);
+}
+
 function refreshHistory() {
-  return Promise.all([refreshPart("curves", renderCurves), refreshPart("events", renderEvents)]);
+  return Promise.all([refreshCurves(), refreshPart("events", renderEvents)]);
 }
 
 /** Fetch all that the page shows once more before a launcher ends, also in a hidden tab. */
@@ -57,6 +85,7 @@ async function watchForEnd() {
       break;
     }
     if (answer.data === null) {
+      await refreshOverview(); // A hidden tab's title must not go on saying that the job runs.
       await sleep(HISTORY_PAUSE_S);
     }
   }
@@ -145,13 +174,14 @@ document.addEventListener("keydown", (event) => {
     closeDetails();
   }
 });
+window.addEventListener("popstate", showAddressedPanel);
 byId("workers").addEventListener("keydown", moveFocusByKey);
 byId("details-close").addEventListener("click", closeDetails);
 byId("stack-again").addEventListener("click", refreshStack);
 byId("log-attempt").addEventListener("change", handleAttemptChoice);
 
 repeatWhileVisible(refreshOverview, OVERVIEW_PAUSE_S);
-repeatWhileVisible(() => refreshPart("curves", renderCurves), HISTORY_PAUSE_S);
+repeatWhileVisible(refreshCurves, HISTORY_PAUSE_S);
 repeatWhileVisible(() => refreshPart("events", renderEvents), HISTORY_PAUSE_S);
 repeatWhileVisible(refreshLogs, OVERVIEW_PAUSE_S);
 watchForEnd();

@@ -1,7 +1,7 @@
 // Draw who waits for whom, and how full the queues are.
 
 import { formatCommand } from "./api.js";
-import { byId, makeBox, makeText, makeWorkerLink, renderIfChanged, setText } from "./dom.js";
+import { byId, makeBox, makeText, makeWorkerNames, renderIfChanged, setText } from "./dom.js";
 import { formatDuration, formatFrame, joinFacts } from "./format.js";
 
 const MAX_WAITS = 12;
@@ -26,22 +26,14 @@ function buildWait(wait) {
   const arrow = makeText("span", "arrow muted", "→");
   arrow.setAttribute("aria-label", "waits for");
   return makeBox("div", "wait", [
-    buildNames(wait.waiters),
+    makeWorkerNames(wait.waiters),
     arrow,
-    buildNames(wait.on),
+    makeWorkerNames(wait.on),
     makeBox("div", "wait-subject", [
       makeText("span", "", wait.what),
       makeText("span", "muted", joinFacts(facts)),
     ]),
   ]);
-}
-
-/** Build a list of workers such as "trainer-[0-7]". A single worker becomes a link. */
-function buildNames({ text, count }) {
-  if (count === 0) {
-    return makeText("span", "muted", "not known");
-  }
-  return count === 1 ? makeWorkerLink(text) : makeText("span", "names", text);
 }
 
 export function renderQueues(queues) {

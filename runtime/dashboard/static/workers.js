@@ -1,7 +1,8 @@
 // Draw a square for each worker, by role and host.
 
 import { byId, escapeInvisible, makeBox, makeText, renderIfChanged, setText } from "./dom.js";
-import { formatBytes, formatCount, joinFacts } from "./format.js";
+import { formatBytes, formatCount, formatStepTime, joinFacts } from "./format.js";
+import { findMedian } from "./spread.js";
 
 /** The conditions that overview.py gives. Each has a sign, so that colour is not needed. */
 export const CONDITIONS = {
@@ -13,6 +14,7 @@ export const CONDITIONS = {
   busy: { sign: "▸", label: "busy" },
   waiting: { sign: "⋯", label: "waiting" },
   starting: { sign: "○", label: "starting" },
+  phase: { sign: "◆", label: "in a phase" },
   running: { sign: "", label: "running" },
   ended: { sign: "–", label: "ended" },
 };
@@ -34,15 +36,25 @@ export function renderWorkers(workers) {
   renderIfChanged(container, layout, buildRoles);
   const workersByName = new Map(workers.map((worker) => [worker.name, worker]));
   const squares = listSquares();
+  const medianByRole = new Map(
+    groupBy(workers, "role").map(([role, members]) => [role, findMedianStepTime(members)]),
+  );
   for (const square of squares) {
-    updateSquare(square, workersByName.get(square.dataset.worker));
+    const worker = workersByName.get(square.dataset.worker);
+    updateSquare(square, worker, medianByRole.get(worker.role));
   }
+  const timed = workers.filter((worker) => worker.step_time_s !== null);
+  byId("pace-legend").hidden = groupBy(timed, "role").length === timed.length;
   updateHeldBytes(container, workers);
   byId("bars-legend").hidden = workers.every((worker) => worker.gpu_bars === null);
   if (squares.length > 0 && !squares.some((square) => square.tabIndex === 0)) {
     squares[0].tabIndex = 0;
   }
   renderIfChanged(byId("legend"), countConditions(workers), buildLegend);
+}
+
+export function findMedianStepTime(workers) {
+  return findMedian(workers, (worker) => worker.step_time_s);
 }
 
 export function listSquares() {
@@ -104,10 +116,12 @@ function buildSquare(worker) {
   return square;
 }
 
-function updateSquare(square, worker) {
+function updateSquare(square, worker, medianStepTime) {
   const { sign, label } = CONDITIONS[worker.condition];
   const hasStep = worker.step !== null;
+  const delay = worker.step_time_s ? Math.max(0, 1 - medianStepTime / worker.step_time_s) : 0;
   square.dataset.condition = worker.condition;
+  square.style.setProperty("--delay", `${Math.round(100 * delay)}%`);
   setText(square.querySelector(".sign"), sign);
   setText(square.querySelector(".step"), hasStep ? `step ${worker.step}` : "");
   square.querySelector(".gpu-bars").hidden = worker.gpu_bars === null;
@@ -121,6 +135,8 @@ function updateSquare(square, worker) {
     worker.name,
     label,
     hasStep && `step ${worker.step}`,
+    worker.step_time_s !== null && `${formatStepTime(worker.step_time_s)} a step`,
+    worker.phase,
     worker.waits_for,
     describeGpus(worker),
     ...worker.versions,

@@ -27,7 +27,7 @@ from runtime.launcher.admin.host_search import (
     store_learned_hosts,
 )
 from runtime.status import jobs
-from runtime.status.history.curves import JobCurves, join_curves, select_curves
+from runtime.status.history.curves import JobCurves, join_curves
 from runtime.status.history.event_log import JobEvent, merge_events, parse_events
 from runtime.status.history.history_files import name_agent
 from runtime.status.history.recalling import add_recalled_progress, lacks_progress
@@ -69,20 +69,18 @@ async def fetch_events(job: JobRecord, *, only_here: bool = False) -> list[JobEv
 
 
 async def fetch_metrics(job: JobRecord, *, only_here: bool = False) -> JobCurves:
-    """Return curves of what the lowest ranks of each role have reported."""
+    """Return the curves of what the job's workers have reported."""
     collector = _FileCollector(job, CurvesRequest)
     await collector.run(only_here=only_here)
     answers = collector.answers.values()
-    joined = join_curves(curve for answer in answers for curve in answer.curves)
-    curves, omitted_count = select_curves(joined)
-    omitted_count += sum(answer.omitted for answer in answers)
+    curves = join_curves(curve for answer in answers for curve in answer.curves)
     problems = [
         f"the curves of {host.name} cannot be read: {problem}"
         for host, problem in collector.list_problems()
     ]
     if len(job.embedded_hosts) > 1:
         problems.append(_describe_only_host(job, "curves"))
-    return JobCurves(curves, omitted_count, problems)
+    return JobCurves(curves, problems)
 
 
 async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:

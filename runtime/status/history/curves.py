@@ -1,4 +1,4 @@
-"""Declare the *curves* of the metrics that workers report, and choose some of them for a reader.
+"""Declare the *curves* of the metrics that workers report, and join and thin them.
 
 `metric_history.py` records and stores curves, and `launcher/admin/history_client.py` fetches them.
 """
@@ -9,7 +9,6 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from math import inf, isfinite
 from typing import Literal, NamedTuple
 
 from msgspec import field
@@ -20,10 +19,8 @@ from runtime.status.extremes import find_extremes
 
 MAX_POINTS = 600
 """The most points of a curve that is read."""
-MAX_CURVES = 512
-"""The most curves in one answer."""
-_RANKS_PER_ROLE = 4
-"""Of the workers of a role that report a metric, so many are read, the lowest ranks first."""
+_MAX_REPLACED_STRETCHES = 8
+"""A curve keeps the replaced points of so many restarts, the newest."""
 
 Axis = Literal["step", "report"]
 
@@ -34,6 +31,13 @@ class CurvePoint(NamedTuple):
     epoch: int
     step: int
     value: float
+
+
+class ReplacedPoints(NamedTuple):
+    """The last points of one process, whose steps a restarted worker has repeated."""
+
+    incarnation: int
+    points: list[CurvePoint]
 
 
 class Curve(Payload, omit_defaults=False):
@@ -53,6 +57,8 @@ class Curve(Payload, omit_defaults=False):
     """The last of the worker's processes that has added to the curve."""
     epochs: list[int] = field(default_factory=list)
     """For each point, how often the steps had begun anew. It is empty if they never have."""
+    replaced: list[ReplacedPoints] = field(default_factory=list)
+    """What restarts have taken out of the curve, oldest first. It often shows their causes."""
 
     def list_points(self) -> list[CurvePoint]:
         """Return the points in the order in which they were reported."""
@@ -61,54 +67,11 @@ class Curve(Payload, omit_defaults=False):
 
 
 class JobCurves(Payload, omit_defaults=False):
-    """The curves of a job that `select_curves` has selected."""
+    """The curves of a job's workers."""
 
     curves: list[Curve] = field(default_factory=list)
-    omitted: int = 0
-    """How many more curves there are, beyond `_RANKS_PER_ROLE` and `MAX_CURVES`."""
     problems: list[str] = field(default_factory=list)
     """A sentence for each host whose curves cannot be read."""
-
-
-def select_curves(curves: Iterable[Curve]) -> tuple[list[Curve], int]:
-    """Return the curves of the lowest ranks and those with extremes, and how many others exist."""
-    by_rank = sorted(curves, key=lambda curve: (curve.rank, curve.role))
-    curves_by_chart: dict[tuple[str, str], list[Curve]] = defaultdict(list)
-    for curve in by_rank:
-        curves_by_chart[curve.role, curve.metric].append(curve)
-
-    places_and_curves = []
-    for chart in curves_by_chart.values():
-        lowest_ranks = range(min(len(chart), _RANKS_PER_ROLE))
-        indices = dict.fromkeys([0, *_find_extreme_curves(chart), *lowest_ranks])
-        places_and_curves += [(place, chart[index]) for place, index in enumerate(indices)]
-
-    # Put the first curve of every metric first, then the second, and so on. The cut at `MAX_CURVES`
-    # then drops additional ranks before it drops a whole metric.
-    places_and_curves.sort(key=lambda pair: pair[0])
-    selected = [curve for _, curve in places_and_curves[:MAX_CURVES]]
-    return selected, len(by_rank) - len(selected)
-
-
-def _find_extreme_curves(curves: Sequence[Curve]) -> list[int]:
-    """Return which curves have the first value that is not finite, the highest and the lowest."""
-    first_bad_places = []
-    highest_values = []
-    lowest_values = []
-    for index, curve in enumerate(curves):
-        finite = []
-        for position in find_extremes(curve.values):
-            if isfinite(curve.values[position]):
-                finite.append(curve.values[position])
-            else:
-                epoch = curve.epochs[position] if curve.epochs else 0
-                first_bad_places.append((epoch, curve.steps[position], index))
-        highest_values.append(max(finite, default=-inf))
-        lowest_values.append(min(finite, default=inf))
-    indices = [index for _, _, index in sorted(first_bad_places)[:1]]
-    indices.append(highest_values.index(max(highest_values)))
-    indices.append(lowest_values.index(min(lowest_values)))
-    return indices
 
 
 def join_curves(curves: Iterable[Curve]) -> list[Curve]:
@@ -130,15 +93,32 @@ def _continue_curve(earlier: Curve, later: Curve) -> Curve:
     if earlier.axis != later.axis:
         return earlier if earlier.axis == "step" else later
     points = earlier.list_points()
+    replaced = earlier.replaced
     if later.axis == "report":
         first_count = earlier.steps[-1] + 1
         points += [point._replace(step=first_count + point.step) for point in later.list_points()]
     else:
         kept_count, first_epoch = locate_restart(points, later.steps[0])
-        del points[kept_count:]
-        points += [point._replace(epoch=first_epoch + point.epoch) for point in later.list_points()]
+        replaced = add_replaced(replaced, earlier.incarnation, points[kept_count:], MAX_POINTS)
+        points[kept_count:] = _shift_epochs(later.list_points(), first_epoch)
+        for incarnation, stretch in later.replaced:
+            replaced.append(ReplacedPoints(incarnation, _shift_epochs(stretch, first_epoch)))
     epochs, steps, values = map(list, zip(*thin_points(points, MAX_POINTS), strict=True))
-    return replace(later, steps=steps, values=values, epochs=epochs if epochs[-1] else [])
+    epochs = epochs if epochs[-1] else []
+    return replace(later, steps=steps, values=values, epochs=epochs, replaced=replaced)
+
+
+def _shift_epochs(points: Iterable[CurvePoint], count: int) -> list[CurvePoint]:
+    return [point._replace(epoch=point.epoch + count) for point in points]
+
+
+def add_replaced(
+    earlier: Sequence[ReplacedPoints], incarnation: int, points: Sequence[CurvePoint], limit: int
+) -> list[ReplacedPoints]:
+    """Return a curve's replaced points with those of one more restart, at most `limit` in all."""
+    thinned = thin_points(points, limit // _MAX_REPLACED_STRETCHES)
+    added = [ReplacedPoints(incarnation, thinned)] if thinned else []
+    return [*earlier, *added][-_MAX_REPLACED_STRETCHES:]
 
 
 def locate_restart(points: Sequence[CurvePoint], step: int) -> tuple[int, int]:

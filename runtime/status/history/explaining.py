@@ -28,8 +28,11 @@ _FRAME_PATTERN = r'File "(.+)", line (\d+),? in (.+)(?:\n    (.+))?'
 
 
 def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
-    """Return the verdict on a job that has ended or is lost. `events` may be incomplete."""
-    if isinstance(end, MissingJob) and end.stage == "ended":
+    """Return the verdict on a job that does not answer. `events` may be incomplete."""
+    if isinstance(end, MissingJob) and end.stage != "lost":
+        # Do not call the job failed. It may still run, or only another launcher knows its outcome.
+        if end.stage == "unknown" and (stall := _find_last_stall(events, None)):
+            return replace(stall, notes=[f"this is its last verdict; {end.reason}", *stall.notes])
         return Verdict("none", summary=end.reason)
     if isinstance(end, MissingJob):
         outcome = Outcome(HOST_LOST, "its outcome is not known", detail=end.reason)

@@ -21,8 +21,9 @@ from runtime.status.history.curves import (
     Axis,
     Curve,
     CurvePoint,
+    ReplacedPoints,
+    add_replaced,
     locate_restart,
-    select_curves,
     thin_points,
 )
 from runtime.status.progress import MAX_METRICS, ReportedPoint
@@ -47,6 +48,7 @@ class _StoredCurve(Payload):
     steps: bytes
     values: bytes
     epochs: bytes = b""
+    replaced: list[ReplacedPoints] = msgspec.field(default_factory=list)
 
 
 class _StoredFormat(Payload):
@@ -69,7 +71,10 @@ class _GrowingCurve:
         self.steps = array("Q")
         self.values = array("d")
         self.epochs = array("Q")
+        self.replaced: list[ReplacedPoints] = []
         self.incarnation = 0
+        self._incarnation_with_steps = 0
+        self._limit = MAX_POINTS
         self._earlier_report_count = 0
         """How often the worker's earlier processes have reported the metric without a step."""
         self._first_epoch: int | None = None
@@ -96,12 +101,17 @@ class _GrowingCurve:
 
     def thin(self, limit: int) -> None:
         """If there are more than `limit` points, drop enough to leave room for a while."""
+        self._limit = limit
         if len(self.steps) > limit:
             self._set_points(thin_points(self._list_points(), limit * 3 // 4))
 
     def _begin_steps_of_process(self, step: int) -> None:
         points = self._list_points() if self.axis == "step" else []
         kept_count, self._first_epoch = locate_restart(points, step) if points else (0, 0)
+        self.replaced = add_replaced(
+            self.replaced, self._incarnation_with_steps, points[kept_count:], self._limit
+        )
+        self._incarnation_with_steps = self.incarnation
         self._set_points(points[:kept_count])
         self.axis = "step"
 
@@ -164,14 +174,14 @@ class MetricHistory:
         return msgspec.msgpack.encode(_StoredCurves(_FORMAT_VERSION, stored))
 
 
-def read_curves(content: bytes) -> tuple[list[Curve], int]:
-    """Select curves of one agent's file, as `select_curves` does. Raise `WireError`."""
+def read_curves(content: bytes) -> list[Curve]:
+    """Return the curves in one agent's file. Raise `WireError`."""
     try:
         version = msgspec.msgpack.decode(content, type=_StoredFormat).format
         if version > _FORMAT_VERSION:
             raise WireError(f"the file has format {version}, which only a later version reads")
         stored = msgspec.msgpack.decode(content, type=_StoredCurves)
-        return select_curves(_unpack_curve(curve) for curve in stored.curves if curve.steps)
+        return [_unpack_curve(curve) for curve in stored.curves if curve.steps]
     except (msgspec.DecodeError, struct.error) as error:
         raise WireError(f"the file is damaged: {error}") from None
 
@@ -188,6 +198,7 @@ def _pack_curve(info: ActorInfo, metric: str, curve: _GrowingCurve) -> _StoredCu
         steps=struct.pack(f"<{count}Q", *curve.steps),
         values=struct.pack(f"<{count}d", *curve.values),
         epochs=struct.pack(f"<{count}Q", *curve.epochs) if curve.epochs[-1] else b"",
+        replaced=curve.replaced,
     )
 
 
@@ -203,4 +214,5 @@ def _unpack_curve(stored: _StoredCurve) -> Curve:
         values=list(struct.unpack(f"<{count}d", stored.values)),
         incarnation=stored.incarnation,
         epochs=list(struct.unpack(f"<{count}Q", stored.epochs)) if stored.epochs else [],
+        replaced=stored.replaced,
     )

@@ -74,3 +74,18 @@ def test_a_worker_that_waits_outside_the_verdict_is_not_shown_as_running() -> No
     conditions = [worker["condition"] for worker in overview["workers"]]
     assert conditions == ["culprit", "waiting", "waiting"]
     assert [row["what"] for row in overview["waits"]] == ["a.f()", "a.g()"]
+
+
+def test_a_declared_phase_is_no_stall_until_it_is_overdue() -> None:
+    workers = [make_worker("a", 0, phase="evaluation"), make_worker("a", 1)]
+    wait = WorkerWait("a-1", "barrier", "barrier 'end'", ["a-0"], 70.0)
+
+    def describe(kind: str, *culprits: str) -> list[str]:
+        verdict = Verdict(kind, [Culprit(name, "h1", 1, "asleep") for name in culprits], [wait])
+        status = JobStatus("running", None, 0, {"a": workers})
+        overview = build_overview(JobSnapshot(status, verdict), 0)
+        return [overview["headline"]["title"], *(each["condition"] for each in overview["workers"])]
+
+    assert describe("stall", "a-0") == ["In a phase", "phase", "waiting"]
+    assert describe("stall", "a-0", "a-1") == ["Stalled", "phase", "standing"]
+    assert describe("hang", "a-0") == ["Hang", "culprit", "waiting"]

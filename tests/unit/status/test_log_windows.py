@@ -53,6 +53,23 @@ def test_a_search_ignores_case_and_finds_a_text_across_two_blocks(tmp_path: Path
     assert find(tmp_path, "a.*", 0) is None
 
 
+@pytest.mark.parametrize("backwards", [False, True])
+@pytest.mark.parametrize("padding", [0, 256 * 1024 - 3])
+def test_a_search_finds_only_what_the_page_shows(tmp_path: Path, padding: int, backwards: bool):
+    data = b"." * padding + b"\x1b[31mERROR\x1b[0m: loss\t\x1b[1mnan\nat 10%\rat 20%\r\n"
+    (tmp_path / "stdout.log").write_bytes(data)
+
+    def find_bytes(text: str) -> bytes | None:
+        match = find(tmp_path, text, len(data) if backwards else 0, backwards=backwards)
+        return match and data[slice(*match)]
+
+    assert find_bytes("error: loss") == b"ERROR\x1b[0m: loss"
+    for text in ("loss nan", "loss    nan", "loss\tnan"):
+        assert find_bytes(text) == b"loss\t\x1b[1mnan"
+    assert find_bytes(" 20%") == b" 20%"
+    assert [find_bytes(text) for text in ("31m", "1m", "10%", "lossnan")] == [None] * 4
+
+
 def test_a_large_log_takes_no_more_memory_than_a_small_one(tmp_path: Path) -> None:
     size = 200 * 2**20
     with open(tmp_path / "stdout.log", "wb") as file:
@@ -80,6 +97,11 @@ def test_an_error_is_the_whole_traceback_or_else_the_last_lines(tmp_path: Path) 
     (tmp_path / "stderr.log").write_text("a line\n" * 100 + dump)
     (tmp_path / "error.json").write_text('{"message": ')
     assert read_error(str(tmp_path)).text == "a line\n" * 20 + dump
+
+    # A Python below a shell script leaves no error file.
+    printed = "Traceback (most recent call last):\n" + "  a frame\n" * 100 + "KeyError: 'x'\n"
+    (tmp_path / "stderr.log").write_text("a line\n" * 100 + printed)
+    assert read_error(str(tmp_path)).text == "a line\n" * 20 + printed
 
     traceback = "x" * 100_000
     message = {"message": "x", "extraInfo": {"py_callstack": traceback}}

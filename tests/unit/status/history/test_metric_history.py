@@ -29,8 +29,7 @@ def make_points(steps: Iterable[int | None], value: float) -> list[ReportedPoint
 
 
 def read_all(history: MetricHistory) -> list[Curve]:
-    curves, _ = read_curves(history.encode())
-    return curves
+    return read_curves(history.encode())
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -107,23 +106,30 @@ def test_only_the_last_of_many_workers_that_have_ended_keep_their_curves() -> No
     assert {curve.role for curve in read_all(history)} == {f"actor{n}" for n in range(88, 600)}
 
 
-def test_the_lowest_ranks_that_report_a_metric_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_what_has_caused_a_restart_is_kept_beside_the_curve(has_moved: bool) -> None:
+    values = [1.0] * 500 + [90.0, 1.0, math.inf, math.inf]
+    points = [ReportedPoint(step, step, value) for step, value in enumerate(values)]
+    hosts = [MetricHistory(), MetricHistory()]
+    hosts[0].add(describe_worker(), 0, {"loss": points})
+    hosts[has_moved].add(describe_worker(), 1, {"loss": make_points([None], 2.0)})
+    hosts[has_moved].add(describe_worker(), 2, {"loss": make_points([10, 11], 2.0)})
+    hosts[has_moved].add(describe_worker(), 3, {"loss": make_points([11], 3.0)})
+    [curve] = join_curves(read_all(hosts[0]) + read_all(hosts[1]))
+    assert curve.values == [1.0] * 10 + [2.0, 3.0]
+    first, second = curve.replaced
+    assert first.incarnation == 0
+    assert {(0, 10, 1.0), (0, 500, 90.0), (0, 502, math.inf)} <= set(first.points)
+    assert second == (2, [(0, 11, 2.0)])
+
+
+def test_the_replaced_points_of_endless_restarts_are_bounded() -> None:
     history = MetricHistory()
-    points = make_points([1], 1.0)
-    for rank in range(16):
-        history.add(describe_worker(rank), 0, {f"m{number}": points for number in range(63)})
-    history.add(describe_worker(15), 0, {"last stage": points})
-    content = history.encode()
-
-    curves, omitted = read_curves(content)
-    workers = [curve.worker for curve in curves if curve.metric in ("m0", "last stage")]
-    assert workers == ["t-0", "t-15", "t-1", "t-2", "t-3"]
-    assert omitted == 12 * 63
-
-    monkeypatch.setattr("runtime.status.history.curves.MAX_CURVES", 64)
-    curves, omitted = read_curves(content)
-    assert (len(curves), omitted) == (64, 16 * 63 + 1 - 64)
-    assert "last stage" in [curve.metric for curve in curves]
+    for incarnation in range(30):
+        history.add(describe_worker(), incarnation, {"loss": make_points(range(500), 1.0)})
+    [curve] = read_all(history)
+    assert [stretch.incarnation for stretch in curve.replaced] == list(range(21, 29))
+    assert sum(len(stretch.points) for stretch in curve.replaced) <= MAX_POINTS
 
 
 def test_a_file_of_format_1_is_read() -> None:
@@ -131,7 +137,7 @@ def test_a_file_of_format_1_is_read() -> None:
     stored |= {"incarnation": 2, "steps": b"\7" + bytes(7), "values": bytes(7) + b"\x40", "new": 1}
     content = msgspec.msgpack.encode({"format": 1, "curves": [stored]})
     curve = Curve("t-0", "t", 0, "loss", "step", [7], [2.0], incarnation=2)
-    assert read_curves(content) == ([curve], 0)
+    assert read_curves(content) == [curve]
 
 
 @pytest.mark.parametrize(
@@ -195,11 +201,3 @@ def test_several_values_at_one_step_all_stay() -> None:
     points = [ReportedPoint(number, 4, value) for number, value in enumerate([1.0, 50.0, 2.0])]
     history.add(describe_worker(), 0, {"loss": points})
     assert read_all(history)[0].values == [1, 50, 2]
-
-
-def test_a_high_rank_is_read_if_it_has_an_extreme() -> None:
-    history = MetricHistory()
-    for rank in range(16):
-        value = {9: 50.0, 11: math.nan, 13: -50.0}.get(rank, 1.0)
-        history.add(describe_worker(rank), 0, {"loss": make_points([1], value)})
-    assert sorted(curve.rank for curve in read_all(history)) == [0, 1, 2, 3, 9, 11, 13]

@@ -317,8 +317,11 @@ def test_why_counts_the_versions_that_came_whole_in_spite_of_fetching_changes():
 @pytest.mark.parametrize(
     ("late_ranks", "expected"),
     [
-        ({5}, ["the others wait for trainer-5 at barriers, for 80 % of their time"]),
-        ({2, 3}, ["the others wait for trainer-[2-3] at barriers, for 80 % of their time"]),
+        ({5}, ["the others wait for trainer-5 at barriers, for 80 % of their time after startup"]),
+        (
+            {2, 3},
+            ["the others wait for trainer-[2-3] at barriers, for 80 % of their time after startup"],
+        ),
         (set(), []),
     ],
 )

@@ -156,7 +156,7 @@ def _are_equal(values: Any, others: Any) -> bool:
     is_equal = values == others
     if is_equal.all():
         return True
-    is_nan_in_both = (values != values) & (others != others)  # noqa: PLR0124 - a test for NaN
+    is_nan_in_both = (values != values) & (others != others)
     return bool((is_equal | is_nan_in_both).all())
 
 

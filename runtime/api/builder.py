@@ -95,8 +95,9 @@ class JobBuilder:
         Raise one `ConfigError` with a line for each mistake. A job without roles is for
         `runtime.start`, whose program then calls `add_roles`.
 
-        An entry that the script defines also brings the script's settings of torch: the default
-        dtype, the precision of matrix products, cuDNN's flags and deterministic algorithms.
+        If the script itself defines an entry, that entry's workers also get the script's torch
+        settings: the default dtype, the precision of matrix products, cuDNN's flags and
+        deterministic algorithms.
         """
         problems = list(self._problems)
         table = dict(self._job)
@@ -117,7 +118,7 @@ class JobBuilder:
         return self._set_job_options(node_num=num)
 
     def device_per_node(self, num: int) -> Self:
-        """Set the number of slots of a host that is given without one."""
+        """Set the number of slots of each host that is listed without a count."""
         return self._set_job_options(device_per_node=num)
 
     def device_type(self, device_type: str) -> Self:
@@ -125,7 +126,7 @@ class JobBuilder:
         return self._set_job_options(device_type=device_type)
 
     def config(self, config: Any = None) -> Self:
-        """Set what workers get as `current_worker().job_info.user_config`.
+        """Set the config that workers read as `current_worker().job_info.user_config`.
 
         It may be a dict, a dataclass or an OmegaConf.
         """
@@ -138,7 +139,7 @@ class JobBuilder:
         )
 
     def with_collocation(self, *roles: str) -> Self:
-        """Put group i of each of these roles on the same host."""
+        """Run these roles on the same hosts: group i (see `per_group`) of each shares one."""
         return self._set_job_options(collocation=[*self._job["collocation"], list(roles)])
 
     def with_collocation_all(self, *exclude_roles: str) -> Self:
@@ -178,7 +179,7 @@ class JobBuilder:
         return self._find_role_without_entry()._set_role_options(kind="simple", entry=entrypoint)
 
     def train(self, entrypoint: Runnable) -> Self:
-        """Make this an elastic role, whose workers run `entrypoint` as a gang.
+        """Make this an elastic role, whose ranks run `entrypoint` and restart together.
 
         They get torchrun's variables and a process group.
         """
@@ -236,14 +237,14 @@ class JobBuilder:
         return self._set_role_options(total=num)
 
     def min_total(self, num: int) -> Self:
-        """Let the role go on with as few as `num` workers when hosts are lost.
+        """Let the role continue with as few as `num` workers when hosts are lost.
 
-        The others return when a host joins. See `RoleSpec.min_total`.
+        The missing workers start again when a host joins. See `RoleSpec.min_total`.
         """
         return self._set_role_options(min_total=num)
 
     def per_group(self, num: int) -> Self:
-        """Keep each `num` neighbouring ranks on one host."""
+        """Keep each group of `num` consecutive ranks on one host."""
         return self._set_role_options(per_group=num)
 
     def nnodes(self, num: int | str) -> Self:
@@ -299,9 +300,8 @@ class JobBuilder:
     def ready(self, check: str, timeout: float | None = None) -> Self:
         """Make this role a server, which is ready when a GET of the path `check` succeeds.
 
-        With "tcp" it is ready when it accepts connections. Each worker is to listen on
-        `$RUNTIME_IP` and `$RUNTIME_PORT`, and has failed if it is not ready after `timeout`
-        seconds.
+        With "tcp" it is ready when it accepts connections. Each worker must listen on `$RUNTIME_IP`
+        and `$RUNTIME_PORT`, and fails if it is not ready after `timeout` seconds.
         """
         if timeout is not None:
             self._set_role_options(ready_timeout=timeout)

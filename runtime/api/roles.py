@@ -66,9 +66,9 @@ def add_roles(
 
     The roles outlive the caller, and have the job's config unless they bring one. Only roles of the
     same call can be collocated. A role holds its devices until it is removed, even after it has
-    returned. The job waits for it and fails with it, except for a `not_driver()` role, a class
-    without `run()`, and an entry that cannot be imported. Those fail alone, and `barrier(role="*")`
-    then fails until they are removed.
+    returned. The job waits for an added role, and fails if that role fails. The exceptions are a
+    `not_driver()` role, a class without `run()`, and an entry that cannot be imported. If such a
+    role fails, the job continues, and `barrier(role="*")` raises until you remove the role.
 
     The workers get the caller's working directory, `sys.path` and changes to `os.environ` as they
     are now, except for the variables of its rank and devices. They run the job's Python, unless the

@@ -90,9 +90,9 @@ def add_temporary_role(
     - `always_restart` lets exit code 0 count as a failure, to which the restart policy applies.
     - `deferred` keeps it pending, without taking resources, until `admit_role` is called.
 
-    The job never waits for the role and never fails with it. While it is pending it holds nothing,
-    so small roles can keep a large one waiting. If a host is lost, its workers wait for resources
-    on another, unless their policy is "never" or they are bound to that host.
+    The job never waits for the role and never fails with it. A pending role reserves no resources,
+    so small roles can starve a large one. If a host is lost, its workers wait for resources on
+    another, unless their policy is "never" or they are bound to that host.
 
     The job's record keeps the last 64 removed roles. The logs of all roles stay readable.
     """
@@ -153,7 +153,7 @@ def kill_workers(name: str) -> None:
 
 
 def release_needs(name: str) -> None:
-    """Give back what a temporary role holds, and its place in a reservation. The role lives on.
+    """Release a temporary role's resources and its bundles. The role keeps running.
 
     Its processes still see their devices, so they must have stopped using them.
     """

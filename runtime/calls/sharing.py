@@ -31,10 +31,10 @@ def put[T](value: T) -> EncodedFuture[T]:
     to whoever reads it. Each read gives a copy of its own. Raises `MisuseError` for a value that
     cannot be sent, and outside of a job.
 
-    A value of 1 MiB or more crosses the network once for each host that reads it. The host keeps it
-    for five seconds, and a later reader fetches it again. The workers of a host share the memory of
-    its tensors of 128 KiB or more until they write to them, and copy the smaller ones. An argument
-    that one call passes to several workers is shared in the same way.
+    A value of 1 MiB or more crosses the network once for each host that reads it. The host caches
+    the value for five seconds, and a later reader fetches it again. The workers of a host share the
+    memory of its tensors of 128 KiB or more until they write to them, and copy the smaller ones. An
+    argument that one call passes to several workers is shared in the same way.
 
     The column `held` of `peer-runtime status` shows how much memory each worker uses for the values
     that it has put.

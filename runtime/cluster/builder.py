@@ -21,12 +21,12 @@ class WorkerBuilder:
     The class may be given as "pkg.mod:Class", so that this program need not import it.
 
     A class of the script or notebook is pickled with the globals that it uses, up to 64 MiB. A
-    global that it reaches only through `globals()` or `eval` is not sent. Code in a call's
-    arguments brings a global again if its content has changed, so a second `CACHE = {}` empties no
-    worker's cache. Values that share an object, such as a model and its optimizer, are replaced
-    together when they are sent together. Overlapping calls see the newest class attributes, and the
-    newest values of globals that code assigns with `global`. Otherwise a function keeps the globals
-    that it was sent with.
+    global that it reaches only through `globals()` or `eval` is not sent. A function in a call's
+    arguments overwrites a worker's global only if the caller's value has changed. So running
+    `CACHE = {}` again does not empty a worker's cache. Values that share an object, such as a model
+    and its optimizer, are replaced together when they are sent together. Overlapping calls see the
+    newest class attributes, and the newest values of globals that code assigns with `global`.
+    Otherwise a function keeps the globals that it was sent with.
     """
 
     def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:

@@ -63,7 +63,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return all(map(Future.done, self.futures))
 
     def cancel(self) -> bool:
-        """Withdraw the calls. A sync method that is running is not interrupted.
+        """Cancel the calls. A sync method that is running is not interrupted.
 
         If one rank of a process group has begun the call, all ranks run it.
         """

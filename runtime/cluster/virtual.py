@@ -120,7 +120,8 @@ class VirtualCluster:
     def shutdown(self) -> bool:
         """End the cluster's groups as their `shutdown()` does, and give its bundles back.
 
-        Return False if work was lost. The program's last cluster also ends the job.
+        Return False if a pending call or a checkpoint was lost. The program's last cluster also
+        ends the job.
         """
         bundles = self._bundles
         if bundles is None:

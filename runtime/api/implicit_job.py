@@ -59,8 +59,8 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
         _started_options = options
     elif spec.entry.target.startswith(_BUILTIN_ENTRY_PREFIXES):
         raise MisuseError(
-            "a worker of a group or pipeline would start one itself; if its module does that, put "
-            'it under `if __name__ == "__main__":`'
+            "a worker of a group or pipeline tries to start another group or pipeline. If its "
+            'module does that on import, put that code under `if __name__ == "__main__":`'
         )
     unused = [name for name, value in options.items() if _started_options.get(name) != value]
     if unused:

@@ -113,5 +113,7 @@ def _warn_of_launch_only_options(options: LaunchOptions) -> None:
         is_changed = getattr(options, name) != getattr(defaults, name)
         if is_changed and not name.startswith(_JOB_OPTION_PREFIXES):
             logger.warning(
-                "by_run_cmd: %s is no part of a job; give it to submit() or start()", name
+                "by_run_cmd: %s is an option of the launch, and is ignored here; give it to "
+                "submit() or start()",
+                name,
             )

@@ -99,7 +99,7 @@ def split_batch(
             # with only a slice of the other arguments, so the wrong items would be matched.
             raise MisuseError(
                 f"{label} is a future, which cannot be split: give its result(), or Whole(future) "
-                "if every member is to get all of its value"
+                "to send the whole value to every worker"
             )
         item_count = count_items(value)
         if item_count not in (None, size):
@@ -130,12 +130,12 @@ def scatter_arguments(
         if not isinstance(value, list | tuple):
             raise MisuseError(
                 f"{label} is a {type(value).__name__}; with _scatter each argument is a list of "
-                f"{member_count} items, one a member"
+                f"{member_count} items, one for each worker"
             )
         if len(value) != member_count:
             raise MisuseError(
-                f"{label} has {len(value)} items; "
-                f"with _scatter it needs {member_count}, one a member"
+                f"{label} has {len(value)} items; with _scatter it needs {member_count}, one for "
+                "each worker"
             )
 
     arguments_by_member = []

@@ -100,7 +100,9 @@ class OpenWork:
     def _cancel_calls_made_ahead(self) -> None:
         for call in list_calls(self._endpoint, self._roles):
             if call.options.is_ahead:
-                self._fail(call, Closed(f"{call!r} is cancelled, since its workers are being left"))
+                self._fail(
+                    call, Closed(f"{call!r} is cancelled, since this program is leaving the job")
+                )
 
     def _begin(self) -> None:
         """Cancel the calls that were made ahead, and start to ask the callees of the others."""
@@ -246,11 +248,13 @@ class _CallClassifier:
         if call in self._left_to_daemons:
             return None
         if call in self._abandoned:
-            what = f"calls of {name} that the program has given up"
+            what = f"calls of {name} whose Timeout the program has caught"
             return _CallKind(what, "", is_owed=False, patience=ending.ABANDONED_WORK_PATIENCE)
         if abandoned_futures.is_beside_timeout(call):
             # The program has left a batch of calls at the timeout of one of them.
-            return _CallKind(f"calls of {name} beside one that has timed out", "", is_owed=False)
+            return _CallKind(
+                f"calls of {name} that were pending when another one timed out", "", is_owed=False
+            )
         return _CallKind(f"calls of {name}", _CALL_REMEDY)
 
 
@@ -285,7 +289,7 @@ def finish_all(endpoint: Endpoint, stall_limit_s: float, *, is_service: bool) ->
         try:
             ending.finish(lambda: _run(endpoint, work.list_outstanding()), stall_limit_s)
         finally:
-            _run(endpoint, work.close("the call was cut off by the end of its program"))
+            _run(endpoint, work.close("the call was cut off, since the calling program has ended"))
         _run(endpoint, wait_for_last_answers(endpoint, stall_limit_s))
 
 

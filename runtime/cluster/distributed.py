@@ -32,8 +32,9 @@ def init_process_group() -> None:
     on_gpu = _uses_nccl()
     if on_gpu and _group_setup.shares_gpus:
         raise MisuseError(
-            "workers of this group share a GPU, and NCCL needs a different GPU for each rank. Give "
-            "the cluster communication_backend='nccl', which keeps its bundles apart, or 'gloo'"
+            "workers of this group share a GPU, and NCCL needs a different GPU for each rank. "
+            "Give the cluster communication_backend='nccl', which gives each worker its own GPU, "
+            "or 'gloo'"
         )
     process_group.create(_describe_own_rank(), on_gpu=on_gpu)
 

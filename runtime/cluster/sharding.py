@@ -31,7 +31,7 @@ class NamedSharding:
 
         if not _holds_distinct_ranks(self.layout):
             raise MisuseError(
-                f"a layout holds ranks, whole numbers from 0, each once: {layout!r:.100}"
+                f"a layout must hold each rank once, as a whole number from 0: {layout!r:.100}"
             )
         if not len(self.names) == len(set(self.names)) == self.ndim:
             raise MisuseError(

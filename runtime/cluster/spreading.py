@@ -40,7 +40,8 @@ def count_items(name: str, values: Any) -> int:
     if is_single_value or not hasattr(values, "__getitem__"):
         raise MisuseError(
             f"{name} is a {type(values).__name__}, not a list with an item for each worker, as "
-            "shard_by_batch_size gives; common_kwargs= go to all"
+            "shard_by_batch_size gives. To send one value to all workers, pass it in "
+            "common_kwargs="
         )
     if _is_shards_and_order(values):
         raise MisuseError(
@@ -99,8 +100,8 @@ def split_over_axes(
     input_axes = sharded + replicated
     if len(set(input_axes)) < len(input_axes):
         raise MisuseError(
-            f"an axis is either sharded or replicated, and once: in_sharded_axes={sharded}, "
-            f"replicate_on_axes={replicated}"
+            "each axis may appear only once, as sharded or as replicated: "
+            f"in_sharded_axes={sharded}, replicate_on_axes={replicated}"
         )
     common_kwargs = _check_common_kwargs(common_kwargs, call.kwargs)
     free = [name for name in sharding.names if name not in input_axes]

@@ -32,8 +32,8 @@ from runtime.job import parse_actor_name
 _RETRY_INTERVAL_S = 0.5
 _REPORT_TIMEOUT_S = 10.0
 _ORDER_RULE = (
-    "To have a callee or a reader outlive this service, give it a role of its own that does not "
-    "use this one, and make its RoleGroup or DataQueue in setup()"
+    "To have a callee or a reader outlive this service, give that callee or reader a role of its "
+    "own that does not call this service, and make its RoleGroup or DataQueue in setup()"
 )
 
 

@@ -130,8 +130,8 @@ def describe_branches(strands: Sequence[Strand]) -> list[str]:
     if not first_branch or not second_branch:
         return []
     return [
-        f"the stacks part where {first.worker.name} has entered {first_branch}, "
-        f"and {second.worker.name} {second_branch}"
+        f"the stacks diverge where {first.worker.name} has entered {first_branch}, and "
+        f"{second.worker.name} {second_branch}"
     ]
 
 

@@ -25,8 +25,8 @@ def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     working_count = len(named_hosts) - options.spares
     if working_count <= 0:
         raise ConfigError(
-            f"--spares {options.spares}: leaves none of the hosts to work; "
-            "name the spares with --hosts, too"
+            f"--spares {options.spares}: leaves none of the hosts to run workers; list the spares "
+            "in --hosts too"
         )
     candidates = named_hosts[:working_count]
     if not options.has_job and options.nnodes:
@@ -124,7 +124,10 @@ def _choose_witness(
         return None
     witness, *others = mark_local(parse_hosts(options.witness, "--witness"), facts.own_names)
     if any(host.name == witness.name for host in named_hosts):
-        raise ConfigError(f"--witness {witness.name}: is a host of the job already; name one more")
+        raise ConfigError(
+            f"--witness {witness.name}: is a host of the job already; name a host that runs no "
+            "workers"
+        )
     if others or len(named_hosts) < 2:
         raise ConfigError(
             f"--witness {options.witness}: is one more host, without workers, "
@@ -256,6 +259,6 @@ def _require_worker_count(options: LaunchOptions, host: Host, facts: Facts) -> i
     if options.nproc_per_node is None:
         return 1  # Assume one worker, since a dry run does not ask the hosts what they have.
     raise ConfigError(
-        f"--nproc-per-node {options.nproc_per_node}: what host {host.name} has is not known; "
-        "say its slots"
+        f"--nproc-per-node {options.nproc_per_node}: the number of GPUs or cores of host "
+        f"{host.name} is not known; give that host's slots, as in HOST:8"
     )

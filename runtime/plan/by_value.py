@@ -354,7 +354,7 @@ def _require_known_reductions() -> None:
         raise private_names.build_refusal(
             "sending code that workers cannot import",
             "cloudpickle",
-            "takes code apart in a way that peer-runtime does not know",
+            "pickles functions in a way that peer-runtime does not support",
         )
 
 

@@ -91,7 +91,7 @@ def _get_role_that_loads_files(assignment: Assignment, name: str) -> RoleSpec:
     role = assignment.job.roles.get(name)
     if role is None:
         raise MisuseError(
-            "a program has added it to the job, and says what it runs; "
+            "a program has added it to the job with add_roles, and that program defines its code; "
             "restart that program's role, or run the program again"
         )
     if role.entry.code:

@@ -137,7 +137,9 @@ class ItemKeeper:
     def _check_repeated_put(self, answer: Future[Any]) -> None:
         error = answer.take_error()
         if error is not None and not isinstance(error, Closed):
-            self.report_loss(f"the next owner of queue {self._name!r} lacks items: {error}")
+            self.report_loss(
+                f"the next owner of queue {self._name!r} has not got all items again: {error}"
+            )
 
     def _ask_for_receipts(self) -> None:
         """Wait for receipts, again and again, until no owner can expect anything of us."""

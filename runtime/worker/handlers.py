@@ -55,7 +55,10 @@ class HandlerRunner:
             try:
                 work()
             except SystemExit as error:
-                logger.error("a handler asked to exit (%s): its caller was told so", error.code)
+                logger.error(
+                    "a handler raised SystemExit (%s), which its caller gets as an error",
+                    error.code,
+                )
             except Exception:
                 logger.exception("a handler failed after it was answered")
             del work  # Free the arguments now, since the next call may not come for a long time.

@@ -367,7 +367,7 @@ class StoreRendezvous:
             except (OSError, UnicodeError) as error:
                 problem = str(error) or "the name server does not answer"
                 continue
-            problem = "what answers there is no store of this job"
+            problem = "the process that answers there is not this job's TCPStore"
             with suppress(RuntimeError, OSError):
                 store = self._run_opening_step(_open_store, self.store_address, port)
                 if location.is_served or self._run_opening_step(store.check, [self._marker_key]):

@@ -179,7 +179,7 @@ def test_every_host_that_cannot_be_used_is_named_with_its_reason_all_at_once(
         "refused": "connect to host host2 port 2222: Connection refused",
         "unknown": "its host key is not known here: run `ssh unknown` once",
         "nameless": "Could not resolve hostname nameless",
-        "locked": "no key opens it (nobody-of-that-name@host2: Permission denied",
+        "locked": "ssh has refused all your keys (nobody-of-that-name@host2: Permission denied",
         "bare": "has no interpreter /no/such/python",
         "file": f"cannot run its interpreter {no_program}",
         "older": f"python 3.10.1 there ({older}), but {OWN_VERSION} here",

@@ -243,7 +243,7 @@ def test_mpirun_on_one_host_needs_nothing(outside: Outside, write: Write) -> Non
     assert outside.wait() == [0], outside.output()
     (result,) = outside.lines("RESULT")
     assert result.startswith("RESULT [0, 1] ")
-    again = "AGAIN this process has left its job: a rank can join once"
+    again = "AGAIN this process has left its job, and runtime.init() cannot be called again"
     assert outside.lines("AGAIN") == [again, again]
     outside.assert_nothing_left()
 
@@ -358,7 +358,7 @@ def test_a_master_that_never_answers_does_not_hold_init(
             if ctrl_c:
                 rank.send_signal(signal.SIGINT)
             assert outside.wait(30) == [-signal.SIGINT if ctrl_c else 1], outside.output()
-    assert ctrl_c or "what answers there is no store of this job" in outside.output()
+    assert ctrl_c or "the process that answers there is not this job's TCPStore" in outside.output()
 
 
 def test_a_hung_rank_is_named_on_stderr_and_killed_if_that_is_asked_for(

@@ -177,7 +177,7 @@ def test_where_no_port_is_left_rank_0_names_it(
     zero, one = meet(StoreLocation((HOST,), (served.port,)), {0: "a", 1: "b"}, timeout=0.3)
     assert "rank 0 cannot serve a store" in zero
     assert str(served.port) in zero
-    why = "what answers there is no store of this job"
+    why = "the process that answers there is not this job's TCPStore"
     assert one.startswith(
         f"rank 0 does not serve a store at {HOST}, port {served.port}, within 0.3 s: {why}"
     )

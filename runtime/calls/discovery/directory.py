@@ -21,8 +21,8 @@ def advise_on_clean_exit(*causes: str | None) -> str:
     if not any(cause in CLEAN_EXIT_CAUSES for cause in causes):
         return ""
     return (
-        ". A worker answers calls only until it ends. If it runs a script, keep it for its callers "
-        "by ending all scripts with runtime.barrier('done')"
+        ". A worker answers calls only until it ends. If it runs a script, keep it alive for its "
+        "callers: end every worker's script with runtime.barrier('done')"
     )
 
 

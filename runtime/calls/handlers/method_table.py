@@ -77,7 +77,9 @@ class MethodTable:
         the name belongs to another function, or if `function` cannot be exposed.
         """
         if not isinstance(name, str) or not name:
-            raise MisuseError(f"{name!r} is no name to export by: give a text that is not empty")
+            raise MisuseError(
+                f"{name!r} cannot be a method's name: give a string that is not empty"
+            )
         if not callable(function):
             raise MisuseError(f"{name!r} cannot be exported: {function!r} is not callable")
         existing = self._methods.get(name)

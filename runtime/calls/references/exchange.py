@@ -235,8 +235,8 @@ class FutureExchange:
         if future is not None and not isinstance(future, BorrowedFuture):
             return future
         text = (
-            f"the value of a future of {self._peer} has been freed: its last holder was gone "
-            "before this process could take it over"
+            f"the value of a future of {self._peer} has been freed: the last process that referred "
+            "to the future ended before this process had received it"
         )
         freed = EncodedFuture[Any](self._endpoint, (), lambda: text, lambda _: None)
         freed.fail_quietly(ValueLostError(text, self._peer, "freed"))

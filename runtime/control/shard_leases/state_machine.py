@@ -426,8 +426,8 @@ def _record_consumed_samples(
     shard = dataset.find_leased_shard(request, client)
     if shard is None:
         raise LeaseLost(
-            f"dataset {request.dataset!r} was set back since this shard was leased: "
-            "it is handed out again"
+            f"dataset {request.dataset!r} was reset or restored after this shard was leased, so "
+            "the shard will be leased again"
         )
     open_shards = dataset.open_shards[request.epoch]
     if request.consumed is None:

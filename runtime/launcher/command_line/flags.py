@@ -139,7 +139,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag("--no-python", "the program is an executable, not a Python script"),
         Flag("--run-path", "as in torchrun: the program is a script, despite -m or --no-python"),
-        Flag("--as-torchrun", "read the line as torchrun does, and start only this node"),
+        Flag("--as-torchrun", "parse the options as torchrun does, and start only this node"),
         Flag(
             "--as-deepspeed",
             "as deepspeed: use all GPUs, pass --local_rank, set its variables",
@@ -188,16 +188,16 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--witness",
-            "a host without workers that always votes, so that a job survives the loss of its "
-            "first host, or of many others at once",
+            "an extra host without workers that votes in the election of the master, so that a "
+            "job survives the loss of its first host, or of many others at once",
             "HOST",
             parse_text,
         ),
         Flag("--spares", "keep the last N hosts free, to replace lost ones", "N", parse_count),
         Flag(
             "--join-timeout",
-            "let hosts join, and wait this long for a missing one "
-            "(default: 600 if nodes are started separately)",
+            "let hosts join the running job, and wait this long for a missing host (default: 600 "
+            "if nodes are started separately)",
             "SECONDS",
             parse_seconds,
         ),
@@ -414,10 +414,9 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--drain-timeout",
-            "the end of a program waits for its calls and puts until none has advanced for this "
-            "time, and that of a job for a checkpoint until its write has made no progress for "
-            "twice this time; also the time for a killed worker to die "
-            f"(default: {WorkerOptions.drain_timeout:g})",
+            "how long an exiting program waits for calls and puts that make no progress; a "
+            "checkpoint write without progress gets twice this time, and a killed worker gets "
+            f"this time to die (default: {WorkerOptions.drain_timeout:g})",
             "SECONDS",
             parse_seconds,
         ),

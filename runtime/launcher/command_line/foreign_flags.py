@@ -112,7 +112,7 @@ def imitate_torchrun(values: dict[str, Any], env: Mapping[str, str], problems: l
     """Give a line torchrun's meaning where it has another one for this launcher."""
     backend = values.get("rdzv_backend", "")
     if backend.startswith("etcd") and not values.get("standalone"):
-        problems.append(f"--rdzv-backend {backend}: our nodes cannot meet at an etcd server")
+        problems.append(f"--rdzv-backend {backend}: rendezvous through etcd is not supported")
     _, most_nodes = values.get("nnodes", (1, 1))
     meets_in_slurm_step = most_nodes > 1 and "SLURM_STEP_NODELIST" in env
     if meets_in_slurm_step and "total" not in values:

@@ -43,8 +43,8 @@ def hand_over(arguments: Sequence[str], refusal: ConfigError) -> None:
             continue
         reason = str(refusal).splitlines()[0]
         sys.stderr.write(
-            f"runtime: {command} takes over, since we refuse this line ({reason}). "
-            "It ignores options in RUNTIME_ variables\n"
+            f"runtime: {command} takes over, since peer-runtime does not support this command line "
+            f"({reason}). It ignores options in RUNTIME_ variables\n"
         )
         sys.stderr.flush()
         os.execv(command, [command, *arguments])

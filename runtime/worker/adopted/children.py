@@ -36,7 +36,7 @@ def refuse_child_of_rank(me: ExternalRank) -> None:
     # Skip the check in a job of one rank, where a child has no other ranks to wait for.
     if me.world_size > 1 and _find_mark_of_ancestor(me) is not None:
         raise MisuseError(
-            f"this process is a child of rank {me.rank}, and no rank itself. {ADVICE}"
+            f"this process is a child of rank {me.rank}, and is not a rank itself. {ADVICE}"
         )
 
 

@@ -54,8 +54,8 @@ async def test_a_timeout_frees_its_call_and_its_batch_but_no_other_call(pair):
     await asyncio.sleep(1)
     worker.call("hang")
     assert await list_left(OpenWork(pair.caller)) == {
-        "calls of b.hang() that the program has given up": (1, False),
-        "calls of b.hang() beside one that has timed out": (2, False),
+        "calls of b.hang() whose Timeout the program has caught": (1, False),
+        "calls of b.hang() that were pending when another one timed out": (2, False),
         "calls of b.hang()": (1, True),
         "calls of b.save()": (1, True),
     }

@@ -392,7 +392,7 @@ async def test_a_member_that_has_lost_its_broadcast_gets_nothing(pool, has_calle
         await group[0].call("other_work")
     await asyncio.sleep(200)
     assert 0 not in await count_ranks([group.call_any("work") for _ in range(12)])
-    assert caplog.text.count("w-0 is passed over for other workers, since its restart") == 1
+    assert caplog.text.count("while other workers are ready, since its restart") == 1
 
     await group[0].call("load_weights")
     await asyncio.sleep(0.1)

@@ -207,7 +207,7 @@ async def test_a_result_of_another_length_is_told_for_its_items(
     with pytest.raises(CallGroupError):
         await batch
     with pytest.raises(
-        MisuseError, match=rf"w-1\.{method}\(\) returned a {found}.*as many items: 2"
+        MisuseError, match=rf"w-1\.{method}\(\) returned a {found}.*each item, here 2"
     ):
         batch[2]
 

@@ -94,8 +94,8 @@ def test_on_any_grid_each_item_gives_one_result_in_the_order_of_the_items(shape,
         ([1, 2], {"sharded": "dp", "mask": [1]}, "mask has 1 items"),
         ([1, 2], {"sharded": "pp"}, "no axis 'pp'"),
         ([1, 2], {"sharded": "dp", "equal": "pp"}, "no axis 'pp'"),
-        ([1, 2], {"sharded": "dp", "replicated": "dp"}, "either sharded or replicated"),
-        ([1, 2], {"sharded": ["dp", "dp"]}, "and once"),
+        ([1, 2], {"sharded": "dp", "replicated": "dp"}, "as sharded or as replicated"),
+        ([1, 2], {"sharded": ["dp", "dp"]}, "only once"),
     ],
 )
 def test_a_wrong_axis_or_length_is_refused(argument, options, words):

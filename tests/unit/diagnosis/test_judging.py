@@ -212,8 +212,8 @@ def test_a_mismatch_shows_where_in_the_framework_the_stacks_part() -> None:
     first.enter().run("main", 21, in_trainer("compute_loss", "step", "run_epoch"))
     second.enter("all_gather").run("main", 21, in_trainer("store_flos", "finalize"))
     assert judge_trainers([first, second]).notes == [
-        "the stacks part where trainer-0 has entered trainer.py:100 in run_epoch → trainer.py:100 "
-        "in step, and trainer-1 trainer.py:100 in finalize → trainer.py:100 in store_flos"
+        "the stacks diverge where trainer-0 has entered trainer.py:100 in run_epoch → "
+        "trainer.py:100 in step, and trainer-1 trainer.py:100 in finalize → trainer.py:100 in store_flos"
     ]
 
 
@@ -238,8 +238,8 @@ def test_the_ranks_have_parted_where_one_took_the_place_of_a_common_collective()
             trainer.enter()
         trainer.groups["0"] = replace(trainer.groups["0"], numbers_by_call_path=numbers)
     assert judge_trainers(trainers).notes == [
-        "the ranks parted at #4, which trainer-0 entered from save",
-        "the ranks parted at #4, which trainer-[1-2] entered from backward",
+        "the ranks diverged at #4, which trainer-0 entered from save",
+        "the ranks diverged at #4, which trainer-[1-2] entered from backward",
     ]
 
 

@@ -133,11 +133,13 @@ def test_the_command_line_says_how_many_go_where(
         ("-n 3 --nproc-per-node 2 t.py", "-n 3: must be a multiple of --nproc-per-node 2"),
         (
             "--dry-run --hosts h1,h2:2 --nproc-per-node gpu t.py",
-            "--nproc-per-node gpu: what host h1 has is not known; say its slots",
+            "--nproc-per-node gpu: the number of GPUs or cores of host h1 is not known; give that "
+            "host's slots, as in HOST:8",
         ),
         (
             "--hosts h1 --nproc-per-node gpu t.py",
-            "--nproc-per-node gpu: what host h1 has is not known; say its slots",
+            "--nproc-per-node gpu: the number of GPUs or cores of host h1 is not known; give that "
+            "host's slots, as in HOST:8",
         ),
         (
             "--launcher local --hosts localhost,h2 t.py",

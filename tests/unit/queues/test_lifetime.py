@@ -122,7 +122,7 @@ def test_a_put_after_the_producers_closes_fails_the_job(job, queue, other, worke
     assert caught.value.ends_service
     assert not job.failures
 
-    with pytest.raises(Closed, match=f"shut out items of {worker}") as caught:
+    with pytest.raises(Closed, match=f"{worker} called put.. after") as caught:
         late.put("b")
     assert not caught.value.ends_service
     assert job.failures == [str(caught.value)]

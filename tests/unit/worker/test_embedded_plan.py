@@ -85,7 +85,7 @@ def test_the_first_host_is_where_the_others_see_it() -> None:
     [
         ("soon", "", "RUNTIME_HANG_TIMEOUT: soon: must be a number of seconds"),
         ("", "restart", "set RUNTIME_HANG_TIMEOUT"),
-        ("90", "fail", "RUNTIME_ON_HANG: fail: must be report or restart"),
+        ("90", "fail", 'RUNTIME_ON_HANG: fail: must be "report" or "restart"'),
     ],
 )
 def test_every_rank_refuses_a_hang_policy_that_cannot_work(

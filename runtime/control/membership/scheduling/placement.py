@@ -150,7 +150,7 @@ def promote_spare(job: JobState, spare: int, replaced: int) -> None:
     if old.state == "lost":
         job.notify_user(f"the spare {new.name} replaces {old.name}")
     else:
-        job.notify_user(f"{new.name} is no spare any more; {old.name} stays in the job")
+        job.notify_user(f"{new.name} is not a hot spare any more; {old.name} stays in the job")
 
 
 def move_unplaced_actors(job: JobState) -> None:

@@ -132,7 +132,8 @@ _CHANGED = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @"
         ),
         (
             words(255, "me@h1: Permission denied (publickey,password)."),
-            "no key opens it (me@h1: Permission denied (publickey,password)): use ssh-agent or a "
+            "ssh has refused all your keys (me@h1: Permission denied (publickey,password)): "
+            "use ssh-agent or a "
             "key without a passphrase. If your login needs a shared connection (ControlMaster), "
             "open it and give its ControlPath: --ssh-args='-S PATH'",
             True,

@@ -136,7 +136,7 @@ def test_a_rank_that_fails_twice_on_a_host_moves_to_the_spare(how, rank, where):
     assert ops(fail(rig, f"t-{rank}", how)) == ["stop", "start"]
     assert rig.where() == where
     assert f"t-{rank} has failed 2 times on h{rank}: moving t-{rank} to h2" in rig.said
-    assert f"h2 is no spare any more; h{rank} stays in the job" in rig.said
+    assert f"h2 is not a hot spare any more; h{rank} stays in the job" in rig.said
 
 
 def test_a_free_host_stands_in_and_the_role_does_not_grow_back():

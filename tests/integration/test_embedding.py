@@ -243,7 +243,10 @@ def test_mpirun_on_one_host_needs_nothing(outside: Outside, write: Write) -> Non
     assert outside.wait() == [0], outside.output()
     (result,) = outside.lines("RESULT")
     assert result.startswith("RESULT [0, 1] ")
-    again = "AGAIN this process has left its job, and runtime.init() cannot be called again"
+    again = (
+        "AGAIN this process has left its job, and runtime.init() cannot be called again after "
+        "runtime.shutdown()"
+    )
     assert outside.lines("AGAIN") == [again, again]
     outside.assert_nothing_left()
 

@@ -213,7 +213,8 @@ def test_a_mismatch_shows_where_in_the_framework_the_stacks_part() -> None:
     second.enter("all_gather").run("main", 21, in_trainer("store_flos", "finalize"))
     assert judge_trainers([first, second]).notes == [
         "the stacks diverge where trainer-0 has entered trainer.py:100 in run_epoch → "
-        "trainer.py:100 in step, and trainer-1 trainer.py:100 in finalize → trainer.py:100 in store_flos"
+        "trainer.py:100 in step, and trainer-1 trainer.py:100 in finalize → "
+        "trainer.py:100 in store_flos"
     ]
 
 

@@ -13,9 +13,8 @@ from typing import Any
 
 import torch
 
-from runtime.base.imports import is_instance
 from runtime.base.tensors import fsdp_groups
-from runtime.base.tensors.local_shards import find_storage
+from runtime.base.tensors.local_shards import find_storage, is_torch_instance
 from runtime.errors import MisuseError
 
 _FSDP1_ADVICE = (
@@ -27,7 +26,7 @@ _FSDP1_ADVICE = (
 def reshard_modules(modules: Iterable[torch.nn.Module]) -> None:
     """Free the gathered parameters of those modules that FSDP2 shards. Refuse those of FSDP1."""
     for module in modules:
-        if is_instance(module, "torch.distributed.fsdp", "FullyShardedDataParallel"):
+        if is_torch_instance(module, "FullyShardedDataParallel"):
             raise MisuseError(f"the model is wrapped by FullyShardedDataParallel, {_FSDP1_ADVICE}")
         for group in fsdp_groups.list_groups(module):
             _reshard_group(group)

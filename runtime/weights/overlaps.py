@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 
 import numpy as np
@@ -14,8 +14,11 @@ from runtime.base.tensors.memory_layouts import MemoryLayout, group_overlapping
 from runtime.errors import MisuseError
 
 
-def check_no_overlap(named_views: Sequence[tuple[str, torch.Tensor]]) -> None:
+def check_no_overlap(views_by_name: Mapping[str, Sequence[torch.Tensor]]) -> None:
     """Raise `MisuseError` if two elements, of one view or of two, have the same memory."""
+    if _lie_apart([view for views in views_by_name.values() for view in views]):
+        return
+    named_views = [(name, view) for name, views in views_by_name.items() for view in views]
     layouts = []
     for name, view in named_views:
         if may_overlap_itself(view):
@@ -40,6 +43,13 @@ def check_no_overlap(named_views: Sequence[tuple[str, torch.Tensor]]) -> None:
                 f"{first!r} and {second!r} share memory without being the same tensor, so one "
                 "would overwrite the other: give the receiver a dict with only one of them"
             )
+
+
+def _lie_apart(views: Sequence[torch.Tensor]) -> bool:
+    """Return True for the usual case of contiguous views with disjoint addresses. This is quick."""
+    starts = np.sort([view.data_ptr() for view in views])
+    ends = np.sort([view.data_ptr() + view.nbytes for view in views])
+    return bool((ends[:-1] <= starts[1:]).all()) and all(view.is_contiguous() for view in views)
 
 
 def may_overlap_itself(view: torch.Tensor) -> bool:

@@ -25,7 +25,7 @@ from runtime.weights import checksums, packing
 from runtime.weights.planning.layouts import TensorPiece
 from runtime.weights.receive.destinations import ModelDestination
 from runtime.weights.shards import LocalTensors, TensorShard, locate_tensors
-from tests.support.gpus import are_gpus_real
+from tests.support.gpus import are_gpus_real, assert_copied
 from tests.support.played_transfers import plan_for, play_transfer
 
 CPU = torch.device("cpu")
@@ -126,6 +126,46 @@ def check_adapter_only():
         sender.release()
 
 
+def check_merged_adapter():
+    """Each merged weight goes from the GPU straight into the pinned copy."""
+    config = peft.LoraConfig(r=3, target_modules="all-linear", init_lora_weights=False)
+    trainer = peft.get_peft_model(make_dense(1), config)
+    expected = copy.deepcopy(trainer).merge_and_unload().state_dict()
+    engine = make_dense(2)
+    with runtime.WeightSender("merged", fully_shard(trainer), merge_lora=True) as sender:
+        standin.reset()
+        sender.publish(1)
+        assert_copied(to_pageable=0)
+        with runtime.WeightReceiver("merged", engine) as receiver:
+            receiver.update()
+        torch.testing.assert_close(engine.state_dict(), expected)
+        dist.barrier()
+        sender.release()
+
+
+def check_small_tensors_and_columns():
+    """Batches of small tensors and a rank's columns arrive exactly, through pinned memory."""
+    torch.manual_seed(0)
+    sizes = {f"expert{number}": 4 for number in range(2 * packing.MIN_BATCHED_TENSORS)}
+    sizes["large"] = 512
+    model = {name: torch.randn(size, size).cuda().t() for name, size in sizes.items()}
+    engine = {}
+    for name, size in sizes.items():
+        columns = torch.zeros(size, size // 2, device="cuda")
+        engine[name] = TensorShard(columns, (0, size // 2), (size, size))
+    with runtime.WeightSender("columns", model, dtype=torch.bfloat16) as sender:
+        standin.reset()
+        sender.publish(1)
+        with runtime.WeightReceiver("columns", engine) as receiver:
+            receiver.update()
+        # A kernel reads the columns where they lie, so no copy brings them to the GPU.
+        assert_copied(to_pageable=0, from_pageable=0, from_pinned=0)
+        for name, size in sizes.items():
+            assert engine[name].local.equal(model[name][:, size // 2 :].bfloat16().float())
+        dist.barrier()
+        sender.release()
+
+
 def check_tensor_parallel_receiver(mesh):
     senders = gather_senders(shard(make_dense(1)))
     model = make_dense(2)
@@ -169,7 +209,7 @@ def check_refusals(mesh):
 
 
 def check_host_copies():
-    """Columns reach the GPU from pinned memory, and a large piece in bounded steps."""
+    """Columns reach the GPU through a pinned bucket, and a large piece in bounded steps."""
     whole = torch.randn(64, 64)
     senders = [locate_tensors({"w": whole}, writable=False)]
     fused = torch.zeros(64, 48, device="cuda")
@@ -225,6 +265,8 @@ def main():
     check_fsdp_receivers(make_experts)
     check_tensor_parallel_receiver(mesh)
     check_adapter_only()
+    check_merged_adapter()
+    check_small_tensors_and_columns()
     check_wrapped_names()
     check_refusals(mesh)
     dist.destroy_process_group()

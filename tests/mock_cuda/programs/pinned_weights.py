@@ -17,7 +17,8 @@ def make_shards(version, cuts_columns, device="cpu"):
     shards = {}
     for number, width in enumerate(WIDTHS):
         whole = torch.randn(width, width, generator=generator)
-        dim = number % 2 if cuts_columns else 0
+        # Cut no columns of a large tensor. A kernel gathers those, and the emulation runs none.
+        dim = number % 2 if cuts_columns and width < 1024 else 0
         offset = [0, 0]
         offset[dim] = RANK * width // 2
         local = whole.chunk(2, dim)[RANK].contiguous().to(device)

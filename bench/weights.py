@@ -15,6 +15,8 @@ have two ranks on a GPU, so there `reshard` and `same` compare with our own `Rol
 
 `ipc` needs a GPU, which a trainer and an engine share. It moves 8 GiB, and compares with CUDA IPC
 as verl uses it, and with the time that PCIe needs to carry the bytes to the host and back.
+`copies` needs a GPU too. It times an `Offloader`, `merge_lora`, many small tensors, a rank's
+columns and the fetch for SGLang, each beside a baseline.
 """
 
 from __future__ import annotations
@@ -87,6 +89,12 @@ resource = {{ accelerator = 0.5 }}
 entry = "bench.weights_ipc_job:Engine"
 resource = {{ accelerator = 0.5 }}
 driver = false
+"""
+
+_COPIES_JOB_FILE = """
+[roles.trainer]
+entry = "bench.weights_copies_job:measure"
+resource = { accelerator = 1 }
 """
 
 
@@ -218,6 +226,15 @@ def compare_with_ipc(turns: int) -> list[Figures]:
     return [common.take_turns(title, sides, turns)]
 
 
+def compare_copies(turns: int) -> list[Figures]:
+    """Compare the other copies between a GPU and its host with baselines, if there is a GPU."""
+    if not list_gpus():
+        print("  copies is left out, since it needs a GPU", file=sys.stderr)
+        return []
+    title = "copies between a GPU and its host"
+    return [common.repeat_job_of_all_sides(title, _COPIES_JOB_FILE, turns)]
+
+
 def measure_rows(turns: int = 3) -> list[Row]:
     comparisons = compare_resharding(turns)
     comparisons.append(compare_within_host("one to one, one host", 1, turns))
@@ -235,6 +252,7 @@ PARTS = {
     "reshard": compare_resharding,
     "same": compare_layouts_within_host,
     "ipc": compare_with_ipc,
+    "copies": compare_copies,
     "lora": compare_lora,
     "slices": compare_slices,
 }

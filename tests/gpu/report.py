@@ -52,16 +52,19 @@ def list_steps(tiny: bool) -> list[ReportStep]:
     saves = ["--only", "first_wait", "later_wait", "overlapped_wait", "durable", "restore"]
     state_size = ["--mib=8", "--tensors=4"] if tiny else ["--mib=1536"]
     weights = ["ipc", "--turns=1"]
+    copies = ["copies", "--turns=1"]
     if tiny:
+        copies.append("--scale=0.01")
         starts.append("--scale=0.25")
         weights.append("--scale=0.01")
     steps = [
         ReportStep("versions", ["-m", "tests.gpu.versions"], 25),
         ReportStep("check", ["-m", "runtime", "check"], 55),
-        ReportStep("tests", ["-m", "pytest", *tests, *parallel], 280),
+        ReportStep("tests", ["-m", "pytest", *tests, *parallel], 250),
         ReportStep("starts", ["-m", "bench.launch", *starts], 70),
         ReportStep("checkpoints", ["-m", "bench.checkpoint", "--turns=1", *state_size, *saves], 70),
-        ReportStep("weights", ["-m", "bench.weights", *weights], 70),
+        ReportStep("weights", ["-m", "bench.weights", *weights], 50),
+        ReportStep("copies", ["-m", "bench.weights", *copies], 50),
     ]
     if importlib.util.find_spec("vllm") and len(list_real_gpus()) >= 2:
         launch = ["-m", "runtime", "launch", "--nproc-per-node=2"]

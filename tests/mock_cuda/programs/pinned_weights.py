@@ -1,4 +1,7 @@
-"""Have two ranks publish rows, and receive rows and columns while their streams lag behind."""
+"""Have two ranks publish rows, and receive rows and columns while their streams lag behind.
+
+Then each rank moves a layer off its GPU and back.
+"""
 
 from pathlib import Path
 
@@ -39,4 +42,15 @@ for version in range(3):
         assert model[name].local.cpu().equal(expected.local), (name, version)
     runtime.barrier("released")
 assert "memfd:runtime-weights" not in Path("/proc/self/maps").read_text()
+
+layer = torch.nn.Linear(1024, 1024)
+values = layer.weight.detach().clone()
+offloader = runtime.Offloader(layer.cuda())
+common.queue_kernel(0.2)
+offloader.offload()
+assert layer.weight.is_pinned()
+assert layer.weight.equal(values)
+offloader.onload()
+assert layer.weight.is_cuda
+assert layer.weight.cpu().equal(values)
 print("passed")

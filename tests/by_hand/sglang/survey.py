@@ -26,6 +26,8 @@ from torch_memory_saver import torch_memory_saver
 from runtime import MisuseError
 from runtime.base.tensors.file_names import FileNameConverter
 from runtime.integrations.sglang import SglangWeightReceiver
+from runtime.integrations.sglang_memory import SharedVersion
+from runtime.weights.shards import locate_tensors
 from tests.by_hand.engine_models import (
     ALL_MODELS,
     export_model,
@@ -77,7 +79,10 @@ class ReceiverWithoutJob(SglangWeightReceiver):
         model_config = model_batch.ModelConfig.from_server_args(arguments)
         self._manager = SimpleNamespace(model_config=model_config)
         self._converter = FileNameConverter(model_config.hf_config)
-        self._tensors = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        published = model.state_dict()
+        self._fetched = SharedVersion(locate_tensors(published, writable=False).layout, gpu=None)
+        for name, (view,) in self._fetched.targets.views.items():
+            view.copy_(published[name])
 
     def list_layers(self):
         return self._group_by_layer(self._take_tensors())

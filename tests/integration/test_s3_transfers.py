@@ -120,6 +120,42 @@ def test_an_error_of_the_client_is_not_taken_for_a_renewal_of_keys(s3, monkeypat
     assert len(attempts) == 1
 
 
+def refuse_first_requests(monkeypatch, operation, count):
+    """Answer the first requests as S3 does for a conflict. Return the URLs of all requests."""
+    urls = []
+
+    def answer(request):
+        urls.append(request.url)
+        body = b"<Error><Code>ConditionalRequestConflict</Code></Error>"
+        conflict = AWSResponse("", 409, {}, SimpleNamespace(stream=lambda: [body]))
+        return conflict if len(urls) <= count else None
+
+    intercept(monkeypatch, operation, answer)
+    monkeypatch.setattr(s3_client._jitter_random, "uniform", lambda *_: 0)
+    return urls
+
+
+@pytest.mark.parametrize(
+    ("operation", "data", "uploads"),
+    [("PutObject", b"small", 1), ("CompleteMultipartUpload", DATA, 3)],
+    ids=["one request", "parts"],
+)
+def test_a_conflict_is_retried_and_a_multipart_upload_begins_anew(
+    s3, monkeypatch, operation, data, uploads
+):
+    urls = refuse_first_requests(monkeypatch, operation, 2)
+    store = s3_store.S3Store(StoreAddress(s3.url))
+    put(store, "x", [data], replace=False)
+    assert (store.read("x"), len(urls), len(set(urls))) == (data, 3, uploads)
+
+
+def test_a_checkpoint_is_saved_through_conflicts(s3, monkeypatch):
+    refuse_first_requests(monkeypatch, "PutObject", 3)
+    manager = CheckpointManager(s3.url)
+    manager.save_sync(b"small", 1)
+    assert manager.load_sync(1) == b"small"
+
+
 def test_parts_are_sent_together(s3, monkeypatch):
     together = threading.Barrier(3, timeout=30)
     arrivals = []

@@ -27,10 +27,12 @@ _LIMIT_S = 900
 
 
 def start(
-    command: Sequence[str], cwd: Path, count: int, *, sleeps: bool
+    command: Sequence[str], cwd: Path, count: int, *, sleeps: bool, is_sync: bool = False
 ) -> AbstractContextManager[subprocess.Popen[bytes]]:
     (cwd / "job.toml").write_text(_ROLES)
-    env = common.make_environment(MAP_INPUTS=str(count), MAP_SLEEPS="yes" if sleeps else "")
+    env = common.make_environment(
+        MAP_INPUTS=str(count), MAP_SLEEPS="yes" if sleeps else "", MAP_SYNC="yes" if is_sync else ""
+    )
     return common.start_process_tree(command, cwd=cwd, env=env)
 
 
@@ -90,13 +92,19 @@ def measure_killed_run(command: Sequence[str], count: int) -> common.Metrics:
         return {"redone": len(read_times(cwd, "start")) - count}
 
 
-def measure_rows_without_work(command: Sequence[str], count: int) -> common.Metrics:
+def measure_rows_without_work(
+    command: Sequence[str], count: int, *, is_sync: bool = False
+) -> common.Metrics:
     with common.make_workdir() as cwd:
         began = time.monotonic()
-        with start(command, cwd, count, sleeps=False) as job:
+        with start(command, cwd, count, sleeps=False, is_sync=is_sync) as job:
             ended = common.wait_for_exit(job, cwd, _LIMIT_S)
         check_rows(cwd, count)
     return {"time": ended - began}
+
+
+def measure_sync_rows_without_work(command: Sequence[str], count: int) -> common.Metrics:
+    return measure_rows_without_work(command, count, is_sync=True)
 
 
 def compare(
@@ -124,9 +132,11 @@ def measure_rows(turns: int = 1) -> list[Row]:
     clean, rays = compare(measure_clean_run, count, [64], turns)
     killed, rays_killed = compare(measure_killed_run, count, [32], turns)
     idle, rays_idle = compare(measure_rows_without_work, many, [1000, 10_000], turns)
+    sync, rays_sync = compare(measure_sync_rows_without_work, many, [10_000], turns)
     return [
         Row("the engines' slots in use", clean, "busy", "% busy", rays),
         Row("from the launch to the first row in a file", clean, "first row", "s", rays),
         Row("calls redone after a kill of the whole job", killed, "redone", "calls", rays_killed),
         Row(f"{many:,} rows without work, from the launch on", idle, "time", "s", rays_idle),
+        Row("the same with a sync handler", sync, "time", "s", rays_sync),
     ]

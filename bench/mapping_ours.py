@@ -16,7 +16,12 @@ class Engine:
     async def generate(self, number: int) -> dict[str, Any]:
         return await self._model.answer(number)
 
+    @runtime.rpc
+    def generate_sync(self, number: int) -> dict[str, Any]:
+        return work.make_row(number)
+
 
 def write() -> None:
     inputs = range(work.count_inputs())
-    runtime.data.map_to_files(inputs, runtime.RoleGroup("engine"), "generate", "out")
+    method = "generate_sync" if work.is_sync() else "generate"
+    runtime.data.map_to_files(inputs, runtime.RoleGroup("engine"), method, "out")

@@ -23,6 +23,12 @@ class RayEngine:
         yield {key: [row[key] for row in rows] for key in ("id", "text")}
 
 
+class SyncRayEngine:
+    def __call__(self, batch: dict[str, Any]) -> dict[str, Any]:
+        rows = [work.make_row(int(number)) for number in batch["id"]]
+        return {key: [row[key] for row in rows] for key in ("id", "text")}
+
+
 def write(block_size: int) -> None:
     import ray
     from ray.data.checkpoint import CheckpointConfig
@@ -47,10 +53,10 @@ def write(block_size: int) -> None:
         size=work.ENGINES, max_tasks_in_flight_per_actor=_BLOCKS_PER_ACTOR
     )
     results = inputs.map_batches(
-        RayEngine,
+        SyncRayEngine if work.is_sync() else RayEngine,
         batch_size=block_size,
         compute=pool,
-        max_concurrency=_BLOCKS_PER_ACTOR,
+        max_concurrency=1 if work.is_sync() else _BLOCKS_PER_ACTOR,
         num_cpus=1,
     )
     results.write_json(os.path.abspath("out"))

@@ -19,6 +19,15 @@ def count_inputs() -> int:
     return int(os.environ["MAP_INPUTS"])
 
 
+def is_sync() -> bool:
+    """Return whether the handler is a plain function, which is only for rows without work."""
+    return bool(os.environ["MAP_SYNC"])
+
+
+def make_row(number: int) -> dict[str, Any]:
+    return {"id": number, "text": "x" * 1000}
+
+
 def draw_duration(number: int) -> float:
     """Return how long an input takes: a lognormal time, or for a few 30 times the median."""
     draw = random.Random(number)
@@ -41,4 +50,4 @@ class Model:
                 os.write(self._log, f"start {time.monotonic()}\n".encode())
                 await asyncio.sleep(draw_duration(number))
                 os.write(self._log, f"end {time.monotonic()}\n".encode())
-        return {"id": number, "text": "x" * 1000}
+        return make_row(number)

@@ -1,6 +1,7 @@
 """A real job maps inputs to S3 through kills, shows its progress, and does without torch."""
 
 import json
+from pathlib import Path
 
 from tests.support.driving import PRELUDE
 
@@ -49,3 +50,7 @@ def test_each_row_reaches_s3_once_through_kills_of_an_engine_and_the_writer(s3, 
     assert sorted((row["input_index"], row["square"]) for row in rows) == [
         (number, number * number) for number in range(200)
     ]
+
+
+def test_real_readers_load_an_output_whichever_rows_come_first(shell):
+    shell(f"HF_HUB_OFFLINE=1 python {Path(__file__).with_name('map_readers_program.py')}")

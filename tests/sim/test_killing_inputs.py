@@ -7,9 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from runtime.calls.group import RoleGroup
+from runtime.calls.handlers import input_batch
 from runtime.datasets.map_source import MapSource
 from runtime.datasets.rollouts import calls
-from runtime.datasets.to_files import display, mapping, output
+from runtime.datasets.to_files import batches, display, mapping, output
 from runtime.storage.folder import FolderStore
 from tests.sim.network import NetworkSettings
 from tests.sim.test_map_to_files import InlineExecutor, UnsyncedFiles
@@ -89,7 +90,7 @@ class Pool:
 @pytest.fixture(autouse=True)
 async def clock(monkeypatch):
     clock = SimpleNamespace(monotonic=asyncio.get_running_loop().time)
-    for module in (calls, display, mapping):
+    for module in (calls, display, input_batch, mapping):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
@@ -98,6 +99,18 @@ async def clock(monkeypatch):
 @pytest.mark.parametrize("killers", [[0], [99], [50, 51], list(range(5, 100, 15))])
 async def test_a_killer_costs_three_deaths_and_no_other_input(engines, slots, killers, tmp_path):
     pool = Pool(engines, slots, killers=killers)
+    assert await pool.map(100, tmp_path) == killers
+    assert pool.deaths <= 3 * len(killers)
+
+
+@pytest.mark.parametrize(("engines", "slots"), [(1, 1), (2, 8)])
+@pytest.mark.parametrize("killers", [[0], [50, 51], [20, 99]])
+async def test_a_killer_in_a_batch_costs_three_deaths_too(
+    engines, slots, killers, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(batches.Batches, "size", property(lambda _: 16, lambda *_: None), False)
+    monkeypatch.setattr(batches, "_OVERDUE_S", 3)
+    pool = Pool(engines, slots, killers=killers, call_s=0.2)
     assert await pool.map(100, tmp_path) == killers
     assert pool.deaths <= 3 * len(killers)
 

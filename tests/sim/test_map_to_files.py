@@ -15,9 +15,10 @@ from types import SimpleNamespace
 import pytest
 
 from runtime.calls.group import RoleGroup
+from runtime.calls.handlers import input_batch
 from runtime.datasets.map_source import MapSource
 from runtime.datasets.rollouts import calls
-from runtime.datasets.to_files import display, mapping, output
+from runtime.datasets.to_files import batches, display, mapping, output
 from runtime.errors import MisuseError
 from runtime.storage.files import FileSystem
 from runtime.storage.folder import FolderStore
@@ -60,7 +61,9 @@ async def run_engine(job, rank, rng, counts):
             raise RuntimeError("a passing error")
         # The draw makes each call's rows differ, so rows of two calls for an input would show.
         draw = rng.random()
-        return [{"copy": copy, "draw": draw} for copy in range(number % 3)] or None
+        # Rare columns make the first file grow, whose rows are committed in another way.
+        rare = {f"rare_{number}": 1} if draw < 0.1 else {}
+        return [{"copy": copy, "draw": draw, **rare} for copy in range(number % 3)] or None
 
     while True:
         endpoint = await job.start(f"engine-{rank}", known=False)
@@ -99,8 +102,13 @@ async def test_each_row_is_written_once(seed, tmp_path, monkeypatch):
     rng = random.Random(seed)
     counts = SimpleNamespace(engine_kills=0, writer_kills=0)
     clock = SimpleNamespace(monotonic=asyncio.get_running_loop().time)
-    for module in (calls, display, mapping):
+    for module in (calls, display, input_batch, mapping):
         monkeypatch.setattr(module, "time", clock)
+
+    if seed % 3:
+        # Let these inputs travel in batches, of which some are split.
+        monkeypatch.setattr(batches, "_MAX_INPUT_S", 1)
+        monkeypatch.setattr(batches, "_OVERDUE_S", 2)
 
     def put_or_die(*args, **options):
         if rng.random() < 0.03:

@@ -1,4 +1,8 @@
-"""Sum up the finished inputs in constant space, so that a resume notices if one was edited."""
+"""Notice on a resume whether the finished inputs are as they were, without running user code.
+
+A list and registered files are summed up whole, in constant space. Any other dataset may be slow to
+read, or may draw random numbers. It is recognised as a loader's position does, by `fingerprint.py`.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,9 @@ import hashlib
 import pickle
 from collections.abc import Iterable
 from contextlib import suppress
+from copy import copy
+from dataclasses import fields, is_dataclass
+from itertools import batched
 from typing import Any, NamedTuple
 
 import msgspec
@@ -13,8 +20,14 @@ import numpy as np
 
 from runtime.base.imports import is_instance
 from runtime.base.tensors.raw_bytes import view_tensor_bytes
+from runtime.datasets.file_source import FileSource
+from runtime.datasets.fingerprint import compute_fingerprint
+from runtime.datasets.rollouts.ledger import PromptLedger
+from runtime.datasets.source import SampleSource
 
 _PRIME = 2**127 - 1
+_INPUTS_PER_READ = 64
+_ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 
 
 class InputChecksum(NamedTuple):
@@ -39,6 +52,53 @@ class InputChecksum(NamedTuple):
         return (self.weighted - other.weighted) * inverse % _PRIME
 
 
+class InputCheck:
+    """Describes the finished inputs for a record, and compares them with a record."""
+
+    def __init__(self, source: SampleSource) -> None:
+        # Read through a copy, since the check runs on another thread than the map's own reads.
+        self._source = copy(source)
+        is_list = type(source.user_dataset) in (list, tuple, range)
+        self._is_summed = is_list or isinstance(source, FileSource)
+
+    def digest(self, position: int, value: Any) -> int:
+        """Return what an input adds to the checksum."""
+        return digest_input(position, value) if self._is_summed else 0
+
+    def compute_fingerprint(self, ledger: PromptLedger) -> str:
+        """Return a digest that vouches for the finished inputs, or "" if only their sum does."""
+        source = self._source
+        if isinstance(source, FileSource):
+            facts = source.describe_versions()
+        elif source.user_dataset is None:
+            facts = str(source.describe())
+        elif self._is_summed:
+            facts = ""
+        else:
+            facts = compute_fingerprint(source.user_dataset, ledger.position, ledger.owed)
+        return facts and hashlib.sha256(facts.encode()).hexdigest()[:32]
+
+    def find_change(
+        self, ledger: PromptLedger, saved: InputChecksum, fingerprint: str | None
+    ) -> str | None:
+        """Say which finished inputs have changed. A record of format 1 has no `fingerprint`."""
+        if ledger.position > len(self._source):
+            return "several inputs were"
+        if fingerprint and fingerprint == self.compute_fingerprint(ledger):
+            return None
+        if not self._is_summed:
+            return None if fingerprint is None else "some inputs were"
+        checksum = InputChecksum()
+        finished = (each for each in range(ledger.position) if each not in ledger.owed)
+        for positions in batched(finished, _INPUTS_PER_READ):
+            digests = map(digest_input, positions, self._source.read(0, positions))
+            checksum = checksum.add(zip(positions, digests, strict=True))
+        if checksum == saved:
+            return None
+        position = checksum.locate_edit(saved)
+        return f"input {position} was" if position < ledger.position else "several inputs were"
+
+
 def digest_input(position: int, value: Any) -> int:
     """Return a digest that is the same in every process, and in every release."""
     return int.from_bytes(hashlib.sha256(b"%d %b" % (position, _encode(value))).digest()[:16])
@@ -46,11 +106,26 @@ def digest_input(position: int, value: Any) -> int:
 
 def _encode(value: Any) -> bytes:
     # Prefer msgpack, since equal values may have different pickles. It sorts sets and dicts, but
-    # only dicts whose keys are strings.
-    for encoder in _ENCODERS:
-        with suppress(TypeError, ValueError, OverflowError, RecursionError):
-            return encoder.encode(value)
+    # only sets of one type, and dicts whose keys are strings.
+    try:
+        return _SORTING_ENCODER.encode(value)
+    except _ENCODING_ERRORS:
+        with suppress(*_ENCODING_ERRORS):
+            return _PLAIN_ENCODER.encode(_sort_sets(value))
     return pickle.dumps(value, protocol=5)
+
+
+def _sort_sets(value: Any) -> Any:
+    """Replace the sets in a value by sorted lists, since their order depends on the hash seed."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(_sort_sets, value), key=_encode)
+    if isinstance(value, list | tuple):
+        return list(map(_sort_sets, value))
+    if isinstance(value, dict):
+        return {key: _sort_sets(item) for key, item in value.items()}
+    if is_dataclass(value):
+        return {field.name: _sort_sets(getattr(value, field.name)) for field in fields(value)}
+    return value
 
 
 def _simplify(value: Any) -> Any:
@@ -64,7 +139,5 @@ def _simplify(value: Any) -> Any:
     return vars(value) if has_attributes else pickle.dumps(value, protocol=5)
 
 
-_ENCODERS = (
-    msgspec.msgpack.Encoder(enc_hook=_simplify, order="deterministic"),
-    msgspec.msgpack.Encoder(enc_hook=_simplify),
-)
+_SORTING_ENCODER = msgspec.msgpack.Encoder(enc_hook=_simplify, order="deterministic")
+_PLAIN_ENCODER = msgspec.msgpack.Encoder(enc_hook=lambda value: _sort_sets(_simplify(value)))

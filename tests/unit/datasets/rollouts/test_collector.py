@@ -15,7 +15,7 @@ from runtime.calls.calling import failing
 from runtime.data import blend
 from runtime.datasets.rollouts import calls as prompt_calls
 from runtime.datasets.rollouts import collector, loop, put_off, ranks, retries, unreachable
-from runtime.errors import NotExposedError, PeerLostError, ValueLostError
+from runtime.errors import DatasetError, NotExposedError, PeerLostError, ValueLostError
 from runtime.wire import codec
 from tests.unit.control.threaded_job import WAIT_S, ThreadedJob, find_wait
 
@@ -78,6 +78,22 @@ def test_no_call_outlasts_a_batch_of_roles_that_take_turns(job, monkeypatch):
     window.retries.canary = retries.Prompt(2)
     batches._collector._calls.start([window.retries.canary])
     assert (next(iterator), running, window.retries.canary) == (["second"], [], None)
+
+
+def test_a_prompt_that_cannot_be_read_is_skipped_and_named(job, caplog):
+    serve(job, lambda prompt: prompt)
+    batches = make_rollouts(ShardedDataset(range(5)).map(lambda number: 12 // (number - 2)))
+    assert [prompt for batch in batches for prompt in batch] == [-6, -12, 12, 6]
+    assert "position 2 of epoch 0 is skipped" in caplog.text
+    assert "cannot be read: ZeroDivisionError" in caplog.text
+
+
+def test_no_prompt_is_skipped_while_none_can_be_read(job):
+    serve(job, lambda prompt: prompt)
+    batches = make_rollouts(ShardedDataset(range(5)).map(lambda number: number / 0))
+    with pytest.raises(DatasetError, match="cannot be read: ZeroDivisionError"):
+        list(batches)
+    assert batches.state_dict()["position"] == 0
 
 
 def test_a_resume_trains_each_prompt_once_in_each_epoch(job):

@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import os
+import threading
 import tracemalloc
 from collections import Counter
-from datetime import datetime
+from contextvars import ContextVar
 
 import numpy as np
 import pytest
@@ -16,12 +18,12 @@ from runtime.data import map_to_files
 from runtime.datasets.map_source import MapSource
 from runtime.datasets.rollouts import calls as prompt_calls
 from runtime.datasets.rollouts import retries
-from runtime.datasets.to_files import mapping
+from runtime.datasets.to_files import batches, mapping
 from runtime.datasets.to_files.checksum import digest_input
 from runtime.datasets.to_files.output import FinishedInput, OutputFolder
 from runtime.errors import DatasetError, PeerLostError
 from runtime.storage.folder import FolderStore
-from tests.unit.control.threaded_job import ThreadedJob
+from tests.unit.control.threaded_job import WAIT_S, ThreadedJob
 
 
 @pytest.fixture
@@ -74,11 +76,6 @@ def test_a_result_gives_one_row_or_several_or_none(run, job, tmp_path):
     assert run.calls == []
 
 
-def test_a_timestamp_of_a_dataset_is_written_as_text(run, tmp_path):
-    run([{"asked": datetime(2024, 5, 1, 12)}], lambda row: row)
-    assert read_rows(tmp_path)[0]["asked"] == "2024-05-01T12:00:00"
-
-
 def test_a_call_with_a_timeout_does_not_wait_behind_another(job, tmp_path, monkeypatch):
     open_counts = []
     take_answered = prompt_calls.PromptCalls.take_answered
@@ -125,7 +122,7 @@ def test_bad_inputs_in_a_row_cost_one_line_and_only_they_are_called_again(run, t
     assert list_indexes(tmp_path) == list(range(80))
 
 
-@pytest.mark.parametrize("result", ["text", {"value": b"bytes"}, {"value": "\ud800"}])
+@pytest.mark.parametrize("result", ["text", {"value": 1j}, {"value": "\ud800"}])
 def test_a_result_that_is_no_row_fails_only_its_input(run, tmp_path, result):
     with pytest.raises(DatasetError, match="with the index 1\\.") as end:
         run(range(3), lambda value: result if value == 1 else {})
@@ -136,6 +133,7 @@ def test_a_result_that_is_no_row_fails_only_its_input(run, tmp_path, result):
 @pytest.mark.parametrize("error", [RuntimeError, ConnectionError])
 def test_an_outage_fails_no_input_and_does_not_run_through_them(run, tmp_path, monkeypatch, error):
     monkeypatch.setattr(mapping, "_MAX_FAILING_INPUTS", 10)
+    monkeypatch.setattr(batches, "_MAX_SIZE", 1)
     failures = Counter()
 
     def answer(value):
@@ -166,11 +164,187 @@ def test_parts_of_one_row_are_registered_quietly(run, tmp_path, caplog):
     assert not caplog.text
 
 
-def test_a_handler_without_a_return_finishes_nothing(run, tmp_path):
-    with pytest.raises(MisuseError, match="lack a `return`"):
-        run(range(5), lambda _: None)
-    run(range(5))
-    assert list_indexes(tmp_path) == list(range(5))
+def test_a_handler_that_returns_only_none_makes_progress_past_a_bad_input(run, monkeypatch):
+    monkeypatch.setattr(mapping, "_MAX_FAILING_INPUTS", 2)
+
+    def save_own_file(value):
+        assert value != 3
+
+    with pytest.raises(DatasetError, match="1 of 50 inputs, with the index 3"):
+        run(range(50), save_own_file, calls_per_worker=1)
+    run(range(50), lambda _: None)
+    assert run.calls == [3]
+
+
+def test_results_that_can_never_be_written_end_the_map(run):
+    with pytest.raises(MisuseError, match=r"cannot be written as JSON.*holds a object"):
+        run(range(10_000), lambda _: {"answer": object()}, calls_per_worker=4)
+    assert len(run.calls) < 40
+
+
+class Images:
+    """A dataset that notes its reads, draws random crops, and cannot read the numbers in `bad`."""
+
+    def __init__(self, count, bad=(), size=8):
+        self.count, self.bad, self.size = count, bad, size
+        self.reads = []
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, number):
+        self.reads.append(number)
+        if number in self.bad:
+            raise OSError("image file is truncated")
+        return os.urandom(self.size)
+
+
+class LazyImage:
+    def __reduce__(self):
+        raise OSError("image file is truncated")
+
+
+@pytest.mark.parametrize("inputs", [Images(60, bad=[30]), [*range(30), LazyImage(), *range(29)]])
+def test_an_input_that_cannot_be_read_costs_only_itself(run, tmp_path, inputs):
+    with pytest.raises(DatasetError, match="1 of 60 inputs, with the index 30") as end:
+        run(inputs)
+    assert "cannot be read: OSError: image file is truncated" in str(end.value.__cause__)
+    assert list_indexes(tmp_path) == [*range(30), *range(31, 60)]
+
+
+def test_a_resume_reads_no_finished_input_of_a_dataset(run, tmp_path):
+    run(Images(50))
+    images = Images(52)
+    run(images)
+    assert sorted(images.reads) == [50, 51]
+    with pytest.raises(MisuseError, match="removed since"):
+        run(Images(51))
+
+
+def test_a_dataset_is_recognised_by_its_stored_samples(run):
+    with pytest.raises(DatasetError):
+        run(np.arange(20), lambda value: {"inverse": 1 / int(value)})
+    run(np.array([-1, *range(1, 22)]))
+    assert sorted(run.calls) == [-1, 20, 21]
+    with pytest.raises(MisuseError, match="some inputs were edited"):
+        run(np.arange(1, 23))
+
+
+def test_files_are_read_again_only_if_they_were_written_to(run, tmp_path_factory, monkeypatch):
+    path = tmp_path_factory.mktemp("inputs") / "numbers.jsonl"
+
+    def run_on(name, numbers=None):
+        if numbers is not None:
+            path.write_text("".join(f"{number}\n" for number in numbers))
+        DatasetRegistry().register(name, path, "jsonl")
+        run(name)
+
+    run_on("first", range(100, 150))
+    with monkeypatch.context() as patch:
+        patch.delattr("runtime.datasets.file_source.FileSource.read")
+        run_on("same")
+    run_on("appended", range(100, 152))
+    assert sorted(run.calls) == [150, 151]
+    with pytest.raises(MisuseError, match="input 37 was edited"):
+        run_on("edited", [*range(100, 137), 731, *range(138, 152)])
+
+
+def test_large_inputs_are_bounded_by_their_bytes(run, monkeypatch):
+    monkeypatch.setattr(mapping, "_OPEN_BYTES_PER_WORKER", 500_000)
+    monkeypatch.setattr(mapping, "_BYTES_PER_READ", 100_000)
+    images = Images(100, size=100_000)
+    ahead = []
+    run(images, lambda _: ahead.append(len(set(images.reads)) - len(run.calls)))
+    assert max(ahead) <= 5
+
+
+@pytest.fixture
+def only_batches(monkeypatch):
+    """Send batches of 16 from the start, however slow this machine is."""
+    monkeypatch.setattr(batches.Batches, "size", property(lambda _: 16, lambda *_: None), False)
+
+
+def export(job, handler, is_async):
+    async def await_handler(value):
+        return handler(value)
+
+    job["engine-0"].export("handle", await_handler if is_async else handler)
+
+
+def test_short_inputs_share_calls(run, job, tmp_path, monkeypatch):
+    monkeypatch.setattr(batches, "_MAX_INPUT_S", 60)
+    monkeypatch.setattr(batches, "_MAX_PROBED_CALL_S", 60)
+    monkeypatch.setattr(batches, "_OVERDUE_S", 60)
+    sent = []
+    send = prompt_calls.PromptCalls.send
+    monkeypatch.setattr(
+        prompt_calls.PromptCalls, "send", lambda *args: sent.append(args) or send(*args)
+    )
+    run(range(3000), calls_per_worker=2)
+    assert sorted(run.calls) == list_indexes(tmp_path) == list(range(3000))
+    assert len(sent) < 300
+
+
+def test_batches_are_tried_less_often_while_they_meet_slow_inputs():
+    sizes = batches.Batches(None)
+    tries = []
+    for now in range(100):
+        if sizes.is_wanted(1, 0.1, now):
+            tries.append(now)
+            sizes.adapt_size(1, 0.00001)
+            sizes.adapt_size(2, 0.25)
+    assert tries == [0, 2, 6, 14, 30, 60, 90]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_inputs_of_a_batch_share_nothing(job, tmp_path, only_batches, is_async):
+    user = ContextVar("user", default=None)
+    row = {}
+
+    def handle(chat):
+        chat["messages"].append("answer")
+        chat["tokens"] += chat["number"]
+        row.update(chat, user=user.get(), inverse=1 / (chat["number"] - 5))
+        user.set(chat["number"])
+        return row
+
+    export(job, handle, is_async)
+    shared = {"messages": [], "tokens": np.zeros(5000, int)}
+    inputs = [{"number": number, **shared} for number in range(40)]
+    with pytest.raises(DatasetError, match="1 of 40 inputs, with the index 5"):
+        map_to_files(inputs, RoleGroup("engine"), "handle", tmp_path)
+    assert [
+        (row["number"], row["tokens"][0], row["messages"], row["user"])
+        for row in read_rows(tmp_path)
+    ] == [(number, number, ["answer"], None) for number in range(40) if number != 5]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_slow_input_holds_up_no_other_of_its_batch_and_none_runs_twice(
+    job, tmp_path, monkeypatch, only_batches, is_async
+):
+    monkeypatch.setattr(batches, "_OVERDUE_S", 0.01)
+    others_are_kept = threading.Event()
+    calls = []
+    keep = mapping.Mapper._keep
+
+    def keep_and_count(mapper, finished):
+        keep(mapper, finished)
+        if mapper._done_count == 39:
+            others_are_kept.set()
+
+    def handle(number):
+        calls.append(number)
+        return {"has_waited": number == 5 and others_are_kept.wait(WAIT_S)}
+
+    async def handle_async(number):
+        return await asyncio.to_thread(handle, number)
+
+    monkeypatch.setattr(mapping.Mapper, "_keep", keep_and_count)
+    job["engine-0"].export("handle", handle_async if is_async else handle, concurrency=2)
+    map_to_files(range(40), RoleGroup("engine"), "handle", tmp_path)
+    assert sorted(calls) == list_indexes(tmp_path) == list(range(40))
+    assert read_rows(tmp_path)[5]["has_waited"]
 
 
 def test_appended_inputs_are_mapped_and_edited_ones_are_refused(run, tmp_path):
@@ -200,8 +374,16 @@ def test_a_digest_depends_on_the_content_alone():
     assert digest_input(0, {"a": 1, "b": 2}) == digest_input(0, {"b": 2, "a": 1})
 
 
+@pytest.mark.parametrize("wrap", [lambda items: {"a", *items}, lambda items: {1: set(items)}])
+def test_a_digest_does_not_depend_on_the_order_of_a_set(wrap):
+    # These numbers have the same slot in a small set, so their order is that of their insertion.
+    assert digest_input(0, wrap([0, 8, 16])) == digest_input(0, wrap([16, 8, 0]))
+
+
 def open_output(folder):
-    return OutputFolder(FolderStore(folder), MapSource(range(9), None))
+    output = OutputFolder(FolderStore(folder), MapSource(range(9), None))
+    output.check_inputs()
+    return output
 
 
 def finish(*positions):
@@ -213,12 +395,31 @@ def finish(*positions):
 
 def test_of_two_writers_only_one_gets_the_next_part(tmp_path):
     first, second = open_output(tmp_path), open_output(tmp_path)
-    first.commit(finish(0))
-    second.commit(finish(0))  # A writer cannot tell an equal part from its own, and need not.
+    first.commit(finish(0, 4))
+    second.commit(finish(0, 4))  # A writer cannot tell an equal part from its own, and need not.
     first.commit(finish(2))
     with pytest.raises(MisuseError, match="another process writes"):
         second.commit(finish(1, 2))
     assert list(open_output(tmp_path).ledger.list_unfinished(4)[0]) == [1, 3]
+
+
+def test_a_writer_that_has_lost_leaves_the_head_of_the_other(tmp_path):
+    first, second = open_output(tmp_path), open_output(tmp_path)
+    second.commit(finish(1))
+    first.commit(finish(0, 1))
+    second.commit([FinishedInput(2, digest_input(2, 2), b"2.5\n")])
+    files = sorted(tmp_path.glob("*.jsonl"))
+    assert [file.read_text() for file in files] == ["0\n", "1\n"]
+
+
+@pytest.mark.parametrize("positions", [(0,), (0, 1)])
+def test_a_map_begins_anew_if_its_files_are_deleted(tmp_path, positions):
+    output = open_output(tmp_path)
+    for position in positions:
+        output.commit(finish(position))
+    for file in tmp_path.glob("*.jsonl"):
+        file.unlink()
+    assert open_output(tmp_path).ledger.position == 0
 
 
 def test_a_folder_of_format_1_resumes(tmp_path):
@@ -227,7 +428,12 @@ def test_a_folder_of_format_1_resumes(tmp_path):
     digest = 0x2E58F6733ACA92EE0D0EAAC3A250BCBF
     record = {"format": 1, "position": 2, "owed": [0], "checksum": [digest] * 2}
     (tmp_path / ".progress/000000-4355a46b19d348dc2f57c046f8ef63d4").write_text(json.dumps(record))
-    assert list(open_output(tmp_path).ledger.list_unfinished(3)[0]) == [0, 2]
+    with pytest.raises(MisuseError, match="input 1 was edited"):
+        OutputFolder(FolderStore(tmp_path), MapSource([0, 7], None)).check_inputs()
+    OutputFolder(FolderStore(tmp_path), MapSource(Images(9), None)).check_inputs()
+    open_output(tmp_path).commit(finish(2))
+    assert list(open_output(tmp_path).ledger.list_unfinished(4)[0]) == [0, 3]
+    assert (tmp_path / "part-000001.jsonl").read_text() == "2\n"
 
 
 def test_a_damaged_or_foreign_folder_is_refused(tmp_path):
@@ -236,7 +442,7 @@ def test_a_damaged_or_foreign_folder_is_refused(tmp_path):
         open_output(tmp_path)
     (tmp_path / "notes.txt").unlink()
     output = open_output(tmp_path)
-    for position in range(3):
+    for position in range(4):
         output.commit(finish(position))
     (tmp_path / "part-000002.jsonl").write_text("edited\n")
     with pytest.raises(MisuseError, match="no record of part-000002"):
@@ -245,11 +451,12 @@ def test_a_damaged_or_foreign_folder_is_refused(tmp_path):
     with pytest.raises(MisuseError, match="lacks part-000001"):
         open_output(tmp_path)
     (tmp_path / "part-000002.jsonl").unlink()
-    assert list(open_output(tmp_path).ledger.list_unfinished(3)[0]) == [1, 2]
+    assert list(open_output(tmp_path).ledger.list_unfinished(4)[0]) == [2, 3]
 
 
 def test_memory_does_not_grow_behind_a_call_that_hangs(job, tmp_path, monkeypatch):
     monkeypatch.setattr(mapping, "_MAX_PART_INPUTS", 50)
+    monkeypatch.setattr(batches, "_MAX_SIZE", 4)
     last_has_come = asyncio.Event()
     sizes = {}
 

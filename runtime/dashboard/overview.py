@@ -135,8 +135,7 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     first_culprits = verdict.culprits[:1]
     notes = [f"{each.worker} is inside {each.inside}" for each in first_culprits if each.inside]
     notes += verdict.notes
-    also_standing = [each for each in verdict.also_standing if each.worker not in in_phases]
-    for worker in also_standing[:_MAX_STANDING_NOTES]:
+    for worker in verdict.also_standing[:_MAX_STANDING_NOTES]:
         notes.append(f"{worker.worker} has stalled too ({describe_state(worker)})")
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
     notes += [note for note in slow_rank_notes if note != verdict.summary]

@@ -31,6 +31,8 @@ SET_UP_PROGRESS_COUNT = 10
 """A worker without steps may still be setting up until it has made progress this often."""
 
 _REMEMBERED_GAPS = 64
+_MIN_TIMED_STEPS = 8
+_TIMED_STEPS_S = 60.0
 
 _UNUSUAL_STEP_FACTOR = 3.0
 """A step that takes this many times the median, such as one that saves, is not a usual step."""
@@ -248,13 +250,17 @@ class ActivityTracker:
     def _record_step(self, sample: Sample) -> None:
         """Remember a new step and, if it follows the last one, how long it has taken."""
         assert sample.step is not None
+        changes = self._step_changes
         if self._step is not None and self._step_at is not None:
             steps = sample.step - self._step
             seconds = self._clock.measure(self._step_at, sample.at)
             # Skip a step number that goes back, as in a new epoch. It does not tell how many steps
             # were made.
             if steps > 0 and seconds > 0 and not self._had_phase_in_step:
-                self._step_changes.append(_StepChange(steps, seconds))
+                changes.append(_StepChange(steps, seconds))
+        # Keep only the last minute, or the last few long steps, so that a slowdown soon shows.
+        while len(changes) > _MIN_TIMED_STEPS and sum(s for _, s in changes) > _TIMED_STEPS_S:
+            changes.popleft()
         self._step = sample.step
         self._step_at = sample.at
         self._had_phase_in_step = False

@@ -49,6 +49,8 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
         # The strand is waiting. Do not take its CPU use for work, since NCCL and gloo may spin
         # while they wait.
         return ""
+    if activity.phase:  # Check this after the waits, or a phase without an end could hide a hang.
+        return f"is in the phase '{activity.phase}'"
     if stack_clues.has_moved_on(trace_frames(strand)):
         return "its stack changes"
     if worker.is_frozen:

@@ -131,6 +131,7 @@ def check_search(browser: Browser) -> None:
     browser.wait_for_text(STDOUT, "line 12340\n")
     browser.type(f"{STDOUT} input[type=search]", "no such text")
     browser.wait_for_text(f"{STDOUT} .log-notice", "The log has no match.")
+    assert browser.read(f"{STDOUT} mark") == []
 
 
 def check_scrolling(browser: Browser) -> None:

@@ -254,6 +254,12 @@ export class LogView {
       this.showMatchInBars(text);
       return;
     }
+    if (last === null) {
+      // Unmark the match of an earlier text, since the mark would contradict the notice.
+      this.match = null;
+      this.box.querySelectorAll("mark").forEach((mark) => mark.replaceWith(...mark.childNodes));
+      this.renderState();
+    }
     const direction = backwards ? "earlier" : "later";
     setTextOrHide(this.notice, last ? `There is no ${direction} match.` : "The log has no match.");
   }

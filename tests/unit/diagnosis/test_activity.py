@@ -103,6 +103,16 @@ def test_the_step_time_is_finer_than_the_samples_and_ignores_a_save(step_time_s:
     assert activity.step_time_s == pytest.approx(step_time_s, rel=0.05)
 
 
+@pytest.mark.parametrize(("before_s", "after_s"), [(1, 10), (60, 600), (60, 90), (10, 1)])
+def test_the_step_time_follows_a_change_of_pace(before_s: int, after_s: int) -> None:
+    sampler = Sampler()
+    for step in range(70):
+        sampler.run(before_s, step)
+    for step in range(70, 79):
+        activity = sampler.run(after_s, step)
+    assert activity.step_time_s == after_s
+
+
 def test_a_step_that_goes_back_is_progress_but_has_no_time() -> None:
     sampler = Sampler()
     sampler.run(5, step=100)

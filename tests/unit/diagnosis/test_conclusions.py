@@ -39,10 +39,12 @@ def test_the_facts_have_the_lines_and_no_box() -> None:
 def test_a_worker_in_a_phase_is_not_said_to_hang_and_its_work_is_not_mentioned() -> None:
     trainers = make_waiting_trainers(2, late=1)
     trainers[1].activity = {"phase": "saving", "phase_s": 60.0}
-    assert conclude(take_looks(trainers), [Stall("trainer", 60, 60, "box")]).verdict == "stall"
-    trainers[1].activity["cpu_percent"] = 100.0
     stall = Stall("trainer", 60, 60, "facts if lasting", phase="saving")
     assert conclude(take_looks(trainers), [stall]).verdict == "none"
+
+    lasting = conclude(take_looks(trainers), [stall._replace(announcement="facts")])
+    assert lasting.verdict == "busy"
+    assert "in the phase 'saving' for 1 min 0 s, now at train.py:88" in lasting.summary
 
 
 def test_a_script_that_never_shows_progress_is_left_alone_while_it_works() -> None:

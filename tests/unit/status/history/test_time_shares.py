@@ -330,7 +330,7 @@ def test_the_workers_for_which_a_barrier_waits_are_named(late_ranks, expected):
     for rank in range(16):
         process = FakeProcess(tracker, make_spec(rank=rank))
         process.spend(WORK, 1, step=0)
-        for step in range(1, 4):
+        for step in range(1, 100):  # These are more names than a process can list.
             process.spend(WORK if rank in late_ranks else ("wait", f"barrier 'step{step}'"), 4)
             process.spend(WORK, 1, step)
     times = JobTimes([read_times(tracker.encode_news(), with_runs=False)], [])

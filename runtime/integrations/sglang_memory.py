@@ -52,7 +52,8 @@ class SharedVersion:
             "runtime-sglang", file_size, content="SGLang's next version", remedy="run fewer engines"
         )
         memory = segment.begin_use()
-        storage = torch.UntypedStorage._new_shared_fd_cpu(segment.fd, file_size)
+        storage_class: Any = torch.UntypedStorage
+        storage = storage_class._new_shared_fd_cpu(segment.fd, file_size)
         close_descriptor(segment)
         if self._gpu is not None:
             self._pins.append(MemoryPin("SGLang's next version"))

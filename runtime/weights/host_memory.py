@@ -40,7 +40,7 @@ class PinnedBlock:
         offset = 0
         for original in originals:
             # Make separate storages, or `torch.save` would write the whole block with each tensor.
-            storage = torch.UntypedStorage(0, device="cpu")
+            storage = torch.empty(0, device="cpu").untyped_storage()
             if original.nbytes():
                 part = self._memory[offset : offset + original.nbytes()]
                 storage = torch.frombuffer(part, dtype=torch.uint8).untyped_storage()

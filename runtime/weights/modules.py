@@ -98,11 +98,12 @@ def _list_module(root: torch.nn.Module, writable: bool) -> NamedWeights:
     fsdp.reshard_modules(modules)
 
     name_prefixes = {submodule.key_prefix: submodule.name_prefix for submodule in submodules}
+    has_wrappers = any(key != name for key, name in name_prefixes.items())
     values = {}
     for key, value in root.state_dict(keep_vars=True).items():
         if _is_extra_state(key):
             continue
-        name = _remove_wrappers(key, name_prefixes)
+        name = _remove_wrappers(key, name_prefixes) if has_wrappers else key
         if name in values:
             raise MisuseError(f"a wrapper and its module both have {name!r}: pass a dict instead")
         values[name] = value

@@ -21,6 +21,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import runtime
 from runtime.errors import MisuseError
+from runtime.integrations.sglang_memory import SharedVersion
 from runtime.weights import checksums, packing
 from runtime.weights.planning.layouts import TensorPiece
 from runtime.weights.receive.destinations import ModelDestination
@@ -166,6 +167,19 @@ def check_small_tensors_and_columns():
         sender.release()
 
 
+def check_memory_for_sglang():
+    """What NCCL has brought to the GPU reaches SGLang's shared memory in one pinned copy."""
+    weights = make_experts(1).cpu().state_dict()
+    senders = [locate_tensors(weights, writable=False)]
+    device = torch.device("cuda", torch.cuda.current_device())
+    version = SharedVersion(senders[0].layout, device)
+    plan = plan_for([senders[0].layout], version.targets.layout)
+    standin.reset()
+    play_transfer(senders, [plan], [ModelDestination(version.targets)], device=device)
+    assert_copied(to_pinned=plan.size_bytes, to_pageable=0)
+    torch.testing.assert_close(version.tensors, weights, rtol=0, atol=0)
+
+
 def check_tensor_parallel_receiver(mesh):
     senders = gather_senders(shard(make_dense(1)))
     model = make_dense(2)
@@ -267,6 +281,7 @@ def main():
     check_adapter_only()
     check_merged_adapter()
     check_small_tensors_and_columns()
+    check_memory_for_sglang()
     check_wrapped_names()
     check_refusals(mesh)
     dist.destroy_process_group()

@@ -45,6 +45,7 @@ from runtime.checkpoint.format import manifests
 from runtime.checkpoint.format.blobs import make_room_for_table, seal
 from runtime.checkpoint.format.index import DICTS, INDEX, Path, open_node
 from runtime.checkpoint.format.layout import name_part, name_parts_folder
+from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.restore.devices import LiveValue
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.retention import KeepLastN
@@ -221,7 +222,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
         self._items: dict[str, _FlatItem] = {}
         """The saved items by torch's flat names."""
         with catalog.use_store(f"read step {step}") as store:
-            tree = StateRestorer(store, self._manifest, rank, world).tree
+            tree = StateRestorer(SavedStep(store, self._manifest), rank, world).tree
             for item in _flatten_node(tree, (), ()):
                 self._items[".".join(map(str, item.torch_path))] = item
 
@@ -258,7 +259,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
         live_state = LiveValue(getattr(planner, "state_dict", None))
         self._refuse_unread_rows(plan, live_state)
         with self._catalog.use_store(f"read step {self._manifest['step']}") as store:
-            restorer = StateRestorer(store, self._manifest, self._rank, self._world)
+            restorer = StateRestorer(SavedStep(store, self._manifest), self._rank, self._world)
             for item in plan.items:
                 _, path, node = self._items[item.storage_index.fqn]
                 live = live_state.get_child(item.dest_index.fqn)

@@ -264,7 +264,7 @@ def save_together(folder, rank, world, state):
 
 def restore(folder, rank, world, target):
     store = FolderStore(folder)
-    return StateRestorer(store, manifests.read(store, 1), rank, world).restore(target)
+    return StateRestorer(SavedStep(store, manifests.read(store, 1)), rank, world).restore(target)
 
 
 def gather(value):

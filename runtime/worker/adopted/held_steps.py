@@ -4,20 +4,48 @@ The agent writes that step when all ranks have ended. But a container, or a step
 the ranks' launcher, and its agents are then killed. So a rank that ends in order declares its
 steps final, and waits for the write as it would for a durable save.
 
-A rank that fails does not wait: its launcher ends the other ranks only after its exit.
+A rank that fails does not wait: its launcher ends the other ranks only after its exit. Nor
+does a rank that torchrun stops in order to restart it, since the next attempt borrows the step.
 """
 
 from __future__ import annotations
 
+import os
 import sys
+from contextlib import suppress
 
+from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.user_program import background_saves, ending, program
+from runtime.errors import RuntimeFault
 from runtime.worker.identity import Worker
 
 _STOP_SPREAD_S = 5.0
 """How long a stopped rank waits for the others to end. The signal may have reached only this one,
 whose exit is then a failure that its launcher has to see.
 """
+_MASTER_TIMEOUT_S = 2.0
+_EXIT_CODES_WITHOUT_FAILURE = (None, 0, 130, 143)
+
+_is_stopped_for_restart = SafeFuture[bool]()
+
+
+def note_cause_of_stop() -> None:
+    """Find out whether torchrun stops this rank because another has failed, and will restart both.
+
+    Ask as soon as the signal arrives. Later, ranks may have failed because of the stop itself.
+    """
+    restart_count = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", 0))
+    has_restart_left = restart_count < int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", 0))
+    exit_codes = []
+    if has_restart_left and background_saves.write_held_steps is not None:
+        # Imported late, since they import asyncio.
+        from runtime.control.membership.messages import ListActors
+        from runtime.control.public import ask_sync
+
+        with suppress(RuntimeFault, TimeoutError):
+            exit_codes = [actor.code for actor in ask_sync(ListActors(), _MASTER_TIMEOUT_S)]
+    has_failure = any(code not in _EXIT_CODES_WITHOUT_FAILURE for code in exit_codes)
+    _is_stopped_for_restart.settle(has_failure)
 
 
 def release_held_steps() -> None:
@@ -40,12 +68,15 @@ def wait_for_held_steps(worker: Worker) -> None:
 
 
 def _choose_wait_for_other_ranks(worker: Worker) -> float | None:
-    """Return how many seconds this rank gives the others to end, or None if it has failed."""
+    """Return how many seconds this rank gives the others to end, or None for no wait at all."""
     exit_code = program.find_exit_code()
     if exit_code == 0:
         return worker._spec.options.drain_timeout
     # Python sets `sys.last_value` when an exception has ended the program.
     if worker._stop_request.is_requested and not hasattr(sys, "last_value"):
+        with suppress(TimeoutError):
+            if _is_stopped_for_restart.result(_MASTER_TIMEOUT_S):
+                return None
         return _STOP_SPREAD_S
     if exit_code is None:
         # Wait as after a success, although the exit code is unknown, as in `sys.exit(main())`. That

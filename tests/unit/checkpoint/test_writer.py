@@ -21,6 +21,7 @@ from runtime.agent.checkpoints.save_messages import SaveOrder
 from runtime.base.tensors.local_shards import LocalShard
 from runtime.checkpoint.format import blobs, manifests
 from runtime.checkpoint.format.index import open_node
+from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.writer import PartWriter
@@ -194,7 +195,7 @@ def test_n_ranks_save_and_m_restore(tmp_path, tiny, n):
     )
     for m in range(1, 9):
         for rank in range(m):
-            reader, pairs = StateRestorer(folder, manifests.read(folder, 1), rank, m), []
+            reader, pairs = StateRestorer(SavedStep(folder, manifests.read(folder, 1)), rank, m), []
             for saved, dim in itertools.product((0, 1), repeat=2):
                 pairs.append((shard(torch.zeros(13, 7), dim, rank, m), shard(whole, dim, rank, m)))
                 reader.fill(

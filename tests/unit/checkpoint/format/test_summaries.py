@@ -65,7 +65,7 @@ class Cut(NamedTuple):
 def restore(folder, rank, world, shards):
     """Fill `shards`, which are given by their paths, and return the restorer."""
     store = FolderStore(folder)
-    restorer = StateRestorer(store, manifests.read(store, 1), rank, world)
+    restorer = StateRestorer(SavedStep(store, manifests.read(store, 1)), rank, world)
     nodes = dict(walk(restorer.tree))
     for path, shard in shards.items():
         restorer.fill(shard, nodes[path]["tensor"], path)
@@ -237,7 +237,7 @@ def test_replicas_with_equal_bytes_in_another_order_are_told_apart(tmp_path):
         states.append(dict(zip("vw" if rank < 2 else "wv", shards, strict=True)))
     assert not save(tmp_path, *({"model": state} for state in states))
     store = FolderStore(tmp_path)
-    restored = StateRestorer(store, manifests.read(store, 1), 3, 5).restore(None)
+    restored = StateRestorer(SavedStep(store, manifests.read(store, 1)), 3, 5).restore(None)
     assert restored["model"]["w"].equal(WHOLE)
 
 
@@ -276,7 +276,7 @@ def test_a_stored_step_of_replicas_and_experts_opens_on_other_ranks(number):
     assert manifest["format"] == number
     assert SavedStep(store, manifest).find_fault() is None
     for rank in range(3):
-        state = StateRestorer(store, manifest, rank, 3).restore(None)
+        state = StateRestorer(SavedStep(store, manifest), rank, 3).restore(None)
         assert state["model"]["dense"].equal(WHOLE)
         assert state["model"][f"expert {rank // 2}"].equal(WHOLE + 1 + rank // 2)
         assert state["loader"][RANKS_DIFFERED] == [[0, 8], [0, 9], [0, 8], [0, 9]]

@@ -7,6 +7,7 @@ from runtime import CheckpointError
 from runtime.base.tensors.local_shards import LocalShard
 from runtime.checkpoint.format import manifests
 from runtime.checkpoint.format.index import open_node
+from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
@@ -26,7 +27,7 @@ def save_meshes(folder, values):
 
 def restore_value(folder, rank, world):
     store = FolderStore(str(folder))
-    reader = StateRestorer(store, manifests.read(store, 1), rank, world)
+    reader = StateRestorer(SavedStep(store, manifests.read(store, 1)), rank, world)
     node = open_node(reader.tree)[1]["w"]
     shard = make_shard(rank, 0)
     reader.fill(shard, node["tensor"], ("w",))

@@ -8,6 +8,7 @@ from safetensors.torch import load_file
 
 from runtime import CheckpointError, CheckpointManager, MisuseError, TensorShard
 from runtime.checkpoint.format import manifests
+from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.storage.folder import FolderStore
@@ -22,7 +23,7 @@ for layer in range(4):
 
 def restore(folder, target, rank=0, world=1):
     store = FolderStore(str(folder))
-    return StateRestorer(store, manifests.read(store, 1), rank, world).restore(target)
+    return StateRestorer(SavedStep(store, manifests.read(store, 1)), rank, world).restore(target)
 
 
 def cut_rows(start, end, whole=MATRIX):

@@ -1,0 +1,162 @@
+"""Restarted ranks go on from their host's memory, while the disk stands still."""
+
+import os
+from textwrap import dedent
+
+import pytest
+
+from runtime import CheckpointManager
+from tests.support.programs import FORKING_TORCHRUN
+from tests.support.slowness import SlowDisk
+from tests.support.venvs import ROOT
+
+HEAD = """
+import glob, os, shutil, signal, time
+from contextlib import suppress
+import numpy, runtime
+
+me = runtime.init().actor_info
+life = me.restart_count
+manager = runtime.CheckpointManager("c", keep_last_n=None)
+state = {"step": 0, "values": numpy.full(1 << 19, me.rank)}
+
+def resume(expected_step):
+    with suppress(FileNotFoundError):
+        manager.restore(state)
+    assert state["step"] == expected_step, state["step"]
+    assert (state["values"] == 10 * expected_step + me.rank).all()
+
+def train(step_count, durable=False):
+    for _ in range(step_count):
+        state["step"] += 1
+        state["values"] += 10
+        saved = manager.save(state, state["step"], durable=durable)
+        runtime.barrier("step")
+    return saved
+
+def count_copies():
+    inodes = set()
+    for link in glob.glob("/proc/self/fd/*"):
+        with suppress(FileNotFoundError):
+            if "memfd:checkpoint" in os.readlink(link):
+                inodes.add(os.stat(link).st_ino)
+    return len(inodes)
+
+def stop_disk():
+    with open(f"speed.{me.rank}", "w") as file:
+        file.write("0")
+    os.replace(file.name, "speed")
+
+def start_disk():
+    with suppress(FileNotFoundError):
+        os.unlink("speed")
+
+def crash():
+    with suppress(runtime.BarrierBroken):
+        runtime.barrier("crash")
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+LAUNCH = "python -m runtime.launch"
+TORCHRUN = f"{FORKING_TORCHRUN} --preload numpy --standalone --local-addr=127.0.0.1"
+
+
+@pytest.fixture
+def run(write, shell, tmp_path):
+    """Provide a function that runs two ranks of a program, and returns their output."""
+
+    def run(launcher, program, restart_count):
+        write("t.py", HEAD + dedent(program))
+        folders = os.pathsep.join([str(SlowDisk.SITE_FOLDER), str(ROOT)])
+        variables = f"PYTHONPATH={folders} {SlowDisk.SPEED_FILE_VARIABLE}={tmp_path}/speed"
+        return shell(
+            f"{variables} {launcher} --nproc-per-node=2 --max-restarts={restart_count} t.py"
+        )
+
+    return run
+
+
+@pytest.mark.parametrize("launcher", [LAUNCH, TORCHRUN], ids=["launch", "torchrun"])
+def test_ranks_train_on_during_the_write_and_through_a_second_kill(run, launcher, tmp_path):
+    program = """
+    if life == 0:
+        stop_disk()
+        train(3)
+        crash()
+    if life == 1:
+        resume(3)
+        train(3)
+        assert count_copies() == 1, "the copy that is being written is the second"
+        assert not glob.glob("c/*.manifest.json")
+        crash()
+    start_disk()
+    resume(6)
+    train(1, durable=True)
+    train(2)
+    assert count_copies() == 2
+    """
+    output = run(launcher, program, restart_count=2)
+    assert "could not be written" not in output
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [3, 6, 7, 9]
+
+
+def test_no_rank_takes_an_older_step_when_the_write_fails_between_two_restores(run):
+    program = """
+    if life == 0:
+        train(1, durable=True).committed.result()
+        stop_disk()
+        train(2)
+        crash()
+    if life == 1 and me.rank == 0:
+        resume(3)
+        while not (parts := glob.glob("c/checkpoint-3.*.parts/.*rank0*")):
+            time.sleep(0.01)
+        os.unlink(parts[0])
+        start_disk()
+        with suppress(runtime.CheckpointError):
+            manager.wait_sync()
+    runtime.barrier("failed")
+    if life == 1:
+        try:
+            manager.restore(state)
+        except runtime.CheckpointError as error:
+            print(error, flush=True)
+        crash()
+    resume(1)
+    train(3, durable=True)
+    """
+    output = run(LAUNCH, program, restart_count=2)
+    assert output.count("the ranks go on from step 3, which this rank needs from") == 2
+
+
+def test_a_rank_that_needs_the_shard_of_another_waits_for_the_write(run):
+    program = """
+    import threading, torch
+
+    class Counted:
+        calls = 0
+
+        def state_dict(self):
+            self.calls += 1
+            return {}
+
+        def load_state_dict(self, state):
+            pass
+
+    def make_state(value, row):
+        shard = runtime.TensorShard(torch.full((1, 8), value), (row, 0), (2, 8))
+        return {"counted": Counted(), "weights": {"w": shard}}
+
+    if life == 0:
+        stop_disk()
+        manager.save(make_state(me.rank, row=me.rank), 1, durable=False)
+        crash()
+    own = manager.restore(make_state(-1, row=me.rank))
+    runtime.barrier("restored")
+    threading.Timer(0.3, start_disk).start()
+    swapped = manager.restore(make_state(-1, row=1 - me.rank))
+    assert own["weights"]["w"].local.tolist() == [[me.rank] * 8]
+    assert swapped["weights"]["w"].local.tolist() == [[1 - me.rank] * 8]
+    assert swapped["counted"].calls == 1, "state_dict() may be a collective"
+    """
+    assert "wrote step 1 from memory" in run(LAUNCH, program, restart_count=1)

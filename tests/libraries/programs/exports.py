@@ -71,6 +71,7 @@ def check_exports_with_a_config():
     check_a_dict_needs_the_class_in_its_config(checkpoints, config)
     check_other_configs_are_refused(checkpoints)
     check_exports_without_a_config(checkpoints)
+    check_only_the_models_own_config_stays(checkpoints)
     check_steps_without_a_config_are_refused_if_they_need_one(plain)
     check_a_class_of_the_users(checkpoints)
 
@@ -120,6 +121,31 @@ def check_other_configs_are_refused(checkpoints):
     with pytest.raises(runtime.MisuseError, match="a config is for a folder"):
         checkpoints.export("refused.safetensors", key="agent.policy", config="published")
     assert not list(Path().glob("refused*"))
+
+
+def check_only_the_models_own_config_stays(checkpoints):
+    def edit_config(**settings):
+        Path("used/config.json").write_text(json.dumps(read_config("used") | settings))
+
+    checkpoints.export("used", key="agent.policy")
+    edit_config(max_position_embeddings=77)
+    checkpoints.export("used", key="agent.policy")
+    assert read_config("used") == read_config("published") | {"max_position_embeddings": 77}
+
+    for settings in ({"num_hidden_layers": 1}, {"vocab_size": 40}, {"model_type": "llama"}):
+        edit_config(**settings)
+        checkpoints.export("used", key="agent.policy")
+        assert read_config("used") == read_config("published")
+
+    # This model differs in no shape.
+    other = transformers.Qwen3MoeConfig(**MIXTURE, rms_norm_eps=0.5)
+    transformers.Qwen3MoeForCausalLM(other).save_pretrained("used")
+    checkpoints.export("used", key="agent.policy")
+    assert read_config("used") == read_config("published")
+
+    with pytest.raises(runtime.MisuseError, match="the config of another model"):
+        checkpoints.export("used", key="agent.value")
+    assert_same_weights("used", "published")
 
 
 def check_exports_without_a_config(checkpoints):

@@ -437,6 +437,32 @@ def check_an_optimizer_is_not_on_the_gpu_twice(checkpoints):
     assert_resumes_within_its_memory(checkpoints, lambda model: model, GPU)
 
 
+def check_each_byte_of_a_trainer_is_restored_once_from_pinned_memory(checkpoints):
+    def make_state():
+        model = torch.nn.Linear(1024, 1024, bias=False, device=GPU)
+        return {"model": model, "optimizer": torch.optim.RMSprop(model.parameters())}
+
+    trained = make_state()
+    trained["model"].weight.sum().backward()
+    trained["optimizer"].step()
+    save(checkpoints, trained)
+    moment = trained["optimizer"].state[trained["model"].weight]["square_avg"].cpu()
+    for state in (trained, make_state()):
+        standin.reset()
+        checkpoints.restore(state)
+        assert_copied(from_pinned=8 << 20, from_pageable=0, to_pageable=0, to_pinned=0)
+        assert state["optimizer"].state[state["model"].weight]["square_avg"].cpu().equal(moment)
+
+
+def check_optimizers_that_share_their_moments_get_their_own(checkpoints):
+    saved = {"first": make_trainer(), "second": make_trainer()}
+    fresh = {"first": make_trainer(), "second": make_trainer()}
+    for trainer in (*saved.values(), saved["second"], fresh["first"]):
+        train(trainer)
+    fresh["second"]["optimizer"].load_state_dict(fresh["first"]["optimizer"].state_dict())
+    assert_comes_back(checkpoints, saved, fresh)
+
+
 def assert_resumes_within_its_memory(checkpoints, wrap, device):
     running = make_trainer(wrap, device)
     train(running, device)

@@ -29,4 +29,4 @@ def writer_on_thread(monkeypatch):
     monkeypatch.setattr(staging, "start_writer", start_writer)
     monkeypatch.setattr(staging, "_reap_writer", lambda ended: ended.result())
     # A writer replaces its environment variables, which here would be those of the test.
-    monkeypatch.setattr(writer, "os", SimpleNamespace(environ={}, close=os.close))
+    monkeypatch.setattr(writer, "os", SimpleNamespace(environ={}, fstat=os.fstat))

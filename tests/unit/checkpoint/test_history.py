@@ -146,6 +146,27 @@ def test_a_run_that_has_resumed_elsewhere_writes_its_snapshots_again(tmp_path, k
                 snapshots.save(step)
 
 
+@pytest.mark.parametrize("latest_steps", [[], [20]])
+def test_a_resumed_run_goes_on_saving_its_best_model_by_epoch(tmp_path, latest_steps):
+    fill(tmp_path / "latest", "state", latest_steps)
+    fill(tmp_path / "best", "state", [2])
+    best = Run(tmp_path / "best")
+    with suppress(FileNotFoundError):
+        CheckpointManager(tmp_path / "latest").restore()
+    best.save(2, "second")
+    assert best.restore() == "second"
+
+
+def test_saving_the_restored_step_again_abandons_no_later_one(tmp_path):
+    run = fill(tmp_path, "state", [10, 20, 30])
+    run.save(10, run.restore(step=10), keep=True)
+    assert Run(tmp_path).restore() == "first 30"
+    run = Run(tmp_path)
+    run.save(10, run.restore(step=10))
+    run.save(15, "second")
+    assert Run(tmp_path).restore() == "second"
+
+
 def test_a_folder_that_cannot_be_listed_at_the_first_save_stays_protected(tmp_path, monkeypatch):
     def fail(_catalog):
         raise CheckpointError("the store does not answer")

@@ -11,6 +11,9 @@ they always train on the CPU.
 On one host, rank 1 is killed, then raises, and then hangs. On test hosts, which need root, the host
 of rank 1 loses its power while a third one waits.
 
+A last run gives each rank 2 GiB more state, on a mount of rclone that reads and writes at 100 MB/s.
+It needs root, and ends at the first step after the kill.
+
 Neither side ends a hang by default, so both get a limit of 10 s. torchrun gets
 TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1: without that, the new ranks of torch 2.13 wait in the old
 store for ever.
@@ -18,6 +21,7 @@ store for ever.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import json
@@ -26,7 +30,8 @@ import shutil
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,10 +39,13 @@ from bench import common, gpus, timing
 from bench.common import Side
 from bench.results import Row
 from tests.support.hosts import make_testbed
+from tests.support.real_storage import mount_folder
 
 STEPS_BETWEEN_CHECKPOINTS = 20
 HANG_LIMIT_S = 10
 RUN_LIMIT_S = 400
+BALLAST_BYTES = 2 << 30
+SLOW_BYTES_PER_S = 100 * 10**6
 ENV = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 KILL = "kill: lost, s"
@@ -79,7 +87,9 @@ class Training:
         self.fault_steps = [step + interval // 2 + 1 for step in self.written_steps]
         self.undisturbed_weights = ""
 
-    def prepare(self, cwd: Path, side: str, faults: Mapping[int, str]) -> None:
+    def prepare(
+        self, cwd: Path, side: str, faults: Mapping[int, str], ballast_bytes: int = 0
+    ) -> None:
         """Put the script and its plan into a folder. `faults` has the kind of each by its step."""
         shutil.copy(common.ROOT / "bench" / "recovery_job.py", cwd / "train.py")
         plan = {
@@ -88,6 +98,7 @@ class Training:
             "steps": self.fault_steps[-1] + 2,
             "written_steps": self.written_steps,
             "faults": faults,
+            "ballast_bytes": ballast_bytes,
             "hang_limit_s": HANG_LIMIT_S,
         }
         (cwd / "plan.json").write_text(json.dumps(plan))
@@ -146,16 +157,24 @@ def make_argv(side: str, cwd: Path, options: Sequence[str]) -> list[str]:
     return [sys.executable, "-m", *launcher, "--max-restarts=3", *options, "train.py"]
 
 
-def train_on_one_host(training: Training, side: str, faults: Mapping[int, str]) -> list[Stamp]:
+@contextlib.contextmanager
+def start_on_one_host(
+    side: str, cwd: Path, *, ends_hangs: bool
+) -> Iterator[subprocess.Popen[bytes]]:
     options = ["--standalone", "--local-addr=127.0.0.1"]
     if side == "runtime":
-        options = [f"--hang-timeout={HANG_LIMIT_S}", "--on-hang=restart"]
+        options = [f"--hang-timeout={HANG_LIMIT_S}", "--on-hang=restart"] if ends_hangs else []
     loopback = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
     env = common.make_environment(**ENV, **gpus.provide_gpus(2), **loopback)
+    argv = make_argv(side, cwd, ["--nproc-per-node=2", *options])
+    with common.start_process_tree(argv, cwd=cwd, env=env) as launcher:
+        yield launcher
+
+
+def train_on_one_host(training: Training, side: str, faults: Mapping[int, str]) -> list[Stamp]:
     with common.make_workdir() as cwd:
         training.prepare(cwd, side, faults)
-        argv = make_argv(side, cwd, ["--nproc-per-node=2", *options])
-        with common.start_process_tree(argv, cwd=cwd, env=env) as launcher:
+        with start_on_one_host(side, cwd, ends_hangs=True) as launcher:
             common.wait_for_exit(launcher, cwd, RUN_LIMIT_S)
         return read_stamps(cwd)
 
@@ -181,6 +200,30 @@ def measure_crashes(training: Training, side: str) -> dict[str, float]:
         HANG: hang.lost_s - HANG_LIMIT_S,
         REDONE: max(cost.redone_steps for cost in (kill, exception, hang)),
     }
+
+
+def measure_large_state(training: Training, side: str) -> dict[str, float]:
+    """Kill a rank whose state is large, and whose storage is slow."""
+    fault_step = training.written_steps[0] + 3
+
+    def has_restarted() -> bool:
+        time.sleep(0.1)  # Leave the processor to the ranks.
+        ends = select(read_stamps(cwd), "step")
+        return len({end.rank for end in ends if end.earlier_faults}) == 2
+
+    with (
+        common.make_workdir() as cwd,
+        mount_folder("rclone", cwd / "store", cwd / "ckpt", 0, SLOW_BYTES_PER_S),
+    ):
+        training.prepare(cwd, side, {fault_step: "kill"}, timing.scale_count(BALLAST_BYTES))
+        with start_on_one_host(side, cwd, ends_hangs=False) as launcher:
+            common.wait_for((cwd / f"fault.{fault_step}").exists, launcher, cwd, RUN_LIMIT_S)
+            common.wait_for(has_restarted, launcher, cwd, RUN_LIMIT_S)
+        stamps = read_stamps(cwd)
+    (fault,) = select(stamps, "fault")
+    ends = [end for end in select(stamps, "step") if end.earlier_faults]
+    first_step_at = max(end.at for end in ends if end.value == ends[0].value)
+    return {KILL_RESTART: first_step_at - fault.at}
 
 
 def measure_power_loss(training: Training, side: str) -> dict[str, float]:
@@ -245,6 +288,7 @@ def measure_rows(turns: int = 3) -> list[Row]:
     training = Training(gpus.choose_device())
     no_faults = train_without_faults(training)
     crashes = compare("crashes", measure_crashes, training)
+    large = compare("a large state", measure_large_state, training)
     if training.device != "cpu":
         # Test hosts train on the CPU, which ends with other weights than a GPU.
         training = Training("cpu")
@@ -255,6 +299,7 @@ def measure_rows(turns: int = 3) -> list[Row]:
     return [
         Row("time lost to a `kill -9`", crashes, KILL, "s", peers),
         Row("from that kill to the first finished step", crashes, KILL_RESTART, "s", peers),
+        Row("the same with 2 GiB on each rank, at 100 MB/s", large, KILL_RESTART, "s", peers),
         Row("time lost to an exception", crashes, EXCEPTION, "s", peers),
         Row("time lost to a hang, beyond its limit", crashes, HANG, "s", peers),
         Row("most steps recomputed after these", crashes, REDONE, "", peers, has_ratio=False),

@@ -31,6 +31,11 @@ EARLIER_FAULTS = len(list(Path().glob("fault.*")))
 generators = torch.cuda if DEVICE == "cuda" else torch
 
 
+def make_ballast():
+    """Return the tensor that gives the state a real model's size. The plan may ask for none."""
+    return torch.full((PLAN["ballast_bytes"] // 4,), RANK, dtype=torch.int32, device=DEVICE)
+
+
 class OurSaves:
     """Holds every step in memory, and writes those that are due."""
 
@@ -38,6 +43,7 @@ class OurSaves:
         import runtime
 
         self.batches = runtime.data.loader(rows, batch_size=1)
+        self.ballast = make_ballast()
         self._worker = runtime.current_worker()
         self._checkpoints = runtime.CheckpointManager("ckpt")
         self._state = {
@@ -46,6 +52,7 @@ class OurSaves:
             "schedule": schedule,
             "data": self.batches,
             "random": generators.get_rng_state(),
+            "ballast": self.ballast,
             "step": 0,
         }
 
@@ -74,6 +81,7 @@ class DcpSaves:
         self._model = model
         self._optimizer = optimizer
         self._schedule = schedule
+        self.ballast = make_ballast()
         # The background thread must not share the trainer's group.
         self._group = dist.new_group(backend="gloo")
         self._last_save = None
@@ -115,6 +123,7 @@ class DcpSaves:
             "optimizer": moments,
             "schedule": self._schedule.state_dict(),
             f"random{RANK}": generators.get_rng_state(),
+            f"ballast{RANK}": self.ballast,
         }
 
 
@@ -189,6 +198,8 @@ def main():
     saves = (OurSaves if is_ours else DcpSaves)(model, optimizer, schedule, rows)
     step = saves.restore()
     stamp("restored", step)
+    if not (saves.ballast[::4096] == 2 * step + RANK).all():
+        raise RuntimeError("the ballast is not that of the restored step")
 
     for batch in saves.batches:
         step += 1
@@ -208,12 +219,15 @@ def main():
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
+        saves.ballast[::4096] += 2
         loss.item()  # A step counts as finished only when the GPU has done its work.
 
         began = time.monotonic()
         saves.save(step, is_due=step in PLAN["written_steps"])
         stamp("saved", time.monotonic() - began)
         stamp("step", step)
+        if saves.ballast.numel() and step in PLAN["written_steps"]:
+            saves.wait()  # The few steps until the fault are too short for this write.
 
     saves.wait()
     stamp("weights", hash_weights(model))

@@ -1,5 +1,6 @@
 """Kill ranks, agents and masters of a job that holds every step: `python -m tests.held SEED`.
 
+The disk is slow for most kills, so that ranks restore from memory while their step is written.
 It needs root. The exit code is 1 if a restore has wrong bytes, mixes steps or incarnations, or goes
 back further than the manual says, or if a held step has pushed out a written one.
 """
@@ -33,6 +34,7 @@ def main():
     for kind in sorted({outcome.kind for outcome in outcomes}):
         costs = [outcome.cost for outcome in outcomes if outcome.kind == kind]
         print(f"{kind}: {sum(cost <= 1 for cost in costs)} of {len(costs)} cost at most one step")
+    print(f"{sum(outcome.is_borrowed for outcome in outcomes)} were restored during the write")
     wrong_count = sum(bool(outcome.mistakes) for outcome in outcomes)
     print(f"{wrong_count} wrong")
     if wrong_count:

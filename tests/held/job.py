@@ -13,6 +13,7 @@ import numpy
 
 import runtime
 from runtime.calls import context
+from runtime.checkpoint.save.staging import get_stager
 
 KEPT_STEPS = 2
 WRITE_INTERVAL = 40
@@ -51,7 +52,9 @@ def train():
     saved_rank = me.rank if me.rank < state["world"] else 0
     expected = make_parts(state["life"], state["step"], saved_rank)
     is_right = numpy.array_equal(state["parts"], expected)
-    record("restored", life=life, step=state["step"], saved_by=state["life"], is_right=is_right)
+    stager = get_stager(os.path.abspath("steps"))
+    origin = {"saved_by": state["life"], "is_borrowed": stager.inherited_save is not None}
+    record("restored", life=life, step=state["step"], is_right=is_right, **origin)
 
     # This signal kills as abruptly as SIGKILL, and a timer can send it in the midst of a copy.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -62,7 +65,8 @@ def train():
         runtime.barrier("step")
         parts = make_parts(life, step, me.rank)
         state = {"step": step, "life": life, "world": me.world_size, "parts": parts}
-        record("step", life=life, step=step, is_writing=checkpoints.statistics().in_flight > 0)
+        is_writing = stager.last_save is not None and not stager.last_save.ended.done()
+        record("step", life=life, step=step, is_writing=is_writing)
 
         with suppress(FileNotFoundError):
             share_of_save, share_of_step = json.loads(kill_order.read_text())

@@ -1,6 +1,7 @@
 """Kill the ranks, agents and masters of `job.py`, and judge what the next ranks restore."""
 
 import json
+import os
 import random
 import subprocess
 import sys
@@ -8,11 +9,15 @@ import time
 from typing import NamedTuple
 
 from tests.held.job import KEPT_STEPS
+from tests.support.slowness import SlowDisk
+from tests.support.venvs import ROOT
 from tests.weights.faults import Journals
 
 KILLS_PER_JOB = 10
 HOST_COUNT = 5
 _PATIENCE_S = 180
+_SLOW_BYTES_PER_S = 600_000
+"""At this speed a write outlasts a restart and some steps, so the next kill may come within it."""
 
 _JOB_FILE = """
 [global_env]
@@ -49,6 +54,8 @@ class Outcome(NamedTuple):
     """The last step that all ranks had finished. They may not have saved it."""
     restored: int
     mistakes: list[str]
+    is_borrowed: bool = False
+    """Whether a rank has restored from memory, while the step was being written."""
 
     @property
     def cost(self):
@@ -69,10 +76,11 @@ def draw_kinds(chance, count):
             return kinds
 
 
-def list_mistakes(kind, reached, restores, written_steps, was_writing):
+def list_mistakes(kind, reached, restores, written_steps, was_writing, resumed_step=None):
     """Judge the records of the ranks that have restored after a kill.
 
     `was_writing` says that a writer had a copy of some rank when that began its last save.
+    `resumed_step` is the step from which the killed ranks had gone on.
     """
     mistakes = [f"rank {one['rank']} has wrong bytes" for one in restores if not one["is_right"]]
     origins = {(one["step"], one["saved_by"]) for one in restores}
@@ -83,7 +91,7 @@ def list_mistakes(kind, reached, restores, written_steps, was_writing):
     if restored < max(written_steps, default=0):
         mistakes.append(f"step {max(written_steps)} was written")
     # While a step is being written, only one copy is free, and the kill may tear that one.
-    is_fallback = was_writing and restored in written_steps
+    is_fallback = was_writing and restored in (*written_steps, resumed_step)
     if kind != "agent" and reached - restored > 1 and not is_fallback:
         mistakes.append("held steps are lost")
     return mistakes
@@ -98,6 +106,7 @@ class StruckJobs:
         self._chance = random.Random(seed)
         self._journals = Journals(folder / "journals")
         self._screen_file = folder / "screen.txt"
+        self._disk = SlowDisk(folder / "speed")
         self._launcher = None
         self._ranks = []
         """The records in which the present ranks have reported their restore."""
@@ -108,9 +117,16 @@ class StruckJobs:
         (self._folder / "job.toml").write_text(_JOB_FILE.format(number=number))
         command = [sys.executable, "-m", "runtime.launch", "--job", "job.toml", "-H", "hosts.txt"]
         command += ["--log-dir", "logs"]
+        env = {
+            "PYTHONPATH": os.pathsep.join([str(SlowDisk.SITE_FOLDER), str(ROOT)]),
+            SlowDisk.SPEED_FILE_VARIABLE: str(self._disk.speed_file),
+        }
+        command += ["-x", SlowDisk.SPEED_FILE_VARIABLE]
         with open(self._screen_file, "w") as screen:
             streams = {"stdin": subprocess.DEVNULL, "stdout": screen, "stderr": screen}
-            self._launcher = self._hosts.popen("host5", *command, cwd=self._folder, **streams)
+            self._launcher = self._hosts.popen(
+                "host5", *command, cwd=self._folder, env=env, **streams
+            )
 
     def stop(self):
         self._launcher.terminate()
@@ -137,15 +153,23 @@ class StruckJobs:
         restored = self._ranks[0]["step"]
         # The new ranks may have gone on to write a step already.
         written_before = [step for step in self._written_steps if step <= reached + 1]
-        mistakes = list_mistakes(kind, reached, self._ranks, written_before, was_writing)
+        resumed_step = earlier_ranks[0]["step"] if earlier_ranks else None
+        mistakes = list_mistakes(
+            kind, reached, self._ranks, written_before, was_writing, resumed_step
+        )
         if len(self._written_steps) < min(earlier_count, KEPT_STEPS):
             mistakes.append(f"only the written steps {self._written_steps} are left")
-        if len(held_steps) > 1:
+        # A write that is being committed just now has yet to remove the step before it.
+        if len(held_steps) > 1 + (restored in held_steps):
             mistakes.append(f"the held steps {held_steps} are all kept")
-        return Outcome(kind, reached, restored, mistakes)
+        is_borrowed = any(one["is_borrowed"] for one in self._ranks)
+        return Outcome(kind, reached, restored, mistakes, is_borrowed)
 
     def kill(self, kind):
         """Strike at a random moment, and return the outcome."""
+        self._disk.lift_limit()
+        if self._chance.random() < 0.7:
+            self._disk.limit_speed(_SLOW_BYTES_PER_S)
         victim = self._chance.choice(self._ranks)
         step = victim["step"] + self._chance.randint(3, 6)
         self._wait_until(lambda: self._find_last_record(victim)["step"] >= step)

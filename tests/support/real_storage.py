@@ -84,13 +84,22 @@ def _leave_the_network() -> Iterator[None]:
 
 
 @contextmanager
-def mount_folder(kind: str, store: Path, mount: Path, cache_s: float) -> Iterator[Path]:
-    """Mount `store` with "rclone", or with a kind of `testbed/bucket_mount.py`."""
+def mount_folder(
+    kind: str, store: Path, mount: Path, cache_s: float, bytes_per_s: int = 0
+) -> Iterator[Path]:
+    """Mount `store` with "rclone", or with a kind of `testbed/bucket_mount.py`.
+
+    rclone reads and writes at `bytes_per_s`, unless that is 0.
+    """
     need_root()
     need(os.path.exists("/dev/fuse"), "FUSE")
     if kind == "rclone":
         need(shutil.which("rclone"), "rclone")
-        options = ["--config=/dev/null", f"--dir-cache-time={cache_s}s"]
+        options = [
+            "--config=/dev/null",
+            f"--dir-cache-time={cache_s}s",
+            f"--bwlimit={bytes_per_s}B",
+        ]
         command = ["rclone", "mount", *options, store, mount]
     else:
         need(os.path.exists("/usr/lib/python3/dist-packages/fusepy.py"), "python3-fusepy")

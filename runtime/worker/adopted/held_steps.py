@@ -11,7 +11,9 @@ does a rank that torchrun stops in order to restart it, since the next attempt b
 from __future__ import annotations
 
 import os
+import signal
 import sys
+import time
 from contextlib import suppress
 
 from runtime.base.concurrency.futures import SafeFuture
@@ -24,28 +26,36 @@ _STOP_SPREAD_S = 5.0
 whose exit is then a failure that its launcher has to see.
 """
 _MASTER_TIMEOUT_S = 2.0
-_EXIT_CODES_WITHOUT_FAILURE = (None, 0, 130, 143)
+_EXIT_REPORT_DELAY_S = 0.5
+_EXIT_CODES_WITHOUT_FAILURE = {None, 0, 130, 143}
 
 _is_stopped_for_restart = SafeFuture[bool]()
 
 
 def note_cause_of_stop() -> None:
-    """Find out whether torchrun stops this rank because another has failed, and will restart both.
-
-    Ask as soon as the signal arrives. Later, ranks may have failed because of the stop itself.
-    """
+    """Find out whether torchrun stops this rank because another has failed, to restart both."""
     restart_count = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", 0))
     has_restart_left = restart_count < int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", 0))
-    exit_codes = []
-    if has_restart_left and background_saves.write_held_steps is not None:
-        # Imported late, since they import asyncio.
-        from runtime.control.membership.messages import ListActors
-        from runtime.control.public import ask_sync
+    is_holding = background_saves.write_held_steps is not None
+    _is_stopped_for_restart.settle(has_restart_left and is_holding and _has_other_rank_failed())
 
-        with suppress(RuntimeFault, TimeoutError):
-            exit_codes = [actor.code for actor in ask_sync(ListActors(), _MASTER_TIMEOUT_S)]
-    has_failure = any(code not in _EXIT_CODES_WITHOUT_FAILURE for code in exit_codes)
-    _is_stopped_for_restart.settle(has_failure)
+
+def _has_other_rank_failed() -> bool:
+    # Imported late, since they import asyncio.
+    from runtime.control.membership.messages import ListActors
+    from runtime.control.public import ask_sync
+
+    def list_exit_codes() -> set[int | None]:
+        return {actor.code for actor in ask_sync(ListActors(), _MASTER_TIMEOUT_S)}
+
+    with suppress(RuntimeFault, TimeoutError):
+        if list_exit_codes() - _EXIT_CODES_WITHOUT_FAILURE:
+            return True
+        # Ask again, since torchrun may have been quicker than the agent. Count only a kill now,
+        # since the stop itself may have made other ranks raise by this time.
+        time.sleep(_EXIT_REPORT_DELAY_S)
+        return 128 + signal.SIGKILL in list_exit_codes()
+    return False
 
 
 def release_held_steps() -> None:

@@ -25,6 +25,7 @@ def test_only_a_failure_with_a_restart_left_spares_the_wait(
     monkeypatch.setattr(program, "find_exit_code", lambda: None)
     monkeypatch.setattr(background_saves, "write_held_steps", writes.append)
     monkeypatch.setattr(held_steps, "_is_stopped_for_restart", SafeFuture())
+    monkeypatch.setattr(held_steps, "_EXIT_REPORT_DELAY_S", 0)
     monkeypatch.delattr("sys.last_value", raising=False)
     stop_request = SimpleNamespace(is_requested=True, redirect_to=lambda _: None)
 

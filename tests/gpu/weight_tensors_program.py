@@ -128,7 +128,7 @@ def check_adapter_only():
 
 
 def check_merged_adapter():
-    """Each merged weight goes from the GPU straight into the pinned copy."""
+    """Merged weights go straight into the pinned copy, and an offloaded model merges too."""
     config = peft.LoraConfig(r=3, target_modules="all-linear", init_lora_weights=False)
     trainer = peft.get_peft_model(make_dense(1), config)
     expected = copy.deepcopy(trainer).merge_and_unload().state_dict()
@@ -139,7 +139,15 @@ def check_merged_adapter():
         assert_copied(to_pageable=0)
         with runtime.WeightReceiver("merged", engine) as receiver:
             receiver.update()
-        torch.testing.assert_close(engine.state_dict(), expected)
+            torch.testing.assert_close(engine.state_dict(), expected)
+            dist.barrier()
+            offloader = runtime.Offloader(trainer)
+            offloader.offload()
+            sender.publish(2)
+            assert receiver.update(min_version=2) == 2
+            torch.testing.assert_close(engine.state_dict(), expected)
+        offloader.onload()
+        torch.testing.assert_close(run_forward(trainer), run_forward(engine))
         dist.barrier()
         sender.release()
 

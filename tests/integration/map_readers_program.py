@@ -24,6 +24,7 @@ COLUMNS = {
     "tokens": [[], [1], [1, 2.5]],
     "logprobs": [[-math.inf], [math.nan], [-0.25, math.inf]],
     "answer": ["2024-05-01", "2024-05-01", "in May"],
+    "born": ["2024-05-01", "2024-05-01", "0000-00-00"],
     "asked": [datetime(2024, 5, 1), datetime(2024, 5, 1), datetime(2024, 5, 1, microsecond=5)],
     "hash": [1, 1, 2**63],
     "messages": [[], [{"role": "user"}], [{"role": "tool", "calls": [1]}]],

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from datetime import datetime
 from typing import Any
 
-_TIMESTAMP = re.compile(r"\d{4}-[01]\d-[0-3]\d([ T]\d\d(:\d\d){0,2}(Z|[+-]\d\d(:?\d\d)?)?)?")
-"""Matches the strings that pyarrow reads as timestamps."""
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d([ T]\d\d(:\d\d){0,2}(Z|[+-]\d\d(:?\d\d)?)?)?")
+"""The form of the strings that pyarrow reads as timestamps, if their numbers are valid."""
 _INT64_LIMIT = 2**63
 _MAX_NESTED_FIELDS = 100
 """Further keys of a dict are data, such as tokens. `datasets` keeps such a dict as JSON."""
@@ -30,7 +31,7 @@ class ColumnTypes:
         """Enter a value that was decoded from JSON. Return whether it has shown something new."""
         kind: type | str = type(value)
         is_new = False
-        if kind is str and _TIMESTAMP.fullmatch(value):
+        if kind is str and _TIMESTAMP.fullmatch(value) and _is_valid_time(value):
             kind = "timestamp"
         elif kind is int and not -_INT64_LIMIT <= value < _INT64_LIMIT:
             kind = float
@@ -51,3 +52,11 @@ class ColumnTypes:
             return is_new
         self._types.add(kind)
         return True
+
+
+def _is_valid_time(text: str) -> bool:
+    try:
+        datetime.fromisoformat(text)
+    except ValueError:
+        return False
+    return True

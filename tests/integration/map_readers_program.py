@@ -64,7 +64,8 @@ def check(name, rows):
     frames = [pandas.read_json(file, lines=True) for file in folder.glob("*.jsonl")]
     assert len(pandas.concat(frames)) == len(rows), name
     if name not in MIXED_COLUMNS:
-        table = pyarrow.dataset.dataset(folder, format="json").to_table()
+        # Use no threads, since pyarrow 27 can hang on several JSON files if its pool has only one.
+        table = pyarrow.dataset.dataset(folder, format="json").to_table(use_threads=False)
         assert (len(table), set(table.column_names)) == (len(rows), set(last_row)), name
 
 

@@ -52,8 +52,12 @@ def test_the_forms_of_a_call(run):
         def set_weights(self, weights):
             time.sleep(0.2)
             self.weights = weights
+        @runtime.rpc(concurrency=1)
         async def generate(self):
-            return self.weights
+            weights, self.weights = self.weights, "in use"
+            await asyncio.sleep(0.05)
+            self.weights = weights
+            return weights
         @decorated(lambda coroutine: coroutine)
         async def passed_on(self):
             return self.rank
@@ -70,12 +74,10 @@ def test_the_forms_of_a_call(run):
         sharding_annotations=NamedSharding([[0, 1], [2, 3]], ["dp", "tp"]),
         bundle_indices_list=[(0, [0, 1]), (1, [0, 1])],
     )
-    answers = []
-    for weights in ("old", "new"):
-        g.run_rank_0_async("set_weights", weights)
-        g.run_rank_0_async("generate").cancel()
-        answers.append(g.run_rank_0_async("generate"))
-    assert answers[0].result() in ("old", "new") and answers[1].result() == "new"
+    g.run_rank_0_async("set_weights", "new")
+    g.run_rank_0_async("passed_on").cancel()
+    answers = [g.run_rank_0_async("generate") for _ in range(3)]
+    assert [answer.result() for answer in answers] == ["new"] * 3
     single, multiple, sharded = (
         g.run_all_workers_single_data,
         g.run_all_workers_multiple_data,

@@ -151,6 +151,42 @@ def check_changes_while_offloaded():
     assert all(shard.is_cuda for shard in list_shards(model, optimizer))
 
 
+def check_use_while_offloaded():
+    """`onload` brings everything back after a forward pass, or after a move by hand."""
+
+    def evaluate(model, offloader):
+        with torch.no_grad():
+            model.eval()(torch.ones(4, 8, device="cuda"))
+        model.train()
+
+    def move_by_hand(model, offloader):
+        model.cuda()
+
+    def move_by_hand_and_offload(model, offloader):
+        model.cuda()
+        offloader.offload()
+
+    def train_after(wrap, use):
+        model, optimizer, offloader = start_training(wrap)
+        if use is not None:
+            offloader.offload()
+            use(model, offloader)
+            offloader.onload()
+        optimizer.step(partial(compute_loss, model, 1))
+        return list_shards(model, optimizer)
+
+    def shard_without_buffers(model):
+        return fully_shard(model[:-1])  # FSDP2 gathers no buffers for a forward pass.
+
+    cases = [
+        (shard_without_buffers, evaluate),
+        (DistributedDataParallel, move_by_hand),
+        (DistributedDataParallel, move_by_hand_and_offload),
+    ]
+    for wrap, use in cases:
+        torch.testing.assert_close(train_after(wrap, use), train_after(wrap, None), rtol=0, atol=0)
+
+
 def check_failed_onload():
     model, optimizer, offloader = start_training(lambda model: model)
     model.register_buffer("large", torch.ones(2**24, device="cuda"))
@@ -174,6 +210,7 @@ if __name__ == "__main__":
     check_parallelism()
     check_optimizers()
     check_changes_while_offloaded()
+    check_use_while_offloaded()
     check_failed_onload()
     check_save_and_restore(sys.argv[1])
     with pytest.raises(runtime.MisuseError, match="but got Linear, Linear"):

@@ -44,7 +44,6 @@ DECIDERS = {
     "weights/forward_passes.py": "keeps an update out of a forward pass that another thread runs",
     "weights/moved_models.py": "refuses a state dict whose model has moved to other memory",
     "weights/receive/loop_pause.py": "keeps an update from requests that have not called update",
-    "weights/receive/readers.py": "names the requests for which an update waits",
 }
 """These files can change what a program does. Remove entries from this list, and add none."""
 

@@ -49,7 +49,7 @@ class FinishedInput(NamedTuple):
     lines: bytes
 
 
-class _Record(msgspec.Struct):
+class _ProgressRecord(msgspec.Struct):
     """The progress of a map, as it is stored. The fields with defaults are new in format 2."""
 
     format: int
@@ -61,7 +61,7 @@ class _Record(msgspec.Struct):
     """The name of the head's copy, or "" before the first row. A folder of format 1 gets none."""
 
 
-_EMPTY_RECORD = _Record(_RECORD_FORMAT, 0, [], InputChecksum(), head="")
+_EMPTY_RECORD = _ProgressRecord(_RECORD_FORMAT, 0, [], InputChecksum(), head="")
 
 
 class OutputFolder:
@@ -109,7 +109,7 @@ class OutputFolder:
             self._record_name = _name_record(self._part_count, content)
         fingerprint = self.inputs.compute_fingerprint(self.ledger)
         place = (self.ledger.position, list(self.ledger.owed))
-        self._record = _Record(_RECORD_FORMAT, *place, checksum, fingerprint, head_name)
+        self._record = _ProgressRecord(_RECORD_FORMAT, *place, checksum, fingerprint, head_name)
         put(self._records, self._record_name, [msgspec.json.encode(self._record)])
         if content:
             self._write_part(content)
@@ -160,7 +160,7 @@ class OutputFolder:
                     "is lost or doubled. Call map_to_files() in one worker of one launch"
                 ) from None
 
-    def _read_newest_record(self) -> tuple[int, str, _Record]:
+    def _read_newest_record(self) -> tuple[int, str, _ProgressRecord]:
         """Return the number of parts, and the name and the content of the record that counts."""
         path = self._store.path
         names = {name for name in self._store.list_files() if not name.startswith(".")}
@@ -173,7 +173,7 @@ class OutputFolder:
             stored = json.loads(self._records.read(name))
             if stored["format"] > _RECORD_FORMAT:
                 raise MisuseError(f"a newer version has written {path}: resume with that")
-            record = msgspec.convert(stored, _Record)
+            record = msgspec.convert(stored, _ProgressRecord)
         if record is _EMPTY_RECORD and count:
             raise MisuseError(
                 f"{path}/{_RECORD_FOLDER} has no record of {_name_part(count - 1)}, so that file "

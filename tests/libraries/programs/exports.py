@@ -142,6 +142,7 @@ def check_only_the_models_own_config_stays(checkpoints):
     transformers.Qwen3MoeForCausalLM(other).save_pretrained("used")
     checkpoints.export("used", key="agent.policy")
     assert read_config("used") == read_config("published")
+    assert json.loads(Path("used/config.json.old").read_text())["rms_norm_eps"] == 0.5
 
     with pytest.raises(runtime.MisuseError, match="the config of another model"):
         checkpoints.export("used", key="agent.value")

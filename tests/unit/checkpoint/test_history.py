@@ -146,13 +146,16 @@ def test_a_run_that_has_resumed_elsewhere_writes_its_snapshots_again(tmp_path, k
                 snapshots.save(step)
 
 
-@pytest.mark.parametrize("latest_steps", [[], [20]])
-def test_a_resumed_run_goes_on_saving_its_best_model_by_epoch(tmp_path, latest_steps):
-    fill(tmp_path / "latest", "state", latest_steps)
+def test_only_a_resumed_run_goes_on_saving_its_best_model_by_epoch(tmp_path):
+    fill(tmp_path / "latest", "state", [20])
     fill(tmp_path / "best", "state", [2])
     best = Run(tmp_path / "best")
-    with suppress(FileNotFoundError):
-        CheckpointManager(tmp_path / "latest").restore()
+    with pytest.raises(FileNotFoundError):
+        CheckpointManager(tmp_path / "new").restore()
+    with pytest.raises(MisuseError, match="of an earlier run"):
+        best.save(2, "of a new run")
+
+    CheckpointManager(tmp_path / "latest").restore()
     best.save(2, "second")
     assert best.restore() == "second"
 

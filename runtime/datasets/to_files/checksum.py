@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import pickle
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import copy
@@ -58,8 +59,7 @@ class InputCheck:
     def __init__(self, source: SampleSource) -> None:
         # Read through a copy, since the check runs on another thread than the map's own reads.
         self._source = copy(source)
-        is_list = type(source.user_dataset) in (list, tuple, range)
-        self._is_summed = is_list or isinstance(source, FileSource)
+        self._is_summed = _is_plain_sequence(source.user_dataset) or isinstance(source, FileSource)
 
     def digest(self, position: int, value: Any) -> int:
         """Return what an input adds to the checksum."""
@@ -75,7 +75,8 @@ class InputCheck:
         elif self._is_summed:
             facts = ""
         else:
-            facts = compute_fingerprint(source.user_dataset, ledger.position, ledger.owed)
+            stored = _find_stored_rows(source.user_dataset)
+            facts = compute_fingerprint(stored, ledger.position, ledger.owed)
         return facts and hashlib.sha256(facts.encode()).hexdigest()[:32]
 
     def find_change(
@@ -86,8 +87,11 @@ class InputCheck:
             return "several inputs were"
         if fingerprint and fingerprint == self.compute_fingerprint(ledger):
             return None
-        if not self._is_summed:
-            return None if fingerprint is None else "some inputs were"
+        if not self._is_summed and fingerprint is not None:
+            return "some inputs were"
+        # Format 1 has summed up every dataset. Compare that sum unless it needs the user's code.
+        if not self._is_summed and not _is_array_or_table(self._source.user_dataset):
+            return None
         checksum = InputChecksum()
         finished = (each for each in range(ledger.position) if each not in ledger.owed)
         for positions in batched(finished, _INPUTS_PER_READ):
@@ -97,6 +101,42 @@ class InputCheck:
             return None
         position = checksum.locate_edit(saved)
         return f"input {position} was" if position < ledger.position else "several inputs were"
+
+
+def _is_plain_sequence(dataset: Any) -> bool:
+    """Return whether a dataset is a list or a column in memory, whose items are cheap to read."""
+    return (
+        type(dataset) in (list, tuple, range, deque)
+        or is_instance(dataset, "pyarrow", "Array")
+        or is_instance(dataset, "pyarrow", "ChunkedArray")
+        or is_instance(dataset, "pandas", "Series")
+        or is_instance(dataset, "pandas.api.extensions", "ExtensionArray")
+    )
+
+
+def _is_array_or_table(dataset: Any) -> bool:
+    """Return whether a dataset is an array, or one of Hugging Face's without a transform."""
+    while _is_hugging_face_column(dataset):
+        dataset = dataset.source
+    if is_instance(dataset, "datasets.arrow_dataset", "Dataset"):
+        return bool(dataset.format["type"] != "custom")
+    return type(dataset) in (np.ndarray, np.memmap) or is_instance(dataset, "torch", "Tensor")
+
+
+def _find_stored_rows(dataset: Any) -> Any:
+    """Return the table behind a column such as `dataset["prompt"]`, and any other dataset as is."""
+    column_name = None
+    while _is_hugging_face_column(dataset):
+        column_name = dataset.column_name
+        dataset = dataset.source
+    # Take the whole table if there is a transform, which may make this column from any other.
+    if column_name is None or dataset.format["type"] == "custom":
+        return dataset
+    return dataset.select_columns(column_name)
+
+
+def _is_hugging_face_column(dataset: Any) -> bool:
+    return is_instance(dataset, "datasets.arrow_dataset", "Column")
 
 
 def digest_input(position: int, value: Any) -> int:

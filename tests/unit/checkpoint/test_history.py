@@ -160,13 +160,13 @@ def test_only_a_resumed_run_goes_on_saving_its_best_model_by_epoch(tmp_path):
     assert best.restore() == "second"
 
 
-def test_saving_the_restored_step_again_abandons_no_later_one(tmp_path):
+def test_saving_the_restored_step_again_goes_back_unless_it_is_only_kept(tmp_path):
     run = fill(tmp_path, "state", [10, 20, 30])
     run.save(10, run.restore(step=10), keep=True)
     assert Run(tmp_path).restore() == "first 30"
     run = Run(tmp_path)
-    run.save(10, run.restore(step=10))
-    run.save(15, "second")
+    run.restore(step=10)
+    run.save(10, "second")
     assert Run(tmp_path).restore() == "second"
 
 

@@ -5,10 +5,11 @@ import json
 import os
 import threading
 import tracemalloc
-from collections import Counter
+from collections import Counter, deque
 from contextvars import ContextVar
 
 import numpy as np
+import pyarrow as pa
 import pytest
 import torch
 
@@ -361,6 +362,18 @@ def test_appended_inputs_are_mapped_and_edited_ones_are_refused(run, tmp_path):
         with pytest.raises(MisuseError, match=words):
             run(changed)
         assert (run.calls, read_rows(tmp_path)) == ([], rows)
+
+
+@pytest.mark.parametrize("make_column", [deque, pa.array, lambda items: pa.chunked_array([items])])
+def test_a_column_of_other_inputs_is_refused(tmp_path, make_column):
+    def open_folder(items):
+        return OutputFolder(FolderStore(tmp_path), MapSource(make_column(items), None))
+
+    output = open_folder(["a"])
+    output.commit([FinishedInput(0, output.inputs.digest(0, make_column(["a"])[0]), b"{}\n")])
+    open_folder(["a", "b"]).check_inputs()
+    with pytest.raises(MisuseError, match="input 0 was edited"):
+        open_folder(["x", "b"]).check_inputs()
 
 
 def test_a_digest_depends_on_the_content_alone():

@@ -109,7 +109,6 @@ def _is_plain_sequence(dataset: Any) -> bool:
         type(dataset) in (list, tuple, range, deque)
         or is_instance(dataset, "pyarrow", "Array")
         or is_instance(dataset, "pyarrow", "ChunkedArray")
-        or is_instance(dataset, "pandas", "Series")
         or is_instance(dataset, "pandas.api.extensions", "ExtensionArray")
     )
 

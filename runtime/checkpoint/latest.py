@@ -22,8 +22,8 @@ from runtime.errors import MisuseError
 class RecoveryInfo(NamedTuple):
     """The checkpoint from which a job can recover.
 
-    `path` suits `CheckpointManager`, or is what `notify_checkpoint` was given. `size` is in bytes.
-    `worker_id` names the worker that has reported the checkpoint.
+    `path` is the path for a `CheckpointManager`, or the one passed to `notify_checkpoint`. `size`
+    is in bytes. `worker_id` names the worker that has reported the checkpoint.
     """
 
     step: int
@@ -35,8 +35,8 @@ class RecoveryInfo(NamedTuple):
 
 
 def latest_checkpoint() -> RecoveryInfo | None:
-    """Return what any role of this job has last committed with `save` or reported with
-    `notify_checkpoint`. Return None at a job's start.
+    """Return the last checkpoint that any role of this job has committed with `save` or reported
+    with `notify_checkpoint`. Return None at a job's start.
     """
     latest = ask_sync(GetLatestCheckpoint(), async_name="latest_checkpoint_async")
     return make_recovery_info(latest)
@@ -53,7 +53,7 @@ def notify_checkpoint(
     size: int | None = None,
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
-    """Tell the job of a checkpoint that was written in another way than by `save`."""
+    """Report a checkpoint that was written without `save`, for `latest_checkpoint`."""
     ask_sync(make_notification(step, path, size, metadata), async_name="notify_checkpoint_async")
 
 

@@ -31,21 +31,21 @@ _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 
 
 class DeepSpeedState:
-    """An entry of a state that resumes an engine with ZeRO 1, 2 or 3.
+    """Lets `CheckpointManager` save and restore an engine with ZeRO 1, 2 or 3.
 
     ```python
     state = {"engine": DeepSpeedState(engine), "random": runtime.RandomState()}
     ```
 
-    It has the weights, the buffers, the optimizer, the engine's scheduler, the loss scale and the
-    counts of steps. All ranks save it after an optimizer step, and all restore it together. The
-    number of ranks, the stage and the trained parameters must stay the same.
+    The checkpoint has the weights, the buffers, the optimizer, the engine's scheduler, the loss
+    scale and the step counters. Save on all ranks after an optimizer step, and restore on all ranks
+    together. The number of ranks, the ZeRO stage and the trained parameters must stay the same.
 
-    `exclude_frozen_parameters=True` leaves out what the script builds again at each start, such as
-    the base model of LoRA.
+    `exclude_frozen_parameters=True` omits frozen parameters, such as LoRA's base model, so your
+    script must load those at each start.
 
-    The weights are saved as ZeRO's partitions, which `export` cannot put together. Write the final
-    model with `engine.save_16bit_model()`.
+    The weights are saved as ZeRO's partitions, which `export` cannot merge. Write the final model
+    with `engine.save_16bit_model()`.
     """
 
     def __init__(self, engine: Any, *, exclude_frozen_parameters: bool = False) -> None:

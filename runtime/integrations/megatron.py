@@ -49,14 +49,14 @@ class _InPlaceEntry:
 
 
 class MegatronModelState(_InPlaceEntry):
-    """An entry of a state that resumes a model in the same parallel layout.
+    """Lets `CheckpointManager` save a model, and restore it in the same parallel layout.
 
     `model` is Megatron's `DistributedDataParallel`, or the list of them in a virtual pipeline. A
     model that is not trained needs no wrapper. With `overlap_param_gather`, a save first gathers
     the weights, so all ranks must save together.
 
     If you restore the model without its optimizer, call `optimizer.reload_model_params()`, or the
-    next step writes the old master weights over it.
+    next step overwrites the restored weights with the old master weights.
     """
 
     def __init__(self, model: Any) -> None:
@@ -84,11 +84,11 @@ class MegatronModelState(_InPlaceEntry):
 
 
 class MegatronOptimizerState(_InPlaceEntry):
-    """An entry of a state that resumes what `get_megatron_optimizer` has returned.
+    """Lets `CheckpointManager` save and restore an optimizer from `get_megatron_optimizer`.
 
-    It has the master weights, the moments, the loss scale, and the `OptimizerParamScheduler` if
-    you pass one. The distributed optimizer's own `state_dict()` lacks the first two. The parallel
-    layout and the sizes of the buckets must stay the same.
+    The checkpoint has the master weights, the moments, the loss scale, and the
+    `OptimizerParamScheduler` if you pass one. The distributed optimizer's own `state_dict()` lacks
+    the first two. The parallel layout and the sizes of the buckets must stay the same.
     """
 
     def __init__(self, optimizer: Any, scheduler: Any = None) -> None:
@@ -136,9 +136,9 @@ class MegatronOptimizerState(_InPlaceEntry):
 
 
 class MegatronRandomState(_InPlaceEntry):
-    """An entry of a state with the generators of `RandomState` and those of Megatron.
+    """Saves the random generators of `RandomState`, and Megatron's own.
 
-    Megatron has its own for dropout within tensor-parallel layers and experts.
+    Megatron uses its own for dropout within tensor-parallel layers and experts.
     """
 
     def state_dict(self) -> dict[str, Any]:

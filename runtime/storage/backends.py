@@ -24,8 +24,8 @@ from runtime.storage.store import Stat, Store, StoreAddress, put
 class StorageBackend:
     """The methods that `LocalBackend` and `S3Backend` share. Names are relative paths with `/`.
 
-    The calls run in threads. They raise `FileNotFoundError` for a missing name, `MisuseError` for
-    a name that leads outside, and `CheckpointError` if the storage fails.
+    The calls run in threads. They raise `FileNotFoundError` for a missing name, `MisuseError` for a
+    name outside the backend's root, and `CheckpointError` if the storage fails.
     """
 
     def __init__(self, address: StoreAddress) -> None:
@@ -45,26 +45,27 @@ class StorageBackend:
         return f"{type(self).__name__}({self.address.path!r})"
 
     async def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        """Read `size` bytes from `start` on, or as many as there are."""
+        """Read up to `size` bytes from the offset `start`."""
         start = check_int("start", start, 0)
         if size is not None:
             size = check_int("size", size, 0)
         return await self._run_on_file(name, lambda store, file: store.read(file, start, size))
 
     async def write(self, name: str, data: bytes) -> None:
-        """Write bytes, and return when they are durable. Readers see the old or the new ones."""
+        """Write a file atomically, and return when it is durable."""
         await self._run_on_file(name, partial(_write_file, data=_view_as_bytes(data), replace=True))
 
     async def write_if_absent(self, name: str, data: bytes) -> bool:
-        """Write bytes unless the name is taken, and return whether they were written.
+        """Write a file unless it exists, and return whether it was written.
 
-        Of several callers one wins. On S3 this needs a server that supports `If-None-Match`.
+        Only one of several concurrent callers succeeds. On S3 this needs a server that supports
+        `If-None-Match`.
         """
         write = partial(_write_file, data=_view_as_bytes(data), replace=False)
         return await self._run_on_file(name, write)
 
     async def exists(self, name: str) -> bool:
-        """Return whether there are bytes of that name."""
+        """Return whether the file exists."""
         try:
             await self.stat(name)
         except FileNotFoundError:
@@ -76,7 +77,7 @@ class StorageBackend:
         return await self._run_on_file(name, lambda store, file: store.stat(file))
 
     async def delete(self, name: str) -> None:
-        """Remove the bytes of that name."""
+        """Remove the file."""
         await self._run_on_file(name, _delete_file)
 
     async def list(self, prefix: str = "") -> list[str]:
@@ -125,16 +126,16 @@ class S3Backend(StorageBackend):
     checkpoints = runtime.CheckpointManager(backend)
     ```
 
-    Arguments that are left out come from the settings in `[storage]`, and then from boto3.
+    Omitted arguments come from the settings in `[storage]`, and then from boto3.
 
     A request is retried for 10 minutes while the server is busy or down, unless it has never
-    answered or `AWS_MAX_ATTEMPTS` is set. A server may lack `Content-MD5` and conditional
-    requests. Each save of a checkpoint makes one small request for every step that is kept.
+    answered or `AWS_MAX_ATTEMPTS` is set. The server need not support `Content-MD5` or conditional
+    requests. Each save makes one small request for every checkpoint that is kept.
 
     The bucket must exist. The credentials must allow `GetObject`, `PutObject`, `DeleteObject` and
     `ListBucket`. Cleaning up abandoned uploads also needs `ListBucketMultipartUploads` and
     `AbortMultipartUpload`. With SSE-KMS, they need `kms:GenerateDataKey` and `kms:Decrypt` on the
-    key. A public bucket is read without any. If a bucket's policy demands headers, set
+    key. Reading a public bucket needs no credentials. If a bucket's policy demands headers, set
     `upload_args` in `[storage]`.
 
     If you renew the keys in boto3's credentials file, even a running upload picks them up.
@@ -146,12 +147,11 @@ class S3Backend(StorageBackend):
     refuses some of them, such as CRC32C, unless `botocore[crt]` is installed.
 
     Google Cloud Storage does not honour S3's conditional writes. There `write_if_absent` may
-    replace an object, and so may the delayed request of a lost host.
+    replace an object, and so may a delayed request from a host that was declared lost.
 
-    Each rank sends up to 32 requests at once, and fewer while the server throttles.
-    `RUNTIME_STORAGE_CONNECTIONS` changes that number. To meet a deadline, plan with 45 MB/s for
-    each connection and 4 CPU seconds for each GB. So a host that writes 96 GB in 20 s needs about
-    40 Gb/s and 20 cores.
+    `connections` in `[storage]` limits each rank's concurrent requests. To estimate a write's time,
+    assume 45 MB/s for each connection and 4 CPU seconds for each GB. So a host that writes 96 GB in
+    20 s needs about 40 Gb/s and 20 cores.
     """
 
     def __init__(

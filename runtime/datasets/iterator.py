@@ -30,8 +30,8 @@ from runtime.errors import LeaseLost, MisuseError
 class Shard(NamedTuple):
     """A shard, or a slice of one, as in `ShardAssignment`.
 
-    In ordered mode, `position` is its step, counted from 0 in each epoch. In dynamic mode it is its
-    place among the epoch's shards.
+    In ordered mode, `position` is the step, counted from 0 in each epoch. In dynamic mode, it is
+    the shard's index in the epoch's order.
     """
 
     shard_id: int
@@ -42,15 +42,16 @@ class Shard(NamedTuple):
 
 
 class ShardIterator:
-    """Gives `Shard`s to `for` or `async for`: one epoch for each loop, from `epoch` on.
+    """Yields `Shard`s to `for` or `async for`. Each loop reads one epoch, starting at `epoch`.
 
-    "ordered": this rank's slice of each global batch of `batch_size`, in two parts where a shard
-    ends. "dynamic": whole shards, each leased until `ack`; the loop ends when the others have
-    acknowledged theirs. `options` are those of `ShardedDataset`.
+    "ordered" mode yields this rank's slice of each global batch of `batch_size`. A slice that
+    crosses a shard boundary comes in two parts. "dynamic" mode yields whole shards, each leased
+    until `ack`. The loop then ends once all readers have acknowledged their shards. `options` are
+    those of `ShardedDataset`.
 
     In dynamic mode all readers of a dataset share its shards. If two roles must each see all
-    samples, register the files under a second id. Give each task or thread an iterator of its own,
-    since one that is shared fails or reads further epochs.
+    samples, register the files under a second id. Give each task or thread its own iterator: a
+    shared one fails, or reads on into later epochs.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class ShardIterator:
 
     @property
     def epoch(self) -> int:
-        """Return the epoch of the loop that is under way, or else of the next."""
+        """Return the epoch of the running loop, or of the next loop if none is running."""
         return self._cursor.epoch
 
     def __iter__(self) -> Self:
@@ -148,9 +149,9 @@ class ShardIterator:
         return self._reader.read(samples[start:end])
 
     def ack(self, shard: Shard | None = None) -> None:
-        """Acknowledge that a shard is consumed; by default the last one given.
+        """Acknowledge that a shard is consumed. The default is the last shard yielded.
 
-        Raises `LeaseLost` if the dataset was set back meanwhile.
+        Raises `LeaseLost` if `reset` or `load_state_dict` has rewound the dataset meanwhile.
         """
         cursor = self._cursor
         if not isinstance(cursor, DynamicCursor):
@@ -169,9 +170,9 @@ class ShardIterator:
         )
 
     def step_committed(self, step: int) -> None:
-        """Note that this rank has done the steps up to this `position`.
+        """Record that this rank has finished all steps up to `step`, a shard's `position`.
 
-        New iterators begin after what all ranks have committed.
+        New iterators begin after the last step that all ranks have committed.
         """
         cursor = self._cursor
         if not isinstance(cursor, OrderedCursor):
@@ -197,14 +198,17 @@ class ShardIterator:
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what was given out (ordered) or acknowledged (dynamic).
+        """Return which shards were yielded (ordered mode) or acknowledged (dynamic mode).
 
-        In dynamic mode all ranks call it, unless `alone=True`.
+        In dynamic mode, all ranks must call this, unless `alone=True`.
         """
         return self._cursor.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from a saved state. In dynamic mode all ranks call it, which voids old leases."""
+        """Resume from a saved state.
+
+        In dynamic mode, all ranks must call this, and earlier leases become invalid.
+        """
         self._cursor.load(state)
         self._discard_iteration_state()
 
@@ -214,7 +218,7 @@ class ShardIterator:
         self._discard_iteration_state()
 
     def close(self) -> None:
-        """Give back the shards that are not acknowledged, as the end of the process does."""
+        """Release the unacknowledged shards. That also happens when the process exits."""
         leasing = self._leasing
         self._leasing = None
         if leasing is not None:

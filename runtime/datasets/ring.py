@@ -21,7 +21,7 @@ def check_weight(weight: float) -> float:
 
 @pickle_by_public_name
 class ConsistentHash:
-    """Each node has `vnodes` × its weight points on a ring, and a key belongs to the next point.
+    """Assigns keys to nodes by consistent hashing, with `vnodes` × weight virtual nodes each.
 
     ```python
     ring = runtime.ConsistentHash(["worker-0", "worker-1"])
@@ -29,8 +29,8 @@ class ConsistentHash:
     ring.add_node("worker-2")  # takes about a third of the keys
     ```
 
-    A node that comes or goes moves only its own keys. With 128 points, loads differ by about a
-    tenth; `ShardManager` balances exactly.
+    Adding or removing a node moves only that node's keys. With `vnodes=128`, loads differ by about
+    10 %; `ShardManager` balances exactly.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class ConsistentHash:
 
     @classmethod
     def from_json(cls, text: str) -> ConsistentHash:
-        """Make a ring of what `to_json` has returned. Raises `MisuseError` for other text."""
+        """Build a ring from the output of `to_json`. Raises `MisuseError` for other text."""
         try:
             fields = json.loads(text)
             return cls((), fields["vnodes"], dict(fields["nodes"]))

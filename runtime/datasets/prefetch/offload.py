@@ -63,7 +63,7 @@ class DataLoaderIter[T]:
 def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], None]:
     """Make every `DataLoader` of this process work as a `DataLoaderIter`.
 
-    One that has `num_workers` keeps that number. Returns a function that undoes the change.
+    A loader that sets `num_workers` keeps that number. Returns a function that undoes the change.
     """
     from multiprocessing import current_process
 

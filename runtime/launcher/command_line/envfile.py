@@ -160,4 +160,6 @@ def _expand_dollar_expression(
     reason = "needs a shell"
     if name:
         reason = f"is not set here (${{{name}:-}} allows that)"
-    raise ValueError(f"{match[0]} {reason}; a dollar sign that is meant goes in single quotes")
+    raise ValueError(
+        f"{match[0]} {reason}. For a literal dollar sign, put the value in single quotes"
+    )

@@ -67,6 +67,9 @@ class JobReader:
         self._final_verdict: Verdict | None = None
         """The verdict on the job, if the last snapshot was rebuilt from its files."""
         self._is_stage_known = False
+        self._charted_curves: object = None
+        self._charts_of_all: Any = None
+        """The charts that were built from `_charted_curves`, for all open pages."""
 
     async def read_charts(self, worker: str | None) -> CachedAnswer[Any]:
         """Return the document with the charts of one worker, or with None those of all."""
@@ -77,8 +80,13 @@ class JobReader:
         if self._final_verdict is None:
             delay_s = choose_store_interval(read_wall_clock() - self._job.started)
         # Use a thread, since a million points take a second, and the overview must not wait.
-        document = await asyncio.to_thread(charts.build_charts, curves.value, delay_s, worker)
-        return CachedAnswer(document, curves.age_s, curves.problem)
+        build = partial(asyncio.to_thread, charts.build_charts, curves.value, delay_s, worker)
+        if worker is not None:
+            return CachedAnswer(await build(), curves.age_s, curves.problem)
+        if curves.value is not self._charted_curves:
+            self._charts_of_all = await build()
+            self._charted_curves = curves.value
+        return CachedAnswer(self._charts_of_all, curves.age_s, curves.problem)
 
     async def read_stack(self, name: str) -> CachedAnswer[Any]:
         """Return the document with one worker's stacks."""

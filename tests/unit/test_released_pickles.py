@@ -23,7 +23,7 @@ RELEASES = ["0.1", "0.7"]
 
 RUNNING_THINGS = {
     *("CheckpointManager", "CoordinatorService", "DataLoaderIter", "DatasetRegistry", "Dispatcher"),
-    *("Future", "FutureSequence", "JobHandle", "Leased", "MultiWorkerFuture", "Run"),
+    *("Future", "FutureSequence", "JobHandle", "Leased", "MultiWorkerFuture", "Offloader", "Run"),
     *("SaveHandle", "ShardIterator", "TaskContext", "TensorGroup", "TrainingOrchestrator"),
     *("UserRpcProxy", "VirtualCluster", "WeightReceiver", "WeightSender", "Worker", "WorkerGroup"),
 }

@@ -101,8 +101,11 @@ class RequestPause:
         if self.list_running_loops():
             return True
         handler_loop = user_loop.find()
-        stacks = get_current_frames()
-        updating_threads = {thread for thread, frame in stacks.items() if _is_in_update(frame)}
+        # Keep the frames out of local variables. They include this very frame, so a variable would
+        # form a reference cycle that keeps the variables of all threads alive.
+        updating_threads = {
+            thread for thread, frame in get_current_frames().items() if _is_in_update(frame)
+        }
         handler_threads = {call.thread for call in self._gate.list_running()} - {0}
         if handler_threads - updating_threads:
             return True

@@ -80,11 +80,11 @@ class JobReader:
         if self._final_verdict is None:
             delay_s = choose_store_interval(read_wall_clock() - self._job.started)
         # Use a thread, since a million points take a second, and the overview must not wait.
-        build = partial(asyncio.to_thread, charts.build_charts, curves.value, delay_s, worker)
+        build = partial(charts.build_charts, curves.value, delay_s, worker)
         if worker is not None:
-            return CachedAnswer(await build(), curves.age_s, curves.problem)
+            return CachedAnswer(await asyncio.to_thread(build), curves.age_s, curves.problem)
         if curves.value is not self._charted_curves:
-            self._charts_of_all = await build()
+            self._charts_of_all = await asyncio.to_thread(build)
             self._charted_curves = curves.value
         return CachedAnswer(self._charts_of_all, curves.age_s, curves.problem)
 

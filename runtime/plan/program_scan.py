@@ -194,9 +194,8 @@ class ProgramScan:
 
     def _read_file(self, file: str, *, is_certain: bool) -> None:
         text = _read_code(file)
-        for function in re.finditer(_FUNCTION_PATTERN, text):
-            if function["name"] in self._skipped_functions:
-                text = text.replace(function[0], "")
+        if self._skipped_functions:
+            text = re.sub(_FUNCTION_PATTERN, self._drop_if_skipped, text)
         self.texts.append(text)
         if re.search(_PREPARES_IMPORTS_PATTERN, text):
             self.may_prepare_imports = True
@@ -223,6 +222,9 @@ class ProgramScan:
         call_pattern = rf"\b({'|'.join(imported_names)})(\.\w+)*\("
         if imported_names and re.search(call_pattern, early_code):
             self.may_set_variable_before_torch = True
+
+    def _drop_if_skipped(self, function: re.Match[str]) -> str:
+        return "" if function["name"] in self._skipped_functions else function[0]
 
     def _read_import(self, statement: re.Match[str], file: str, *, is_certain: bool) -> bool:
         """Scan what an import statement of `file` runs. Return whether calling what it imports may

@@ -29,7 +29,7 @@ Runnable = str | os.PathLike[str] | Callable[..., Any]
 
 @pickle_by_public_name
 class JobBuilder:
-    """A chain of calls that describes a job. `build` returns its `JobSpec`.
+    """A builder that describes a job and its roles.
 
     ```python
     builder = runtime.JobBuilder().config({"lr": 1e-5})
@@ -38,11 +38,7 @@ class JobBuilder:
     sys.exit(builder.build().submit())
     ```
 
-    `role` begins a role. `train` gives it ranks that form a process group, and `run` independent
-    workers.
-
-    A method that sets something of a role applies to the role named last in the chain. A method
-    that sets something of the job may appear anywhere.
+    A role's settings apply to the last `role` in the chain. The job's settings may appear anywhere.
     """
 
     def __init__(self) -> None:
@@ -61,12 +57,10 @@ class JobBuilder:
 
     @classmethod
     def by_run_cmd(cls, command: str) -> Self:
-        """Begin with the one elastic role that a torchrun command line describes.
+        """Create a builder with one elastic role from a torchrun command line.
 
-        `--nproc-per-node gpu` counts the GPUs of this machine.
-
-        The line may begin with environment variables. Options of the launch itself, such as
-        `--log-dir`, are ignored with a warning.
+        The line may begin with environment variables. `--nproc-per-node gpu` counts this machine's
+        GPUs. Launcher options, such as `--log-dir`, are ignored with a warning.
         """
         builder = cls()
         try:
@@ -88,16 +82,13 @@ class JobBuilder:
         return builder.role(role.name)._set_role_options(**table)
 
     def build(self) -> JobSpec:
-        """Return the job, with its functions, classes and config as they are now.
+        """Return the `JobSpec`, or raise one `ConfigError` that lists all mistakes.
 
-        So build the job again after you change one of those, as in a notebook.
+        Functions, classes and the config are copied now, so build again after you change them. A
+        job without roles can be passed to `start`, and filled with `add_roles`.
 
-        Raise one `ConfigError` with a line for each mistake. A job without roles is for
-        `runtime.start`, whose program then calls `add_roles`.
-
-        If the script itself defines an entry, that entry's workers also get the script's torch
-        settings: the default dtype, the precision of matrix products, cuDNN's flags and
-        deterministic algorithms.
+        An entry that the script defines inherits the script's torch settings: default dtype, matmul
+        precision, cuDNN flags and deterministic algorithms.
         """
         problems = list(self._problems)
         table = dict(self._job)
@@ -114,22 +105,19 @@ class JobBuilder:
         return self._set_job_options(dl_type=dl_type)
 
     def node_num(self, num: int) -> Self:
-        """Set how many hosts the job uses. By default it uses all that it is given."""
+        """Set how many hosts the job uses. The default is all."""
         return self._set_job_options(node_num=num)
 
     def device_per_node(self, num: int) -> Self:
-        """Set the number of slots of each host that is listed without a count."""
+        """Set the number of devices on each host that is listed without a count."""
         return self._set_job_options(device_per_node=num)
 
     def device_type(self, device_type: str) -> Self:
-        """Choose "CPU" or "GPU". By default each worker finds out what it has."""
+        """Choose "CPU" or "GPU". By default, workers detect their devices."""
         return self._set_job_options(device_type=device_type)
 
     def config(self, config: Any = None) -> Self:
-        """Set the config that workers read as `current_worker().job_info.user_config`.
-
-        It may be a dict, a dataclass or an OmegaConf.
-        """
+        """Set the workers' `job_info.user_config`: a dict, a dataclass or an OmegaConf."""
         return self._set_job_options(config={} if config is None else config)
 
     def global_env(self, env: Mapping[str, str] | None = None) -> Self:
@@ -139,21 +127,21 @@ class JobBuilder:
         )
 
     def with_collocation(self, *roles: str) -> Self:
-        """Run these roles on the same hosts: group i (see `per_group`) of each shares one."""
+        """Place these roles together: the i-th group (see `per_group`) of each shares a host."""
         return self._set_job_options(collocation=[*self._job["collocation"], list(roles)])
 
     def with_collocation_all(self, *exclude_roles: str) -> Self:
-        """Collocate all roles except the named ones. Unlike in DLRover, that includes "trainer"."""
+        """Collocate all roles except the named ones."""
         self._exclusions.append(tuple(map(str, exclude_roles)))
         return self
 
     def no_setup_process_group(self) -> Self:
-        """Leave it to the code of elastic roles to call `init_process_group`."""
+        """Let elastic roles call `init_process_group` themselves."""
         self._for_elastic_roles["comm_auto_setup_process_group"] = False
         return self
 
     def skip_node_check(self) -> Self:
-        """Start elastic roles without the matmul and the all-reduce that test their nodes."""
+        """Skip the matmul and all-reduce that test the nodes of elastic roles."""
         self._for_elastic_roles["comm_pre_check"] = False
         return self
 
@@ -168,7 +156,7 @@ class JobBuilder:
     # -- new roles ----------------------------------------------------------------------------
 
     def role(self, role: str) -> Self:
-        """Begin a new role. Follow it with `run` or `train` to say what its workers do."""
+        """Begin a new role. Follow this with `run` or `train`."""
         if str(role) in self._roles:
             self._problems.append(f"role {role!r} is defined twice: give each its own .role(name)")
         self._roles[str(role)] = {}
@@ -237,10 +225,7 @@ class JobBuilder:
         return self._set_role_options(total=num)
 
     def min_total(self, num: int) -> Self:
-        """Let the role continue with as few as `num` workers when hosts are lost.
-
-        The missing workers start again when a host joins. See `RoleSpec.min_total`.
-        """
+        """Let the role continue with as few as `num` workers. See `RoleSpec.min_total`."""
         return self._set_role_options(min_total=num)
 
     def per_group(self, num: int) -> Self:
@@ -260,16 +245,15 @@ class JobBuilder:
         return self._set_role_options(env=env or {})
 
     def resource(self, amounts: Mapping[str, Any] | None = None, /, **more: Any) -> Self:
-        """Say what each worker needs. `accelerator` counts GPUs, and may be a fraction.
+        """Set each worker's `Resource`, as in `resource(accelerator=1)`.
 
-        Without `accelerator`, a role that is not collocated sees every GPU of its host.
-        `cpu`, `memory`, `disk` and `extra` are accepted, as in DLRover, but reserve nothing. To
-        limit a worker's memory, use `memory_limit`.
+        Without `accelerator`, a role that is not collocated sees every GPU of its host. `cpu`,
+        `memory`, `disk` and `extra` reserve nothing.
         """
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 
     def memory_limit(self, limit: str | int) -> Self:
-        """Kill a worker that uses more of the host's memory than `limit`, such as "8GB"."""
+        """Kill a worker whose host memory exceeds `limit`, such as "8GB"."""
         return self._set_role_options(memory_limit=limit)
 
     def restart(
@@ -279,11 +263,9 @@ class JobBuilder:
         *,
         together_with: str | Sequence[str] | None = None,
     ) -> Self:
-        """Restart a worker that fails, up to `max` times. Without this, a failure ends the job.
+        """Restart a failed worker instead of ending the job.
 
-        `max` defaults to 3, and in a role that is not a driver the count then resets with each
-        answered call. The `policy` is "gang" (the whole role), "one" or "never". This role and
-        those in `together_with` restart together, whichever of them fails.
+        `max` defaults to 3. `Restart` describes the arguments.
         """
         given = {"max": max, "policy": policy or None, "together_with": together_with}
         restart = {key: value for key, value in given.items() if value is not None}
@@ -294,23 +276,22 @@ class JobBuilder:
         return self._set_role_options(driver=True)
 
     def not_driver(self) -> Self:
-        """Let the job end without this role, which is stopped when all drivers have returned."""
+        """Make this role a service, which is stopped when all drivers have returned."""
         return self._set_role_options(driver=False)
 
     def ready(self, check: str, timeout: float | None = None) -> Self:
         """Make this role a server, which is ready when a GET of the path `check` succeeds.
 
-        With "tcp" it is ready when it accepts connections. Each worker must listen on `$RUNTIME_IP`
-        and `$RUNTIME_PORT`, and fails if it is not ready after `timeout` seconds.
+        With "tcp", accepting a connection is enough. Each worker must listen on `$RUNTIME_IP` and
+        `$RUNTIME_PORT` and be ready within `timeout` seconds.
         """
         if timeout is not None:
             self._set_role_options(ready_timeout=timeout)
         return self._set_role_options(ready=check)
 
     def wait_for(self, *servers: str) -> Self:
-        """Start this role when these server roles are ready, instead of all. With none, start it
-        at once.
-        """
+        """Start this role once these servers are ready, instead of all. With none, start at
+        once."""
         return self._set_role_options(wait_for=list(servers))
 
     def disable_auto_visible_device(self) -> Self:
@@ -336,7 +317,7 @@ class JobBuilder:
         return self._set_role_options(node_group_failover=[label, timeout])
 
     def end(self) -> Self:
-        """End the description of the role. This call is optional."""
+        """End the role's description. This call is optional."""
         return self._switch_to_role(None)
 
     # -- helpers ------------------------------------------------------------------------------

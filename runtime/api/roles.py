@@ -57,24 +57,22 @@ def add_roles(
     timeout: float | None = None,
     exist_ok: bool = False,
 ) -> RoleGroup:
-    """Start more roles in this job, all or none, and return the group of their workers.
+    """Add roles to the running job, and return their workers.
 
-    Calls to these workers wait until they run. If the roles do not fit, this raises
-    `ResourceInsufficientError`. With `wait` it waits for free resources instead, and raises
-    `Timeout` after `timeout` seconds. A name that is taken raises `MisuseError`, unless `exist_ok`
-    is set: that role then stays as it is.
+    Either all the roles start, or none. If they do not fit, raise `ResourceInsufficientError` or,
+    with `wait`, wait for free resources. A name that is taken raises `MisuseError`. With
+    `exist_ok`, the existing role is kept instead.
 
-    The roles outlive the caller, and have the job's config unless they bring one. Only roles of the
-    same call can be collocated. A role holds its devices until it is removed, even after it has
-    returned. The job waits for an added role, and fails if that role fails. The exceptions are a
+    The roles outlive the caller, and hold their devices until they are removed, even after they
+    have returned. Only roles added together can be collocated. By default, the workers get the
+    job's config and Python. They inherit the caller's current working directory, `sys.path` and
+    changes to `os.environ`, except for rank and device variables.
+
+    The job waits for an added role, and fails if that role fails. The exceptions are a
     `not_driver()` role, a class without `run()`, and an entry that cannot be imported. If such a
-    role fails, the job continues, and `barrier(role="*")` raises until you remove the role.
+    role fails, `barrier(role="*")` raises until you remove the role.
 
-    The workers get the caller's working directory, `sys.path` and changes to `os.environ` as they
-    are now, except for the variables of its rank and devices. They run the job's Python, unless the
-    role names another.
-
-    Roles cannot be added inside a job of torchrun, srun or mpirun.
+    Jobs of torchrun, srun and mpirun cannot add roles.
     """
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
     with waits.Wait(request.list_awaited):
@@ -88,7 +86,10 @@ async def add_roles_async(
     timeout: float | None = None,
     exist_ok: bool = False,
 ) -> RoleGroup:
-    """Start more roles, as `add_roles` does. Cancelling this withdraws a request that waits."""
+    """Add roles in async code.
+
+    Cancelling withdraws a request that waits for resources.
+    """
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
     with waits.Wait(request.list_awaited, is_task=True):
         return await run_with_client_async(partial(_add_roles, request, timeout))
@@ -97,12 +98,12 @@ async def add_roles_async(
 def remove_role(
     name: str, *, kill: bool = False, wait: bool = True, cause: str | None = None
 ) -> None:
-    """Stop the workers of a role, and wait until its devices and its name are free.
+    """Stop a role's workers, and free its devices and its name.
 
-    The workers have the shutdown timeout to end, or no time with `kill`. Without `wait`, and in a
-    worker of that role, this returns at once. Later calls to its workers raise `PeerLostError`,
-    with this `cause`. If the job has no such role, this raises `MisuseError`; a temporary role that
-    is gone already is no error.
+    The workers get `--shutdown-timeout` to exit, or are killed at once with `kill`. The call waits
+    for that, unless `wait` is False or the caller belongs to the role. Later calls to the workers
+    raise `PeerLostError` with this `cause`. An unknown role raises `MisuseError`, but a temporary
+    role that has ended does not.
     """
     request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited):
@@ -112,7 +113,10 @@ def remove_role(
 async def remove_role_async(
     name: str, *, kill: bool = False, wait: bool = True, cause: str | None = None
 ) -> None:
-    """Remove a role, as `remove_role` does. If this is cancelled, the role is removed anyway."""
+    """Remove a role in async code.
+
+    Cancelling does not stop the removal.
+    """
     request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited, is_task=True):
         await run_with_client_async(partial(_remove_role, request, wait))

@@ -40,10 +40,11 @@ from runtime.job import JobSpec, build_actor_infos
 @pickle_by_public_name
 @dataclass(frozen=True)
 class TemporaryRole:
-    """A temporary role, as it was when the master answered. `workers` take calls.
+    """A snapshot of a temporary role.
 
-    `state` is "pending", "placed", "restarting" or "removed", and `cause` says why it was removed.
-    `hosts`, `devices` and `bundles` are by rank. `is_new` says that this call has added the role.
+    `state` is "pending", "placed", "restarting" or "removed", and `cause` says why the role was
+    removed. `workers`, `hosts`, `devices` and `bundles` are in rank order. `is_new` is True if this
+    call has added the role.
     """
 
     name: str
@@ -77,24 +78,26 @@ def add_temporary_role(
     soft_host: bool = False,
     deferred: bool = False,
 ) -> TemporaryRole:
-    """Add one simple role without waiting for resources. Calls to its workers wait until they run.
+    """Add a simple role that starts once resources are free.
 
-    The role is removed when its workers are permanently gone and, if it is `owned`, when this
-    process ends. Its name gets a number, as in "judge.7", and is never used again.
+    This returns at once, and calls to the workers wait until they run. The role's name gets a
+    unique number, as in "judge.7". The role is removed when its workers have ended for good or, if
+    it is `owned`, when this process ends. The job never waits for the role, and never fails with
+    it.
 
-    - `alias` is any text by which `find_role` finds it in `namespace`. One that is taken raises
-      `NameTakenError` or, with `exist_ok`, returns the role that has it. `note` is kept with it.
-    - `needs` are the amounts of each worker, as `{"accelerator": 0.5, "licence": 1}`.
-    - `reservation` is the key of a reservation to run in, and `bundle` the index of its bundle.
-    - `host` names the host to run on. With `soft_host`, another will do if it is full.
-    - `always_restart` lets exit code 0 count as a failure, to which the restart policy applies.
-    - `deferred` keeps it pending, without taking resources, until `admit_role` is called.
+    - `alias` is the name for `find_role`, within `namespace`. If it is taken, raise
+      `NameTakenError` or, with `exist_ok`, return the existing role. `note` is stored with the
+      role.
+    - `needs` are each worker's resources, such as `{"accelerator": 0.5, "licence": 1}`.
+    - `reservation` is the key of a reservation to run in, and `bundle` a bundle's index there.
+    - `host` pins the role to a host. With `soft_host`, another is used if that host is full.
+    - `always_restart` applies the restart policy to exit code 0 too.
+    - `deferred` keeps the role pending until `admit_role` is called.
 
-    The job never waits for the role and never fails with it. A pending role reserves no resources,
-    so small roles can starve a large one. If a host is lost, its workers wait for resources on
-    another, unless their policy is "never" or they are bound to that host.
+    A pending role reserves nothing, so small roles can starve a large one. A lost host's workers
+    move to another host, unless their policy is "never" or they are pinned.
 
-    The job's record keeps the last 64 removed roles. The logs of all roles stay readable.
+    The job remembers the last 64 removed roles, and keeps the logs of all.
     """
     check_alias(alias, namespace)
     _check_place(reservation, bundle, host)
@@ -124,38 +127,42 @@ def add_temporary_role(
 
 
 def admit_role(name: str) -> None:
-    """Let a temporary role that was added as `deferred` start, as soon as it fits."""
+    """Let a `deferred` role start once it fits."""
     ask_sync(AdmitRole(name))
 
 
 def find_role(alias: str, namespace: str = "") -> TemporaryRole | None:
-    """Return the temporary role that has this alias, or None."""
+    """Return the temporary role with this alias, or None."""
     summary = ask_sync(FindRole(alias, namespace))
     return None if summary is None else _add_workers(summary)
 
 
 def describe_role(name: str) -> TemporaryRole:
-    """Return the temporary role `name`, also after its removal. Raise `MisuseError` if unknown."""
+    """Return a temporary role, even after its removal.
+
+    An unknown name raises `MisuseError`.
+    """
     return _add_workers(ask_sync(DescribeRole(name)))
 
 
 def list_roles() -> list[TemporaryRole]:
-    """Return the temporary roles that are not removed, the oldest first."""
+    """Return the current temporary roles, oldest first."""
     return [_add_workers(summary) for summary in ask_sync(ListTemporaryRoles())]
 
 
 def kill_workers(name: str) -> None:
-    """Kill the workers of a temporary role, and wait until they are dead.
+    """Kill a temporary role's workers.
 
-    This counts as their failure, so they restart if the role's policy allows it.
+    This waits for their death, which counts as a failure, so they restart if the role's policy
+    allows it.
     """
     run_with_client(partial(_kill_workers, name), "asyncio.to_thread")
 
 
 def release_needs(name: str) -> None:
-    """Release a temporary role's resources and its bundles. The role keeps running.
+    """Release a running temporary role's resources.
 
-    Its processes still see their devices, so they must have stopped using them.
+    The workers keep running and still see their devices, so they must have stopped using them.
     """
     ask_sync(ReleaseNeeds(name))
 

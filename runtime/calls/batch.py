@@ -20,7 +20,7 @@ from runtime.errors import MisuseError
 @pickle_by_public_name
 @dataclass(frozen=True, slots=True)
 class Whole[T]:
-    """An argument of `call_batch` that every worker gets as it is, although it could be split."""
+    """An argument that `call_batch` does not split."""
 
     value: T
 

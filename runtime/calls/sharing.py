@@ -25,19 +25,14 @@ _pinned_futures: set[Future[Any]] = set()
 
 
 def put[T](value: T) -> EncodedFuture[T]:
-    """Copy `value`, and return a future of it that can be passed to other processes.
+    """Copy `value`, and return a future of it, like `ray.put`.
 
-    The value stays in this process until nobody refers to the future, and goes from here directly
-    to whoever reads it. Each read gives a copy of its own. Raises `MisuseError` for a value that
-    cannot be sent, and outside of a job.
+    The value stays in this process until nobody refers to the future, and `peer-runtime status`
+    counts it under `held`. Each reader fetches its own copy directly from this process. Raise
+    `MisuseError` outside a job, or for a value that cannot be serialized.
 
-    A value of 1 MiB or more crosses the network once for each host that reads it. The host caches
-    the value for five seconds, and a later reader fetches it again. The workers of a host share the
-    memory of its tensors of 128 KiB or more until they write to them, and copy the smaller ones. An
-    argument that one call passes to several workers is shared in the same way.
-
-    The column `held` of `peer-runtime status` shows how much memory each worker uses for the values
-    that it has put.
+    A value of 1 MiB or more crosses the network once per host, which caches it for five seconds. A
+    host's workers share tensors of 128 KiB or more, copy-on-write.
     """
     if context.get_installed() is None and context.get_identity() is None:
         raise MisuseError(

@@ -16,17 +16,18 @@ _CLASS_PATH_PATTERN = re.compile(r"[\w.]+[.:][\w.]+")
 
 @pickle_by_public_name
 class WorkerBuilder:
-    """A worker class together with the arguments of its constructor.
+    """A worker class with its constructor's arguments.
 
-    The class may be given as "pkg.mod:Class", so that this program need not import it.
+    Give the class as "pkg.mod:Class" to avoid importing it in this program.
 
-    A class of the script or notebook is pickled with the globals that it uses, up to 64 MiB. A
-    global that it reaches only through `globals()` or `eval` is not sent. A function in a call's
-    arguments overwrites a worker's global only if the caller's value has changed. So running
-    `CACHE = {}` again does not empty a worker's cache. Values that share an object, such as a model
-    and its optimizer, are replaced together when they are sent together. Overlapping calls see the
-    newest class attributes, and the newest values of globals that code assigns with `global`.
-    Otherwise a function keeps the globals that it was sent with.
+    A class from the script or notebook is pickled with the globals that it uses, up to 64 MiB,
+    except those reached only through `globals()` or `eval`. A function passed in a call overwrites
+    a worker's global only if the caller's value has changed, so running `CACHE = {}` again does not
+    empty a worker's cache. Globals that share an object, such as a model and its optimizer, are
+    replaced together if sent together.
+
+    A function keeps the globals that it was sent with. But overlapping calls see the newest class
+    attributes, and the newest values of variables assigned with `global`.
     """
 
     def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:

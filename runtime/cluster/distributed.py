@@ -21,9 +21,9 @@ _group_setup = GroupSetup(GroupSettings(), workers=[], shares_gpus=False)
 
 
 def init_process_group() -> None:
-    """Form the process group of this worker's group, unless it has one.
+    """Create the worker group's process group, unless it exists.
 
-    Call it in a worker's constructor that needs the process group.
+    Call this in a worker's constructor that needs the process group.
     """
     import torch.distributed as dist
 
@@ -40,11 +40,10 @@ def init_process_group() -> None:
 
 
 def ddp(model: Any, **options: Any) -> Any:
-    """Return `DistributedDataParallel(model, **options)` over this worker's group.
+    """Wrap `model` in `DistributedDataParallel`.
 
-    It forms the process group if needed, and adds the group's gradient compression.
-
-    PowerSGD has rank 4 and, as is torch's default, leaves the first 1,000 steps uncompressed.
+    This creates the process group if needed, and adds the worker group's gradient compression.
+    PowerSGD has rank 4, and leaves the first 1,000 steps uncompressed.
     """
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
     from torch.nn.parallel import DistributedDataParallel

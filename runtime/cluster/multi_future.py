@@ -23,10 +23,11 @@ _ANSWER_TIMEOUT_AFTER_DEATH_S = 0.5
 
 
 class MultiWorkerFuture(list[Future[Any]]):
-    """The futures of one call to several workers: a list with one for each result.
+    """The futures of one call to several workers.
 
-    `result()` or `await` gives all results, or raises one `WorkerFailureError`. `called_workers`
-    are the ranks that were called, and `return_from_workers` those whose results count.
+    This is a list with one future per result. `result()` or `await` gives all results, or raises
+    one `WorkerFailureError`. `called_workers` lists the called ranks, and `return_from_workers`
+    those whose results are returned.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return futures.cancel_all(self.futures)
 
     def result(self, timeout: float | None = None) -> list[Any]:
-        """Wait for all results. After `timeout` seconds raise `Timeout`; the calls continue."""
+        """Wait for all results. After a `Timeout`, the calls continue."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if not self.done():
             futures.wait_for_all(self.futures, timeout, or_until=futures.has_failed)
@@ -89,7 +90,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return [future.result() for future in self]
 
     def get_results(self, worker_group: object = None) -> list[Any]:
-        """Return `result()`. The argument exists only for code that was written for NeMo-RL."""
+        """Return `result()`. The argument is ignored."""
         return self.result()
 
     def __await__(self) -> Generator[Any, None, list[Any]]:

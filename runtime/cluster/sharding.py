@@ -11,10 +11,10 @@ from runtime.errors import MisuseError, suggest_name
 
 @pickle_by_public_name
 class NamedSharding:
-    """A grid of ranks with named axes, such as `NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])`.
+    """A grid of ranks with named axes.
 
-    Its attributes are `layout` (an array), `names`, `shape` (a dict by name), `ndim` and `size`.
-    Every method raises `MisuseError` for an axis that it does not have.
+    An example is `NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])`. The attributes are `layout` (an
+    array), `names`, `shape` (a dict), `ndim` and `size`. An unknown axis raises `MisuseError`.
     """
 
     def __init__(self, layout: Any, names: Sequence[str]) -> None:
@@ -42,18 +42,18 @@ class NamedSharding:
         self._coords = {int(rank): coords for coords, rank in np.ndenumerate(self.layout)}
 
     def get_axis_index(self, name: str) -> int:
-        """Return the position of the axis `name` among the axes."""
+        """Return an axis's position."""
         if name not in self.names:
             suggestion = suggest_name(str(name), self.names)
             raise MisuseError(f"no axis {name!r}{suggestion}; there are {', '.join(self.names)}")
         return self.names.index(name)
 
     def get_axis_size(self, name: str) -> int:
-        """Return the length of the axis `name`."""
+        """Return an axis's length."""
         return int(self.layout.shape[self.get_axis_index(name)])
 
     def get_worker_coords(self, worker_id: int) -> dict[str, int]:
-        """Return the coordinate of a rank on each axis, by the axis' name."""
+        """Return a rank's coordinate on each axis."""
         if worker_id not in self._coords:
             raise MisuseError(f"rank {worker_id!r} is not in {self}")
         return dict(zip(self.names, self._coords[worker_id], strict=True))
@@ -65,7 +65,7 @@ class NamedSharding:
         return sorted(map(int, self._select_by_coords(coords).flat))
 
     def get_ranks(self, /, **coords: int) -> NamedSharding | int:
-        """Return the grid of the other axes at these coordinates, or the rank if none is left."""
+        """Return the subgrid at these coordinates, or the rank if all axes are given."""
         if not self._contains_coords(coords):
             raise MisuseError(f"{coords} is outside of {self}")
         other_axes = [name for name in self.names if name not in coords]

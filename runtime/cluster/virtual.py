@@ -32,27 +32,26 @@ _ANY_PORT_RANGE = (0, 1)
 
 
 class VirtualCluster:
-    """A set of bundles on one or more nodes. A bundle reserves the resources of one worker.
+    """A reservation of bundles on one or more nodes.
 
-    Nothing starts before it is needed, and `with` shuts the cluster down. Its nodes are on `hosts`,
-    else on those of the Slurm allocation or of the program's job, else on this host.
+    A *bundle* holds the resources of one worker, as in a Ray placement group. `[2, 2]` reserves two
+    bundles on each of two nodes. The cluster starts at its first use, and leaving its `with` block
+    shuts it down.
 
-    - A bundle is one GPU if there are any, unless `use_gpus=False`. With `gpus_per_bundle=0.5` it
-      is half of one. `gpu_ids` is "auto", a list, or a list for each node.
-    - `wait` makes a cluster that does not fit wait for free resources, and raise `Timeout` after
-      `timeout` seconds.
+    - `hosts` defaults to the hosts of the Slurm allocation or of the program's job, or else to this
+      host. If there are fewer hosts than nodes, nodes share a host.
+    - A bundle has `gpus_per_bundle` GPUs, which may be a fraction, unless there are none or
+      `use_gpus=False`. `gpu_ids` is "auto", a list, or one list per node, and indexes a host's
+      visible GPUs.
+    - `wait` waits for free resources if the cluster does not fit, for up to `timeout` seconds.
     - `enable_colocation` lets several groups share the bundles.
-    - `communication_backend` gives each group a process group.
+    - `communication_backend` gives each group a process group after its constructor has run. That
+      is too late for a model that the constructor shards.
     - `monitor_memory` shows the workers' memory in `peer-runtime status`.
     - `port_range` is (low, high) for `MASTER_PORT`, with high excluded.
-    - `launch_options` go to `runtime.start`, if this is the program's first cluster.
 
-    If there are fewer hosts than nodes, nodes share a host. `gpu_ids` counts from 0 among the GPUs
-    that a host shows. `communication_backend` forms the process group after the constructor, which
-    is too late for a model that the constructor shards.
-
-    All clusters of a program share one job, whose hosts are those of the cluster that is used
-    first.
+    All clusters of a program share one job. The first cluster that is used decides its hosts, and
+    passes its `launch_options` to `runtime.start`.
     """
 
     def __init__(
@@ -99,7 +98,7 @@ class VirtualCluster:
         return sum(self._bundle_counts)
 
     def node_count(self) -> int:
-        """Return the number of nodes that have bundles. Only these nodes have a number."""
+        """Return the number of nodes that have bundles. Node indices count only these."""
         return len(self._list_node_sizes())
 
     def get_placement_groups(self) -> list[PlacementGroup]:
@@ -110,15 +109,15 @@ class VirtualCluster:
         return list(self._ensure_reserved().placement_groups)
 
     def get_master_address_and_port(self, node: int = 0) -> tuple[str, int]:
-        """Return the address of a node, and each time a new free port there.
+        """Return a node's address, and a new free port on that node.
 
-        A host's last 256 ports stay reserved. A server can listen on one with `SO_REUSEADDR`, as
-        torch's does.
+        The last 256 such ports of a host stay reserved, so listen with `SO_REUSEADDR`, as torch
+        does.
         """
         return self._ensure_reserved().reserve_port(node)
 
     def shutdown(self) -> bool:
-        """End the cluster's groups as their `shutdown()` does, and give its bundles back.
+        """Shut down the cluster's groups, and release its bundles.
 
         Return False if a pending call or a checkpoint was lost. The program's last cluster also
         ends the job.

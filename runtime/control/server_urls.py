@@ -12,15 +12,15 @@ from runtime.job.servers import bypass_proxy
 
 
 def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
-    """Wait until one worker of a server role is ready, and return its URL.
+    """Wait for a server's worker, and return its URL.
 
-    The URL has no path, as in "http://10.0.0.2:20417". A server that is being restarted is waited
-    for. Raise `Timeout` after `timeout` seconds (None: no limit), `PeerLostError` if the server is
-    permanently gone, and `MisuseError` for a role without `ready`.
+    The URL has no path, as in "http://10.0.0.2:20417". The wait continues across restarts. Raise
+    `Timeout`, `PeerLostError` if the server will not return, or `MisuseError` for a role without
+    `ready`.
 
     A restarted server gets a new URL only if its host was lost, or another process has taken its
-    port. The runtime then restarts each role whose `entry` or `env` uses `$RUNTIME_URL_<ROLE>`.
-    Other clients must call this function again.
+    port. Roles whose `entry` or `env` uses `$RUNTIME_URL_<ROLE>` then restart. Other clients must
+    call this function again.
     """
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(ask_sync(query, timeout, async_name="server_url_async"))
@@ -28,23 +28,23 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
 
 
 async def server_url_async(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
-    """Return a URL as `server_url` does, in async code."""
+    """Do `server_url` in async code."""
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(await ask_async(query, timeout))
     return url
 
 
 def server_urls(role: str, *, timeout: float | None = None) -> list[str]:
-    """Wait until all workers of a server role are ready, and return their URLs in rank order.
+    """Wait for a server's workers, and return their URLs.
 
-    A role with `min_total` leaves out the workers that it goes on without. This raises what
-    `server_url` raises.
+    The URLs are in rank order, without the missing workers of a role with `min_total`. Errors are
+    as in `server_url`.
     """
     return _make_reachable(ask_sync(_build_query(role), timeout, async_name="server_urls_async"))
 
 
 async def server_urls_async(role: str, *, timeout: float | None = None) -> list[str]:
-    """Return the URLs as `server_urls` does, in async code."""
+    """Do `server_urls` in async code."""
     return _make_reachable(await ask_async(_build_query(role), timeout))
 
 

@@ -29,22 +29,22 @@ logger = logging.getLogger(__name__)
 
 
 class CoordinatorService(Service):
-    """A standalone coordinator, which serves for as long as its `async with` block lasts.
+    """A standalone coordinator, for use with `async with`.
 
-    It listens at `address`, or else at `[coordinator] address`. Port 0 means any free port. Once it
-    has started, `.address` is its URL. It has a thread of its own, so the program may block.
-    Starting raises `ConfigError` if the address or the key file cannot be used.
+    It listens at `address`, or else at `[coordinator] address`, and runs on its own thread. Port 0
+    picks a free port, and `.address` then has the URL. An unusable address or key file raises
+    `ConfigError`.
 
-    It serves one run at a time, whose first worker sets the world size. When all ranks are gone,
-    the next registration begins a new run. The datasets, their ledgers and the latest checkpoint
-    stay.
+    The coordinator serves one run at a time, whose first worker sets the world size. When all ranks
+    have left, the next registration begins a new run. Datasets, their progress and the latest
+    checkpoint are kept.
 
-    A worker is gone when it exits, or after the heartbeat timeout. Its leased shards then become
-    free, and it gets no share of the epochs that nobody has begun. A worker that registers with the
-    same id takes its place. If the replaced process is still alive, its requests are rejected.
+    A worker leaves by exiting or by missing the heartbeat timeout. Its leased shards become free,
+    and it gets no share of future epochs. A worker that registers with the same id replaces it, and
+    the old process's requests are then rejected.
 
     A coordinator does not commit checkpoints. Let one rank call `save(..., alone=True)`, or let all
-    ranks save with `dcp_writer` or as bytes. Then tell the others with `notify_checkpoint`.
+    ranks save with `dcp_writer` or as bytes. Then call `notify_checkpoint`.
     """
 
     def __init__(self, config: Config | None = None, *, address: str | None = None) -> None:

@@ -78,7 +78,9 @@ class LocalEnvironment:
         works only in an `Environment`, in a sync method with `concurrency=1`.
         """
         if (args or kwargs) and not inspect.isclass(service):
-            raise MisuseError(f"service {name}: arguments are for the constructor of a class")
+            raise MisuseError(
+                f"service {name} is not a class, so it takes no constructor arguments"
+            )
         node = GraphNode("service", service, args, kwargs, name=self.graph.unused(name))
         node.concurrency = check_int("concurrency", concurrency, 1)
         check_keywords(node, ["concurrency"])
@@ -120,13 +122,13 @@ class LocalEnvironment:
     def _check_can_run_again(self, last_run: Dispatcher) -> None:
         """Raise `MisuseError` if the last run still goes on, or has used up an iterator."""
         if last_run.status == "running":
-            raise MisuseError(f"{self.name} runs already")
+            raise MisuseError(f"the pipeline {self.name} is already running")
         for name in last_run.get_task_status():
             node = self.graph.nodes.get(name)
             if node and node.kind == "collection" and isinstance(node.operator, Iterator):
                 raise MisuseError(
-                    f"{name} is an iterator that the last run has read: "
-                    "give a list, or build the pipeline anew"
+                    f"{name} is an iterator that the last run has consumed: give a list, or build "
+                    "a new pipeline"
                 )
 
 

@@ -60,7 +60,8 @@ def iterate_rows(items: Any) -> Any:
     # Refuse other tables, since they iterate over their columns.
     if is_table(items):
         raise MisuseError(
-            f"a {type(items).__name__} would give its columns: give its rows, or a table of pandas"
+            f"iterating over a {type(items).__name__} yields its columns: give its rows, or a "
+            "pandas DataFrame"
         )
     return items
 

@@ -198,5 +198,5 @@ class Router:
 
     def _make_ended_error(self) -> MisuseError:
         return MisuseError(
-            f"{self._name} sends an item after its end; wait for your threads in close()"
+            f"{self._name} has sent an item after it was closed: join your threads in close()"
         )

@@ -104,7 +104,7 @@ class ServiceManager:
             if remaining_s <= 0 and answer.cancel():
                 text = f"{call.service}.{call.method}() has not answered within {timeout:g} s"
                 if not patient:
-                    text += ", the wait for its turn or its restart included"
+                    text += ", including the time in the service's queue and any restart"
                 raise Timeout(f"{text}. To wait longer, give the call a timeout=", timeout)
         return unpack(answer.result())
 
@@ -250,6 +250,6 @@ def settle_future(future: Future[Any], work: Callable[[], Any]) -> None:
             # Replace the error, since it may be passed on to an asyncio future. Such a future
             # refuses `StopIteration`, and a `SystemExit` from it would stop the loop of the task
             # that awaits it.
-            future.set_exception(RuntimeError(f"it has raised {error!r}"))
+            future.set_exception(RuntimeError(f"the service has raised {error!r}"))
     else:
         future.set_result(result)

@@ -278,4 +278,4 @@ async def _await_converting_exit_to_error(work: Awaitable[Any]) -> Any:
         return await work
     except (SystemExit, KeyboardInterrupt) as error:
         # Replace these two exceptions, which would stop the service's event loop.
-        raise RuntimeError(f"it has raised {error!r}") from error
+        raise RuntimeError(f"the service has raised {error!r}") from error

@@ -54,7 +54,10 @@ class NotRun(MisuseError):
             return cls(f"{result.__qualname__}() yields, so it never runs; use flat_map for that")
         if isinstance(result, CoroutineType):
             result.close()  # Otherwise Python warns that it was never awaited.
-        return cls(f"{result.__qualname__}() is `async def`, so it never runs; services can be")
+        return cls(
+            f"{result.__qualname__}() is `async def`, so it never runs; put async code into a "
+            "service"
+        )
 
 
 class DeadLetter(NamedTuple):
@@ -155,8 +158,8 @@ class ReplicaTask:
         queue = self.ctx.input_qd
         if not queue.redelivers:
             raise MisuseError(
-                f"its process has died, and a {type(queue).__name__} does not give the items again "
-                "that it was at: such a queue needs lease() and redelivers = True"
+                f"this replica's process has died, and a {type(queue).__name__} cannot redeliver "
+                "the unfinished items: the queue class needs lease() and redelivers = True"
             )
         return queue.is_closed()
 

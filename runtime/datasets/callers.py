@@ -41,9 +41,8 @@ def refuse_second_sharding(cursor: Cursor) -> None:
     if loses_samples:
         raise MisuseError(
             f"accelerate would shard {cursor.source.name!r} a second time, and most samples would "
-            "never be seen: prepare runtime.data.loader(dataset) instead. For an IterableDataset "
-            "of your own around it, leave the sharding to accelerate: "
-            "ShardedDataset(..., rank=0, world_size=1)"
+            "never be seen: prepare runtime.data.loader(dataset) instead. If your own "
+            "IterableDataset wraps the dataset, write ShardedDataset(..., rank=0, world_size=1)"
         )
 
 

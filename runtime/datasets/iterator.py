@@ -72,8 +72,8 @@ class ShardIterator:
         self._index = self._dataset.index
         if (batch_size is None) == (mode == "ordered"):
             raise MisuseError(
-                "ordered mode needs batch_size=, that of all ranks together; "
-                "dynamic mode gives whole shards, and takes none"
+                "ordered mode needs batch_size=, the global batch size. Dynamic mode yields whole "
+                "shards, and takes no batch_size="
             )
         self._size = 1 if batch_size is None else check_int("batch_size", batch_size, 1)
         self._slices: Iterator[Shard] | None = None
@@ -156,17 +156,17 @@ class ShardIterator:
         cursor = self._cursor
         if not isinstance(cursor, DynamicCursor):
             raise MisuseError(
-                "in ordered mode, whole steps are acknowledged: "
-                "by step_committed(), or by a checkpoint"
+                "ack() is for dynamic mode. In ordered mode, call step_committed() or save a "
+                "checkpoint"
             )
         for task in list(cursor.leases):
             if self._make_leased_shard(task) == shard or (shard is None and task == self._last):
                 cursor.acknowledge_shard(task)
                 return
         raise LeaseLost(
-            "this shard is not leased here: it is acknowledged already, the dataset was set back, "
-            "or another process has leased it, and only that one can acknowledge it. To have "
-            "prompts count as done when they are trained, use runtime.data.rollouts"
+            "this process holds no lease on the shard: it is already acknowledged, the dataset "
+            "was rewound, or another process has leased it and must acknowledge it. To count "
+            "prompts as done only once they are trained on, use runtime.data.rollouts"
         )
 
     def step_committed(self, step: int) -> None:
@@ -181,7 +181,7 @@ class ShardIterator:
         last = self._last
         if last is None or step > last.first // self._size:
             raise MisuseError(
-                f"step {step} has not been given out: steps are the shards' .position"
+                f"this iterator has not yielded step {step} yet: pass the .position of a shard"
             )
         steps_ago = last.first // self._size - step
         # Take the end of the latest step from its task, since the last step of an epoch may have

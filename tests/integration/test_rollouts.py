@@ -336,7 +336,7 @@ def test_a_resume_on_other_ranks_keeps_the_prompts_that_are_overtaken_or_put_off
     """
     write("program.py", make_program(program) + JOB)
     first = shell("python program.py 2")
-    assert "the prompt 5 (position 5 of epoch 0) is put off" in first
+    assert "the prompt 5 (position 5 of epoch 0) is deferred" in first
     second = shell("touch resume; python program.py 1")
     assert "the prompt 5 " not in second
 
@@ -432,7 +432,7 @@ def test_only_the_prompt_that_is_at_fault_is_skipped_when_tools_fail(write, laun
     job = launch("--job", write("job.toml", roles))
     assert job.wait(120) != 0
     assert "ok" in job.out, job.describe()
-    assert len(re.findall(r"(?m)^\[trainer 0\].*cannot reach what it needs", job.err)) == 3
+    assert len(re.findall(r"(?m)^\[trainer 0\].*cannot reach a server", job.err)) == 3
     skips = re.findall(r"runtime: the rollouts of (\w+)\(\) have skipped 1 prompt", job.err)
     assert skips == ["play", "echo"]
 

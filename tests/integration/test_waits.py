@@ -106,7 +106,7 @@ def run_rank_0():
     from torch.utils.data import DataLoader
 
     loader = DataLoader([1], collate_fn=lambda _: until_seen("loader") or 0)
-    with expect("loader", "other: a batch from a helper of a DataLoader on nobody"):
+    with expect("loader", "other: a batch from a DataLoader worker on nobody"):
         list(runtime.DataLoaderIter(loader, num_actors=1))
 
 

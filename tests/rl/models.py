@@ -23,7 +23,7 @@ class SkipRecorder(logging.Handler):
     """Records the prompts that are put off or skipped, which a killed launcher would not show."""
 
     def emit(self, warning):
-        skipped = re.match(r"the prompt (\d+) .* is (put off|skipped)", warning.getMessage())
+        skipped = re.match(r"the prompt (\d+) .* is (deferred|skipped)", warning.getMessage())
         if skipped:
             record("skip", prompt=int(skipped[1]))
 

@@ -23,7 +23,7 @@ class DynamicLoopHistory(LoopHistory):
     def come_back(self, loop: Loop, cursor: Cursor) -> bool:
         if loop is not self.owner and not loop.has_come_back:
             raise MisuseError(
-                f"a second loop over {cursor.source.name!r} has taken samples from this one. In "
+                f"a second loop over {cursor.source.name!r} has taken samples from this loop. In "
                 "dynamic mode, register the files under another name for the second loop"
             )
         loop.has_come_back = True

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 
 _HELPERS = Feature(
-    "making batches in helper processes",
+    "loading batches in the runtime's worker processes",
     "torch",
-    "torch's own workers make them and are not replaced if they die, and patch_dataloader() "
+    "torch's own workers load them and are not replaced if they die, and patch_dataloader() "
     "changes nothing",
 )
 

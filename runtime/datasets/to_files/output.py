@@ -156,8 +156,8 @@ class OutputFolder:
             # The part may be our own, if the store has repeated a request whose answer was lost.
             if self._store.read(name) != content:
                 raise MisuseError(
-                    f"another process writes to {self._store.path} too, and goes on alone. No row "
-                    "is lost or doubled. Call map_to_files() in one worker of one launch"
+                    f"another process writes to {self._store.path} too, so this one stops. No row "
+                    "is lost or duplicated. Call map_to_files() in one worker of one launch"
                 ) from None
 
     def _read_newest_record(self) -> tuple[int, str, _ProgressRecord]:
@@ -172,7 +172,9 @@ class OutputFolder:
         with suppress(FileNotFoundError):
             stored = json.loads(self._records.read(name))
             if stored["format"] > _RECORD_FORMAT:
-                raise MisuseError(f"a newer version has written {path}: resume with that")
+                raise MisuseError(
+                    f"a newer version of peer-runtime has written {path}: resume with that version"
+                )
             record = msgspec.convert(stored, _ProgressRecord)
         if record is _EMPTY_RECORD and count:
             raise MisuseError(

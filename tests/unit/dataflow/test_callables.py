@@ -75,5 +75,7 @@ def test_a_name_that_does_not_reach_the_class_is_refused(env):
     numbers = env.from_collection([1])
     numbers.map(Model, "large", name="by position")
     numbers.map(lambda name: name, name="the item")
-    with pytest.raises(MisuseError, match="name= is an option of the pipeline and does not reach"):
+    with pytest.raises(
+        MisuseError, match="name= is an option of the pipeline, so it does not reach"
+    ):
         numbers.map(Model, name="large")

@@ -145,7 +145,7 @@ def test_stop_drops_what_is_under_way_after_its_timeout(env, caplog):
     env.stop(timeout=0)
     assert run.status == "stopped"
     assert seen == [0]
-    assert "what is under way is dropped" in caplog.text
+    assert "the items in flight are dropped" in caplog.text
 
 
 def test_one_source_can_be_stopped_while_the_other_goes_on(env):

@@ -162,7 +162,7 @@ def test_another_submit_runs_all_again_and_adds_to_the_list(env):
 def test_another_submit_is_refused_if_the_collection_was_an_iterator(env):
     env.from_collection(iter([1]), name="lines").collect()
     env.submit()
-    with pytest.raises(MisuseError, match="lines is an iterator that the last run has read"):
+    with pytest.raises(MisuseError, match="lines is an iterator that the last run has consumed"):
         env.submit()
 
 
@@ -170,7 +170,7 @@ def test_a_pipeline_that_runs_cannot_be_submitted(env):
     env.from_source(lambda: None).collect()
     assert env.stop() is None
     env.submit(blocking=False)
-    with pytest.raises(MisuseError, match="test runs already"):
+    with pytest.raises(MisuseError, match="test is already running"):
         env.submit()
 
 
@@ -181,7 +181,7 @@ def test_one_item_is_no_collection(env, items):
 
 
 def test_a_wrong_service_is_refused(env):
-    with pytest.raises(MisuseError, match="arguments are for the constructor of a class"):
+    with pytest.raises(MisuseError, match="takes no constructor arguments"):
         env.register_service("judge", len, "argument")
     with pytest.raises(MisuseError, match="concurrency=0"):
         env.register_service("judge", len, concurrency=0)

@@ -104,8 +104,8 @@ def test_each_input_of_a_join_needs_a_key_which_lasts_through_later_operators(st
     [
         ("map", 3, {}, r"give a function, or a class with execute\(\)"),
         ("map", OnlyMap0, {}, r"give a function, or a class with execute\(\)"),
-        ("map", awaits, {}, "operators cannot be `async def`; services can"),
-        ("map", OpensAsync, {}, "operators cannot be `async def`; services can"),
+        ("map", awaits, {}, "operators cannot be `async def`; put async"),
+        ("map", OpensAsync, {}, "operators cannot be `async def`; put async"),
         ("map", yields, {}, "cannot yield; use flat_map"),
         ("filter", yields, {}, "cannot yield; use flat_map"),
         ("sink", yields, {}, "cannot yield"),
@@ -125,7 +125,7 @@ def test_a_wrong_operator_is_refused_and_not_added(env, stream, kind, operator, 
 
 
 def test_a_strategy_is_not_taken_for_an_argument_of_the_key_function(stream):
-    with pytest.raises(MisuseError, match="takes strategy= by name"):
+    with pytest.raises(MisuseError, match="takes strategy= as a keyword"):
         stream.key_by(double, "broadcast")
 
 
@@ -151,5 +151,5 @@ def test_a_pipeline_needs_a_source_and_every_stream_an_end(env):
     numbers = env.from_collection([1])
     numbers.collect()
     numbers.map(double)
-    with pytest.raises(MisuseError, match="what double gives goes nowhere"):
+    with pytest.raises(MisuseError, match="nothing reads the output of double"):
         env.submit()

@@ -13,5 +13,5 @@ def test_a_table_of_polars_is_refused_although_it_lacks_the_interchange_protocol
     # The tests do not install polars. Its class matters here, and none of its behaviour.
     table_class = type("DataFrame", (), {})
     monkeypatch.setitem(sys.modules, "polars", SimpleNamespace(DataFrame=table_class))
-    with pytest.raises(MisuseError, match="a DataFrame would give its columns"):
+    with pytest.raises(MisuseError, match="a DataFrame yields its columns"):
         iterate_rows(table_class())

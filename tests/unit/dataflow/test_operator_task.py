@@ -360,7 +360,7 @@ def test_a_batch_whose_results_wait_for_room_is_not_done_and_holds_up_no_other()
 def test_a_restart_is_refused_where_the_queue_has_lost_what_was_taken():
     replica = Replica("map", str).feed([1])
     replica.task.ctx.restart_count = 1
-    replica.run().assert_failed("does not give the items again")
+    replica.run().assert_failed("cannot redeliver")
 
 
 def test_the_batch_at_which_a_replica_fails_is_not_done():

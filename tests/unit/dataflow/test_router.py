@@ -123,7 +123,7 @@ def test_the_stop_signal_follows_the_last_items_to_every_replica():
 def test_an_item_after_the_end_is_refused_and_not_lost_silently():
     router = make_router()
     router.send_stop_signal()
-    with pytest.raises(MisuseError, match="map-0 sends an item after its end"):
+    with pytest.raises(MisuseError, match="map-0 has sent an item after it was closed"):
         router.send("late")
 
 

@@ -148,7 +148,7 @@ def test_a_nested_blend_goes_on_but_cannot_change():
 
 @pytest.mark.parametrize("datasets", [DATASETS[:1], DATASETS[1::-1], [DATASETS[0], *DATASETS[2:]]])
 def test_the_earlier_datasets_must_stay(state, datasets):
-    with pytest.raises(MisuseError, match="must stay as they were"):
+    with pytest.raises(MisuseError, match="Keep its earlier datasets"):
         make_loader(blend(datasets, [1] * len(datasets), allow_changes=True), state)
 
 

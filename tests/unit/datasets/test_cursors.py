@@ -43,16 +43,16 @@ def test_ranks_and_batch_size_can_change_only_between_steps_of_all_ranks(
         alone.load_state_dict(dataset.state_dict())
         assert next(iter(alone)) == next(iter(larger)) == 4
         return
-    with pytest.raises(MisuseError, match="that of rank 0 of 2 alone"):
+    with pytest.raises(MisuseError, match="valid only for rank 0 of 2"):
         alone.load_state_dict(dataset.state_dict())
     with pytest.raises(MisuseError, match=f"the batch size was {size} and is 6 now"):
         list(larger)
-    with pytest.raises(MisuseError, match="cannot go on with 3"):
+    with pytest.raises(MisuseError, match="cannot continue on 3"):
         dataset._progress.regroup(0, 3)
 
 
 def test_a_batch_below_the_number_of_ranks_and_a_foreign_state_are_refused():
-    with pytest.raises(MisuseError, match="cannot be smaller"):
+    with pytest.raises(MisuseError, match="at least the number of ranks"):
         list(make_dataset(size=1))
     with pytest.raises(MisuseError, match="did not come from a dataset's state_dict"):
         make_dataset().load_state_dict({})

@@ -63,7 +63,7 @@ def test_only_the_acknowledged_shards_are_not_given_again(eleven, collect):
     assert first.epoch == 1
     first.ack(shards[1])
     first.ack()
-    with pytest.raises(LeaseLost, match="not leased here"):
+    with pytest.raises(LeaseLost, match="holds no lease"):
         first.ack(shards[1])
     first.close()
     assert collect(second) == [shards[0], shards[2]]
@@ -76,9 +76,9 @@ def test_what_belongs_to_the_other_mode_or_to_a_later_step_is_refused(eleven):
     with pytest.raises(MisuseError, match="has no steps"):
         ShardIterator(eleven, mode="dynamic").step_committed(0)
     shards = ShardIterator(eleven, batch_size=3)
-    with pytest.raises(MisuseError, match="whole steps are acknowledged"):
+    with pytest.raises(MisuseError, match="is for dynamic mode"):
         shards.ack()
     for step in range(2):
-        with pytest.raises(MisuseError, match=f"step {step} has not been given out"):
+        with pytest.raises(MisuseError, match=f"has not yielded step {step}"):
             shards.step_committed(step)
         next(shards)

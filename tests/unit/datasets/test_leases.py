@@ -83,7 +83,7 @@ def test_a_look_consumes_nothing_and_a_loop_inside_another_is_refused():
     batches = loader(ShardedDataset("rows", mode="dynamic"), 3, collate_fn=list)
     assert next(iter(batches)) == SAMPLES[:3]
     assert [sample for batch in batches for sample in batch] == SAMPLES
-    with pytest.raises(MisuseError, match="has taken samples from this one"):
+    with pytest.raises(MisuseError, match="has taken samples from this loop"):
         [list(islice(batches, 2)) for _ in batches]
 
 

@@ -365,7 +365,7 @@ def test_files_are_read_without_any_cache(tmp_path, cache, caplog, ending):
     forbid_cache(cache)
     register(tmp_path, ending, shuffle=True, total_samples=len(ROWS))
     assert sorted(ShardedDataset("d", mix=4), key=lambda row: int(row["id"])) == ROWS
-    assert "in its memory" in caplog.text
+    assert "own index in memory" in caplog.text
 
 
 def test_a_large_conversion_without_a_cache_is_refused(tmp_path, cache, monkeypatch):

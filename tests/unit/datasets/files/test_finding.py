@@ -58,7 +58,7 @@ def test_a_split_that_is_not_there_is_refused():
     write("a/train.jsonl a/dev.jsonl b/data.jsonl")
     with pytest.raises(DatasetError, match=r"no split 'dev'.*there are train, validation"):
         find("a", split="dev")
-    with pytest.raises(DatasetError, match="no name of a file tells of a split"):
+    with pytest.raises(DatasetError, match="no file name indicates a split"):
         find("b", split="test")
     with pytest.raises(MisuseError, match="For a part of a split"):
         find("a", split="train[:10%]")
@@ -104,13 +104,13 @@ def test_files_that_are_named_one_by_one_are_taken_quietly():
 def test_json_files_count_where_there_is_no_jsonl():
     write("a.json b.json.gz dataset_infos.json")
     assert find(".") == "a.json b.json.gz"
-    with pytest.raises(DatasetError, match=r"no data: dataset_infos\.json"):
+    with pytest.raises(DatasetError, match=r"or metadata: dataset_infos\.json"):
         find("*.json")
 
 
 @pytest.mark.parametrize(
     ("other", "words"),
-    [("README.txt", "no data: README.txt"), ("b.txt.gz", "twice.*b.txt, b.txt.gz")],
+    [("README.txt", "or metadata: README.txt"), ("b.txt.gz", "twice.*b.txt, b.txt.gz")],
 )
 def test_doubtful_files_are_refused_unless_they_are_named(other, words):
     write(f"b.txt {other}")

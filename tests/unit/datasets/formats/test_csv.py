@@ -18,9 +18,9 @@ def texts(rows):
 
 
 def test_rows_that_quotes_join_are_refused(read):
-    with pytest.raises(DatasetError, match=r"row 3: a quote makes one sample of all .* row 5"):
+    with pytest.raises(DatasetError, match=r"row 3: a quote joins all .* row 5"):
         read(SWALLOWING, "a.tsv")
-    with pytest.raises(DatasetError, match=r"row 2: a quote makes one sample of all .* row 4"):
+    with pytest.raises(DatasetError, match=r"row 2: a quote joins all .* row 4"):
         read(b'text\n"it began\ndull\nof 15"\n', "a.tsv")
 
 
@@ -34,7 +34,7 @@ def test_rows_that_quotes_join_are_refused(read):
     ],
 )
 def test_rows_joined_between_commas_are_told_from_prose(read, rows, is_told):
-    with pytest.raises(DatasetError, match="a quote makes one") if is_told else nullcontext():
+    with pytest.raises(DatasetError, match="a quote joins all") if is_told else nullcontext():
         read(b"label,text\n" + rows, "a.csv")
 
 
@@ -148,8 +148,8 @@ def test_what_a_writer_has_written_is_read_back(read, write, delimiter):
         (b"Report\nname;age\nAnn;3\nAl;2\nBo;4;5\n", {}, {"Report": "name;age"}, "as one column"),
         (b"text\nso it is,1\nbye,0\n", {}, {"text": "so it is,1"}, "as one column"),
         (b"a,b|c\n", {"columns": ["x", "y"]}, {"x": "a,b", "y": "c"}, "delimiter=','"),
-        (b"text\nhello,\nbye\n", {}, {"text": "hello,"}, "at its end"),
-        (b"END;\nGO;\n", {"columns": ["sql"]}, {"sql": "END;"}, "at its end"),
+        (b"text\nhello,\nbye\n", {}, {"text": "hello,"}, "end of the row"),
+        (b"END;\nGO;\n", {"columns": ["sql"]}, {"sql": "END;"}, "end of the row"),
     ],
 )
 def test_a_file_with_two_readings_needs_its_delimiter(read, data, options, first, words):
@@ -166,7 +166,7 @@ def test_one_name_does_not_make_one_column_of_a_table(read, data):
 
 @pytest.mark.parametrize("comment", [b"# exported on Monday", b"#v2", b"// note", b"Our data"])
 def test_a_table_below_a_comment_is_not_taken_for_one_column(read, comment):
-    with pytest.raises(DatasetError, match="are no names of columns"):
+    with pytest.raises(DatasetError, match="does not look like a header"):
         read(comment + b"\nuser prompt, right answer\nAdd two, 5\nName a colour, red\n", "a.csv")
 
 
@@ -254,7 +254,7 @@ def test_a_tsv_with_another_delimiter_needs_its_option(read, delimiter):
 )
 def test_a_heading_above_a_single_column_is_refused_unless_it_is_confirmed(read, heading):
     data = heading + b"text\none\ntwo\n"
-    with pytest.raises(DatasetError, match=r"row 1: .*may be a heading.*columns="):
+    with pytest.raises(DatasetError, match=r"row 1: .*may be a title.*columns="):
         read(data, "a.csv")
     assert len(read(data, "a.csv", columns=[heading.decode().split("\n")[0]])) == 3
 

@@ -76,7 +76,7 @@ def test_one_line_with_an_array_of_records_gives_its_items(read):
         (b"{}\n{} {}", {}, "row 2: has text after"),
         (b'{}\n\n{"a": "\xfc"}', {}, "row 3: .*cp1252"),
         (b"{}\n" + b"[" * 100_000, {}, "row 2: .*(recursion|Stack overflow)"),
-        (b'{"rows": []}', {"field": "data"}, "no field 'data', but 'rows'"),
+        (b'{"rows": []}', {"field": "data"}, "no field 'data', only 'rows'"),
         (b'{"data": 1}', {"field": "data"}, "no array"),
         (b'{"data": [], "data": []}', {"field": "data"}, "second time"),
         (b'{"data": []}\n{"data": []}', {"field": "data"}, "row 2: .*leave it out"),

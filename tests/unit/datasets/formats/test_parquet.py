@@ -62,7 +62,7 @@ def test_the_row_groups_count_where_the_footer_has_no_total():
 
 def test_a_dot_in_a_name_chooses_no_field_of_a_struct():
     assert read_all(write({"r.s": [1], "r": [{"s": 2}]}), columns=["r.s"]) == [{"r.s": 1}]
-    with pytest.raises(DatasetError, match=r"no column 'r.s'.*take the whole: 'r'"):
+    with pytest.raises(DatasetError, match=r"no column 'r.s'.*its whole column 'r'"):
         read_all(write({"r": [{"s": 2}]}), columns=["r.s"])
 
 

@@ -36,7 +36,7 @@ def test_a_wrong_option_is_named(format, options, words):
         ('{"a": [1]} 2', {"field": "a"}, "a file with one document"),
         ('{"a": [], "a": []}', {"field": "a"}, "a second time"),
         ('{"a": 1}', {"field": "a"}, "no array of rows"),
-        ('{"b": {"c": [1]}}', {"field": "a"}, "no field 'a', but 'b'"),
+        ('{"b": {"c": [1]}}', {"field": "a"}, "no field 'a', only 'b'"),
         pytest.param('{"b":' * 5000, {"field": "a"}, "nested too deeply", id="deep"),
         ('{"a": 1}', {"orient": "index"}, "not laid out as"),
         ('{"a": [1], "b": []}', {"orient": "columns"}, "not laid out as"),

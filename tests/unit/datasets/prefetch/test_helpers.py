@@ -134,14 +134,16 @@ def test_persistent_helpers_are_replaced_only_after_a_break(started, kind):
 def test_a_helper_that_dies_is_replaced_and_no_batch_is_lost(started, caplog, kind, seeds):
     loader = DataLoader(kind(SystemExit, SystemExit), 2, collate_fn=list)
     assert list(DataLoaderIter(loader, 2, prefetch=1)) == [[0, 1], [2, 3], [4, 5], [6]]
-    assert caplog.text.count("helper 0 of a DataLoader has died (exit code 9)") == 2
+    assert caplog.text.count("DataLoader worker 0 has died (exit code 9)") == 2
     # A stream must replay its draws, and any other dataset must not.
     assert [thread.seed - started[0].seed for thread in started] == seeds
 
 
 def test_three_deaths_in_a_row_name_the_batch(started):
     loader = DataLoader(Samples(*[SystemExit] * 3), 2, collate_fn=list)
-    with pytest.raises(DatasetError, match=r"3 helpers in a row .* batches \[\[4, 5\]\]"):
+    with pytest.raises(
+        DatasetError, match=r"3 DataLoader workers in a row .* batches \[\[4, 5\]\]"
+    ):
         list(DataLoaderIter(loader, 1, prefetch=1))
     assert all(thread.is_killed for thread in started)
 
@@ -155,7 +157,9 @@ def test_an_error_takes_the_place_of_its_batch(is_local):
     batches = iter(DataLoaderIter(DataLoader(dataset, 3, collate_fn=list), 2))
     assert len(batches) == 3
     assert next(batches) == [0, 1, 2]
-    with pytest.raises(RuntimeError if is_local else ValueError, match="in DataLoader helper 1"):
+    with pytest.raises(
+        RuntimeError if is_local else ValueError, match="in DataLoader worker process 1"
+    ):
         next(batches)
     assert list(batches) == [[6]]
 

@@ -167,8 +167,8 @@ def test_an_outage_at_the_end_is_named_once_and_waited_out(job, caplog, monkeypa
 
     serve(job, generate)
     assert list(make_rollouts(range(16), global_batch_size=8)) == [[*range(8)], [*range(8, 16)]]
-    assert caplog.text.count("is put off") == 1
-    assert caplog.text.count("repeats them for up to half an hour") == 1
+    assert caplog.text.count("is deferred") == 1
+    assert caplog.text.count("retries these for up to half an hour") == 1
 
 
 def test_a_resume_gives_a_prompt_that_was_put_off_only_its_last_try(job, caplog):
@@ -203,7 +203,7 @@ def test_a_prompt_stays_put_off_in_a_changed_blend(job):
 def test_a_prompt_that_always_fails_is_skipped_and_shown(job, caplog):
     serve(job, lambda prompt: 12 // (prompt - 1))
     assert list(make_rollouts()) == [[-12, 12], [6, 4]]
-    assert caplog.text.count("which is repeated") == 1
+    assert caplog.text.count("which will be retried") == 1
     assert caplog.text.count("the prompt 1 (position 1 of epoch 0) is skipped") == 1
     metrics = {name.rpartition("/")[2]: value for name, value in job["driver-0"].metrics.items()}
     assert metrics.pop("repeated") > 0
@@ -269,7 +269,7 @@ def test_an_outage_warns_once_and_raises_in_the_end(job, monkeypatch, caplog, er
 
     monkeypatch.setattr(prompt_calls, "_CANARIES_BEFORE_ERROR", 8)
     serve(job, fail)
-    with pytest.raises(RemoteError, match=f"no result in {tries} tries"):
+    with pytest.raises(RemoteError, match=f"also failed in {tries} tries"):
         list(make_rollouts())
     (warning,) = [text for text in caplog.messages if "fails for every prompt" in text]
     assert "the engine is down" in warning
@@ -286,11 +286,11 @@ def test_a_prompt_that_cannot_reach_its_tool_is_never_skipped(job, monkeypatch, 
 
     serve(job, use_tool)
     assert list(make_rollouts()) == [[0, 1], [2, 3], [4]]
-    assert caplog.text.count("cannot reach what it needs") == 2
+    assert caplog.text.count("cannot reach a server") == 2
 
     calls.clear()
     monkeypatch.setattr(prompt_calls, "_MAX_UNREACHABLE_S", 0)
-    with pytest.raises(RemoteError, match="cannot reach what it needs for the prompt 1"):
+    with pytest.raises(RemoteError, match="that it needs for the prompt 1"):
         list(make_rollouts())
 
 

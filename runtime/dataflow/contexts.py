@@ -138,14 +138,15 @@ class BaseRuntimeContext:
         return self.proxy.call_sync(name, *args, method=method, timeout=timeout, **kwargs)
 
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Begin a call like that of `call_service`, and return a `concurrent.futures.Future`.
+        """Start a call as `call_service` does, and return a `concurrent.futures.Future`.
 
-        A replica's calls reach a service in their order, unless there is an interceptor or a
-        service manager of your own. A callback's synchronous calls may overtake others.
+        `wait_for_calls()` waits for all such calls and their callbacks. This method blocks while
+        the replica has 64 calls in flight. `on_error` applies to errors that are unread when the
+        operator ends.
 
-        The time in the service's queue does not count towards `timeout` while the service answers
-        others. This method blocks while 64 calls of the replica are open. If an operator ends and
-        has not read a call's error, `on_error` applies to it.
+        A replica's calls reach a service in order, except with an interceptor, a custom service
+        manager, or synchronous calls from a callback. Time in the queue does not count towards
+        `timeout` while the service answers other calls.
         """
         route = self.current.route
         packet = self.current.packet
@@ -212,7 +213,7 @@ class TaskContext(BaseRuntimeContext):
         return key
 
     def send_packet(self, packet: Packet) -> None:
-        """Send an item downstream, in addition to what `execute` returns. `close` may do so, too.
+        """Send an item downstream, in addition to what `execute` returns. `close` may do so too.
 
         A packet without a key gets the key of the current item.
         """

@@ -23,9 +23,9 @@ from runtime.errors import MisuseError
 class LocalEnvironment:
     """A pipeline whose replicas are threads of this process.
 
-    Items are copied even between threads. To replace a part of the engine, set `task_factory`,
+    Items are copied even between threads. To customize the engine, set `task_factory`,
     `connection_class`, `queue_class` or `service_manager_class`. Their base classes are
-    `TaskFactory`, `Connection`, `QueueDescriptor` and `ServiceManager` in `runtime.dataflow`.
+    `TaskFactory`, `Connection`, `QueueDescriptor` and `ServiceManager`.
     """
 
     platform = "local"
@@ -45,10 +45,11 @@ class LocalEnvironment:
         self._dispatcher: Dispatcher | None = None
 
     def from_source(self, source: Any, /, *args: Any, **kwargs: Any) -> Stream:
-        """Add a source whose `execute()` returns the next item, or None if there is none yet.
+        """Add a source whose `execute()` yields all items, or returns the next one.
 
-        At its end the source raises `StopIteration` or returns `StopSignal`. It may also yield all
-        its items. Each replica runs the whole source, so divide the work by `ctx.parallel_index`.
+        The source returns None if no item is ready. To end, it raises `StopIteration` or returns
+        `StopSignal`. `from_batch` takes the same arguments, but ends at the first None. Each
+        replica runs the whole source, so divide the work by `ctx.parallel_index`.
         """
         return self.graph.add("source", source, args, kwargs)
 
@@ -57,7 +58,7 @@ class LocalEnvironment:
         return self.graph.add("batch", source, args, kwargs)
 
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
-        """Add a source for the items of a list, a file or a generator, or a table's rows as dicts.
+        """Add a source for the items of an iterable, or for a table's rows as dicts.
 
         This program reads the items, as fast as the pipeline accepts them. A dict gives its keys.
         """
@@ -67,15 +68,14 @@ class LocalEnvironment:
     def register_service(
         self, name: str, service: Any, /, *args: Any, concurrency: int = 1, **kwargs: Any
     ) -> NodeHandle:
-        """Add one object, `service(*args, **kwargs)`, that all operators can call.
+        """Add one object, `service(*args, **kwargs)`, that all operators and services can call.
 
-        It serves `concurrency` calls at a time. It is opened before the first operator and closed
-        after the last, and it may call the other services. Name these hooks `open` and `close`:
-        methods with SAGE's names `setup`, `start` and `cleanup` are not called.
+        The service runs `concurrency` calls at a time. Its `open` runs before the first operator,
+        and its `close` after the last. SAGE's `setup`, `start` and `cleanup` are not called.
 
-        Its sync methods may run on another thread each time, so put `torch.no_grad()` and the like
-        inside them. One whose call has timed out keeps running beside the next call. `signal.alarm`
-        works only in an `Environment`, in a sync method with `concurrency=1`.
+        Sync methods may run on any thread, so put `torch.no_grad()` inside them. They keep running
+        after a timeout, beside the next call. `signal.alarm` works only in an `Environment`, in a
+        sync method with `concurrency=1`.
         """
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(
@@ -90,10 +90,10 @@ class LocalEnvironment:
         return NodeHandle(self.graph, node)
 
     def add_interceptor(self, interceptor: Interceptor) -> None:
-        """Run `interceptor(call, proceed)` in the caller, around each call of a service.
+        """Wrap each service call in `interceptor(call, proceed)`, which runs in the caller.
 
-        It returns `proceed(call)`, or an answer of its own. `call` has `service`, `method`, `args`,
-        `kwargs`, `timeout` and `caller`. The first interceptor is the outermost.
+        The interceptor returns `proceed(call)`, or its own result. `call` has `service`, `method`,
+        `args`, `kwargs`, `timeout` and `caller`. The first interceptor is the outermost.
         """
         self.interceptors.append(interceptor)
 
@@ -111,10 +111,7 @@ class LocalEnvironment:
         return self._dispatcher
 
     def stop(self, timeout: float | None = None) -> Result | None:
-        """Stop the pipeline as `Dispatcher.stop` does, and raise its error if it had one.
-
-        Return None if it was never submitted.
-        """
+        """Call `Dispatcher.stop` and raise the pipeline's error, or return None before `submit`."""
         if self._dispatcher is None:
             return None
         return self._dispatcher.stop(timeout)
@@ -136,11 +133,10 @@ class LocalEnvironment:
 class Environment(LocalEnvironment):
     """A pipeline whose replicas are processes of this program's job.
 
-    If the program has no job, one is started, with `hosts` and the other options of
-    `runtime.start`.
+    If the program has no job, `runtime.start` starts one with `hosts` and `launch_options`.
 
-    A `queue_class` must work across processes. A replica that dies then fails the pipeline, unless
-    that class sets `redelivers = True` and has a `lease` whose items come back.
+    A custom `queue_class` must work across processes. To survive a replica's death, it needs
+    `redelivers = True` and a `lease` that redelivers unfinished items.
     """
 
     platform = "remote"

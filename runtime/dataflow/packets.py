@@ -28,9 +28,9 @@ _CODEC_SUFFIX = b"+"
 
 @pickle_by_public_name
 class Packet(NamedTuple):
-    """An item, with the input at which it arrives and the way in which it is routed.
+    """An item with its routing information.
 
-    The strategy is "hash" (by the key), "broadcast", or "round_robin", which is the default.
+    `partition_strategy` is "hash" (by the key), "broadcast", or by default "round_robin".
     """
 
     payload: Any
@@ -41,9 +41,9 @@ class Packet(NamedTuple):
 
 @pickle_by_public_name
 class StopSignal(NamedTuple):
-    """Marks the end of a stream. A source returns an instance, or the class, at its end.
+    """Marks the end of a stream. A source may return an instance or the class.
 
-    Between operators it says that the replica `name` sends nothing more to that input.
+    Between operators, it says that the replica `name` has finished sending to that input.
     """
 
     name: str = ""

@@ -42,16 +42,16 @@ class Shard(NamedTuple):
 
 
 class ShardIterator:
-    """Yields `Shard`s to `for` or `async for`. Each loop reads one epoch, starting at `epoch`.
+    """Yields `Shard`s to `for` or `async for`.
 
-    "ordered" mode yields this rank's slice of each global batch of `batch_size`. A slice that
-    crosses a shard boundary comes in two parts. "dynamic" mode yields whole shards, each leased
-    until `ack`. The loop then ends once all readers have acknowledged their shards. `options` are
-    those of `ShardedDataset`.
+    Each loop reads one epoch, whose number is the attribute `epoch`. "ordered" mode yields this
+    rank's slice of each global batch of `batch_size`, split at shard boundaries. "dynamic" mode
+    leases whole shards until `ack`, and the loop ends once all readers have acknowledged theirs.
 
-    In dynamic mode all readers of a dataset share its shards. If two roles must each see all
-    samples, register the files under a second id. Give each task or thread its own iterator: a
-    shared one fails, or reads on into later epochs.
+    `options`, `state_dict`, `load_state_dict`, `reset` and `close` work as in `ShardedDataset`. In
+    dynamic mode, the state holds the acknowledged shards, and exiting releases the others. All
+    readers share the shards, so if two roles each need all samples, register the files under a
+    second id. Give each task or thread its own iterator.
     """
 
     def __init__(

@@ -23,14 +23,9 @@ def check_weight(weight: float) -> float:
 class ConsistentHash:
     """Assigns keys to nodes by consistent hashing, with `vnodes` × weight virtual nodes each.
 
-    ```python
-    ring = runtime.ConsistentHash(["worker-0", "worker-1"])
-    owner = ring.get_node_for_shard("corpus", 7)
-    ring.add_node("worker-2")  # takes about a third of the keys
-    ```
-
-    Adding or removing a node moves only that node's keys. With `vnodes=128`, loads differ by about
-    10 %; `ShardManager` balances exactly.
+    `add_node(node, weight=1.0)` adds a node or changes its weight, and `remove_node(node)` removes
+    one if it is there. Only that node's keys move. With `vnodes=128`, loads differ by about 10 %.
+    `nodes` lists the sorted names. `to_json()` and `from_json(text)` save and load a ring.
     """
 
     def __init__(
@@ -65,7 +60,10 @@ class ConsistentHash:
         self._points = []
 
     def get_node(self, key: str | bytes | int) -> str:
-        """Return the owner of a key. Raises `MisuseError` if the ring is empty."""
+        """Return the owner of a key. Raises `MisuseError` if the ring is empty.
+
+        `get_node_for_shard(dataset, shard)` looks up the key "dataset:shard".
+        """
         if not (isinstance(key, str | bytes) or hasattr(key, "__index__")):
             raise MisuseError(f"a key is text, bytes or a whole number, not {type(key).__name__}")
         if not self._weights:

@@ -61,7 +61,7 @@ class DataLoaderIter[T]:
 
 
 def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], None]:
-    """Make every `DataLoader` of this process work as a `DataLoaderIter`.
+    """Make every `DataLoader` of this process replace its dead workers, as `DataLoaderIter` does.
 
     A loader that sets `num_workers` keeps that number. Returns a function that undoes the change.
     """

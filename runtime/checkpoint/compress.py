@@ -61,7 +61,7 @@ def decompress(stored: bytes, compression: str | None) -> bytes:
             stream = _import_codec("zstd").ZstdDecompressor().decompressobj()
         decompressed: bytes = stream.decompress(stored)
         if not stream.eof:
-            raise ValueError("the end is missing")
+            raise ValueError("the data is truncated")
         return decompressed
     except ConfigError:
         raise

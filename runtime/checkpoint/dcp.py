@@ -83,8 +83,8 @@ class _NoCheckpointId:
     def reset(self, checkpoint_id: Any = None) -> None:
         if checkpoint_id is not None:
             raise MisuseError(
-                "leave checkpoint_id out: "
-                "the manager has the path, and the writer or reader the step"
+                "leave checkpoint_id out: pass the path to CheckpointManager(), and the step to "
+                "dcp_writer() or dcp_reader()"
             )
 
     @classmethod
@@ -305,8 +305,8 @@ def _find_misread_shard(live_state: LiveValue, name: str) -> LocalShard | None:
 
 def _build_misread_error(name: str, method: str) -> MisuseError:
     return MisuseError(
-        f"{name!r} is cut as by FSDP2 over an uneven or interleaved tensor-parallel shard, "
-        f"whose rows torch.distributed.checkpoint locates wrongly: use the manager's {method}()"
+        f"{name!r} is an FSDP2 shard of an uneven or interleaved tensor-parallel shard, for which "
+        f"torch.distributed.checkpoint computes wrong offsets: use the manager's {method}()"
     )
 
 

@@ -75,7 +75,7 @@ def _import_transformers() -> Any:
         import transformers
     except ModuleNotFoundError as error:
         raise MisuseError(
-            "exporting the folder of a model of transformers needs that library: install it"
+            "exporting this model to a folder needs transformers: install it"
         ) from error
     return transformers
 

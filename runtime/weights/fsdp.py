@@ -18,8 +18,8 @@ from runtime.base.tensors.local_shards import find_storage, is_torch_instance
 from runtime.errors import MisuseError
 
 _FSDP1_ADVICE = (
-    "whose flat shards are not boxes of the tensors: use FSDP2 (fully_shard), or publish the full "
-    "state_dict() and receive with WeightReceiver(load=...)"
+    "which flattens its parameters, so they cannot be sent as slices: use FSDP2 (fully_shard), or "
+    "publish the full state_dict() and receive with WeightReceiver(load=...)"
 )
 
 

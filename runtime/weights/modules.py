@@ -83,7 +83,7 @@ def _list_dict(weights: Mapping[Any, Any], writable: bool) -> NamedWeights:
     values = {}
     for name, value in weights.items():
         if not isinstance(name, str) or not name:
-            raise MisuseError(f"the names of the weights must be text, but one is {name!r}")
+            raise MisuseError(f"the names of the weights must be strings, but one is {name!r}")
         if not _is_extra_state(name):
             values[str.__str__(name)] = value
     fsdp.refuse_flattened(values)

@@ -126,7 +126,7 @@ def test_no_rank_takes_an_older_step_when_the_write_fails_between_two_restores(r
     train(3, durable=True)
     """
     output = run(LAUNCH, program, restart_count=2)
-    assert output.count("the ranks go on from step 3, which this rank needs from") == 2
+    assert output.count("the other ranks resume from step 3, but this rank cannot") == 2
 
 
 def test_a_rank_that_needs_the_shard_of_another_waits_for_the_write(run):

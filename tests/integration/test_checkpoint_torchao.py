@@ -37,5 +37,5 @@ def test_a_quantized_weight_is_restored_into_one_of_its_kind(
     monkeypatch.setattr(type(weight), "__tensor_flatten__", lambda _: (names, object()))
     optimizer = make_trainer([0])["optimizer"]
     optimizer.state[optimizer.param_groups[0]["params"][0]] = {"exp_avg": weight}
-    with pytest.raises(MisuseError, match=r"'exp_avg'\] is a \w+, which a new optimizer"):
+    with pytest.raises(MisuseError, match=r"'exp_avg'\] is a \w+, which could only be restored"):
         Snapshot(optimizer)

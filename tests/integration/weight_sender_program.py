@@ -222,7 +222,7 @@ def check_a_sender_that_has_returned():
 def check_arguments():
     tensors = {"w": torch.ones(3)}
     for arguments, message in [
-        ({"name": ""}, "the name of weights"),
+        ({"name": ""}, "the name of the weights"),
         ({"tensors": [torch.ones(3)]}, "a module or a dict"),
         ({"dtype": "bfloat16"}, "choose from torch.bfloat16"),
         ({"dtype": torch.int8}, "choose from torch.bfloat16"),
@@ -235,7 +235,7 @@ def check_arguments():
     sender = WeightSender("arguments", tensors)
     with pytest.raises(MisuseError, match="already"):
         WeightSender("arguments", tensors)
-    with pytest.raises(TypeError, match="stays in its process"):
+    with pytest.raises(TypeError, match="cannot be pickled"):
         pickle.dumps(sender)
     for version in (-1, 1.0, True, "1", None, 2**63, torch.tensor(1.5)):
         with pytest.raises(MisuseError, match="version="):
@@ -333,7 +333,7 @@ def check_pins():
     publishing = threading.Thread(target=sender.publish, args=(1,))
     publishing.start()
     wait_until(lambda: ask(Pin(attempt=1, copy=1, stall_timeout_s=600)) is None)
-    with pytest.raises(MisuseError, match="under way"):
+    with pytest.raises(MisuseError, match="has not returned"):
         sender.release()
     progress = waits.count_progress()
     assert ask(RenewPin(attempt=1))

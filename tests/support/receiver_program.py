@@ -170,7 +170,7 @@ class Checks:
             assert engine.receiver.version is None
             assert engine.receiver.newest is None
             assert repr(engine.receiver) == "<WeightReceiver 'policy', version None>"
-            with pytest.raises(TypeError, match="stays in its process"):
+            with pytest.raises(TypeError, match="cannot be pickled"):
                 pickle.dumps(engine.receiver)
             with pytest.raises(runtime.Timeout, match=NAME):
                 engine.receiver.update(timeout=0)

@@ -46,7 +46,7 @@ def receive(config):
             receive_in_place(make_case(seed))
 
     unequal = runtime.WeightReceiver("unequal", load=len, replica=range(RECEIVERS))
-    with pytest.raises(runtime.MisuseError, match="sender-1 offer the same part of 'w'"):
+    with pytest.raises(runtime.MisuseError, match="sender-1 publish the same part of 'w'"):
         unequal.update()
     runtime.kv.put(f"refused by {runtime.current_worker().actor_info.role}", True)
     print(f"{config['cases']} cases were exact")

@@ -165,11 +165,15 @@ def _match_versions(own: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[st
 def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> None:
     differences = []
     if own_names - saved_names:
-        differences.append(f"not saved: {join_names(sorted(own_names - saved_names), 5)}")
+        differences.append(
+            f"missing in the checkpoint: {join_names(sorted(own_names - saved_names), 5)}"
+        )
     if saved_names - own_names:
-        differences.append(f"only saved: {join_names(sorted(saved_names - own_names), 5)}")
+        differences.append(
+            f"only in the checkpoint: {join_names(sorted(saved_names - own_names), 5)}"
+        )
     if differences:
-        raise LookupError(f"and what was saved have different entries ({'; '.join(differences)})")
+        raise LookupError(f"and the checkpoint have different keys ({'; '.join(differences)})")
 
 
 def _find_loaders(module: Any) -> _Loaders:
@@ -225,6 +229,6 @@ def _load_module(module: Any, state: Mapping[str, Any]) -> None:
         differing = [key for key in unexpected if not present[key].cpu().equal(state[key].cpu())]
         if differing:
             raise CheckpointError(
-                f"the module does not load {join_names(differing, 3)}, and has other values there "
-                "than were saved: build and quantize it from the same weights as the saved one"
+                f"the module does not load {join_names(differing, 3)}, and its own values differ "
+                "from the saved ones: build and quantize it from the same weights as the saved one"
             ) from error

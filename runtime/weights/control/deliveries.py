@@ -32,7 +32,8 @@ def add_wait(
     sender = weights.publications.senders.get(worker)
     if sender is None:
         raise MisuseError(
-            f"weights {weights.name!r}: {worker} has published nothing that could be delivered"
+            f"weights {weights.name!r}: {worker} cannot wait for a delivery, since it has "
+            "published no version yet"
         )
     join_wait(weights, DeliveryWait(sender.set_number, sender.version, request.roles), call)
 
@@ -151,7 +152,10 @@ class DeliveryProgress:
         if replica.declined_publication == self._delivery.set_number:
             # The replica will not fetch this version, and the senders publish no newer one while
             # they wait. So count it as failed.
-            return f"version {self._delivery.version} is lower than its min_version"
+            return (
+                f"version {self._delivery.version} is lower than the min_version that this worker "
+                "waits for"
+            )
         return self.senders_failure
 
     def _find_absence(self, worker: str) -> str:
@@ -177,7 +181,7 @@ class DeliveryProgress:
         if number <= publications.settled_number:
             return f"a sender was lost before all had published version {version}"
         if publications.forgotten is not None and number <= publications.forgotten.last_number:
-            return f"other senders have gone far beyond version {version}"
+            return f"other senders are many versions ahead of version {version}"
 
         quitter = publications.find_ended_sender(number)
         quitter = quitter or senders.find_gone_sender(self._weights, self._roster)

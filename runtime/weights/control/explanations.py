@@ -114,7 +114,7 @@ class Explainer:
             situation = f"version {newest.version} is being replaced"
         elif self._supply.is_busy_for(replica) or self._supply.list_fetching_peers(replica):
             busy = self._fetching_workers
-            text = f"the sources of version {newest.version} are busy with {busy.text}"
+            text = f"the workers that hold version {newest.version} are busy sending to {busy.text}"
             return _Obstacle(text, busy.workers)
         else:
             situation = f"not all senders hold version {newest.version} any more"
@@ -149,7 +149,10 @@ def _explain_delivery(weights: Weights, roster: Roster, delivery: DeliveryWait) 
         awaited_workers = DeliveryProgress(weights, roster, delivery).list_awaited()
         obstacle = _explain_receivers(weights, roster, awaited_workers)
     if not delivery.roles:
-        why = f"weights {weights.name!r}: the request's caller is ahead; {obstacle.text}"
+        why = (
+            f"weights {weights.name!r}: this request needs the version that its caller has "
+            f"published; {obstacle.text}"
+        )
         return WaitReason(why, describe_update_wait(weights.name, tuple(obstacle.workers)))
     why = f"weights {weights.name!r}: version {delivery.version} is not delivered: {obstacle.text}"
     return WaitReason(why, describe_delivery_wait(weights.name, tuple(obstacle.workers)))
@@ -159,7 +162,7 @@ def _explain_unknown_name(all_weights: Mapping[str, Weights]) -> _Obstacle:
     text = "nobody has published weights of this name yet"
     names = [repr(name) for name, other in all_weights.items() if other.publications.workers]
     if names:
-        text += f"; the job has {join_names(sorted(names))}"
+        text += f"; the job has the weights {join_names(sorted(names))}"
     return _Obstacle(text)
 
 

@@ -27,13 +27,14 @@ def check_arrival(weights: Weights, roster: Roster, worker: str, request: BeginU
     subject = f"weights {weights.name!r}: the replica {join_names(list(request.replica))}"
     if request.replica.count(worker) != 1 or len(set(request.replica)) < len(request.replica):
         raise MisuseError(
-            f"{subject} does not fit {worker}; replica= must name each rank once, the caller too"
+            f"{subject} is not valid for {worker}; replica= must name each rank once, including "
+            "the caller"
         )
     unknown = [name for name in request.replica if name not in roster.workers]
     if unknown:
         raise MisuseError(
-            f"{subject} has workers that the job lacks: {join_names(unknown)}; "
-            "replica= takes ranks of the own role, or names such as 'rollout-0'"
+            f"{subject} has workers that the job lacks: {join_names(unknown)}; replica= takes "
+            "ranks of this worker's role, or names such as 'rollout-0'"
         )
 
 

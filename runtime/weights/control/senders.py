@@ -28,8 +28,8 @@ def check_announcement(
     role = roster.workers[worker].role
     if len(set(named) & set(roster.roles[role])) < len(named):
         raise MisuseError(
-            f"{subject}: the senders {join_names(list(named))} are not all different "
-            f"workers of the role {role!r}; ranks= takes each of its ranks at most once"
+            f"{subject}: the senders {join_names(list(named))} are not all different workers of "
+            f"the role {role!r}; list each rank only once in ranks="
         )
 
     # Other senders can take the name over when the earlier ones are lost or have ended.

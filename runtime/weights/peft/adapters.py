@@ -184,7 +184,7 @@ def _find_active_adapter(name: str, module: Any) -> str | None:
 def _build_refusal(
     name: str, problem: str, advice: str = "publish with merge_lora=True"
 ) -> MisuseError:
-    return MisuseError(f"the adapter cannot travel alone, since {name!r} {problem}: {advice}")
+    return MisuseError(f"adapter_only=True cannot be used, since {name!r} {problem}: {advice}")
 
 
 def _describe(settings: LoraSettings | None) -> str:

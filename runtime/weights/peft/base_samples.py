@@ -77,6 +77,7 @@ def check_same_base(own: Mapping[str, WeightSample], offered: Mapping[str, Weigh
         if sample.shape != other.shape or not are_close:
             raise MisuseError(
                 f"the adapter belongs to another base model, in which {name!r} differs. Load the "
-                "same model on both sides. If the trainer has changed its own, as by PiSSA or "
-                "resize_token_embeddings(), save that one, or publish with merge_lora=True"
+                "same model on both sides. If the trainer has changed its base model, as by PiSSA "
+                "or resize_token_embeddings(), load the changed model in the receiver, or publish "
+                "with merge_lora=True"
             )

@@ -215,11 +215,14 @@ class OfferIndex:
         name = missing[0]
         text = f"the receiver has {name!r}, which no sender offers"
         if len(missing) > 1:
-            text += f" (nor {len(missing) - 1} more of its names)"
+            text += f" (nor {len(missing) - 1} more of the receiver's tensors)"
 
         offers_adapters = any(".lora_" in offered for offered in self._by_name)
         if offers_adapters and not any(".lora_" in tensor.name for tensor in wanted):
-            return f"{text}. They have adapters: pass the model to WeightSender(merge_lora=True)"
+            return (
+                f"{text}. The senders have LoRA adapters: pass the model to "
+                "WeightSender(merge_lora=True)"
+            )
 
         wanted_names = {tensor.name for tensor in wanted}
         unused = [offered for offered in self._by_name if offered not in wanted_names]
@@ -246,8 +249,8 @@ def refuse_dropped_tensors(offered: Iterable[str], wanted: Collection[str], rece
     if dropped:
         raise MisuseError(
             f"the layers of {receiver} lack these published tensors: {join_names(dropped, 5)}. "
-            "Give both sides the same layers, or publish an adapter with merge_lora=True. If they "
-            "are meant to stay behind, publish a dict without them"
+            "Give both sides the same layers, or publish an adapter with merge_lora=True. If the "
+            "receiver does not need these tensors, publish a dict without them"
         )
 
 

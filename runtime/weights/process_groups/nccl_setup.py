@@ -118,7 +118,7 @@ def advise_on_nccl_failure(members: Sequence[Participant]) -> str:
         advice = f"{settings_advice}. {advice}"
     return advice + (
         "Launch with -x NCCL_DEBUG=INFO to see more. Raise RUNTIME_WEIGHTS_STALL_TIMEOUT_S if NCCL "
-        "is only slow, or set RUNTIME_WEIGHTS_BACKEND=gloo to go without it"
+        "is only slow, or set RUNTIME_WEIGHTS_BACKEND=gloo to run without NCCL"
     )
 
 

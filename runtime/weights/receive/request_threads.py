@@ -118,5 +118,7 @@ class RequestThreads:
         has_had_time = time.monotonic() - started_at > 2 * self._patience.blocked_s
         if has_had_time and self._waiter.seconds_left == 0:
             waited_s = self._waiter.waited_s
-            reason = f"timed out after {waited_s:.1f} s: waiting for the threads of requests"
+            reason = (
+                f"timed out after {waited_s:.1f} s: waiting for the threads of running requests"
+            )
             raise Timeout(reason, waited_s)

@@ -74,7 +74,7 @@ def test_the_ranks_share_the_samples_of_a_loader(trainers):
 
 def test_a_save_that_would_replace_the_other_ranks_is_refused(trainers, tmp_path):
     for trainer in trainers:
-        with pytest.raises(runtime.MisuseError, match=r"2 ranks are not of one role.*dcp_writer"):
+        with pytest.raises(runtime.MisuseError, match=r"2 ranks belong to different.*dcp_writer"):
             ray.get(trainer.save_rank.remote(tmp_path, alone=False))
 
     ray.get(trainers[1].save_rank.remote(tmp_path, alone=True))

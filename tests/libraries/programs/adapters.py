@@ -147,7 +147,7 @@ def check_receivers_refuse_another_config():
     assert_refused(trainer, fewer_layers, "k_proj' has no adapter here")
     assert_refused(fewer_layers, trainer, "k_proj' has .* but no adapter in the senders")
 
-    with pytest.raises(runtime.MisuseError, match="give the receiver a model of peft"):
+    with pytest.raises(runtime.MisuseError, match="give the receiver a peft model"):
         send(trainer, make_engine(lora_alpha=6).state_dict())
 
 

@@ -153,7 +153,7 @@ def check_exports_without_a_config(checkpoints):
     checkpoints.export("value", key="agent.value")
     assert not Path("value/config.json").exists()
     for key in ("weights", "agent"):
-        with pytest.raises(runtime.MisuseError, match="the step does not know its model"):
+        with pytest.raises(runtime.MisuseError, match="does not name the model's class"):
             checkpoints.export("refused", key=key)
     checkpoints.export("plain", key="agent.policy")
     assert_same_weights("plain", "published")
@@ -194,5 +194,5 @@ def check_a_class_of_the_users(checkpoints):
     checkpoints.export("plain-reward", key="dense")
     assert transformers.AutoConfig.from_pretrained("plain-reward").mlp_only_layers == [0, 1]
     for config in (None, mixture.config):
-        with pytest.raises(runtime.MisuseError, match="only its own class can tell"):
+        with pytest.raises(runtime.MisuseError, match="only the model's own class can write"):
             checkpoints.export("refused", key="mixture", config=config)

@@ -128,7 +128,7 @@ def check_bad_arguments(group):
     other = WORKERS[WORKERS.index(ME) - 1]
     for call, words in [
         (lambda: runtime.TensorGroup("x", "teacher"), "give a list"),
-        (lambda: runtime.TensorGroup("x", ["judge"]), "is no member"),
+        (lambda: runtime.TensorGroup("x", ["judge"]), "is not a member"),
         (lambda: runtime.TensorGroup("x", [*ROLES, "judge"]).members, "has only student, teacher"),
         (lambda: group.send(zeros(1), to=0), "name one of"),
         (lambda: group.send(zeros(1), to=ME), "itself"),

@@ -171,7 +171,7 @@ def test_one_batch_of_tensors_is_in_memory_at_a_time(out, monkeypatch):
     [
         ("model/", "as in --key app.model"),
         ("model/ --key app.modle", "state['app'] was saved without 'modle'; it has 'model'"),
-        ("model/ --key step", "there is no tensor"),
+        ("model/ --key step", "has no tensors"),
         ("model.pt --max-shard-size 1GB", "end its name with a slash"),
         ("model.safetensors --key twice", "would both be named w"),
         ("missing/model.pt --key step", "cannot write missing/model.pt"),

@@ -174,7 +174,7 @@ async def test_a_damaged_newest_is_passed_over_and_logged(
     with caplog.at_level(logging.WARNING):
         assert await manager.load_latest() == b"2"
         assert await manager.load() == b"2"
-    assert "step 3 is passed over" in caplog.text
+    assert "skipping the damaged step 3" in caplog.text
     with pytest.raises(CheckpointCorrupt):
         await manager.load(3)
 
@@ -500,7 +500,7 @@ def test_restore_of_a_path_is_refused(tmp_path: Path) -> None:
 
 def test_a_folder_that_has_other_checkpoints_does_not_pass_for_a_first_run(tmp_path: Path) -> None:
     (parts := tmp_path / "checkpoint-3.0123456789ab.parts").mkdir()
-    with pytest.raises(CheckpointError, match="the folder above"):
+    with pytest.raises(CheckpointError, match="its parent folder"):
         CheckpointManager(parts).restore()
 
 

@@ -301,7 +301,7 @@ def test_what_cannot_be_expired_is_logged_and_the_save_is_good(
     files = FailingFiles("unlink", errno.EACCES, suffix=".ckpt")
     with caplog.at_level(logging.WARNING):
         _save(_series(tmp_path, files, keep_last_n=1), 2, b"y")
-    assert "cannot clear away" in caplog.text
+    assert "cannot delete old checkpoint files" in caplog.text
     assert _series(tmp_path).list_steps() == [1, 2]
 
 
@@ -346,7 +346,7 @@ def test_verify_reads_the_files_of_all_ranks(tmp_path: Path) -> None:
 
 def test_a_compressed_file_put_there_by_hand_that_is_none_is_corrupt(tmp_path: Path) -> None:
     (tmp_path / "checkpoint-3.ckpt.gz").write_bytes(b"no gzip")
-    with pytest.raises(CheckpointCorrupt, match="cannot be expanded"):
+    with pytest.raises(CheckpointCorrupt, match="cannot be decompressed"):
         _series(tmp_path).fetch(3)
 
 

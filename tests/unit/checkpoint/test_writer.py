@@ -396,7 +396,7 @@ def test_the_command(tmp_path, capsys, monkeypatch):
 def test_only_a_dict_is_exported_by_key(tmp_path, capsys):
     save(tmp_path, [1])
     assert main(["ckpt", "export", str(tmp_path), str(tmp_path / "a.pt"), "--key", "model"])
-    assert "no --key" in capsys.readouterr().err
+    assert "--key model matches nothing" in capsys.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")  # torch 2.16
@@ -468,7 +468,9 @@ def test_an_optimizer_that_does_not_fit_and_shared_targets_are_refused(tmp_path)
 
 def test_a_module_that_does_not_fit_is_told_which_side_has_an_entry(tmp_path):
     save(tmp_path, torch.nn.ParameterDict({"old": torch.ones(1)}))
-    with pytest.raises(CheckpointError, match="not saved: new; only saved: old"):
+    with pytest.raises(
+        CheckpointError, match="missing in the checkpoint: new; only in the checkpoint: old"
+    ):
         CheckpointManager(tmp_path).restore(torch.nn.ParameterDict({"new": torch.ones(1)}))
 
 

@@ -59,7 +59,7 @@ def test_plain_tensors_of_one_name_must_hold_the_same(dtype):
     weights = [(make_weight(seed) * 1000).to(dtype) for seed in (0, 0, 1)]
     senders = [locate(norm=torch.ones(3), w=weight) for weight in weights]
     assert compare(senders[:2]) is None
-    assert compare(senders).startswith("t-0 and t-2 offer the same part of 'w'")
+    assert compare(senders).startswith("t-0 and t-2 publish the same part of 'w'")
     assert compare(senders, wanted=locate(norm=torch.ones(3)).layout) is None
 
 

@@ -120,7 +120,7 @@ def test_updates_succeed_at_once_and_keep_their_connection(
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"name": ""}, "the name of weights"),
+        ({"name": ""}, "the name of the weights"),
         ({"load": None}, "either the model"),
         ({"tensors": {}}, "either the model"),
         ({"load": 5}, "a plain function"),
@@ -142,7 +142,7 @@ def test_a_new_receiver_has_no_version_and_keeps_its_name_until_it_is_closed(job
     with WeightReceiver("policy", load=len) as receiver:
         assert (receiver.version, receiver.newest, receiver.received_bytes) == (None, None, 0)
         assert repr(receiver) == "<WeightReceiver 'policy', version None>"
-        with pytest.raises(TypeError, match="stays in its process"):
+        with pytest.raises(TypeError, match="cannot be pickled"):
             pickle.dumps(receiver)
         with pytest.raises(MisuseError, match="already"):
             WeightReceiver("policy", load=len)
@@ -179,7 +179,7 @@ def test_senders_that_disagree_are_refused(job):
     for rank in range(2):
         sender = job.open_sender(f"trainer-{rank}", {"w": torch.full([6], 10.0**rank)})
         job[f"trainer-{rank}"].run(sender.publish, 0)
-    with pytest.raises(MisuseError, match="trainer-1 offer the same part of 'w'"):
+    with pytest.raises(MisuseError, match="trainer-1 publish the same part of 'w'"):
         Engine(job, "near-0").update()
 
 

@@ -35,10 +35,10 @@ def ask(job):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"name": ""}, "the name of weights"),
-        ({"name": "a\n"}, "the name of weights"),
+        ({"name": ""}, "the name of the weights"),
+        ({"name": "a\n"}, "the name of the weights"),
         ({"name": "x" * 201}, "1 to 200"),
-        ({"name": 5}, "the name of weights"),
+        ({"name": 5}, "the name of the weights"),
         ({"tensors": []}, "a module or a dict of tensors, not a list: pass the model itself"),
         ({"dtype": "bfloat16"}, "choose from torch.bfloat16"),
         ({"dtype": torch.int8}, "choose from torch.bfloat16"),
@@ -81,7 +81,7 @@ def test_a_sender_is_the_only_one_of_its_name_and_stays_off_the_peer_loop(job, s
 
     with pytest.raises(MisuseError, match="already"):
         WeightSender("policy", {})
-    with pytest.raises(TypeError, match=r"WeightSender\('policy'\) stays in its process"):
+    with pytest.raises(TypeError, match=r"WeightSender\('policy'\) cannot be pickled"):
         pickle.dumps(sender)
     with pytest.raises(MisuseError, match=r"publish\(\)"):
         job.loop.submit(publish()).result(WAIT_S)
@@ -229,7 +229,7 @@ def test_a_publish_waits_for_a_pin_and_refuses_new_ones(job, sender, ask):
     publishing = job["trainer-0"].start(sender.publish, 1)
     assert find_wait("the receivers of the last version").on == ("near-0",)
     wait_until(lambda: ask(pin) is None)
-    with pytest.raises(MisuseError, match="under way"):
+    with pytest.raises(MisuseError, match="has not returned"):
         sender.release()
 
     moved = waits.progress.items_moved

@@ -155,7 +155,7 @@ def test_a_sender_may_have_what_only_a_write_would_spoil():
         (lambda: nn.Linear(1, 1).parameters(), "not a generator"),
         (lambda: nn.Linear(1, 1, device="meta"), "'weight' is on the meta device"),
         (lambda: nn.LazyLinear(1), "'weight' is not initialized"),
-        (lambda: {0: MATRIX}, "must be text"),
+        (lambda: {0: MATRIX}, "must be strings"),
         (lambda: {"model": {"w": MATRIX}}, "'model' is a dict"),
         (lambda: {"w": []}, "one or more TensorShards"),
         (lambda: {"w": MATRIX.to_sparse()}, "'w' is sparse"),

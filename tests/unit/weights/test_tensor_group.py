@@ -109,11 +109,11 @@ def test_wrong_arguments_are_refused(job):
     group = job.groups[TEACHER]
     tensor = torch.zeros(1)
     for call, words in [
-        (lambda: TensorGroup("", ROLES), "needs a text"),
-        (lambda: TensorGroup(5, ROLES), "needs a text"),
+        (lambda: TensorGroup("", ROLES), "must be a non-empty string"),
+        (lambda: TensorGroup(5, ROLES), "must be a non-empty string"),
         (lambda: TensorGroup("x", "teacher"), "give a list"),
         (lambda: TensorGroup("x", [1]), "give a list"),
-        (lambda: TensorGroup("x", ["student"]), "is no member"),
+        (lambda: TensorGroup("x", ["student"]), "is not a member"),
         (lambda: TensorGroup("x", [*ROLES, "judge"]).members, "names the role 'judge'"),
         (lambda: group.send(tensor, 0), "name one of"),
         (lambda: group.broadcast(tensor, "judge-0"), "name one of"),

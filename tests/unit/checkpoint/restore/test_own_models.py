@@ -240,8 +240,8 @@ def test_a_module_that_grows_while_it_loads_resumes(tmp_path):
     ("other", "message"),
     [
         (Lenient(5, 4), r"of shape \[4, 3\], but is a tensor of shape \[4, 5\]"),
-        (Lenient(3, 4, bias=False), "only saved: bias"),
-        (Renaming(), "not saved: offset; only saved: bias"),
+        (Lenient(3, 4, bias=False), "only in the checkpoint: bias"),
+        (Renaming(), "missing in the checkpoint: offset; only in the checkpoint: bias"),
         (Interpolating(5, 4), r"of shape \[4, 3\], but is a tensor of shape \[4, 5\]"),
     ],
 )

@@ -159,7 +159,7 @@ def test_an_error_of_an_object_s_own_loading_names_its_place(round_trip):
 
     with pytest.raises(TypeError) as raised:
         round_trip({"ema": None}, {"ema": Average()})
-    assert raised.value.__notes__ == ["state['ema'] was given the None that was saved"]
+    assert raised.value.__notes__ == ["raised while loading the saved None into state['ema']"]
 
 
 def tie(layers):
@@ -168,7 +168,7 @@ def tie(layers):
 
 
 def test_weights_that_were_trained_apart_are_not_tied(assert_refused):
-    words = r"'0.weight'\] and .*'2.weight'\] were saved apart"
+    words = r"'0.weight'\] and .*'2.weight'\] were saved as separate tensors"
     assert_refused({"model": make_layers()}, {"model": tie(make_layers())}, words)
 
 

@@ -122,4 +122,4 @@ def test_a_layer_need_not_load_what_it_already_has(checkpoints):
 
     with pytest.raises(CheckpointError, match=r"does not load 0\.weight\.quant_state") as raised:
         checkpoints.restore(torch.nn.Sequential(Quantized(offset=2)))
-    assert raised.value.__notes__ == ["state was given the dict that was saved"]
+    assert raised.value.__notes__ == ["raised while loading the saved dict into state"]

@@ -93,7 +93,7 @@ def test_a_save_that_cannot_begin_raises_at_once(tmp_path, monkeypatch, part):
 
 
 @pytest.mark.parametrize(
-    ("is_own_group", "words"), [(True, "not of one role"), (False, "in a job")]
+    ("is_own_group", "words"), [(True, "different roles"), (False, "in a job")]
 )
 def test_ranks_without_an_agent_can_only_save_alone(tmp_path, monkeypatch, is_own_group, words):
     saver = SaverIdentity(1, 2, is_own_group=is_own_group)
@@ -230,7 +230,7 @@ def test_an_export_joins_the_tensors_that_ranks_have_inside_a_list_or_refuses(tm
     checkpoints = CheckpointManager(tmp_path)
     checkpoints.export(tmp_path / "out.pt", key="layers")
     assert torch.load(tmp_path / "out.pt", weights_only=True) == [{"a": 1, "b": 1}]
-    with pytest.raises(CheckpointError, match=r"\['c'\] of rank 1 has no place"):
+    with pytest.raises(CheckpointError, match=r"\['c'\] of rank 1 does not fit into"):
         checkpoints.export(tmp_path / "all.pt")
 
 

@@ -77,7 +77,7 @@ def test_a_cancelled_step_ends_the_attempt() -> None:
     rig, attempt = start_attempt(TRIO)
     waiting = rig.pin("rollout-0", attempt)
     rig.cancel(rig.pin("rollout-1", attempt))
-    assert waiting.answer.report == AttemptReport("retry", "rollout-1 has given the update up")
+    assert waiting.answer.report == AttemptReport("retry", "rollout-1 has abandoned the update")
 
 
 def test_a_refusal_reaches_a_slow_rank_though_another_has_begun_again() -> None:

@@ -104,7 +104,7 @@ def test_a_role_that_grows_or_is_removed_in_the_midst_of_a_wait(rig: Rig) -> Non
         "rollout-[0-1] made no progress for 30 s",
         "rollout-1 made no progress for 30 s",
         "3 attempts have failed, the last with: it broke",
-        "version 0 is lower than its min_version",
+        "version 0 is lower than the min_version that this worker waits for",
     ],
 )
 def test_a_replica_that_cannot_get_the_publication_is_reported(rig: Rig, failure: str) -> None:

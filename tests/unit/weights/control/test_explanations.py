@@ -11,7 +11,8 @@ def test_a_name_that_nobody_publishes() -> None:
     rig.publish(0)
     request = messages.BeginUpdate("polcy", rig.describe("rollout-0"), ("rollout-0",), "whole")
     assert rig.explain(rig.ask("rollout-0", request)).why == (
-        "weights 'polcy': nobody has published weights of this name yet; the job has 'policy'"
+        "weights 'polcy': nobody has published weights of this name yet; "
+        "the job has the weights 'policy'"
     )
 
 
@@ -101,4 +102,4 @@ def test_a_replica_that_waits_for_its_turn_is_told_who_is_served(monkeypatch) ->
     rig.publish(3)
     rig.begin("rollout-0")
     waiting = rig.begin("rollout-1", layout="another")
-    assert rig.explain(waiting).why.endswith("the sources of version 3 are busy with rollout-0")
+    assert rig.explain(waiting).why.endswith("hold version 3 are busy sending to rollout-0")

@@ -79,7 +79,7 @@ def test_senders_that_disagree_are_told_what_to_write() -> None:
         "pass the same ranks=": rig.announce("trainer-1", 0, ("trainer-1",)),
         "give its WeightSender another name": rig.announce("critic-0", 0),
         "add its rank to ranks=": rig.announce("trainer-1", 0, ("trainer-0",)),
-        "each of its ranks at most once": rig.announce("trainer-1", 0, ("trainer-1", "trainer-7")),
+        "list each rank only once": rig.announce("trainer-1", 0, ("trainer-1", "trainer-7")),
     }
     for advice, question in refusals.items():
         assert isinstance(question.answer, MisuseError)

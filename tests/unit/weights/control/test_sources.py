@@ -49,7 +49,7 @@ def test_replicas_are_spread_over_peer_replicas_and_wait_when_all_are_busy(rig: 
     peer_replicas = [list_source_workers(question.answer)[0] for question in served]
     assert peer_replicas[:2] == list(PAIR)
     assert Counter(peer_replicas) == dict.fromkeys(PAIR, MAX_PULLS_PER_PEER_REPLICA)
-    assert "are busy with other-[0-7], rollout-[2-5]" in rig.explain(waiting).why
+    assert "are busy sending to other-[0-7], rollout-[2-5]" in rig.explain(waiting).why
     rig.finish(("rollout-2",), served[0].answer.attempt)
     assert list_source_workers(waiting.answer) == ["rollout-2"]
 

@@ -48,5 +48,5 @@ class TestWeightUpdates(MachineContract):
 
 
 def test_only_a_worker_of_the_job_can_send_weights() -> None:
-    with pytest.raises(MisuseError, match="it is no running worker of the job"):
+    with pytest.raises(MisuseError, match="it is not a running worker of the job"):
         WeightUpdates().handle(messages.EndPublishing("w"), CallId("stranger.0", 1), 0.0)

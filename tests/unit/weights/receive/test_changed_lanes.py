@@ -158,7 +158,7 @@ def test_damage_reaches_no_loader_and_costs_one_whole_transfer(job, monkeypatch,
     with monkeypatch.context() as patch:
         damage(model, patch)
         assert model.update() == "damaged"
-    assert caplog.text.count("the changes from trainer-0 do not lead to version 1") == 1
+    assert caplog.text.count("the changes from trainer-0 gave a wrong checksum for version 1") == 1
     assert model.step(2) == "changes"
 
 
@@ -177,7 +177,7 @@ def test_the_base_gives_way_to_a_checkpoint_even_while_it_is_read(job, monkeypat
         patch.setattr(base_copy, "encode_changes", release_and_encode)
         assert model.update() == "sender_memory"
     assert staging._measure_own_copies() <= copies_bytes - MODEL_BYTES
-    assert "do not lead" not in caplog.text
+    assert "wrong checksum" not in caplog.text
 
     with monkeypatch.context() as patch:
         patch.setattr(staging, "measure_free_memory", lambda: MODEL_BYTES)

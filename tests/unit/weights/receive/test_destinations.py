@@ -66,5 +66,5 @@ def test_a_loader_that_only_returns_its_work_is_refused():
 
     with pytest.raises(MisuseError, match=r"coroutine .*load_async\(\), so nothing was loaded"):
         load_one_batch(lambda weights: load_async(weights))
-    with pytest.raises(MisuseError, match=r"generator .*load_lazily\(\), which nobody runs"):
+    with pytest.raises(MisuseError, match=r"generator .*load_lazily\(\), so nothing was loaded"):
         load_one_batch(load_lazily)

@@ -21,6 +21,8 @@ class LimitedCall(NamedTuple):
     limit_s: float
     thread_id: int
     """The kernel's number for the thread that runs the handler."""
+    thread_ident: int
+    """The `threading.get_ident()` of the same thread."""
     started_at: float
     """The `time.monotonic()` at which the handler has begun."""
 

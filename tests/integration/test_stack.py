@@ -17,12 +17,10 @@ from typing import Any
 
 import pytest
 
-from runtime.agent.inspection import signal_stacks
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity
 from runtime.launcher.admin import job_client
 from runtime.launcher.admin.admin_client import connect_admin
-from runtime.processes import proctable
 from runtime.status.messages import LookRequest
 from tests.integration.test_cli import Terminal
 from tests.support.job import Job
@@ -279,13 +277,11 @@ time.sleep(600)
 
 
 @pytest.mark.timeout(60 + LOOK_COUNT // 2)
-@pytest.mark.parametrize("way", ["watcher", "signal"])
 def test_no_look_kills_a_busy_worker(
-    way: str, launch: Launch, write: Write, monkeypatch: pytest.MonkeyPatch
+    launch: Launch, write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = launch(write("busy.py", BUSY))
     job.wait_until(lambda: re.search(r"busy as \d+\n", job.out), "the worker was busy")
-    pid = int(job.out.split()[-1])
     monkeypatch.setenv("HOME", str(job.home))
 
     async def ask_watcher() -> None:
@@ -298,15 +294,6 @@ def test_no_look_kills_a_busy_worker(
                 assert packed is not None, job.describe()
                 answers += any(worker.state.stacks for worker in unpack_look(packed).workers)
 
-    async def signal_threads() -> None:
-        # An agent would signal only a worker whose watcher has stopped.
-        (stack_file,) = job.runtime_dir.rglob("*.stack")
-        answers = 0
-        while answers < LOOK_COUNT:
-            assert not proctable.is_gone(pid), f"after {answers} looks{job.describe()}"
-            deadline = asyncio.get_running_loop().time() + 1
-            answers += bool(await signal_stacks.signal_threads(pid, str(stack_file), deadline))
-
-    asyncio.run(ask_watcher() if way == "watcher" else signal_threads())
+    asyncio.run(ask_watcher())
     (job.cwd / "enough").touch()
     assert job.wait() == 0, job.describe()

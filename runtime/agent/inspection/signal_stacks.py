@@ -3,6 +3,9 @@
 At the signal, Python's `faulthandler` writes the stack of the thread that got it, which needs no
 GIL. It could write those of all threads at once, but that reads frames while other threads change
 them, and crashes a busy process about once in a hundred times (cpython#116008).
+
+Use the signal only if the worker's watcher does not answer. On Python 3.12, the signal can crash a
+thread that is just entering `_PyEval_EvalFrameDefault`, where the current frame is not yet set.
 """
 
 from __future__ import annotations

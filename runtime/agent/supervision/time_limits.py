@@ -1,7 +1,7 @@
 """Kill the workers whose handlers run longer than their `@rpc(kill_after=)`.
 
-A worker notes its running calls in files (`processes/limited_calls.py`), and a thread writes its
-stack at a signal. So nothing here needs the worker's GIL.
+A worker notes its running calls in files (`processes/limited_calls.py`), and a thread can write its
+stack at a signal. So the kill does not depend on the worker's GIL.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import asyncio
 import time
 from collections.abc import Sequence
 
+from runtime.agent.inspection import signal_stacks, watcher_client
 from runtime.agent.inspection.inspected import InspectedWorker, WorkerSupervisor
-from runtime.agent.inspection.signal_stacks import collect_stacks
 from runtime.base.awake_clock import AwakeClock
 from runtime.base.user_program.user_code import is_user_file
 from runtime.diagnosis.stack_clues import format_place, is_in_debugger
@@ -20,7 +20,8 @@ from runtime.processes import limited_calls
 from runtime.status.watcher_protocol import locate_stack_file
 
 _CHECK_INTERVAL_S = 0.5
-_STACK_TIMEOUT_S = 1.0
+_WATCHER_TIMEOUT_S = 0.5
+_SIGNAL_TIMEOUT_S = 1.0
 
 
 async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
@@ -28,7 +29,7 @@ async def enforce_time_limits(supervisor: WorkerSupervisor) -> None:
     # Measure with a clock that leaves out the time in which a scheduler has suspended the job. The
     # clock detects that by a gap between two ticks, so tell it that a round of the loop may take as
     # long as the wait for stacks.
-    clock = AwakeClock(max(_CHECK_INTERVAL_S, _STACK_TIMEOUT_S))
+    clock = AwakeClock(_WATCHER_TIMEOUT_S + _SIGNAL_TIMEOUT_S)
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         now = time.monotonic()
@@ -50,18 +51,28 @@ async def _kill_for_call(
 ) -> None:
     """Kill a worker whose `call` is overdue, and name the line at which that call stands."""
     spec = worker.spec
-    deadline = asyncio.get_running_loop().time() + _STACK_TIMEOUT_S
-    stacks = await collect_stacks(worker.pid, locate_stack_file(spec), deadline)
+    stacks = await _collect_stacks(worker)
     if call not in limited_calls.read_notes(spec.address):
         return  # The call has ended while the stacks were collected.
 
     # Remove the call's limit even if we spare it because it is in the debugger. Otherwise it would
     # be killed as soon as it continues.
     limited_calls.remove_note(spec.address, call)
-    if any(is_in_debugger(stack.frames) for stack in stacks):
+    # Ignore the user's frames, since the debugger may itself be running the user's code.
+    library_frames = [frame for stack in stacks for frame in stack.frames if not frame.is_user]
+    if is_in_debugger(library_frames):
         return
     cause = describe_overdue_call(call, stacks, spec.entry.target)
     supervisor.kill_with_cause(spec.info.name, spec.incarnation, cause, "")
+
+
+async def _collect_stacks(worker: InspectedWorker) -> Sequence[ThreadStack]:
+    # Ask the watcher first, since the signal can crash a worker that is running Python code.
+    state = await watcher_client.fetch_state(worker.spec, _WATCHER_TIMEOUT_S)
+    if state is not None:
+        return state.stacks
+    deadline = asyncio.get_running_loop().time() + _SIGNAL_TIMEOUT_S
+    return await signal_stacks.collect_stacks(worker.pid, locate_stack_file(worker.spec), deadline)
 
 
 def describe_overdue_call(
@@ -72,7 +83,9 @@ def describe_overdue_call(
     rival_place = ""
     for stack in stacks:
         frames = [frame for frame in stack.frames if is_user_file(frame.file, entry_target)]
-        if frames and stack.name == str(call.thread_id):
+        # The watcher knows a thread by Python's number, and the signal by the kernel's.
+        runs_call = stack.thread == call.thread_ident or stack.name == str(call.thread_id)
+        if frames and runs_call:
             own_place = f", at {format_place(frames[0])}"
         elif frames and stack.holds_gil:
             # The call may be late only because this other thread holds the GIL.

@@ -44,7 +44,9 @@ def limit_time(name: str, handler: Callable[..., Any], limit_s: float) -> Callab
                 "kill: serve the method in a role or a worker group, or call it directly"
             )
 
-        call = limited_calls.LimitedCall(name, limit_s, threading.get_native_id(), time.monotonic())
+        call = limited_calls.LimitedCall(
+            name, limit_s, threading.get_native_id(), threading.get_ident(), time.monotonic()
+        )
         limited_calls.write_note(address, call)
         try:
             return handler(*args, **kwargs)

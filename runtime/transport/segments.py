@@ -97,15 +97,19 @@ class SharedSegment:
         """Whether a receiver has mapped it. Bytes that only leave the host need no huge pages."""
         self.has_asked_for_huge_pages = False
 
+    def advise(self, offset: int, size: int, advice: int) -> bool:
+        """Call `madvise` for a range, and return whether the kernel has taken the advice."""
+        return not _madvise(self.address + offset, size, advice)
+
     def make_huge_page(self, offset: int) -> bool:
         """Have the kernel (6.1 or newer) put the bytes at `offset` into a huge page.
 
         Return whether it is worth asking for more. This takes about as long as the first copy did.
         Each receiver then maps and unmaps the page in a ninth of the time.
         """
-        failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, MADV_COLLAPSE)
+        is_made = self.advise(offset, HUGE_PAGE_BYTES, MADV_COLLAPSE)
         # EAGAIN means that only this page has failed, so further pages are still worth trying.
-        return not failed or ctypes.get_errno() == errno.EAGAIN
+        return is_made or ctypes.get_errno() == errno.EAGAIN
 
     def protect(self, access: int) -> None:
         """Allow only `access`, such as `mmap.PROT_READ`. Any other ends the process by SIGSEGV."""
@@ -115,11 +119,11 @@ class SharedSegment:
 
     def hide_from_children(self) -> None:
         """Leave the mapping out of forked children, which must then neither use nor `close` it."""
-        _madvise(self.address, self.size, mmap.MADV_DONTFORK)
+        self.advise(0, self.size, mmap.MADV_DONTFORK)
 
     def discard_pages(self) -> None:
         """Give the memory back to the system. All processes that map it then read zeros."""
-        _madvise(self.address, self.size, mmap.MADV_REMOVE)
+        self.advise(0, self.size, mmap.MADV_REMOVE)
 
     def begin_use(self) -> memoryview:
         """Return a view of the segment, which stays in use while that or a derived view exists."""

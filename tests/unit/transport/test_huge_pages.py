@@ -35,7 +35,7 @@ def map_file(monkeypatch):
 @pytest.mark.parametrize("size", [1, HUGE_PAGE_BYTES, LARGE_BYTES])
 def test_all_pages_are_allocated_and_keep_their_bytes(map_file, monkeypatch, size, takes_advice):
     if not takes_advice:
-        monkeypatch.setattr(huge_pages, "_try_madvise", lambda *_: False)
+        monkeypatch.setattr(SharedSegment, "advise", lambda *_: False)
     segment = map_file(size)
     os.pwrite(segment.fd, b"x", 0)
 
@@ -50,7 +50,7 @@ def test_all_pages_are_allocated_and_keep_their_bytes(map_file, monkeypatch, siz
 def test_a_write_meets_no_page_fault(map_file):
     segment = map_file(LARGE_BYTES)
     assert segment.address % HUGE_PAGE_BYTES == 0
-    if not huge_pages._try_madvise(segment.address, 0, huge_pages._MADV_POPULATE_WRITE):
+    if not segment.advise(0, 0, huge_pages._MADV_POPULATE_WRITE):
         pytest.skip("this kernel is older than Linux 5.14")
     huge_pages.prefault(segment)
     view = segment.begin_use()

@@ -114,7 +114,7 @@ def _describe_loop(loop: RolloutMetrics) -> str:
         f"{loop.repeated:.0f} repeated, {loop.filtered:.0f} filtered, {loop.skipped:.0f} skipped"
     )
     if loop.put_off:
-        counts += f", {loop.put_off:.0f} put off"
+        counts += f", {loop.put_off:.0f} deferred"
     return f"{calls}; {ages}; {counts}"
 
 

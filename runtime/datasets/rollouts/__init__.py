@@ -8,5 +8,5 @@ were handed out since its call began, and needs no version of the weights. A *po
 the prompts of all epochs. A prompt that has failed twice in a row is in *quarantine* until the
 workers have shown that they work, and its next two tries are a *retest*. A *canary* is a call with
 another prompt, which shows whether they work. Its result is thrown away. A prompt that keeps
-failing is *put off*: it gets its last try after all others.
+failing is *put off*: it gets its last try after all others. Messages call such a prompt deferred.
 """

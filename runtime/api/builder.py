@@ -176,7 +176,7 @@ class JobBuilder:
     def dlrover_run(
         self, entrypoint: Runnable, nnodes: int | str = 1, nproc_per_node: int = 1
     ) -> Self:
-        """Do `train`, `nnodes` and `nproc_per_node` in one call."""
+        """Combine `train`, `nnodes` and `nproc_per_node` in one call."""
         return self.train(entrypoint).nnodes(nnodes).nproc_per_node(nproc_per_node)
 
     def workload(self, role: str, entrypoint: Runnable) -> Self:
@@ -189,33 +189,27 @@ class JobBuilder:
         return self.role(role).run(entrypoint)
 
     def trainer(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "trainer". Give a module and a class in it, or one entry."""
+        """Add the simple role "trainer", from a module and a class, or from one entry point."""
         return self._add_simple_role("trainer", module_name, class_name)
 
     def actor(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "actor", which has no process group.
-
-        The arguments are those of `trainer`.
-        """
+        """Add the simple role "actor", like `trainer`."""
         return self._add_simple_role("actor", module_name, class_name)
 
     def rollout(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "rollout". The arguments are those of `trainer`."""
+        """Add the simple role "rollout", like `trainer`."""
         return self._add_simple_role("rollout", module_name, class_name)
 
     def reference(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "reference". The arguments are those of `trainer`."""
+        """Add the simple role "reference", like `trainer`."""
         return self._add_simple_role("reference", module_name, class_name)
 
     def reward(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "reward". The arguments are those of `trainer`."""
+        """Add the simple role "reward", like `trainer`."""
         return self._add_simple_role("reward", module_name, class_name)
 
     def critic(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "critic", which has no process group.
-
-        The arguments are those of `trainer`.
-        """
+        """Add the simple role "critic", like `trainer`."""
         return self._add_simple_role("critic", module_name, class_name)
 
     # -- a role -------------------------------------------------------------------------------

@@ -22,8 +22,8 @@ from runtime.errors import MisuseError
 class RecoveryInfo(NamedTuple):
     """The checkpoint from which a job can recover.
 
-    `path` is the path for a `CheckpointManager`, or the one passed to `notify_checkpoint`. `size`
-    is in bytes. `worker_id` names the worker that has reported the checkpoint.
+    `path` is the path given to `CheckpointManager` or `notify_checkpoint`. `size` is in bytes.
+    `worker_id` names the reporting worker.
     """
 
     step: int
@@ -35,15 +35,13 @@ class RecoveryInfo(NamedTuple):
 
 
 def latest_checkpoint() -> RecoveryInfo | None:
-    """Return the last checkpoint that any role of this job has committed with `save` or reported
-    with `notify_checkpoint`. Return None at a job's start.
-    """
+    """Return the last checkpoint that any role has saved or reported, or None."""
     latest = ask_sync(GetLatestCheckpoint(), async_name="latest_checkpoint_async")
     return make_recovery_info(latest)
 
 
 async def latest_checkpoint_async() -> RecoveryInfo | None:
-    """Do `latest_checkpoint` without blocking."""
+    """Call `latest_checkpoint` from async code."""
     return make_recovery_info(await ask_async(GetLatestCheckpoint()))
 
 
@@ -53,7 +51,7 @@ def notify_checkpoint(
     size: int | None = None,
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
-    """Report a checkpoint that was written without `save`, for `latest_checkpoint`."""
+    """Tell `latest_checkpoint` of a checkpoint that `save` did not write."""
     ask_sync(make_notification(step, path, size, metadata), async_name="notify_checkpoint_async")
 
 
@@ -63,7 +61,7 @@ async def notify_checkpoint_async(
     size: int | None = None,
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
-    """Do `notify_checkpoint` without blocking."""
+    """Call `notify_checkpoint` from async code."""
     await ask_async(make_notification(step, path, size, metadata))
 
 

@@ -29,15 +29,15 @@ log = logging.getLogger(__name__)
 
 
 class TrainingOrchestrator:
-    """One worker at a standalone coordinator. Creating it opens no connection yet.
+    """A worker's client for a standalone coordinator.
 
-    Arguments that are left out come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`.
-    Without any URL it uses the job that this process belongs to, or else `[coordinator] address`.
-    Its methods raise `PeerLostError` if the coordinator is silent for the heartbeat timeout.
+    Omitted arguments come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`, and the
+    rank otherwise from torch's process group. Without a URL, the client uses this process's job, or
+    else `[coordinator] address`. It connects at the first call, and raises `PeerLostError` if the
+    coordinator is silent for the heartbeat timeout.
 
-    Where no launcher has set a rank, it is taken from torch's process group. The methods are named
-    after the calls of a gRPC coordinator, as `register_worker` is after `RegisterWorker`. For
-    `RegisterDataset` and `GetDataShard`, use `DatasetRegistry.register` and `get_assignment`.
+    For dtruntime's `RegisterDataset` and `GetDataShard`, use `DatasetRegistry.register` and
+    `get_assignment`.
     """
 
     def __init__(
@@ -81,8 +81,7 @@ class TrainingOrchestrator:
     ) -> str:
         """Take this worker's rank, or a free one, and return the worker's id.
 
-        A process that has registered with the same id is replaced, and warns if it is still alive.
-        The arguments are only recorded.
+        This replaces a process with the same id. The arguments are only recorded.
         """
         link = self._link
         if isinstance(link, CoordinatorLink):
@@ -115,10 +114,7 @@ class TrainingOrchestrator:
     async def heartbeat(
         self, step: int | None = None, epoch: int | None = None, state: str | None = None
     ) -> None:
-        """Report how far this worker is.
-
-        The worker stays alive without this call: a thread sends heartbeats even while it blocks.
-        """
+        """Report this worker's progress. A thread keeps the worker alive without this call."""
         link = self._link
         if not isinstance(link, CoordinatorLink):
             values = {} if epoch is None else {"epoch": epoch}
@@ -159,7 +155,7 @@ class TrainingOrchestrator:
         return make_recovery_info(await self._ask_control_plane(GetLatestCheckpoint()))
 
     async def deregister(self) -> None:
-        """Leave the coordinator. The end of the process does that too."""
+        """Leave the coordinator, as the process does when it exits."""
         self._is_registered = False
         if isinstance(self._link, CoordinatorLink):
             await asyncio.to_thread(self._link.close)

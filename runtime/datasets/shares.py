@@ -150,10 +150,10 @@ def compute_share(
 
 @pickle_by_public_name
 class ShardManager:
-    """Assigns shards as a `DatasetRegistry` does, without one.
+    """Assigns shards locally, as a `DatasetRegistry` would.
 
-    Processes that make the same calls get the same answers, so add and remove workers in the same
-    order in every process. The manager does not notice when a worker dies.
+    Add and remove workers in the same order in every process, so that all get the same answers. The
+    manager does not notice when a worker dies.
     """
 
     def __init__(
@@ -184,7 +184,7 @@ class ShardManager:
     def assign_shards(self, epoch: int, worker: int | str) -> list[int]:
         """Return the shards of a worker, given by id or rank.
 
-        At equal weights, shares differ by one shard at most.
+        With equal weights, shares differ by at most one shard.
         """
         order = make_shuffled_order(self.total_shards, self._seed, check_int("epoch", epoch, 0))
         return compute_share(worker, self._changes, order)

@@ -33,19 +33,13 @@ _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 class DeepSpeedState:
     """Lets `CheckpointManager` save and restore an engine with ZeRO 1, 2 or 3.
 
-    ```python
-    state = {"engine": DeepSpeedState(engine), "random": runtime.RandomState()}
-    ```
+    The checkpoint has the weights, buffers, optimizer, scheduler, loss scale and step counters.
+    Save on all ranks after an optimizer step, and restore on all ranks together. The number of
+    ranks, the ZeRO stage and the trained parameters must stay the same.
 
-    The checkpoint has the weights, the buffers, the optimizer, the engine's scheduler, the loss
-    scale and the step counters. Save on all ranks after an optimizer step, and restore on all ranks
-    together. The number of ranks, the ZeRO stage and the trained parameters must stay the same.
-
-    `exclude_frozen_parameters=True` omits frozen parameters, such as LoRA's base model, so your
-    script must load those at each start.
-
-    The weights are saved as ZeRO's partitions, which `export` cannot merge. Write the final model
-    with `engine.save_16bit_model()`.
+    With `exclude_frozen_parameters=True`, your script must load the frozen parameters at each
+    start. `export` cannot merge ZeRO's partitions, so write the final model with
+    `engine.save_16bit_model()`.
     """
 
     def __init__(self, engine: Any, *, exclude_frozen_parameters: bool = False) -> None:

@@ -136,10 +136,7 @@ class MegatronOptimizerState(_InPlaceEntry):
 
 
 class MegatronRandomState(_InPlaceEntry):
-    """Saves the random generators of `RandomState`, and Megatron's own.
-
-    Megatron uses its own for dropout within tensor-parallel layers and experts.
-    """
+    """Saves the random generators of `RandomState`, and those of Megatron's dropout."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the present states of this rank's generators."""

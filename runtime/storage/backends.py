@@ -22,10 +22,10 @@ from runtime.storage.store import Stat, Store, StoreAddress, put
 
 @pickle_by_public_name
 class StorageBackend:
-    """The methods that `LocalBackend` and `S3Backend` share. Names are relative paths with `/`.
+    """The base class of `LocalBackend` and `S3Backend`.
 
-    The calls run in threads. They raise `FileNotFoundError` for a missing name, `MisuseError` for a
-    name outside the backend's root, and `CheckpointError` if the storage fails.
+    Names are relative paths with `/`. The methods raise `FileNotFoundError` for a missing name,
+    `MisuseError` for a name outside the root, and `CheckpointError` if the storage fails.
     """
 
     def __init__(self, address: StoreAddress) -> None:
@@ -56,10 +56,9 @@ class StorageBackend:
         await self._run_on_file(name, partial(_write_file, data=_view_as_bytes(data), replace=True))
 
     async def write_if_absent(self, name: str, data: bytes) -> bool:
-        """Write a file unless it exists, and return whether it was written.
+        """Write a file atomically unless it exists, and return whether it was written.
 
-        Only one of several concurrent callers succeeds. On S3 this needs a server that supports
-        `If-None-Match`.
+        On S3 this needs a server that supports `If-None-Match`.
         """
         write = partial(_write_file, data=_view_as_bytes(data), replace=False)
         return await self._run_on_file(name, write)
@@ -111,7 +110,7 @@ class StorageBackend:
 
 @pickle_by_public_name
 class LocalBackend(StorageBackend):
-    """A backend for the files below a local or mounted directory."""
+    """A backend for a local or mounted directory."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         super().__init__(StoreAddress(resolve_folder(directory)))
@@ -121,37 +120,27 @@ class LocalBackend(StorageBackend):
 class S3Backend(StorageBackend):
     """A backend for the objects in a bucket, or below "bucket/prefix".
 
-    ```python
-    backend = runtime.S3Backend("bucket/runs/sft", region="us-east-1")
-    checkpoints = runtime.CheckpointManager(backend)
-    ```
+    Omitted arguments come from the settings in `[storage]`, and then from boto3. A request is
+    retried for 10 minutes while the server is busy or down, unless it has never answered or
+    `AWS_MAX_ATTEMPTS` is set. The server need not support `Content-MD5` or conditional requests.
+    Google Cloud Storage ignores conditional writes, so there `write_if_absent` may replace an
+    object, and so may a late request from a lost host.
 
-    Omitted arguments come from the settings in `[storage]`, and then from boto3.
+    **Permissions.** The bucket must exist, and the credentials must allow `GetObject`, `PutObject`,
+    `DeleteObject` and `ListBucket`. Cleaning up abandoned uploads needs
+    `ListBucketMultipartUploads` and `AbortMultipartUpload`. SSE-KMS needs `kms:GenerateDataKey` and
+    `kms:Decrypt`. Reading a public bucket needs no credentials. If a bucket's policy demands
+    headers, set `upload_args` in `[storage]`. Even a running upload picks up new keys from boto3's
+    credentials file.
 
-    A request is retried for 10 minutes while the server is busy or down, unless it has never
-    answered or `AWS_MAX_ATTEMPTS` is set. The server need not support `Content-MD5` or conditional
-    requests. Each save makes one small request for every checkpoint that is kept.
+    **Speed.** Assume 45 MB/s for each of a rank's `[storage] connections`, and 4 CPU seconds for
+    each GB. Plain HTTP costs more CPU time than HTTPS. Each save also makes one small request for
+    every checkpoint that is kept.
 
-    The bucket must exist. The credentials must allow `GetObject`, `PutObject`, `DeleteObject` and
-    `ListBucket`. Cleaning up abandoned uploads also needs `ListBucketMultipartUploads` and
-    `AbortMultipartUpload`. With SSE-KMS, they need `kms:GenerateDataKey` and `kms:Decrypt` on the
-    key. Reading a public bucket needs no credentials. If a bucket's policy demands headers, set
-    `upload_args` in `[storage]`.
-
-    If you renew the keys in boto3's credentials file, even a running upload picks them up.
-
-    Prefer an `https://` endpoint, since plain HTTP costs more CPU time. Uploads to Amazon use CRC32
-    checksums. Uploads to other servers use MD5, which takes five times as long to compute. If your
-    server checks CRC32, as MinIO does, set `upload_args = "ChecksumAlgorithm=CRC32"`. A server that
-    ignores CRC32 then checks nothing. Other algorithms are sent in addition to MD5, and boto3
-    refuses some of them, such as CRC32C, unless `botocore[crt]` is installed.
-
-    Google Cloud Storage does not honour S3's conditional writes. There `write_if_absent` may
-    replace an object, and so may a delayed request from a host that was declared lost.
-
-    `connections` in `[storage]` limits each rank's concurrent requests. To estimate a write's time,
-    assume 45 MB/s for each connection and 4 CPU seconds for each GB. So a host that writes 96 GB in
-    20 s needs about 40 Gb/s and 20 cores.
+    **Checksums.** Uploads to Amazon use CRC32. Uploads to other servers use MD5, which is five
+    times slower to compute. If your server checks CRC32, as MinIO does, set
+    `upload_args = "ChecksumAlgorithm=CRC32"`. A server that ignores CRC32 then checks nothing.
+    Other algorithms are sent in addition to MD5, and may need `botocore[crt]`.
     """
 
     def __init__(

@@ -21,11 +21,9 @@ if TYPE_CHECKING:
 class TensorShard:
     """A part of a tensor that you have sharded yourself, for weight sync and for checkpoints.
 
-    `local` is the slice that begins at `offset` in a full tensor of size `shape`. It may be a view,
-    such as the rows of a fused weight that belong to one name. If a rank holds several slices of
-    one tensor, map the tensor's name to a list of shards.
-
-    Together, the ranks' shards must cover the tensor. Ranks with the same shards are replicas.
+    `local` is the slice that begins at `offset` in a full tensor of size `shape`, and may be a
+    view. If a rank holds several slices of one tensor, use a list of shards. Together, the ranks'
+    shards must cover the tensor. Ranks with the same shards are replicas.
     """
 
     local: torch.Tensor

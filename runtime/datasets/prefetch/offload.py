@@ -25,12 +25,12 @@ _HELPERS = Feature(
 
 
 class DataLoaderIter[T]:
-    """Gives the batches of `dataloader` in their order, each loop from the beginning.
+    """Prefetches the batches of `dataloader` in order.
 
-    `num_actors` processes read its dataset and collate, each up to `prefetch` batches ahead;
-    `dataloader` itself stays as it is. A process that dies is replaced, and no batch is lost.
-    An `IterableDataset` is read by as many as `dataloader` has workers, and at least by one: it
-    may not know how to share its samples out, and each process would give all of them.
+    Each loop starts from the beginning. `num_actors` processes read and collate, each up to
+    `prefetch` batches ahead. A process that dies is replaced without losing a batch. An
+    `IterableDataset` gets as many processes as `dataloader` has workers, and at least one, since it
+    may not shard itself.
     """
 
     def __init__(self, dataloader: DataLoader[T], num_actors: int = 4, prefetch: int = 2) -> None:

@@ -139,7 +139,7 @@ def test_a_position_of_one_rank_is_refused_for_others():
         seen, state = [*seen, next(iter(dataset))], dataset.state_dict()
     assert seen == list(odd(2))[:10]
     for other in (odd(3), ShardedDataset("n", world_size=2, mix=2)):
-        with pytest.raises(MisuseError, match="this position"):
+        with pytest.raises(MisuseError, match=r"this (data )?position"):
             other.load_state_dict(state)
 
 

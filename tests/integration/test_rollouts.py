@@ -419,7 +419,7 @@ def test_only_the_prompt_that_is_at_fault_is_skipped_when_tools_fail(write, laun
 
         tool.call("step", "leave").exception()
         prompt_calls._MAX_UNREACHABLE_S = 1
-        with raises(runtime.CallGroupError, match="so a resume goes on"):
+        with raises(runtime.CallGroupError, match="so a resume continues"):
             play("gone", "needs the tool")
         print("ok", flush=True)
         os.kill(os.getpid(), 9)

@@ -269,7 +269,7 @@ def check_kinds_of_lora():
         send("forgotten", add_lora(build("llama")), build("llama"))
     with pytest.raises(runtime.MisuseError, match="use_dora"):
         send("dora", add_lora(build("llama"), use_dora=True), None, merge_lora=True)
-    with pytest.raises(runtime.MisuseError, match="has no adapter"):
+    with pytest.raises(runtime.MisuseError, match="has no peft adapter"):
         send("plain", build("llama"), None, merge_lora=True)
 
 

@@ -84,7 +84,7 @@ class _HelperGroup:
         self._connection = connection
         self._backend: NcclBackend | None = None
         self._device = torch.device("cuda")
-        self._pin = MemoryPin("side groups")
+        self._pin = MemoryPin("weight transfers")
         self._host_bytes = torch.empty(0, dtype=torch.uint8)
         self._gpu_bytes = self._host_bytes
 
@@ -139,7 +139,7 @@ class _HelperGroup:
             memory = memoryview(mmap.mmap(descriptor, size_bytes))
         finally:
             os.close(descriptor)
-        self._pin = MemoryPin("side groups")
+        self._pin = MemoryPin("weight transfers")
         self._pin.try_once(memory, self._device)
         self._host_bytes = torch.frombuffer(memory, dtype=torch.uint8)
         self._gpu_bytes = torch.empty(size_bytes, dtype=torch.uint8, device=self._device)

@@ -101,7 +101,7 @@ def test_a_round_takes_only_contiguous_tensors_for_other_members(open_group):
     group = open_group(FaultyBackend(None))
     own, other, _ = [member.peer for member in group.spec.members]
     for peer in (own, "stranger"):
-        with pytest.raises(MisuseError, match="is no other member"):
+        with pytest.raises(MisuseError, match="is not one of the other members"):
             group.exchange([(peer, torch.ones(1))], [])
     with pytest.raises(MisuseError, match="needs contiguous tensors"):
         group.exchange([], [(other, torch.ones(2, 2).T)])

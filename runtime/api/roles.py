@@ -60,8 +60,8 @@ def add_roles(
     """Add roles to the running job, and return their workers.
 
     Either all the roles start, or none. If they do not fit, raise `ResourceInsufficientError` or,
-    with `wait`, wait for free resources. A name that is taken raises `MisuseError`. With
-    `exist_ok`, the existing role is kept instead.
+    with `wait`, wait for free resources, and raise `Timeout` after `timeout` seconds. A name that
+    is taken raises `MisuseError`. With `exist_ok`, the existing role is kept instead.
 
     The roles outlive the caller, and hold their devices until they are removed, even after they
     have returned. Only roles added together can be collocated. By default, the workers get the

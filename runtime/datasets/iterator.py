@@ -49,9 +49,9 @@ class ShardIterator:
     leases whole shards until `ack`, and the loop ends once all readers have acknowledged theirs.
 
     `options`, `state_dict`, `load_state_dict`, `reset` and `close` work as in `ShardedDataset`. In
-    dynamic mode, the state holds the acknowledged shards, and exiting releases the others. All
-    readers share the shards, so if two roles each need all samples, register the files under a
-    second id. Give each task or thread its own iterator.
+    dynamic mode, the state holds the acknowledged shards, and exiting releases the others. Loading
+    a state invalidates earlier leases. All readers share the shards, so if two roles each need all
+    samples, register the files under a second id. Give each task or thread its own iterator.
     """
 
     def __init__(

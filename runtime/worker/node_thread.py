@@ -192,7 +192,7 @@ class NodeThread:
                 try:
                     loop.run_until_complete(node_task)
                 except (SystemExit, KeyboardInterrupt) as error:
-                    logger.error("a handler on the peer loop raised %r; it goes on", error)
+                    logger.error("a handler raised %r; this worker keeps serving calls", error)
                 except Exception as error:  # noqa: BLE001 - `start` raises it
                     self._record_failure(error)
         finally:
@@ -225,7 +225,7 @@ class NodeThread:
     def _record_failure(self, error: Exception) -> None:
         # A failure to start is not logged, since `start` raises it.
         if self._start_finished.done():
-            logger.error("the node of this process failed: %s", error, exc_info=error)
+            logger.error("this process can no longer talk to its job: %s", error, exc_info=error)
         self._error = error
 
 

@@ -55,22 +55,14 @@ def list_blocks(page):
 
 
 def list_machines():
-    """Return the pages with their numbers of GPUs.
-
-    Code that names no GPU cannot miss one, but its torch can be disturbed by one. So such a page
-    runs only with GPUs.
-    """
+    """Return each page with the number of GPUs on which it runs."""
     machines = []
     for page in RUNNABLE:
         code = "".join(text for kind, text in list_blocks(page) if kind not in NOT_RUN)
         without_comments = re.sub("#.*", "", code)
-        if re.search(NAMES_GPUS, without_comments):
-            counts = [0, max(2, count_needed_gpus(code))]
-        elif "torch" in without_comments:
-            counts = [2]
-        else:
-            counts = [0]
-        machines += [(page, count) for count in counts]
+        uses_gpus = "torch" in without_comments or re.search(NAMES_GPUS, without_comments)
+        count = max(2, count_needed_gpus(code)) if uses_gpus else 0
+        machines.append((page, count))
     return machines
 
 

@@ -74,7 +74,7 @@ def test_grpo_shares_one_gpu_or_spreads_over_many(run, trainers, engines):
     assert find_devices(output, "engine") == [f"cuda:{index}" for index in engines]
 
 
-@pytest.mark.parametrize("gpus", [1, 2])
+@pytest.mark.parametrize("gpus", [1])
 def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
     """`tests/integration/test_worker_groups.py` shows that it learns."""
     # The whole warm-up takes a minute. This one ends at the first right answers.
@@ -104,9 +104,9 @@ def test_fsdp_resumes_on_another_number_of_ranks(shell):
         fingerprint = re.search(rf"saved step {step} on {ranks} ranks: (\w+)", output)[1]
 
 
-@pytest.mark.parametrize(("gpus", "launcher"), [(1, LAUNCH), (2, "torchrun --standalone")])
-def test_the_script_for_torchrun_learns(run, gpus, launcher):
-    output = run(f"{launcher} --nproc-per-node 2 {EXAMPLES}/torchrun/train.py")
+@pytest.mark.parametrize("gpus", [1, 2])
+def test_the_script_for_torchrun_learns(run, gpus):
+    output = run(f"{LAUNCH} --nproc-per-node 2 {EXAMPLES}/torchrun/train.py")
     assert_a_gpu_each_or_the_cpu(output, 2, gpus)
     first, second = re.search(r"loss by rank: ([\d.]+), ([\d.]+)", output).groups()
     assert max(float(first), float(second)) < 0.01

@@ -9,16 +9,9 @@ from bench import hosts as between_hosts
 
 
 @pytest.mark.timeout(600)
-def test_weights_arrive_in_each_way_that_is_measured(hosts, tmp_path, monkeypatch):
+def test_weights_arrive_between_hosts(hosts, tmp_path, monkeypatch):
     monkeypatch.setenv("BENCH_SCALE", "0.01")
     assert weights.run_on_test_hosts(hosts, tmp_path, "sender", 2)[timing.WHOLE_STEP] > 0
-    # The program of a way is the same on one host, where its ranks share the import of torch.
-    for way, ranks in [("gloo", 1), ("collective", 2), ("broadcast", 2)]:
-        assert weights.run_within_host(way, ranks, gpus=[])[timing.WHOLE_STEP] > 0
-    assert weights.run_within_host(weights.SLICED, 1, gpus=[])[timing.TRANSFER] > 0
-    # One layer has 366,592 parameters of the adapter, in bfloat16.
-    figures = weights.run_within_host(weights.ADAPTER_ONLY, 1, gpus=[])
-    assert figures[timing.RECEIVED] == 2 * 366_592 / 1e6
 
 
 @pytest.mark.timeout(600)

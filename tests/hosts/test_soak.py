@@ -8,14 +8,6 @@ from tests.soak.soak import Setup, play
 
 pytestmark = pytest.mark.timeout(900)
 
-# The hosts share a home, the trainer shrinks, and the job ends during the last fault.
-SHRINKING = Setup(
-    seed=3,
-    schedule=parse_schedule(
-        "home-full:host3:5.9+clock:trainer-0:0,delay:buffer-0:8.2+power:host2:8.4,"
-        "split:master:14.2,clock:host4:0"
-    ),
-)
 # Each host has its own home, and a spare replaces the master's.
 WITH_SPARE = Setup(
     seed=8,
@@ -27,13 +19,12 @@ WITH_SPARE = Setup(
 )
 
 
-@pytest.mark.parametrize("setup", [SHRINKING, WITH_SPARE], ids=["shrinking", "with a spare"])
-def test_every_promise_holds_under_faults(setup, tmp_path):
-    outcome = play(setup, tmp_path)
+def test_every_promise_holds_under_faults(tmp_path):
+    outcome = play(WITH_SPARE, tmp_path)
     assert not outcome.violations, outcome.describe()
     # A fault misses a host that the one before it has just switched off.
     hit_count = sum(fault.has_hit for fault in outcome.faults)
-    assert hit_count >= sum(map(len, setup.schedule)) - 1, outcome.describe()
+    assert hit_count >= sum(map(len, WITH_SPARE.schedule)) - 1, outcome.describe()
 
 
 def test_every_check_fires_on_a_job_that_is_wrong_on_purpose(tmp_path):

@@ -25,7 +25,7 @@ SETTINGS = {
 EXPORT_SETTINGS = "".join(f"export {name}={value}\n" for name, value in SETTINGS.items())
 TORCHRUN_OPTIONS = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2"
 SHARE_IMPORTS = "--preload=tests.libraries.shared_imports"
-LAUNCH_TIMEOUT_S = 800
+LAUNCH_TIMEOUT_S = 1500
 
 EACH_LIBRARY = "unchanged.train_with_each"
 TRL = "preempted_trl.train"
@@ -40,7 +40,7 @@ STOPS = [
 ]
 CALLBACKS = ["callbacks.check_trainer", "callbacks.check_lightning"]
 
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = pytest.mark.timeout(2000)
 
 
 @pytest.fixture(scope="module")

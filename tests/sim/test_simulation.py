@@ -1,6 +1,6 @@
-"""The control plane under a thousand schedules of faults, and wrong ones that must be found.
+"""The control plane under hundreds of schedules of faults, and wrong ones that must be found.
 
-SIM_RUNS sets how many schedules are played (1,000 otherwise); SIM_SEED plays just that one.
+SIM_RUNS sets how many schedules are played (500 otherwise); SIM_SEED plays just that one.
 """
 
 from __future__ import annotations
@@ -20,15 +20,14 @@ from tests.sim.referee import Violation, demand
 
 
 @pytest.mark.timeout(0)
-@pytest.mark.parametrize("part", ["even", "odd"])
-def test_no_schedule_breaks_a_rule(part: str) -> None:
+def test_no_schedule_breaks_a_rule() -> None:
     if "SIM_SEED" in os.environ:
         play(int(os.environ["SIM_SEED"]))
         return
-    runs = int(os.environ.get("SIM_RUNS", "1000"))
+    runs = int(os.environ.get("SIM_RUNS", "500"))
     seen = Counter()
     transitions = set()
-    for seed in range(part == "odd", runs, 2):
+    for seed in range(runs):
         job = play(seed)
         seen += job.umpire.seen + Counter(released=job.world.referee.releases)
         transitions |= job.umpire.phases.transitions

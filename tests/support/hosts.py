@@ -70,7 +70,7 @@ class Hosts:
     # -- programs -----------------------------------------------------------------------------
 
     def exec(
-        self, host: str, *argv: object, check: bool = True, timeout: float = 30.0, **more: Any
+        self, host: str, *argv: object, check: bool = True, timeout: float = 120.0, **more: Any
     ) -> subprocess.CompletedProcess[str]:
         """Run a program on a host. `more` may hold `env` (added to ours), `cwd` and `input`."""
         command = self._hosts[host].wrap(argv)

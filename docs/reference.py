@@ -12,6 +12,7 @@ import ast
 import dataclasses
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -28,6 +29,7 @@ MEMBER_LIST = re.compile(r"(?m)^(runtime\.[\w.]+): (.*)$")
 
 MAX_SUMMARY_LENGTH = 100  # Of a longer first paragraph, only the first sentence is taken.
 MAX_SIGNATURE_LENGTH = 88
+MIN_SHARING_COMMANDS = 3  # An argument that so many commands take is described only once.
 SECTION = re.compile(r"(?m)^(Args|Raises):\n((?: {4}.*\n?)+)")
 SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 
@@ -104,7 +106,8 @@ def format_entry(path: str, member_names: list[str]) -> Iterator[str]:
     # Link to a base class that has its own entry, so that each member is printed only once.
     for base in definition.find_bases():
         if base.node in collect_classes_with_members():
-            yield f"It inherits the methods and attributes of {collect_entry_links()[base.node]}."
+            base_link = collect_entry_links()[base.node]
+            yield f"`{name}` inherits the methods and attributes of {base_link}."
     yield source_link
     yield from format_members(path, [name for name in member_names if name != "__init__"])
 
@@ -294,15 +297,31 @@ def format_commands() -> Iterator[str]:
     """Yield the help of all commands. argparse's own layout depends on the version of Python."""
     yield "## peer-runtime launch"
     yield f"```text\n{format_full_help('peer-runtime launch', 90)}```"
-    for command, parser in walk_commands("peer-runtime", cli._build_parser()):
+    parsers = dict(walk_commands("peer-runtime", cli._build_parser()))
+    row_counts = Counter(row for parser in parsers.values() for row in list_rows(parser))
+    shared_rows = [row for row, count in row_counts.items() if count >= MIN_SHARING_COMMANDS]
+    yield "## Shared arguments"
+    yield format_arguments(shared_rows)
+    for command, parser in parsers.items():
         if not parser.description:
             continue  # `launch` has a parser of its own, and `ckpt` only has subcommands.
         yield f"## {command}"
         description = f"{parser.description.removesuffix('.')}. {parser.epilog or ''}".strip()
         yield description[0].upper() + description[1:]
-        rows = [format_option(action) for action in parser._actions if is_listed(action)]
-        if rows:
-            yield "\n".join(["| argument | meaning |", "| --- | --- |", *rows])
+        rows = list_rows(parser)
+        if shared := [usage for usage, meaning in rows if (usage, meaning) in shared_rows]:
+            yield f"[Shared arguments](#shared-arguments): {', '.join(shared)}."
+        if own_rows := [row for row in rows if row not in shared_rows]:
+            yield format_arguments(own_rows)
+
+
+def format_arguments(rows: list[tuple[str, str]]) -> str:
+    lines = [f"| {usage} | {meaning} |" for usage, meaning in rows]
+    return "\n".join(["| argument | meaning |", "| --- | --- |", *lines])
+
+
+def list_rows(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
+    return [describe_option(action) for action in parser._actions if is_listed(action)]
 
 
 def walk_commands(
@@ -319,7 +338,8 @@ def is_listed(action: argparse.Action) -> bool:
     return action.dest != "help" and action.help != argparse.SUPPRESS
 
 
-def format_option(action: argparse.Action) -> str:
+def describe_option(action: argparse.Action) -> tuple[str, str]:
+    """Return an argument's usage and meaning, as cells of a table."""
     value = action.metavar or "|".join(action.choices or [action.dest.upper()])
     usage = ", ".join(action.option_strings)
     if action.nargs != 0:
@@ -327,7 +347,7 @@ def format_option(action: argparse.Action) -> str:
     # A bar would end the table's cell, even in backticks.
     usage = f"`{usage}`".replace("|", "` or `")
     meaning = (action.help or "").replace("%%", "%").replace("*", r"\*")
-    return f"| {usage} | {meaning} |"
+    return usage, meaning
 
 
 if __name__ == "__main__":

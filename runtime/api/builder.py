@@ -169,7 +169,7 @@ class JobBuilder:
     def train(self, entrypoint: Runnable) -> Self:
         """Make this an elastic role, whose ranks run `entrypoint` and restart together.
 
-        They get torchrun's variables and a process group.
+        The ranks get torchrun's variables and a process group.
         """
         return self._find_role_without_entry()._set_role_options(kind="elastic", entry=entrypoint)
 
@@ -182,7 +182,7 @@ class JobBuilder:
     def workload(self, role: str, entrypoint: Runnable) -> Self:
         """Add a simple role, as `role(role).run(entrypoint)` does.
 
-        `workload("pkg.mod", "Reward")` also works. It adds the role "reward" with that class.
+        `workload("pkg.mod", "Reward")` also works, and adds the role "reward" with that class.
         """
         if isinstance(entrypoint, str) and entrypoint.isidentifier():
             return self._add_simple_role(entrypoint.lower(), role, entrypoint)
@@ -235,7 +235,7 @@ class JobBuilder:
         return self._set_role_options(nproc_per_node=num)
 
     def env(self, env: Mapping[str, str] | None = None) -> Self:
-        """Add environment variables for this role. They override `global_env`."""
+        """Add environment variables for this role, which override `global_env`."""
         return self._set_role_options(env=env or {})
 
     def resource(self, amounts: Mapping[str, Any] | None = None, /, **more: Any) -> Self:

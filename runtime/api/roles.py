@@ -59,18 +59,18 @@ def add_roles(
 ) -> RoleGroup:
     """Add roles to the running job, and return their workers.
 
-    Either all the roles start, or none. If they do not fit, raise `ResourceInsufficientError` or,
-    with `wait`, wait for free resources, and raise `Timeout` after `timeout` seconds. A name that
-    is taken raises `MisuseError`. With `exist_ok`, the existing role is kept instead.
+    Either all the roles start, or none. If the roles do not fit, raise `ResourceInsufficientError`
+    or, with `wait`, wait for free resources, and raise `Timeout` after `timeout` seconds. A name
+    that is taken raises `MisuseError`. With `exist_ok`, the existing role is kept.
 
     The roles outlive the caller, and hold their devices until they are removed, even after they
     have returned. Only roles added together can be collocated. By default, the workers get the
-    job's config and Python. They inherit the caller's current working directory, `sys.path` and
-    changes to `os.environ`, except for rank and device variables.
+    job's config and Python. Added workers inherit the caller's current working directory,
+    `sys.path` and changes to `os.environ`, except for rank and device variables.
 
-    The job waits for an added role, and fails if that role fails. The exceptions are a
-    `not_driver()` role, a class without `run()`, and an entry that cannot be imported. If such a
-    role fails, `barrier(role="*")` raises until you remove the role.
+    The job waits for an added role, and fails if that role fails, except for a `not_driver()` role,
+    a class without `run()`, and an entry that cannot be imported. If an added role fails without
+    ending the job, `barrier(role="*")` raises until you remove the role.
 
     Jobs of torchrun, srun and mpirun cannot add roles.
     """
@@ -100,10 +100,10 @@ def remove_role(
 ) -> None:
     """Stop a role's workers, and free its devices and its name.
 
-    The workers get `--shutdown-timeout` to exit, or are killed at once with `kill`. The call waits
-    for that, unless `wait` is False or the caller belongs to the role. Later calls to the workers
-    raise `PeerLostError` with this `cause`. An unknown role raises `MisuseError`, but a temporary
-    role that has ended does not.
+    The workers get `--shutdown-timeout` to exit, or are killed at once with `kill`. `remove_role`
+    waits for their exit, unless `wait` is False or the caller belongs to the role. Later calls to
+    the workers raise `PeerLostError` with this `cause`. An unknown role raises `MisuseError`, but a
+    temporary role that has ended does not.
     """
     request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited):

@@ -80,17 +80,17 @@ def add_temporary_role(
 ) -> TemporaryRole:
     """Add a simple role that starts once resources are free.
 
-    This returns at once, and calls to the workers wait until they run. The role's name gets a
-    unique number, as in "judge.7". The role is removed when its workers have ended for good or, if
-    it is `owned`, when this process ends. The job never waits for the role, and never fails with
-    it.
+    `add_temporary_role` returns at once, and calls to the workers wait until they run. The role's
+    name gets a unique number, as in "judge.7". The role is removed when its workers have ended for
+    good or, if it is `owned`, when this process ends. The job never waits for the role, and never
+    fails with it.
 
-    - `alias` is the name for `find_role`, within `namespace`. If it is taken, raise
+    - `alias` is the name for `find_role`, within `namespace`. If the alias is taken, raise
       `NameTakenError` or, with `exist_ok`, return the existing role. `note` is stored with the
       role.
     - `needs` are each worker's resources, such as `{"accelerator": 0.5, "licence": 1}`.
     - `reservation` is the key of a reservation to run in, and `bundle` a bundle's index there.
-    - `host` pins the role to a host. With `soft_host`, another is used if that host is full.
+    - `host` pins the role to a host. With `soft_host`, another host is used if `host` is full.
     - `always_restart` applies the restart policy to exit code 0 too.
     - `deferred` keeps the role pending until `admit_role` is called.
 
@@ -153,8 +153,8 @@ def list_roles() -> list[TemporaryRole]:
 def kill_workers(name: str) -> None:
     """Kill a temporary role's workers.
 
-    This waits for their death, which counts as a failure, so they restart if the role's policy
-    allows it.
+    The call waits for the workers' death, which counts as a failure, so they restart if the role's
+    policy allows it.
     """
     run_with_client(partial(_kill_workers, name), "asyncio.to_thread")
 

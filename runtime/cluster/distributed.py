@@ -23,7 +23,7 @@ _group_setup = GroupSetup(GroupSettings(), workers=[], shares_gpus=False)
 def init_process_group() -> None:
     """Create the worker group's process group, unless it exists.
 
-    Call this in a worker's constructor that needs the process group.
+    Call `init_process_group` in a worker's constructor that needs the process group.
     """
     import torch.distributed as dist
 
@@ -42,7 +42,7 @@ def init_process_group() -> None:
 def ddp(model: Any, **options: Any) -> Any:
     """Wrap `model` in `DistributedDataParallel`.
 
-    This creates the process group if needed, and adds the worker group's gradient compression.
+    `ddp` creates the process group if needed, and adds the worker group's gradient compression.
     PowerSGD has rank 4, and leaves the first 1,000 steps uncompressed.
     """
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook

@@ -25,9 +25,9 @@ _ANSWER_TIMEOUT_AFTER_DEATH_S = 0.5
 class MultiWorkerFuture(list[Future[Any]]):
     """The futures of one call to several workers.
 
-    This is a list with one future per result. `result()` or `await` gives all results, or raises
-    one `WorkerFailureError`. `called_workers` lists the called ranks, and `return_from_workers`
-    those whose results are returned.
+    The object is a list with one future per result. `result()` or `await` gives all results, or
+    raises one `WorkerFailureError`. `called_workers` lists the called ranks, and
+    `return_from_workers` those whose results are returned.
     """
 
     def __init__(

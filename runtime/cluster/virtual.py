@@ -45,7 +45,7 @@ class VirtualCluster:
       visible GPUs.
     - `wait` waits for free resources if the cluster does not fit, for up to `timeout` seconds.
     - `enable_colocation` lets several groups share the bundles.
-    - `communication_backend` gives each group a process group after its constructor has run. That
+    - `communication_backend` gives each group a process group after its constructor has run, which
       is too late for a model that the constructor shards.
     - `monitor_memory` shows the workers' memory in `peer-runtime status`.
     - `port_range` is (low, high) for `MASTER_PORT`, with high excluded.
@@ -98,7 +98,7 @@ class VirtualCluster:
         return sum(self._bundle_counts)
 
     def node_count(self) -> int:
-        """Return the number of nodes that have bundles. Node indices count only these."""
+        """Return the number of nodes that have bundles, which are the only ones with an index."""
         return len(self._list_node_sizes())
 
     def get_placement_groups(self) -> list[PlacementGroup]:
@@ -111,8 +111,7 @@ class VirtualCluster:
     def get_master_address_and_port(self, node: int = 0) -> tuple[str, int]:
         """Return a node's address, and a new free port on that node.
 
-        The last 256 such ports of a host stay reserved, so listen with `SO_REUSEADDR`, as torch
-        does.
+        A host's last 256 returned ports stay reserved, so listen with `SO_REUSEADDR` like torch.
         """
         return self._ensure_reserved().reserve_port(node)
 

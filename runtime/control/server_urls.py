@@ -20,7 +20,7 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
 
     A restarted server gets a new URL only if its host was lost, or another process has taken its
     port. Roles whose `entry` or `env` uses `$RUNTIME_URL_<ROLE>` then restart. Other clients must
-    call this function again.
+    call `server_url` again.
     """
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(ask_sync(query, timeout, async_name="server_url_async"))

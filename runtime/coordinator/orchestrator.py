@@ -33,8 +33,8 @@ class TrainingOrchestrator:
 
     Omitted arguments come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`, and the
     rank otherwise from torch's process group. Without a URL, the client uses this process's job, or
-    else `[coordinator] address`. It connects at the first call, and raises `PeerLostError` if the
-    coordinator is silent for the heartbeat timeout.
+    else `[coordinator] address`. The client connects at the first call, and raises `PeerLostError`
+    if the coordinator is silent for the heartbeat timeout.
 
     For dtruntime's `RegisterDataset` and `GetDataShard`, use `DatasetRegistry.register` and
     `get_assignment`.
@@ -81,7 +81,7 @@ class TrainingOrchestrator:
     ) -> str:
         """Take this worker's rank, or a free one, and return the worker's id.
 
-        This replaces a process with the same id. The arguments are only recorded.
+        Registering replaces a process with the same id. The arguments are only recorded.
         """
         link = self._link
         if isinstance(link, CoordinatorLink):

@@ -140,9 +140,9 @@ class BaseRuntimeContext:
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Start a call as `call_service` does, and return a `concurrent.futures.Future`.
 
-        `wait_for_calls()` waits for all such calls and their callbacks. This method blocks while
-        the replica has 64 calls in flight. `on_error` applies to errors that are unread when the
-        operator ends.
+        `wait_for_calls()` waits for all async service calls and their callbacks.
+        `call_service_async` blocks while the replica has 64 calls in flight. `on_error` applies to
+        errors that are unread when the operator ends.
 
         A replica's calls reach a service in order, except with an interceptor, a custom service
         manager, or synchronous calls from a callback. Time in the queue does not count towards
@@ -197,8 +197,8 @@ class ServiceContext(BaseRuntimeContext):
 class TaskContext(BaseRuntimeContext):
     """An operator's `self.ctx`.
 
-    It has `name`, `parallel_index`, `parallelism`, `restart_count`, `logger`, and the `key` of the
-    current item.
+    The context has `name`, `parallel_index`, `parallelism`, `restart_count`, `logger`, and the
+    `key` of the current item.
     """
 
     def __init__(self, wiring: Wiring, parallel_index: int = 0, restart_count: int = 0) -> None:
@@ -213,7 +213,7 @@ class TaskContext(BaseRuntimeContext):
         return key
 
     def send_packet(self, packet: Packet) -> None:
-        """Send an item downstream, in addition to what `execute` returns. `close` may do so too.
+        """Send an item downstream, besides what `execute` returns. `close` may send too.
 
         A packet without a key gets the key of the current item.
         """

@@ -24,7 +24,7 @@ class LocalEnvironment:
     """A pipeline whose replicas are threads of this process.
 
     Items are copied even between threads. To customize the engine, set `task_factory`,
-    `connection_class`, `queue_class` or `service_manager_class`. Their base classes are
+    `connection_class`, `queue_class` or `service_manager_class` to a subclass of
     `TaskFactory`, `Connection`, `QueueDescriptor` and `ServiceManager`.
     """
 
@@ -47,9 +47,9 @@ class LocalEnvironment:
     def from_source(self, source: Any, /, *args: Any, **kwargs: Any) -> Stream:
         """Add a source whose `execute()` yields all items, or returns the next one.
 
-        The source returns None if no item is ready. To end, it raises `StopIteration` or returns
-        `StopSignal`. `from_batch` takes the same arguments, but ends at the first None. Each
-        replica runs the whole source, so divide the work by `ctx.parallel_index`.
+        The source returns None if no item is ready. To end, the source raises `StopIteration` or
+        returns `StopSignal`. `from_batch` takes the arguments of `from_source`, but ends at the
+        first None. Each replica runs the whole source, so divide the work by `ctx.parallel_index`.
         """
         return self.graph.add("source", source, args, kwargs)
 
@@ -70,12 +70,13 @@ class LocalEnvironment:
     ) -> NodeHandle:
         """Add one object, `service(*args, **kwargs)`, that all operators and services can call.
 
-        The service runs `concurrency` calls at a time. Its `open` runs before the first operator,
-        and its `close` after the last. SAGE's `setup`, `start` and `cleanup` are not called.
+        The service runs `concurrency` calls at a time. A service's `open` runs before the first
+        operator, and its `close` after the last. SAGE's `setup`, `start` and `cleanup` are not
+        called.
 
-        Sync methods may run on any thread, so put `torch.no_grad()` inside them. They keep running
-        after a timeout, beside the next call. `signal.alarm` works only in an `Environment`, in a
-        sync method with `concurrency=1`.
+        Sync methods may run on any thread, so put `torch.no_grad()` inside them. A sync method
+        keeps running after a timeout, beside the next call. `signal.alarm` works only in an
+        `Environment`, in a sync method with `concurrency=1`.
         """
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(
@@ -100,7 +101,7 @@ class LocalEnvironment:
     def submit(self, blocking: bool = True) -> Any:
         """Run the pipeline, and return its `Result` or raise `DataflowError`.
 
-        With `blocking=False`, return the `Dispatcher` at once. An endless source needs that.
+        With `blocking=False`, return the `Dispatcher` at once, as an endless source needs.
         """
         if self._dispatcher is not None:
             self._check_can_run_again(self._dispatcher)
@@ -135,7 +136,7 @@ class Environment(LocalEnvironment):
 
     If the program has no job, `runtime.start` starts one with `hosts` and `launch_options`.
 
-    A custom `queue_class` must work across processes. To survive a replica's death, it needs
+    A custom `queue_class` must work across processes. To survive a replica's death, the queue needs
     `redelivers = True` and a `lease` that redelivers unfinished items.
     """
 

@@ -43,7 +43,7 @@ class Packet(NamedTuple):
 class StopSignal(NamedTuple):
     """Marks the end of a stream. A source may return an instance or the class.
 
-    Between operators, it says that the replica `name` has finished sending to that input.
+    Between operators, a `StopSignal` says that the replica `name` has finished sending to an input.
     """
 
     name: str = ""

@@ -30,8 +30,8 @@ from runtime.errors import LeaseLost, MisuseError
 class Shard(NamedTuple):
     """A shard, or a slice of one, as in `ShardAssignment`.
 
-    In ordered mode, `position` is the step, counted from 0 in each epoch. In dynamic mode, it is
-    the shard's index in the epoch's order.
+    In ordered mode, `position` is the step, counted from 0 in each epoch. In dynamic mode,
+    `position` is the shard's index in the epoch's order.
     """
 
     shard_id: int

@@ -174,7 +174,7 @@ class ShardManager:
         self._changes: WeightChanges = tuple((worker, 1) for worker in workers)
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
-        """Add a worker. It takes its share from the others, and nothing else moves."""
+        """Add a worker, which takes its share from the others. Nothing else moves."""
         self._changes += ((worker_id, check_weight(weight)),)
 
     def remove_worker(self, worker_id: str) -> None:

@@ -88,7 +88,8 @@ class MegatronOptimizerState(_InPlaceEntry):
 
     The checkpoint has the master weights, the moments, the loss scale, and the
     `OptimizerParamScheduler` if you pass one. The distributed optimizer's own `state_dict()` lacks
-    the first two. The parallel layout and the sizes of the buckets must stay the same.
+    the master weights and the moments. The parallel layout and the sizes of the buckets must stay
+    the same.
     """
 
     def __init__(self, optimizer: Any, scheduler: Any = None) -> None:

@@ -58,7 +58,7 @@ class StorageBackend:
     async def write_if_absent(self, name: str, data: bytes) -> bool:
         """Write a file atomically unless it exists, and return whether it was written.
 
-        On S3 this needs a server that supports `If-None-Match`.
+        On S3 the method needs a server that supports `If-None-Match`.
         """
         write = partial(_write_file, data=_view_as_bytes(data), replace=False)
         return await self._run_on_file(name, write)

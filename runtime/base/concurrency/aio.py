@@ -72,7 +72,7 @@ class Service:
     async def close(self) -> None:
         """End the service gracefully, and then cancel the tasks that are left.
 
-        This takes a bounded time and never raises a task's error. A second caller waits for the
+        Closing takes a bounded time and never raises a task's error. A second caller waits for the
         first.
         """
         if self._closing:

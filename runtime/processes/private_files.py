@@ -16,13 +16,14 @@ def check_private(
 ) -> None:
     """Raise `ConfigError` unless `path` has the right type, is ours, and is closed to others."""
     if not has_right_type(info.st_mode):
-        raise ConfigError(f"{path} is not believed: it is no regular file or folder")
+        raise ConfigError(f"{path} is refused as unsafe: it is not a regular file or folder")
     if info.st_uid != os.getuid():
-        raise ConfigError(f"{path} is not believed: it belongs to user {info.st_uid}")
+        raise ConfigError(f"{path} is refused as unsafe: it belongs to user {info.st_uid}, not you")
     if info.st_mode & 0o077:
         mode = stat.S_IMODE(info.st_mode)
         raise ConfigError(
-            f"{path} is not believed: its mode is {mode:04o}, others may have read or written it"
+            f"{path} is refused as unsafe: its mode is {mode:04o}, so other users may have read or "
+            "written it"
         )
 
 

@@ -111,7 +111,7 @@ def _describe_loop(loop: RolloutMetrics) -> str:
         calls += f", the oldest for {format_duration(loop.oldest_s)} (position {loop.oldest:.0f})"
     ages = f"mean staleness {loop.age_mean:.1f}, highest {loop.age_max:.0f}"
     counts = (
-        f"{loop.repeated:.0f} repeated, {loop.filtered:.0f} filtered, {loop.skipped:.0f} skipped"
+        f"{loop.repeated:.0f} retried, {loop.filtered:.0f} filtered, {loop.skipped:.0f} skipped"
     )
     if loop.put_off:
         counts += f", {loop.put_off:.0f} deferred"

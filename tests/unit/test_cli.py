@@ -205,7 +205,7 @@ def test_files_that_are_not_believed_are_named_and_the_rest_is_listed(
     out, err = capsys.readouterr()
     assert "good" in out
     assert "bad" not in out
-    assert "is not believed: its mode is 0644" in err
+    assert "is refused as unsafe: its mode is 0644" in err
     assert main(["stop", "bad"]) == 1
 
 

@@ -76,9 +76,9 @@ def test_loops_over_rollouts_get_lines_of_their_own_and_leave_the_users_metrics_
     )
     assert list_highlights(status)["rollouts"] == [
         "trainer-0: play(): 24 in flight, the oldest for 1 min 15 s (position 17); "
-        "mean staleness 1.5, highest 2; 3 repeated, 10 filtered, 1 skipped, 4 deferred",
+        "mean staleness 1.5, highest 2; 3 retried, 10 filtered, 1 skipped, 4 deferred",
         "trainer-0: evaluate(): 0 in flight; "
-        "mean staleness 0.0, highest 0; 0 repeated, 0 filtered, 0 skipped",
+        "mean staleness 0.0, highest 0; 0 retried, 0 filtered, 0 skipped",
     ]
     screen = screens.format_status(status, 0.0)
     assert "rollouts/reward=0.5" in screen

@@ -88,7 +88,7 @@ def test_a_file_that_others_can_read_or_write_is_refused(home: Path, mode: int) 
     with pytest.raises(ConfigError, match=f"mode is {mode:04o}"):
         jobs.read("j1")
     assert jobs.list_known()[0] == []
-    with pytest.raises(MisuseError, match="not believed"):
+    with pytest.raises(MisuseError, match="refused as unsafe"):
         jobs.find_matching(None)
 
 
@@ -106,7 +106,7 @@ def test_a_link_is_not_followed(home: Path, tmp_path: Path) -> None:
     (home / "j1").symlink_to(tmp_path / "j1")
     (home / "j2").mkdir(mode=0o700)
     (home / "j2" / "endpoint.json").symlink_to(tmp_path / "j2" / "endpoint.json")
-    with pytest.raises(ConfigError, match="j1 is not believed: it is no regular file or folder"):
+    with pytest.raises(ConfigError, match="j1 is refused as unsafe: it is not a regular file"):
         jobs.read("j1")
     with pytest.raises(ConfigError, match="Too many levels of symbolic links"):
         jobs.read("j2")

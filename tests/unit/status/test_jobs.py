@@ -116,7 +116,7 @@ def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(home: Path) -> None:
     jobs.register(endpoint())
     (home / "j1" / "endpoint.json").unlink()
     os.mkfifo(home / "j1" / "endpoint.json", 0o600)
-    with pytest.raises(ConfigError, match="it is no regular file"):
+    with pytest.raises(ConfigError, match="it is not a regular file"):
         jobs.read("j1")
 
 

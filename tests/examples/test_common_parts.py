@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 from rich.console import Console
 
@@ -13,9 +15,10 @@ from examples.common import report
 def _line(**console: bool) -> str:
     out = io.StringIO()
     progress = report.Progress(first_step=0, steps=100, units_per_step=1000, unit="tokens")
-    progress.start_time -= 20.0
+    progress.start_time = 0.0
     progress.console = Console(file=out, width=110, highlight=False, **console)  # type: ignore[arg-type]
-    progress.show(10, "loss 3.142")
+    with patch.object(report, "time", SimpleNamespace(monotonic=lambda: 20.0)):
+        progress.show(10, "loss 3.142")
     return out.getvalue()
 
 

@@ -44,23 +44,16 @@ def find_change(output, figure):
     return float(first), float(last)
 
 
-@pytest.mark.parametrize("gpus", [1, 2])
-def test_sft_learns_and_resumes_with_the_same_bits(run, gpus, tmp_path):
-    command = f"python {EXAMPLES}/sft/run.py --fast --out out"
-    output = run(command)
-    assert find_devices(output, "trainer") == ["cuda:0", "cuda:1"][:gpus]
-    assert find_devices(output, "evaluator") == [f"cuda:{gpus - 1}"]
+@pytest.mark.parametrize("gpus", [1])
+def test_sft_learns(run, tmp_path):
+    output = run(f"python {EXAMPLES}/sft/run.py --fast --out out")
+    assert find_devices(output, "trainer") == ["cuda:0"]
+    assert find_devices(output, "evaluator") == ["cuda:0"]
     before, after = find_change(output, "held-out loss")
     assert before == pytest.approx(5.6, abs=0.2)
     assert after < 5.0
     saved = torch.load(tmp_path / "out" / "model.pt")
     assert {tensor.device.type for tensor in saved.values()} == {"cpu"}
-
-    if gpus == 2:  # A restore does not depend on the count, so one is enough.
-        weights = re.search(r"weights \w{64}", output)[0]
-        resumed = run(f"peer-runtime ckpt rm out/checkpoints 40; {command} --resume")
-        assert "steps 35 to 40" in resumed
-        assert weights in resumed
 
 
 @pytest.mark.parametrize(

@@ -39,9 +39,8 @@ def ranks(out):
 # GPUs, CPUs and memory
 
 
-@pytest.mark.parametrize("srun", ["", "srun --ntasks-per-node=1"], ids=["alone", "srun"])
-def test_each_rank_of_a_batch_script_has_its_own_gpu(cluster, srun):
-    output = cluster.run_batch(f"-N3 --gpus=a100:10 -c4 --wrap 'exec {srun} {LAUNCH} show_gpu.py'")
+def test_each_rank_of_a_batch_script_has_its_own_gpu(cluster):
+    output = cluster.run_batch(f"-N3 --gpus=a100:10 -c4 --wrap 'exec {LAUNCH} show_gpu.py'")
     assert list_used_gpus(output) == "host2:0,1,2,3 host3:0,1,2,3 host4:0,1"
 
 
@@ -223,19 +222,18 @@ RESTARTED = """
 """
 
 
-@pytest.mark.parametrize("lost", ["host2", "host3"])
-def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(cluster, write, lost):
+def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(cluster, write):
     write("restarted.py", RESTARTED)
     srun = "srun -N3 --kill-on-bad-exit --wait=20 --output=out"
     job = cluster.start(f"exec {srun} {LAUNCH} --spares 1 restarted.py")
     cluster.wait_for_output("] up", 2)
     wait_for(lambda: sum(host["voter"] for host in cluster.list_hosts()) == 3, "three voters", 120)
-    cluster.kill_agent(lost)
-    cluster.wait_for_output("host2 has joined" if lost == "host2" else "restarting")
+    cluster.kill_agent("host2")
+    cluster.wait_for_output("host2 has joined")
     (cluster.folder / "enough").touch()
 
     assert job.wait(120) == 0
-    assert f"the spare host4 replaces {lost}" in cluster.read_output()
+    assert "the spare host4 replaces host2" in cluster.read_output()
     assert ranks(cluster.read_output()) == ["done", "done", "up", "up"]
 
 

@@ -90,6 +90,8 @@ ENDINGS = {
     "with-block": (0, "child"),
     "with-block-error": (1, "engine"),
 }
+# Each of these resembles another ending, so one of the two has the durable write.
+ONLY_IN_MEMORY = ("sighup-twice", "engine-crash", "time-limit", "with-block-error")
 
 
 def list_cases_that_keep_the_step():
@@ -99,7 +101,9 @@ def list_cases_that_keep_the_step():
         # A slow death and a slow write share a job, which saves a third of the CPU time. The write
         # takes its full time after the death, so that neither delay hides the other.
         in_memory = durable._replace(save="in-memory", dies_slowly=dies_slowly)
-        cases += [in_memory, durable]
+        cases.append(in_memory)
+        if ending not in ONLY_IN_MEMORY:
+            cases.append(durable)
 
     # The second node's writer outlasts the master, which leaves soon after the commit.
     per_node = Case("finish", "in-memory", "late", "writer", drain_timeout_s=PATIENCE_S)

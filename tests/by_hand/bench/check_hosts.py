@@ -7,6 +7,8 @@ import pytest
 from bench import batches, hosts_work, timing, weights
 from bench import hosts as between_hosts
 
+pytestmark = pytest.mark.timeout(240)
+
 
 @pytest.mark.timeout(600)
 def test_weights_arrive_between_hosts(hosts, tmp_path, monkeypatch):

@@ -25,6 +25,8 @@ from bench import (
     watching,
 )
 
+pytestmark = pytest.mark.timeout(240)
+
 
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
     with pytest.raises(RuntimeError, match=r"exit 2: .*no module of that name"):

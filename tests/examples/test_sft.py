@@ -123,6 +123,12 @@ def pid_of(job: Job, actor: str, attempt: int = 0) -> int:
     return int((job.cwd / name).read_text())
 
 
+def resume(launch: Launch, cwd: Path) -> Job:
+    job = start(launch, cwd, resume=True)
+    assert job.wait(120) == 0, job.describe()
+    return job
+
+
 def test_the_example_runs_from_its_own_command_and_writes_all_its_results(
     undisturbed: Undisturbed,
 ) -> None:
@@ -152,3 +158,22 @@ def test_a_killed_evaluator_is_asked_again_and_a_killed_trainer_costs_no_bit(
     assert weights(tmp_path / "out") == undisturbed.weights
     assert curve(tmp_path / "out")[-1][0] == STEPS
     job.assert_nothing_left()
+
+
+def test_a_killed_job_goes_on_from_the_newest_checkpoint_with_the_same_bits(
+    tmp_path: Path, launch: Launch, undisturbed: Undisturbed
+) -> None:
+    job = start(launch, tmp_path)
+    at_step(job, 15)
+    os.kill(job.agent().pid, signal.SIGKILL)
+    assert job.wait(60) != 0
+    job.assert_nothing_left()
+    assert not (tmp_path / "out" / "weights.sha256").exists()
+
+    resumed = resume(launch, tmp_path)
+    first = re.search(rf"parameters, steps (\d+) to {STEPS}", resumed.out)
+    assert first is not None
+    assert int(first[1]) >= 5
+    assert weights(tmp_path / "out") == undisturbed.weights
+    steps = [step for step, _ in curve(tmp_path / "out")]
+    assert (steps[0], steps[-1]) == (0, STEPS)

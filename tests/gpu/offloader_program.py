@@ -187,6 +187,20 @@ def check_use_while_offloaded():
         torch.testing.assert_close(train_after(wrap, use), train_after(wrap, None), rtol=0, atol=0)
 
 
+def check_training_without_onload():
+    model, _, offloader = start_training(DistributedDataParallel)
+    compute_loss(model, 1)  # DDP lays out its buckets anew in its second step.
+    offloader.offload()
+    model.cuda()
+    with pytest.raises(runtime.MisuseError, match=r"call its Offloader's onload\(\)"):
+        compute_loss(model, 1)
+    offloader.onload()
+    calls = []
+    model.module[0].weight.register_hook(calls.append)
+    compute_loss(model, 1)
+    assert len(calls) == 1
+
+
 def check_failed_onload():
     model, optimizer, offloader = start_training(lambda model: model)
     model.register_buffer("large", torch.ones(2**24, device="cuda"))
@@ -211,6 +225,7 @@ if __name__ == "__main__":
     check_optimizers()
     check_changes_while_offloaded()
     check_use_while_offloaded()
+    check_training_without_onload()
     check_failed_onload()
     check_save_and_restore(sys.argv[1])
     with pytest.raises(runtime.MisuseError, match="but got Linear, Linear"):

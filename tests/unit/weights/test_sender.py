@@ -11,6 +11,7 @@ from runtime.base import waits, weight_versions
 from runtime.weights.messages import GetOffer, GetSamples, Pin, RenewPin, Unpin
 from runtime.weights.process_groups.side_group import describe_participant
 from runtime.weights.send.source import ask_source, check_weights_name
+from runtime.weights.shards import locate_tensors
 from tests.unit.control.threaded_job import WAIT_S, find_wait, wait_until
 
 
@@ -132,6 +133,19 @@ def test_a_report_names_who_has_the_version_and_who_has_died(job, sender):
     report = delivery.result(WAIT_S)
     assert (report.version, report.received, report.received_bytes) == (4, ("near-0",), 12)
     assert list(report.failed) == ["near-1"]
+
+
+def test_a_failed_merge_leaves_the_previous_version(sender, receiver, monkeypatch):
+    def run_out_of_memory():
+        raise torch.OutOfMemoryError
+
+    sender.publish(1)
+    merged = locate_tensors({"w": torch.ones(3)}, writable=False)
+    merged.formulas = {"w": run_out_of_memory}
+    monkeypatch.setattr(sender, "_locate_tensors", lambda _: merged)
+    with pytest.raises(torch.OutOfMemoryError):
+        sender.publish(2)
+    assert receiver.update(timeout=WAIT_S) == 1
 
 
 def test_a_cancelled_wait_leaves_the_version_published(sender, receiver):

@@ -11,6 +11,7 @@ import pandas
 import pyarrow
 import pyarrow.dataset
 import pyarrow.parquet
+import pytest
 
 import runtime
 from runtime.datasets.map_source import MapSource
@@ -67,11 +68,41 @@ def check(name, rows):
         # Use no threads, since pyarrow 27 can hang on several JSON files if its pool has only one.
         table = pyarrow.dataset.dataset(folder, format="json").to_table(use_threads=False)
         assert (len(table), set(table.column_names)) == (len(rows), set(last_row)), name
+    return dataset
+
+
+def check_exact_floats():
+    floats = [0.5, -1.2345678901234567e-12, 0.1 + 0.2, 123456789.12345679]
+    calls = [{}, {"city": "Oslo"}, {"day": 1}, None]
+    rows = [{"calls": [call], "logprobs": [x, 1.0]} for call, x in zip(calls, floats, strict=True)]
+    dataset = check("floats", rows).sort("input_index")
+    assert list(dataset["logprobs"]) == [[x, 1.0] for x in floats]
+    assert dataset[1]["calls"] == [{"city": "Oslo", "day": None}]
+
+
+def check_edited_dataset():
+    def open_output(texts):
+        datasets.Dataset.from_dict({"text": texts}).save_to_disk("inputs")
+        dataset = datasets.load_from_disk("inputs").with_transform(lambda _: 1 / 0)
+        output = OutputFolder(FolderStore(Path("edited").absolute()), MapSource(dataset, None))
+        output.check_inputs()
+        return output
+
+    texts = list(map(str, range(100)))
+    output = open_output(texts)
+    with pytest.raises(ZeroDivisionError):
+        output.inputs.read(0, range(100))
+    output.commit([FinishedInput(n, output.inputs.take_digest(n), b"") for n in range(100)])
+    open_output([*texts, "appended"])
+    with pytest.raises(runtime.MisuseError, match="input 1 was edited"):
+        open_output(["0", "7", *texts[2:]])
 
 
 for name, values in (COLUMNS | MIXED_COLUMNS).items():
     check(name, [{name: value} for value in values * 2])
 check("late", [{}, {}, {"late": 1}, {}, {"late": 2}])
+check_exact_floats()
+check_edited_dataset()
 
 pyarrow.parquet.write_table(pyarrow.table(PARQUET_COLUMNS), "table.parquet")
 runtime.DatasetRegistry().register("table", "table.parquet", "parquet")

@@ -71,9 +71,7 @@ class Pool:
             source = MapSource(range(count), None)
             parts = output.OutputFolder(FolderStore(folder, UnsyncedFiles()), source)
             engines = RoleGroup("engine")
-            mapper = mapping.Mapper(
-                source, engines, "generate", parts, InlineExecutor(), self.slots
-            )
+            mapper = mapping.Mapper(engines, "generate", parts, InlineExecutor(), self.slots)
             async with asyncio.timeout(2000 * self.call_s):
                 while not mapper.is_done():
                     mapper.advance(may_block=False)

@@ -82,7 +82,7 @@ async def run_writer(job, rank, folder, rng, counts):
         endpoint = await job.start(f"writer-{rank}")
         job.install(endpoint)
         parts = output.OutputFolder(FolderStore(folder, UnsyncedFiles()), source)
-        mapper = mapping.Mapper(source, RoleGroup("engine"), "generate", parts, InlineExecutor(), 6)
+        mapper = mapping.Mapper(RoleGroup("engine"), "generate", parts, InlineExecutor(), 6)
         with suppress(KilledError, MisuseError):
             while not mapper.is_done():
                 mapper.advance(may_block=False)

@@ -33,8 +33,8 @@ class OpenBatch:
     """A batch whose call has not ended."""
 
     future: Future[BatchAnswer]
-    digests: dict[int, int]
-    """By position, the inputs for which the worker has not answered yet."""
+    unanswered: set[int]
+    """The positions of the inputs for which the worker has not answered yet."""
     checked_at: float
 
 
@@ -58,7 +58,7 @@ class Batches:
         if self.size > 1:
             self._last_batch_at = now
             # Do not count a batch that is down to one input, which may run for minutes.
-            unsplit = sum(len(batch.digests) > 1 for batch in self.open.values())
+            unsplit = sum(len(batch.unanswered) > 1 for batch in self.open.values())
             return unsplit < _MAX_OPEN_PER_WORKER * max(workers, 1)
         # Let a batch of one input measure the handler. The time of a call includes its queues.
         if now < self._last_batch_at + self._pause_s or not 0 < call_s < _MAX_PROBED_CALL_S:
@@ -80,7 +80,7 @@ class Batches:
     def split_overdue(self, now: float) -> None:
         """Ask the workers for the inputs that wait behind a slow one, and for the rows so far."""
         for prompt, batch in self.open.items():
-            if len(batch.digests) > 1 and now > batch.checked_at + _OVERDUE_S:
+            if len(batch.unanswered) > 1 and now > batch.checked_at + _OVERDUE_S:
                 batch.checked_at = now
                 self._endpoint.mailbox.run(self._request_split, prompt, batch.future)
 

@@ -14,29 +14,38 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
+import logging
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import NamedTuple
 
 import msgspec
 
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.source import SampleSource
-from runtime.datasets.to_files.checksum import InputCheck, InputChecksum
+from runtime.datasets.to_files.checksum import InputChecksum
 from runtime.datasets.to_files.columns import ColumnTypes
+from runtime.datasets.to_files.inputs import MapInputs
+from runtime.datasets.to_files.record import (
+    FIRST_RECORD,
+    HEAD,
+    RECORD_FOLDER,
+    RECORD_FORMAT,
+    ProgressRecord,
+)
 from runtime.errors import MisuseError, join_names
 from runtime.storage.store import Store, put
 
-_RECORD_FOLDER = ".progress"
-_RECORD_FORMAT = 2
-_FIRST_RECORD = "start"
-"""The name of the record while there is no part."""
+log = logging.getLogger(__name__)
+
 _PART_PATTERN = re.compile(r"part-\d{6,}\.jsonl")
-_HEAD = "part-0.jsonl"
+_EXACT_FLOATS_FILE = "_exact-floats.jsonl"
+"""An empty file, which `datasets` reads first. pyarrow and the registry skip such a name."""
 _MAX_HEAD_BYTES = 10 << 20
 """`datasets` looks no further for the columns' types."""
+_INPUTS_PER_TYPE_CHECK = 128
 
 _decode_rows = msgspec.json.Decoder().decode_lines
 
@@ -49,19 +58,7 @@ class FinishedInput(NamedTuple):
     lines: bytes
 
 
-class _ProgressRecord(msgspec.Struct):
-    """The progress of a map, as it is stored. The fields with defaults are new in format 2."""
-
-    format: int
-    position: int
-    owed: list[int]
-    checksum: tuple[int, int]
-    fingerprint: str | None = None
-    head: str | None = None
-    """The name of the head's copy, or "" before the first row. A folder of format 1 gets none."""
-
-
-_EMPTY_RECORD = _ProgressRecord(_RECORD_FORMAT, 0, [], InputChecksum(), head="")
+_EMPTY_RECORD = ProgressRecord(RECORD_FORMAT, 0, [], InputChecksum(), head="")
 
 
 class OutputFolder:
@@ -70,33 +67,28 @@ class OutputFolder:
     def __init__(self, store: Store, source: SampleSource) -> None:
         """Open or create the folder. Raise `MisuseError` if it is foreign or damaged."""
         self._store = store
-        self._records = store.open_subfolder(_RECORD_FOLDER)
-        self.inputs = InputCheck(source)
+        self._records = store.open_subfolder(RECORD_FOLDER)
         self._part_count, self._record_name, self._record = self._read_newest_record()
+        self.inputs = MapInputs(source, self._record)
+        self._checksum = InputChecksum(*self._record.checksum)
         self.ledger = PromptLedger(self._record.position, self._record.owed)
         self._head = self._records.read(self._record.head) if self._record.head else b""
-        self._types = ColumnTypes(max_fields=math.inf)
+        self._types = ColumnTypes()
         self._add_types(self._head)
+        self._has_warned = False
         for folder in (store, self._records):
             folder.create()
             folder.sweep(lambda _: False)
 
     def check_inputs(self) -> None:
         """Raise `MisuseError` unless the finished inputs are as they were."""
-        if not self.ledger.position:
-            return
-        checksum = InputChecksum(*self._record.checksum)
-        if change := self.inputs.find_change(self.ledger, checksum, self._record.fingerprint):
-            raise MisuseError(
-                f"{self._store.path} has the rows of other inputs: {change} edited, moved or "
-                "removed since. Undo that, or give another folder. New inputs go at the end"
-            )
+        self._checksum = self.inputs.check(self._record, self._store.path)
 
     def commit(self, finished: Sequence[FinishedInput]) -> None:
         """Write the rows as the next part. If that fails, this object must not be used again."""
         self.ledger.record((each.position for each in finished), {})
         digests = ((each.position, each.digest) for each in finished)
-        checksum = InputChecksum(*self._record.checksum).add(digests)
+        self._checksum = self._checksum.add(digests)
         old_head = self._head
         content = self._divert_to_head([each.lines for each in finished])
         head_name = self._record.head
@@ -107,46 +99,87 @@ class OutputFolder:
         # Without rows for a part, replace the last part's record. Readers refuse an empty file.
         if content:
             self._record_name = _name_record(self._part_count, content)
-        fingerprint = self.inputs.compute_fingerprint(self.ledger)
-        place = (self.ledger.position, list(self.ledger.owed))
-        self._record = _ProgressRecord(_RECORD_FORMAT, *place, checksum, fingerprint, head_name)
+        self._record = ProgressRecord(
+            RECORD_FORMAT,
+            self.ledger.position,
+            list(self.ledger.owed),
+            self._checksum,
+            self.inputs.fingerprint,
+            head_name,
+            self.inputs.head_runs,
+        )
         put(self._records, self._record_name, [msgspec.json.encode(self._record)])
         if content:
             self._write_part(content)
             self._part_count += 1
         if content and self._part_count == 1:
             # Empty the first record, so that a map begins anew if its user deletes the parts.
-            put(self._records, _FIRST_RECORD, [msgspec.json.encode(_EMPTY_RECORD)])
+            put(self._records, FIRST_RECORD, [msgspec.json.encode(_EMPTY_RECORD)])
         if self._head != old_head:
             # Create the head if there is none. Without any file, the first record would not count.
             with suppress(FileExistsError):
-                put(self._store, _HEAD, [self._head], replace=False)
+                put(self._store, HEAD, [self._head], replace=False)
             self.publish_head()
 
     def publish_head(self) -> None:
         """Make the visible head equal to the newest record's, which may be another writer's."""
+        self._prevent_rounding()
         # Look again after each write, since another writer may have committed meanwhile.
         while name := self._read_newest_record()[2].head:
             head = self._records.read(name)
             with suppress(FileNotFoundError):
-                if self._store.read(_HEAD) == head:
+                if self._store.read(HEAD) == head:
                     return
-            put(self._store, _HEAD, [head])
+            put(self._store, HEAD, [head])
+
+    def _prevent_rounding(self) -> None:
+        """Keep `datasets` from the type `Json` where it would round a float, or else warn.
+
+        With one column of that type, `datasets` 5 encodes whole rows again, with ten decimals. It
+        gives the type to dicts whose keys differ in the first file, so an empty first file makes it
+        read those dicts as pyarrow does. A column without a type in Arrow always becomes `Json`.
+        """
+        untyped_column = self._types.find_untyped_column()
+        if untyped_column is not None and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "In %s, the column %r mixes types or has dicts with ever new keys, and Arrow has "
+                "no type for such values. pyarrow cannot read that column whole, and `datasets` "
+                "rounds the floats of all columns to ten decimals. Return that column as a JSON "
+                "string, or read the output with pandas",
+                self._store.path,
+                untyped_column,
+            )
+        is_wanted = untyped_column is None and self._types.would_round_floats()
+        exists = _EXACT_FLOATS_FILE in self._store.list_files()
+        if is_wanted and not exists:
+            put(self._store, _EXACT_FLOATS_FILE, [])
+        elif exists and not is_wanted:
+            self._store.remove(_EXACT_FLOATS_FILE)
 
     def _divert_to_head(self, all_lines: list[bytes]) -> bytes:
         """Append the inputs whose rows show a new type to the head. Return the others' rows."""
         others = []
-        for lines in all_lines:
-            has_room = self._record.head is not None and len(self._head) < _MAX_HEAD_BYTES
-            if has_room and self._add_types(lines):
-                self._head += lines
-            else:
-                others.append(lines)
+        for chunk in batched(all_lines, _INPUTS_PER_TYPE_CHECK):
+            joined = b"".join(chunk)
+            if not self._belongs_in_head(joined):
+                others.append(joined)
+                continue
+            for lines in chunk:
+                if self._belongs_in_head(lines):
+                    self._add_types(lines)
+                    self._head += lines
+                else:
+                    others.append(lines)
         return b"".join(others)
 
-    def _add_types(self, lines: bytes) -> bool:
-        """Enter all of these rows, and return whether one has shown a new type."""
-        return sum(map(self._types.add, _decode_rows(lines))) > 0
+    def _belongs_in_head(self, lines: bytes) -> bool:
+        has_room = self._record.head is not None and len(self._head) < _MAX_HEAD_BYTES
+        return has_room and not self._types.has_seen(_decode_rows(lines))
+
+    def _add_types(self, lines: bytes) -> None:
+        for row in _decode_rows(lines):
+            self._types.add(row)
 
     def _write_part(self, content: bytes) -> None:
         name = _name_part(self._part_count)
@@ -160,31 +193,32 @@ class OutputFolder:
                     "is lost or duplicated. Call map_to_files() in one worker of one launch"
                 ) from None
 
-    def _read_newest_record(self) -> tuple[int, str, _ProgressRecord]:
+    def _read_newest_record(self) -> tuple[int, str, ProgressRecord]:
         """Return the number of parts, and the name and the content of the record that counts."""
         path = self._store.path
         names = {name for name in self._store.list_files() if not name.startswith(".")}
+        names.discard(_EXACT_FLOATS_FILE)
         count = self._count_parts(names)
-        name = _FIRST_RECORD
+        name = FIRST_RECORD
         if count:
             name = _name_record(count - 1, self._store.read(_name_part(count - 1)))
         record = _EMPTY_RECORD
         with suppress(FileNotFoundError):
             stored = json.loads(self._records.read(name))
-            if stored["format"] > _RECORD_FORMAT:
+            if stored["format"] > RECORD_FORMAT:
                 raise MisuseError(
                     f"a newer version of peer-runtime has written {path}: resume with that version"
                 )
-            record = msgspec.convert(stored, _ProgressRecord)
+            record = msgspec.convert(stored, ProgressRecord)
         if record is _EMPTY_RECORD and count:
             raise MisuseError(
-                f"{path}/{_RECORD_FOLDER} has no record of {_name_part(count - 1)}, so that file "
+                f"{path}/{RECORD_FOLDER} has no record of {_name_part(count - 1)}, so that file "
                 "was edited, or copied without the records: give another folder"
             )
         if record is _EMPTY_RECORD and names:
             raise MisuseError(f"{path} has other files: give a new or empty folder")
         # Begin anew if rows are recorded and no file is left, since the user has deleted them.
-        was_deleted = record.head and not count and _HEAD not in names
+        was_deleted = record.head and not count and HEAD not in names
         return count, name, _EMPTY_RECORD if was_deleted else record
 
     def _count_parts(self, names: set[str]) -> int:

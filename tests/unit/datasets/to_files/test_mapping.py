@@ -7,11 +7,13 @@ import threading
 import tracemalloc
 from collections import Counter, deque
 from contextvars import ContextVar
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pytest
 import torch
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from runtime import DatasetRegistry, MisuseError, RoleGroup
 from runtime.calls.calling import failing
@@ -165,6 +167,35 @@ def test_parts_of_one_row_are_registered_quietly(run, tmp_path, caplog):
     assert not caplog.text
 
 
+def test_a_chained_map_goes_on_after_rows_with_a_new_type_are_appended(
+    run, tmp_path, tmp_path_factory
+):
+    answers = tmp_path_factory.mktemp("answers")
+    rows = [{"n": n} | ({f"new {n}": 1} if n in (2, 6, 7, 10) else {}) for n in range(12)]
+    done = 0
+    for count in (5, 9, 9, 12):
+        run.handler = rows.__getitem__
+        run.calls = []
+        map_to_files(range(count), RoleGroup("engine"), "generate", answers)
+        DatasetRegistry().register(f"answers {done} {count}", answers, "jsonl")
+        run(f"answers {done} {count}", lambda row: {"n": row["n"]})
+        assert sorted(row["n"] for row in run.calls) == list(range(done, count))
+        assert list_indexes(tmp_path) == list(range(count))
+        done = count
+
+    head = answers / "part-0.jsonl"
+    head.write_text(head.read_text().replace('"new 10": 1', '"new 10": 2'))
+    DatasetRegistry().register("edited", answers, "jsonl")
+    with pytest.raises(MisuseError, match="input 9 was edited"):
+        run("edited")
+
+
+def test_a_column_without_a_type_in_arrow_is_named_once(run, caplog):
+    run(range(4), lambda value: {"messages": [{"content": "text" if value else [1]}]})
+    [warning] = caplog.messages
+    assert "'messages[].content' mixes types" in warning
+
+
 def test_a_handler_that_returns_only_none_makes_progress_past_a_bad_input(run, monkeypatch):
     monkeypatch.setattr(mapping, "_MAX_FAILING_INPUTS", 2)
 
@@ -227,7 +258,7 @@ def test_a_dataset_is_recognised_by_its_stored_samples(run):
         run(np.arange(20), lambda value: {"inverse": 1 / int(value)})
     run(np.array([-1, *range(1, 22)]))
     assert sorted(run.calls) == [-1, 20, 21]
-    with pytest.raises(MisuseError, match="some inputs were edited"):
+    with pytest.raises(MisuseError, match="several inputs were edited"):
         run(np.arange(1, 23))
 
 
@@ -329,8 +360,8 @@ def test_a_slow_input_holds_up_no_other_of_its_batch_and_none_runs_twice(
     calls = []
     keep = mapping.Mapper._keep
 
-    def keep_and_count(mapper, finished):
-        keep(mapper, finished)
+    def keep_and_count(mapper, *finished):
+        keep(mapper, *finished)
         if mapper._done_count == 39:
             others_are_kept.set()
 
@@ -364,16 +395,64 @@ def test_appended_inputs_are_mapped_and_edited_ones_are_refused(run, tmp_path):
         assert (run.calls, read_rows(tmp_path)) == ([], rows)
 
 
-@pytest.mark.parametrize("make_column", [deque, pa.array, lambda items: pa.chunked_array([items])])
-def test_a_column_of_other_inputs_is_refused(tmp_path, make_column):
-    def open_folder(items):
-        return OutputFolder(FolderStore(tmp_path), MapSource(make_column(items), None))
+class Prompts:
+    """A dataset whose reads fill a cache, and edit the stored rows at random."""
 
-    output = open_folder(["a"])
-    output.commit([FinishedInput(0, output.inputs.digest(0, make_column(["a"])[0]), b"{}\n")])
-    open_folder(["a", "b"]).check_inputs()
-    with pytest.raises(MisuseError, match="input 0 was edited"):
-        open_folder(["x", "b"]).check_inputs()
+    def __init__(self, numbers):
+        self.table = {"rows": [{"path": Path(f"{number}.txt")} for number in numbers]}
+        self.cache = [None] * len(numbers)
+        self.lock = threading.Lock()
+
+    def __len__(self):
+        return len(self.cache)
+
+    def __getitem__(self, number):
+        self.table["rows"][number]["template"] = os.urandom(8)
+        self.cache[number - 1] = self.cache[number] = os.urandom(8)
+        return self.table["rows"][number]
+
+
+class UncheckedPrompts(Prompts):
+    def __getstate__(self):
+        return None
+
+
+def finish_all(folder, dataset):
+    """Check the finished inputs of a dataset, and finish the others one by one."""
+    output = OutputFolder(FolderStore(folder), MapSource(dataset, None))
+    output.check_inputs()
+    finished = []
+    for position in range(output.ledger.position, len(dataset)):
+        output.inputs.read(0, [position])
+        finished.append(FinishedInput(position, output.inputs.take_digest(position), b""))
+    output.commit(finished)
+
+
+@pytest.mark.parametrize(
+    "make_dataset",
+    [
+        deque,
+        pa.array,
+        lambda numbers: pa.chunked_array([numbers]),
+        np.array,
+        lambda numbers: TensorDataset(torch.tensor(numbers)),
+        lambda numbers: Subset(Images(1000), numbers),
+        lambda numbers: ConcatDataset([numbers[:1], Prompts(numbers[1:])]),
+        Prompts,
+    ],
+)
+def test_an_edit_of_any_stored_sample_is_refused(tmp_path, make_dataset):
+    finish_all(tmp_path, make_dataset(list(range(100))))
+    finish_all(tmp_path, make_dataset(list(range(101))))
+    with pytest.raises(MisuseError, match="input 2 was edited"):
+        finish_all(tmp_path, make_dataset([0, 1, 777, *range(3, 101)]))
+
+
+def test_a_class_may_take_its_attributes_out_of_the_comparison(tmp_path):
+    finish_all(tmp_path, Prompts([1, 2]))
+    with pytest.raises(MisuseError, match="let __getstate__ return None"):
+        finish_all(tmp_path, Prompts([3, 4]))
+    finish_all(tmp_path, UncheckedPrompts([3, 4]))
 
 
 def test_a_digest_depends_on_the_content_alone():
@@ -443,7 +522,7 @@ def test_a_folder_of_format_1_resumes(tmp_path):
     (tmp_path / ".progress/000000-4355a46b19d348dc2f57c046f8ef63d4").write_text(json.dumps(record))
     with pytest.raises(MisuseError, match="input 1 was edited"):
         OutputFolder(FolderStore(tmp_path), MapSource([0, 7], None)).check_inputs()
-    OutputFolder(FolderStore(tmp_path), MapSource(Images(9), None)).check_inputs()
+    OutputFolder(FolderStore(tmp_path), MapSource(Prompts([1, 2]), None)).check_inputs()
     open_output(tmp_path).commit(finish(2))
     assert list(open_output(tmp_path).ledger.list_unfinished(4)[0]) == [0, 3]
     assert (tmp_path / "part-000001.jsonl").read_text() == "2\n"

@@ -1,0 +1,162 @@
+"""Read what a map-style dataset stores of its samples, without the user's `__getitem__`.
+
+That method may be slow, or may draw random numbers. The stored data is the same at each launch.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from runtime.base.imports import is_instance
+
+StoredReader = Callable[[Sequence[int]], list[Any]]
+"""Returns what is stored of the samples with these numbers."""
+
+_MAX_DEPTH = 3
+"""How far the search follows attributes, which may form a cycle."""
+_ARRAY_CLASSES = (
+    ("numpy", "ndarray"),
+    ("torch", "Tensor"),
+    ("pyarrow", "Array"),
+    ("pyarrow", "ChunkedArray"),
+    ("pandas.api.extensions", "ExtensionArray"),
+)
+
+
+def open_stored(dataset: Any, depth: int = 0) -> StoredReader | None:
+    """Return the reader of a dataset's stored samples, or None if no such data can be found."""
+    if isinstance(dataset, list):
+        # Copy the list, since a `__getitem__` may fill it as a cache.
+        return partial(_read_items, list.copy(dataset))
+    if _is_sequence(dataset):
+        return partial(_read_items, dataset)
+    if _is_hugging_face(dataset):
+        # The Arrow format leaves out transforms, and decodes no images.
+        return partial(_read_rows, _find_table(dataset).with_format("arrow"))
+    if is_instance(dataset, "pandas", "DataFrame") or is_instance(dataset, "pandas", "Series"):
+        return lambda numbers: dataset.take(list(numbers)).to_numpy(object).tolist()
+    if is_instance(dataset, "torch.utils.data", "TensorDataset"):
+        return partial(_read_columns, [partial(_read_items, each) for each in dataset.tensors])
+    if is_instance(dataset, "torch.utils.data", "Subset"):
+        read = open_stored(dataset.dataset, depth) or list
+        return lambda numbers: read([int(dataset.indices[number]) for number in numbers])
+    if is_instance(dataset, "torch.utils.data", "ConcatDataset"):
+        parts = [open_stored(part, depth) or list for part in dataset.datasets]
+        return partial(_read_parts, parts, [0, *dataset.cumulative_sizes])
+
+    state = getattr(dataset, "__dict__", None)
+    if declares_state(dataset) and not depth:
+        with suppress(Exception):  # The class may refuse to be pickled.
+            state = dataset.__getstate__()
+    columns = _open_columns(state, len(dataset), depth + 1)
+    if len(columns) > 1:
+        return partial(_read_columns, columns)
+    return columns[0] if columns else None
+
+
+def declares_state(dataset: Any) -> bool:
+    """Return whether a dataset's class chooses the attributes that count, as it does for pickle."""
+    return any("__getstate__" in vars(base) for base in type(dataset).__mro__[:-1])
+
+
+def runs_user_code(dataset: Any) -> bool:
+    """Return whether `dataset[number]` may call a transform or a `__getitem__` of the user's."""
+    if _is_hugging_face(dataset):
+        return bool(_find_table(dataset).format["type"] == "custom")
+    return not (type(dataset) is list or _is_sequence(dataset))
+
+
+def describe_table_files(dataset: Any) -> str:
+    """Return a text that changes with the rows of a dataset of Hugging Face's on disk, or ""."""
+    if not _is_hugging_face(dataset):
+        return ""
+    table = _find_table(dataset)
+    # Do not trust the library's fingerprint alone. It stays the same if `map` is run again with a
+    # function that returns other rows.
+    with suppress(OSError, AttributeError):
+        if stats := [os.stat(file["filename"]) for file in table.cache_files]:
+            stamps = [(stat.st_size, stat.st_mtime_ns) for stat in stats]
+            return str((table._fingerprint, len(table), stamps))
+    return ""
+
+
+def _open_columns(state: Any, length: int, depth: int) -> list[StoredReader]:
+    """Return a reader for each attribute in `state` that has one item for each sample."""
+    if not isinstance(state, Mapping) or depth > _MAX_DEPTH:
+        return []
+    columns = []
+    for name in sorted(state, key=str):
+        value = state[name]
+        if isinstance(value, Mapping):
+            columns += _open_columns(value, length, depth + 1)
+        elif _has_length(value, length) and (column := open_stored(value, depth)):
+            columns.append(column)
+    return columns
+
+
+def _has_length(value: Any, length: int) -> bool:
+    with suppress(Exception):  # An array without dimensions raises, and so does a closed file.
+        return hasattr(type(value), "__getitem__") and len(value) == length
+    return False
+
+
+def _is_sequence(dataset: Any) -> bool:
+    is_array = any(is_instance(dataset, module, name) for module, name in _ARRAY_CLASSES)
+    return is_array or type(dataset) in (tuple, range, deque)
+
+
+def _is_hugging_face(dataset: Any) -> bool:
+    names = ("Dataset", "Column")
+    return any(is_instance(dataset, "datasets.arrow_dataset", name) for name in names)
+
+
+def _find_table(dataset: Any) -> Any:
+    """Return the dataset behind a column such as `dataset["prompt"]`, and a dataset as it is."""
+    column_name = None
+    while is_instance(dataset, "datasets.arrow_dataset", "Column"):
+        column_name = dataset.column_name
+        dataset = dataset.source
+    # Take all columns if there is a transform, which may make this column from any other.
+    if column_name is None or dataset.format["type"] == "custom":
+        return dataset
+    return dataset.select_columns(column_name)
+
+
+def _read_rows(table: Any, numbers: Sequence[int]) -> Any:
+    # Ask for a range where that is possible, since the library gathers a list row by row.
+    span = range(numbers[0], numbers[0] + len(numbers))
+    rows = table[span if list(span) == list(numbers) else list(numbers)]
+    return _shorten_media_paths(rows.to_pylist())
+
+
+def _shorten_media_paths(value: Any) -> Any:
+    """Keep only the file name of each image or sound, since its folder differs between hosts."""
+    if isinstance(value, dict):
+        if value.keys() == {"bytes", "path"}:
+            return value["bytes"] or os.path.basename(str(value["path"]))
+        return {key: _shorten_media_paths(item) for key, item in value.items()}
+    if isinstance(value, list) and value and isinstance(value[0], dict | list | None):
+        return list(map(_shorten_media_paths, value))
+    return value
+
+
+def _read_items(sequence: Any, numbers: Sequence[int]) -> list[Any]:
+    return [sequence[number] for number in numbers]
+
+
+def _read_columns(columns: list[StoredReader], numbers: Sequence[int]) -> list[Any]:
+    return list(zip(*(read(numbers) for read in columns), strict=True))
+
+
+def _read_parts(parts: list[StoredReader], starts: list[int], numbers: Sequence[int]) -> list[Any]:
+    samples = []
+    for number in numbers:
+        part = bisect_right(starts, number) - 1
+        samples += parts[part]([number - starts[part]])
+    return samples

@@ -15,7 +15,7 @@ import pytest
 
 import runtime
 from runtime.datasets.map_source import MapSource
-from runtime.datasets.to_files.output import FinishedInput, OutputFolder
+from runtime.datasets.to_files.output import OutputFolder
 from runtime.datasets.to_files.rows import encode_rows
 from runtime.storage.folder import FolderStore
 
@@ -56,7 +56,7 @@ def check(name, rows):
     folder = Path(name).absolute()
     output = OutputFolder(FolderStore(folder), MapSource(rows, None))
     for position, row in enumerate(rows):
-        output.commit([FinishedInput(position, 0, encode_rows(position, row))])
+        output.commit({position: encode_rows(position, row)})
     last_row = json.loads(encode_rows(len(rows) - 1, rows[-1]))
 
     dataset = datasets.load_dataset("json", data_dir=name, split="train", cache_dir="cache")
@@ -92,7 +92,7 @@ def check_edited_dataset():
     output = open_output(texts)
     with pytest.raises(ZeroDivisionError):
         output.inputs.read(0, range(100))
-    output.commit([FinishedInput(n, output.inputs.take_digest(n), b"") for n in range(100)])
+    output.commit(dict.fromkeys(range(100), b""))
     open_output([*texts, "appended"])
     with pytest.raises(runtime.MisuseError, match="input 1 was edited"):
         open_output(["0", "7", *texts[2:]])

@@ -20,6 +20,7 @@ from runtime.calls.method import RESERVED_PREFIX
 from runtime.wire import codec
 
 SPLIT_METHOD = RESERVED_PREFIX + "split_batch"
+_IMMUTABLE_TYPES = frozenset({str, bytes, int, float})
 
 BatchAnswer = tuple[float, dict[int, bytes | None]]
 """The seconds that a batch has run, and its results by key. None means failed or not begun."""
@@ -33,10 +34,10 @@ class InputBatch:
         self._convert = convert
         self._results: dict[int, bytes | None] = {}
         self._began_at = 0.0
-        self._unbegun = deque[tuple[int, bytes, list[bytearray]]]()
-        for key, value in inputs.items():
-            body, buffers = codec.encode(value)
-            self._unbegun.append((key, bytes(body), list(map(bytearray, buffers))))
+        # Encode the inputs one by one, since they may share a list that a handler changes.
+        self._are_encoded = not _IMMUTABLE_TYPES.issuperset(map(type, inputs.values()))
+        values = map(_encode, inputs.values()) if self._are_encoded else inputs.values()
+        self._unbegun = deque[tuple[int, Any]](zip(inputs, values, strict=True))
 
     def run(
         self,
@@ -45,9 +46,9 @@ class InputBatch:
         on_error: Callable[[Exception], None],
     ) -> BatchAnswer:
         """Call a sync handler for one input after the other."""
-        for key, decode in self._take_inputs(must_stop):
+        for key, value in self._take_inputs(must_stop):
             try:
-                result = copy_context().run(handler, decode())
+                result = copy_context().run(handler, self._decode(value))
                 self._results[key] = self._convert(key, result)
             except Exception as error:  # noqa: BLE001 - the input's own call will report the error
                 self._results[key] = None
@@ -67,9 +68,9 @@ class InputBatch:
 
         # Start each task eagerly, since a turn of the loop would cost more than the input does.
         start_task = partial(asyncio.Task, loop=asyncio.get_running_loop(), eager_start=True)
-        for key, decode in self._take_inputs(must_stop):
+        for key, value in self._take_inputs(must_stop):
             try:
-                await start_task(handle(key, decode()))
+                await start_task(handle(key, self._decode(value)))
             except Exception as error:  # noqa: BLE001 - the input's own call will report the error
                 self._results[key] = None
                 on_error(error)
@@ -80,15 +81,20 @@ class InputBatch:
         # Take the inputs one by one. A `pop` is atomic, so only one thread can get each input.
         with suppress(IndexError):
             while True:
-                key, _, _ = self._unbegun.pop()
+                key, _ = self._unbegun.pop()
                 self._results[key] = None
         return time.monotonic() - self._began_at, self._results.copy()
 
-    def _take_inputs(
-        self, must_stop: Callable[[], bool]
-    ) -> Iterator[tuple[int, Callable[[], Any]]]:
+    def _take_inputs(self, must_stop: Callable[[], bool]) -> Iterator[tuple[int, Any]]:
         self._began_at = time.monotonic()
         with suppress(IndexError):
             while not must_stop():
-                key, body, buffers = self._unbegun.popleft()
-                yield key, partial(codec.decode, body, buffers)
+                yield self._unbegun.popleft()
+
+    def _decode(self, value: Any) -> Any:
+        return codec.decode(*value) if self._are_encoded else value
+
+
+def _encode(value: Any) -> tuple[bytes, list[bytearray]]:
+    body, buffers = codec.encode(value)
+    return bytes(body), list(map(bytearray, buffers))

@@ -19,9 +19,11 @@ from runtime.wire import codec
 
 _MAX_INPUT_S = 0.0005
 """Slower inputs go singly, so that an async handler still runs many of them at once."""
-_MAX_SIZE = 256
+_FULL_SIZE = 256
+"""The size of a batch of the slowest such inputs. Quicker ones get as much time, but no more."""
+_MAX_SIZE = 1024
 _GROWTH = 4
-_MAX_OPEN_PER_WORKER = 4
+_MAX_OPEN_PER_WORKER = 2
 _OVERDUE_S = 0.25
 _MIN_PAUSE_S = 1.0
 _MAX_PAUSE_S = 30.0
@@ -73,9 +75,14 @@ class Batches:
         # until its batches are split.
         if self.size > 1 and not are_short:
             self._pause_s = min(2 * self._pause_s, _MAX_PAUSE_S)
-        elif are_short and finished == _MAX_SIZE:
+        elif are_short and finished >= _FULL_SIZE:
             self._pause_s = _MIN_PAUSE_S
-        self.size = min(max(_GROWTH * finished, self.size), _MAX_SIZE) if are_short else 1
+        if not are_short:
+            self.size = 1
+            return
+        input_s = max(seconds / finished, _MAX_INPUT_S * _FULL_SIZE / _MAX_SIZE)
+        limit = round(_MAX_INPUT_S * _FULL_SIZE / input_s)
+        self.size = min(max(_GROWTH * finished, self.size), limit)
 
     def split_overdue(self, now: float) -> None:
         """Ask the workers for the inputs that wait behind a slow one, and for the rows so far."""

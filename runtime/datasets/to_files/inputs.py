@@ -52,7 +52,7 @@ class MapInputs(SampleSource):
         return self._source.describe()
 
     def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
-        """Return these inputs, and keep their digests for `take_digest`."""
+        """Return these inputs, and keep their digests for `take_digests`."""
         # Digest the stored data before its first read, since a `__getitem__` may edit that data.
         if self._read_stored is not None:
             for position, digest in _digest_all(self._read_stored, positions):
@@ -62,9 +62,9 @@ class MapInputs(SampleSource):
             self._digests.update(_digest_all(lambda _: values, positions))
         return values
 
-    def take_digest(self, position: int) -> int:
-        """Return what an input that was read adds to the checksum."""
-        return self._digests.pop(position, 0)
+    def take_digests(self, positions: Iterable[int]) -> list[tuple[int, int]]:
+        """Return each of these inputs, which were read, with what it adds to the checksum."""
+        return [(position, self._digests.pop(position, 0)) for position in positions]
 
     def check(self, record: ProgressRecord, path: str) -> InputChecksum:
         """Return the checksum of the finished inputs, or raise `MisuseError` if one has changed."""

@@ -16,10 +16,9 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import batched
-from typing import NamedTuple
 
 import msgspec
 
@@ -50,14 +49,6 @@ _INPUTS_PER_TYPE_CHECK = 128
 _decode_rows = msgspec.json.Decoder().decode_lines
 
 
-class FinishedInput(NamedTuple):
-    """An input whose call has returned, with its rows as lines of JSON."""
-
-    position: int
-    digest: int
-    lines: bytes
-
-
 _EMPTY_RECORD = ProgressRecord(RECORD_FORMAT, 0, [], InputChecksum(), head="")
 
 
@@ -84,16 +75,18 @@ class OutputFolder:
         """Raise `MisuseError` unless the finished inputs are as they were."""
         self._checksum = self.inputs.check(self._record, self._store.path)
 
-    def commit(self, finished: Sequence[FinishedInput]) -> None:
-        """Write the rows as the next part. If that fails, this object must not be used again."""
-        self.ledger.record((each.position for each in finished), {})
-        digests = ((each.position, each.digest) for each in finished)
-        self._checksum = self._checksum.add(digests)
+    def commit(self, finished: Mapping[int, bytes]) -> None:
+        """Write the lines of the inputs at these positions as the next part.
+
+        If that fails, this object must not be used again.
+        """
+        self.ledger.record(finished, {})
+        self._checksum = self._checksum.add(self.inputs.take_digests(finished))
         old_head = self._head
-        content = self._divert_to_head([each.lines for each in finished])
+        content = self._divert_to_head(finished.values())
         head_name = self._record.head
         if self._head != old_head:
-            head_name = f"head-{_hash(self._head)}"
+            head_name = f"head-{_hash([self._head])}"
             put(self._records, head_name, [self._head])
 
         # Without rows for a part, replace the last part's record. Readers refuse an empty file.
@@ -157,7 +150,7 @@ class OutputFolder:
         elif exists and not is_wanted:
             self._store.remove(_EXACT_FLOATS_FILE)
 
-    def _divert_to_head(self, all_lines: list[bytes]) -> bytes:
+    def _divert_to_head(self, all_lines: Iterable[bytes]) -> list[bytes]:
         """Append the inputs whose rows show a new type to the head. Return the others' rows."""
         others = []
         for chunk in batched(all_lines, _INPUTS_PER_TYPE_CHECK):
@@ -171,7 +164,8 @@ class OutputFolder:
                     self._head += lines
                 else:
                     others.append(lines)
-        return b"".join(others)
+        # Leave the chunks apart, since the page faults of one large copy cost more than its bytes.
+        return list(filter(None, others))
 
     def _belongs_in_head(self, lines: bytes) -> bool:
         has_room = self._record.head is not None and len(self._head) < _MAX_HEAD_BYTES
@@ -181,13 +175,13 @@ class OutputFolder:
         for row in _decode_rows(lines):
             self._types.add(row)
 
-    def _write_part(self, content: bytes) -> None:
+    def _write_part(self, content: list[bytes]) -> None:
         name = _name_part(self._part_count)
         try:
-            put(self._store, name, [content], replace=False)
+            put(self._store, name, content, replace=False)
         except FileExistsError:
             # The part may be our own, if the store has repeated a request whose answer was lost.
-            if self._store.read(name) != content:
+            if self._store.read(name) != b"".join(content):
                 raise MisuseError(
                     f"another process writes to {self._store.path} too, so this one stops. No row "
                     "is lost or duplicated. Call map_to_files() in one worker of one launch"
@@ -201,7 +195,7 @@ class OutputFolder:
         count = self._count_parts(names)
         name = FIRST_RECORD
         if count:
-            name = _name_record(count - 1, self._store.read(_name_part(count - 1)))
+            name = _name_record(count - 1, [self._store.read(_name_part(count - 1))])
         record = _EMPTY_RECORD
         with suppress(FileNotFoundError):
             stored = json.loads(self._records.read(name))
@@ -236,9 +230,12 @@ def _name_part(number: int) -> str:
     return f"part-{number:06}.jsonl"
 
 
-def _name_record(number: int, content: bytes) -> str:
+def _name_record(number: int, content: list[bytes]) -> str:
     return f"{number:06}-{_hash(content)}"
 
 
-def _hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:32]
+def _hash(content: list[bytes]) -> str:
+    digest = hashlib.sha256()
+    for chunk in content:
+        digest.update(chunk)
+    return digest.hexdigest()[:32]

@@ -23,7 +23,7 @@ from runtime.datasets.rollouts import calls as prompt_calls
 from runtime.datasets.rollouts import retries
 from runtime.datasets.to_files import batches, mapping
 from runtime.datasets.to_files.checksum import digest_input
-from runtime.datasets.to_files.output import FinishedInput, OutputFolder
+from runtime.datasets.to_files.output import OutputFolder
 from runtime.errors import DatasetError, PeerLostError
 from runtime.storage.folder import FolderStore
 from tests.unit.control.threaded_job import WAIT_S, ThreadedJob
@@ -360,8 +360,8 @@ def test_a_slow_input_holds_up_no_other_of_its_batch_and_none_runs_twice(
     calls = []
     keep = mapping.Mapper._keep
 
-    def keep_and_count(mapper, *finished):
-        keep(mapper, *finished)
+    def keep_and_count(mapper, finished):
+        keep(mapper, finished)
         if mapper._done_count == 39:
             others_are_kept.set()
 
@@ -421,11 +421,10 @@ def finish_all(folder, dataset):
     """Check the finished inputs of a dataset, and finish the others one by one."""
     output = OutputFolder(FolderStore(folder), MapSource(dataset, None))
     output.check_inputs()
-    finished = []
-    for position in range(output.ledger.position, len(dataset)):
+    positions = range(output.ledger.position, len(dataset))
+    for position in positions:
         output.inputs.read(0, [position])
-        finished.append(FinishedInput(position, output.inputs.take_digest(position), b""))
-    output.commit(finished)
+    output.commit(dict.fromkeys(positions, b""))
 
 
 @pytest.mark.parametrize(
@@ -475,14 +474,12 @@ def test_a_digest_does_not_depend_on_the_order_of_a_set(wrap):
 def open_output(folder):
     output = OutputFolder(FolderStore(folder), MapSource(range(9), None))
     output.check_inputs()
+    output.inputs.read(0, range(9))
     return output
 
 
 def finish(*positions):
-    return [
-        FinishedInput(position, digest_input(position, position), b"%d\n" % position)
-        for position in positions
-    ]
+    return {position: b"%d\n" % position for position in positions}
 
 
 def test_of_two_writers_only_one_gets_the_next_part(tmp_path):
@@ -499,7 +496,7 @@ def test_a_writer_that_has_lost_leaves_the_head_of_the_other(tmp_path):
     first, second = open_output(tmp_path), open_output(tmp_path)
     second.commit(finish(1))
     first.commit(finish(0, 1))
-    second.commit([FinishedInput(2, digest_input(2, 2), b"2.5\n")])
+    second.commit({2: b"2.5\n"})
     files = sorted(tmp_path.glob("*.jsonl"))
     assert [file.read_text() for file in files] == ["0\n", "1\n"]
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
     from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
     from runtime.checkpoint.random_state import RandomState as RandomState
-    from runtime.checkpoint.save.staging import SaveHandle as SaveHandle
+    from runtime.checkpoint.save.handles import SaveHandle as SaveHandle
     from runtime.storage.backends import LocalBackend as LocalBackend
     from runtime.storage.backends import S3Backend as S3Backend
     from runtime.storage.backends import StorageBackend as StorageBackend

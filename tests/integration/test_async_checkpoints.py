@@ -7,7 +7,7 @@ import numpy
 import pytest
 
 from runtime import CheckpointManager
-from runtime.checkpoint.save import staging
+from runtime.checkpoint.save import handover, staging
 from runtime.errors import CheckpointError
 
 pytestmark = pytest.mark.may_block
@@ -56,7 +56,7 @@ async def test_a_queued_save_raises_if_no_writer_starts(tmp_path, writer_gate, m
     checkpoints = CheckpointManager(tmp_path)
     await checkpoints.save_async({"step": 1}, 1)
     with monkeypatch.context() as patch:
-        patch.setattr(staging, "start_writer", refuse)
+        patch.setattr(handover, "start_writer", refuse)
         queued = checkpoints.save_async({"step": 2}, 2)
         writer_gate.set()
         with pytest.raises(CheckpointError, match="no more processes"):

@@ -9,7 +9,7 @@ import pytest
 
 from runtime.base.concurrency.threads import run_on_thread
 from runtime.checkpoint import writer
-from runtime.checkpoint.save import staging
+from runtime.checkpoint.save import handover
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def writer_on_thread(monkeypatch):
         own_end, writers_end = socket.socketpair()
         return run_on_thread("writer", write, writers_end, os.dup(memory_fd)), own_end
 
-    monkeypatch.setattr(staging, "start_writer", start_writer)
-    monkeypatch.setattr(staging, "_reap_writer", lambda ended: ended.result())
+    monkeypatch.setattr(handover, "start_writer", start_writer)
+    monkeypatch.setattr(handover, "_reap_writer", lambda ended: ended.result())
     # A writer replaces its environment variables, which here would be those of the test.
     monkeypatch.setattr(writer, "os", SimpleNamespace(environ={}, fstat=os.fstat))

@@ -17,7 +17,7 @@ from runtime.base.concurrency.threads import run_on_thread
 from runtime.checkpoint import commands, output, writer
 from runtime.checkpoint.format import manifests
 from runtime.checkpoint.identity import SaverIdentity
-from runtime.checkpoint.save import earlier_saves, staging
+from runtime.checkpoint.save import earlier_saves, handover, staging
 from tests.unit.checkpoint.test_writer import save
 from tests.unit.control.threaded_job import WAIT_S
 
@@ -85,9 +85,9 @@ def test_a_failure_is_raised_once_and_unseen_ones_stop_the_saving(tmp_path, monk
         checkpoints.save({"n": 3}, 3)
 
 
-@pytest.mark.parametrize("part", ["start_writer", "StagingMemory"])
-def test_a_save_that_cannot_begin_raises_at_once(tmp_path, monkeypatch, part):
-    monkeypatch.setattr(staging, part, fill_disk)
+@pytest.mark.parametrize(("module", "part"), [(handover, "start_writer"), (staging, "StagingMemory")])
+def test_a_save_that_cannot_begin_raises_at_once(tmp_path, monkeypatch, module, part):
+    monkeypatch.setattr(module, part, fill_disk)
     with pytest.raises(CheckpointError, match="cannot save step 0"):
         CheckpointManager(tmp_path).save({"n": 0}, 0)
 
@@ -281,7 +281,7 @@ def test_a_copy_that_a_writer_may_have_got_is_not_overwritten_after_a_signal(tmp
 
     checkpoints = CheckpointManager(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(staging, "_hand_over_to_writer", interrupt)
+        patch.setattr(staging, "hand_over_to_writer", interrupt)
         with pytest.raises(KeyboardInterrupt):
             checkpoints.save({"w": torch.full([3], 1.0)}, 1)
     checkpoints.save({"w": torch.full([3], 2.0)}, 2)

@@ -199,7 +199,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
             offset += len(stored)
         if blobs:
             parts.create()
-            put(parts, name_part(rank), blobs.values())
+            put(parts, name_part(rank), list(blobs.values()))
         return written
 
     def _open_store(self) -> Store:

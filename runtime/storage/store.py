@@ -7,7 +7,7 @@ its name. `folder.py` implements this on a file system, and `s3.py` on S3.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import IO, Any, NamedTuple, Protocol
 
 from runtime.base.concurrency.serial import map_on_threads
@@ -18,7 +18,7 @@ ABANDONED_S = 3600.0
 WRITE_BYTES = 8 << 20
 """The size of one write: large enough for a disk, and small enough to start writing at once."""
 
-_MAX_PUT_ATTEMPTS = 5
+_MAX_WRITE_ATTEMPTS = 5
 _MAX_CONCURRENT_SMALL_READS = 16
 
 
@@ -162,14 +162,26 @@ def put(
     store: Store, name: str, parts: Iterable[bytes | memoryview], *, replace: bool = True
 ) -> None:
     """Write and publish a file. If S3 reports a conflict, write a sequence of parts again."""
-    attempts = _MAX_PUT_ATTEMPTS if isinstance(parts, Sequence) else 1
-    for attempts_left in reversed(range(attempts)):
-        try:
-            with store.stage(name, parts) as staged:
-                return store.publish(staged, name, replace=replace)
-        except BlockingIOError:
-            if not attempts_left:
-                raise
+
+    def write() -> None:
+        with store.stage(name, parts) as staged:
+            store.publish(staged, name, replace=replace)
+
+    if isinstance(parts, Sequence):
+        repeat_after_conflict(write)
+    else:
+        write()
+
+
+def repeat_after_conflict[T](write: Callable[[], T]) -> T:
+    """Call `write`, which stages and publishes a file, and call it again after a conflict on S3.
+
+    Amazon asks that a multipart upload begin anew after `409 ConditionalRequestConflict`.
+    """
+    for _ in range(_MAX_WRITE_ATTEMPTS - 1):
+        with suppress(BlockingIOError):
+            return write()
+    return write()
 
 
 def map_small_reads[T](store: Store, read: Callable[[Any], T], items: Iterable[Any]) -> Iterator[T]:

@@ -17,6 +17,7 @@ from runtime import CheckpointManager
 from runtime.storage import s3 as s3_store
 from runtime.storage import s3_body, s3_client
 from runtime.storage.store import StoreAddress, put
+from tests.unit.checkpoint.test_writer import save as save_on_threads
 
 DATA = random.Random(0).randbytes(5500)
 CRC32 = "x-amz-checksum-crc32"
@@ -154,6 +155,19 @@ def test_a_checkpoint_is_saved_through_conflicts(s3, monkeypatch):
     manager = CheckpointManager(s3.url)
     manager.save_sync(b"small", 1)
     assert manager.load_sync(1) == b"small"
+
+
+@pytest.mark.parametrize("kind", ["state", "bytes"])
+def test_a_checkpoint_in_parts_is_uploaded_anew_after_a_conflict(s3, monkeypatch, kind):
+    urls = refuse_first_requests(monkeypatch, "CompleteMultipartUpload", 2)
+    manager = CheckpointManager(s3.url)
+    if kind == "state":
+        assert save_on_threads("", DATA, store=s3_store.S3Store(StoreAddress(s3.url))) == ""
+        assert manager.restore() == DATA
+    else:
+        manager.save_sync(DATA, 1)
+        assert manager.load_sync(1) == DATA
+    assert len(urls) == len(set(urls)) == 3
 
 
 def test_parts_are_sent_together(s3, monkeypatch):

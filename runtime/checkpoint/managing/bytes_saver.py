@@ -66,7 +66,7 @@ def _check_folder(folder: CheckpointFolder, step: int) -> None:
         # Look only at this rank's files. Ranks do not wait for each other, so those of rank 0 may
         # be of this very run.
         own_steps = folder.series.list_own_steps(step)
-        runs.refuse_earlier_run(folder.path, step, own_steps, "load_latest()")
+        runs.refuse_earlier_run(folder.store, step, own_steps, "load_latest()")
     folder.may_save_bytes = True
 
 
@@ -81,6 +81,7 @@ def _write(folder: CheckpointFolder, step: int, data: memoryview) -> SaveResult:
     claims.claim_folder(folder.store)
     if not folder.may_save_bytes:
         _check_folder(folder, step)
+    runs.note_resume_folders(folder.store, step)
     runs.note_save(folder.path, step)
     agreement.note_save(folder.path, step)
     result = folder.series.commit(step, data)

@@ -115,7 +115,7 @@ class CheckpointFolder:
         # Accept lower steps that are all kept for good, such as a base model's. None can be lost.
         if all(other < step and self._is_kept(other) for other in steps):
             return
-        runs.refuse_earlier_run(self.path, step, steps, "restore()")
+        runs.refuse_earlier_run(self.store, step, steps, "restore()")
 
     def _is_kept(self, step: int) -> bool:
         with suppress(FileNotFoundError, CheckpointCorrupt):

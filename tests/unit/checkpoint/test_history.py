@@ -160,6 +160,30 @@ def test_only_a_resumed_run_goes_on_saving_its_best_model_by_epoch(tmp_path):
     assert best.restore() == "second"
 
 
+@KINDS
+def test_a_run_resumes_although_its_best_model_is_several_saves_ahead(tmp_path, kind):
+    def open_folders(resume_folder):
+        latest = Run(tmp_path / resume_folder, kind)
+        best = Run(tmp_path / "best", kind, keep_last_n=1)
+        with suppress(FileNotFoundError):
+            latest.restore()
+        return latest, best
+
+    latest, best = open_folders("latest")
+    best.save(2)
+    latest.save(20)
+    for life in ("second", "third"):
+        latest, best = open_folders("latest")
+        for epoch in (3, 4, 5):
+            best.save(epoch, life)
+    assert best.restore() == "third"
+
+    fill(tmp_path / "base", kind, [1000])
+    _, best = open_folders("base")
+    with pytest.raises(MisuseError, match="of an earlier run"):
+        best.save(3)
+
+
 def test_saving_the_restored_step_again_goes_back_unless_it_is_only_kept(tmp_path):
     run = fill(tmp_path, "state", [10, 20, 30])
     run.save(10, run.restore(step=10), keep=True)

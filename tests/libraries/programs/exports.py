@@ -1,6 +1,7 @@
 """Export with a config in the ways that the sweep of architectures does not try."""
 
 import json
+import re
 from pathlib import Path
 from unittest import mock
 
@@ -131,6 +132,14 @@ def check_only_the_models_own_config_stays(checkpoints):
     edit_config(max_position_embeddings=77)
     checkpoints.export("used", key="agent.policy")
     assert read_config("used") == read_config("published") | {"max_position_embeddings": 77}
+
+    # The exports of 0.35 have no digest of their config.
+    weights = Path("used/model.safetensors")
+    digest = re.compile(rb', "config_sha256": "\w{64}"\}')
+    stored, count = digest.subn(lambda match: b"}".ljust(len(match[0])), weights.read_bytes())
+    weights.write_bytes(stored)
+    checkpoints.export("used", key="agent.policy")
+    assert (count, read_config("used")["max_position_embeddings"]) == (1, 77)
 
     for settings in ({"num_hidden_layers": 1}, {"vocab_size": 40}, {"model_type": "llama"}):
         edit_config(**settings)

@@ -8,7 +8,7 @@ import sys
 import time
 from typing import NamedTuple
 
-from tests.held.job import KEPT_STEPS
+from tests.held.job import KEPT_STEPS, WRITE_INTERVAL
 from tests.support.slowness import SlowDisk
 from tests.support.venvs import ROOT
 from tests.weights.faults import Journals
@@ -76,11 +76,11 @@ def draw_kinds(chance, count):
             return kinds
 
 
-def list_mistakes(kind, reached, restores, written_steps, was_writing, resumed_step=None):
+def list_mistakes(kind, reached, restores, written_steps, was_writing, unwritten_steps=()):
     """Judge the records of the ranks that have restored after a kill.
 
     `was_writing` says that a writer had a copy of some rank when that began its last save.
-    `resumed_step` is the step from which the killed ranks had gone on.
+    `unwritten_steps` are those whose write may have been running at the kill.
     """
     mistakes = [f"rank {one['rank']} has wrong bytes" for one in restores if not one["is_right"]]
     origins = {(one["step"], one["saved_by"]) for one in restores}
@@ -91,7 +91,7 @@ def list_mistakes(kind, reached, restores, written_steps, was_writing, resumed_s
     if restored < max(written_steps, default=0):
         mistakes.append(f"step {max(written_steps)} was written")
     # While a step is being written, only one copy is free, and the kill may tear that one.
-    is_fallback = was_writing and restored in (*written_steps, resumed_step)
+    is_fallback = was_writing and restored in (*written_steps, *unwritten_steps)
     if kind != "agent" and reached - restored > 1 and not is_fallback:
         mistakes.append("held steps are lost")
     return mistakes
@@ -153,9 +153,11 @@ class StruckJobs:
         restored = self._ranks[0]["step"]
         # The new ranks may have gone on to write a step already.
         written_before = [step for step in self._written_steps if step <= reached + 1]
-        resumed_step = earlier_ranks[0]["step"] if earlier_ranks else None
+        restores = self._journals.select("restored")
+        unwritten_steps = [one["step"] for one in restores if one["life"] <= earlier_life]
+        unwritten_steps.append(reached - reached % WRITE_INTERVAL)
         mistakes = list_mistakes(
-            kind, reached, self._ranks, written_before, was_writing, resumed_step
+            kind, reached, self._ranks, written_before, was_writing, unwritten_steps
         )
         if len(self._written_steps) < min(earlier_count, KEPT_STEPS):
             mistakes.append(f"only the written steps {self._written_steps} are left")

@@ -35,12 +35,15 @@ def train(step_count, durable=False):
     return saved
 
 def count_copies():
+    '''Count the copies for each rank, in all processes that run in this folder.'''
+    runtime.barrier("count")
     inodes = set()
-    for link in glob.glob("/proc/self/fd/*"):
-        with suppress(FileNotFoundError):
-            if "memfd:checkpoint" in os.readlink(link):
+    for link in glob.glob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):
+            is_copy = "memfd:checkpoint" in os.readlink(link)
+            if is_copy and os.path.samefile(link.rpartition("/fd/")[0] + "/cwd", "."):
                 inodes.add(os.stat(link).st_ino)
-    return len(inodes)
+    return len(inodes) / 2
 
 def stop_disk():
     with open(f"speed.{me.rank}", "w") as file:
@@ -77,27 +80,29 @@ def run(write, shell, tmp_path):
 
 
 @pytest.mark.parametrize("launcher", [LAUNCH, TORCHRUN], ids=["launch", "torchrun"])
-def test_ranks_train_on_during_the_write_and_through_a_second_kill(run, launcher, tmp_path):
+def test_ranks_train_on_through_failures_during_one_write(run, launcher, tmp_path):
     program = """
     if life == 0:
         stop_disk()
-        train(3)
-        crash()
+        train(1, durable=True)
+        raise RuntimeError("a failed rank does not wait for its write")
     if life == 1:
-        resume(3)
-        train(3)
-        assert count_copies() == 1, "the copy that is being written is the second"
-        assert not glob.glob("c/*.manifest.json")
+        resume(1)
+        train(2)
         crash()
+    resume(3)
+    train(3)
+    assert count_copies() == 2, "one is being written, and one has replaced that of step 3"
+    assert not glob.glob("c/*.manifest.json")
+    runtime.barrier("counted")
     start_disk()
-    resume(6)
     train(1, durable=True)
     train(2)
     assert count_copies() == 2
     """
     output = run(launcher, program, restart_count=2)
-    assert "could not be written" not in output
-    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [3, 6, 7, 9]
+    assert "loses" not in output
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 7, 9]
 
 
 def test_no_rank_takes_an_older_step_when_the_write_fails_between_two_restores(run):

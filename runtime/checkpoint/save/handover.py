@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from runtime.agent.checkpoints.save_messages import (
@@ -20,24 +20,35 @@ from runtime.agent.checkpoints.save_messages import (
     unpack_line,
 )
 from runtime.checkpoint.identity import SaverIdentity
-from runtime.checkpoint.save.earlier_saves import AGENT_DID_NOT_ACCEPT
 from runtime.checkpoint.save.memory import StagingMemory
 from runtime.errors import WireError
 from runtime.processes import descriptors
 from runtime.processes.writers import start_writer
 
+AGENT_DID_NOT_ACCEPT = "the host's agent has died, or has too many open files: raise `ulimit -n`"
+"""The explanation for a connection that the agent has reset without reading it."""
+
 _SEND_TIMEOUT_S = 60.0
 """How long to wait while this user has too many descriptors on their way to other processes."""
 
 
-def ask_agent(saver: SaverIdentity, request: TrainerRequest, answer_type: object) -> Any:
-    """Send a request to this host's agent, and return the answer. Raise `OSError`, `WireError`."""
+@contextmanager
+def send_request(agent_socket: str, request: TrainerRequest) -> Iterator[socket.socket]:
+    """Send a request to an agent, and yield the connection for its answer. Raise `OSError`."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(None)
-        connection.connect(saver.agent_socket)
+        connection.connect(agent_socket)
         connection.sendall(descriptors.NO_DESCRIPTOR + pack_line(request))
-        with connection.makefile("rb") as lines:
-            return unpack_line(lines.readline(), answer_type)
+        yield connection
+
+
+def ask_agent(saver: SaverIdentity, request: TrainerRequest, answer_type: object) -> Any:
+    """Send a request to this host's agent, and return the answer. Raise `OSError`, `WireError`."""
+    with (
+        send_request(saver.agent_socket, request) as connection,
+        connection.makefile("rb") as lines,
+    ):
+        return unpack_line(lines.readline(), answer_type)
 
 
 def hand_over_to_writer(

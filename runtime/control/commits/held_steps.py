@@ -38,7 +38,7 @@ class Gathering(Payload):
     agents: dict[int, str] = field(default_factory=dict)
     offers: dict[int, list[HeldStep]] = field(default_factory=dict)
     earlier_saves: list[str] = field(default_factory=list)
-    """The saves that were open at the last offer. They end first, and may have the same step."""
+    """The saves and gatherings that were open at the last offer. They end first."""
 
     @property
     def is_complete(self) -> bool:

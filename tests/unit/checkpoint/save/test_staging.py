@@ -85,7 +85,9 @@ def test_a_failure_is_raised_once_and_unseen_ones_stop_the_saving(tmp_path, monk
         checkpoints.save({"n": 3}, 3)
 
 
-@pytest.mark.parametrize(("module", "part"), [(handover, "start_writer"), (staging, "StagingMemory")])
+@pytest.mark.parametrize(
+    ("module", "part"), [(handover, "start_writer"), (staging, "StagingMemory")]
+)
 def test_a_save_that_cannot_begin_raises_at_once(tmp_path, monkeypatch, module, part):
     monkeypatch.setattr(module, part, fill_disk)
     with pytest.raises(CheckpointError, match="cannot save step 0"):

@@ -21,7 +21,9 @@ from runtime.control.commits.messages import (
     ReportHolding,
     ReportSaveFailed,
     ReportWriteProgress,
+    SupersedeSave,
     WaitForSaves,
+    WaitForTurn,
 )
 from runtime.control.commits.state_machine import Commits
 from runtime.control.events import JobEnded, MemberChanged
@@ -179,7 +181,8 @@ def test_a_written_save_of_the_step_ends_first_and_is_repeated_if_it_fails(error
     rig.begin(1, 8)
     token = rig.offer(0, 7, HeldStep(0, 8, written))
     rig.offer(1, 7, HeldStep(0, 8, "save by 1"))
-    assert isinstance(rig.get_choice(token), Later)
+    assert rig.get_choice(token) == HeldStep(0, 8, written)
+    assert rig.events == []
 
     if error:
         rig.ask(ReportSaveFailed(written, 0, error))
@@ -190,6 +193,34 @@ def test_a_written_save_of_the_step_ends_first_and_is_repeated_if_it_fails(error
         rig.ask(ReportCommitted(written, 0, "p", "t-0"))
         assert rig.get_choice(token) is None
         assert not rig.list_losses()
+    assert not rig.must_restore_wait()
+
+
+def test_steps_are_chosen_during_earlier_writes_and_written_in_their_order():
+    def list_turns():
+        return [not isinstance(rig.ask(WaitForTurn(token, 0)), Later) for token in (repeat, later)]
+
+    rig = HeldRig(world=1)
+    written = rig.begin(0, 5)
+    repeat = rig.offer(0, HeldStep(0, 5, written))
+    later = rig.offer(0, 8)
+    assert rig.get_choice(later) == HeldStep(0, 8)
+    rig.ask(ReportSaveFailed(written, 0, "the disk is full"))
+    assert list_turns() == [True, False]
+    rig.ask(ReportCommitted(repeat, 0, "p", "t-0"))
+    assert list_turns() == [True, True]
+    assert [event.step for event in rig.events if isinstance(event, HeldStepChosen)] == [5, 8]
+
+
+def test_a_step_is_superseded_only_by_all_ranks_of_one_attempt():
+    rig = HeldRig()
+    rig.offer(0, 8)
+    token = rig.offer(1, 8)
+    rig.ask(SupersedeSave(token, 0, "second"))
+    rig.ask(SupersedeSave(token, 1, "third"))
+    assert rig.must_restore_wait(), "rank 0 of the third attempt has yet to restore the step"
+    rig.ask(SupersedeSave(token, 0, "third"))
+    assert rig.events[-1] == HeldStepEnded("t", "p", 8, "", is_superseded=True)
     assert not rig.must_restore_wait()
 
 

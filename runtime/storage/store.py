@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import IO, Any, NamedTuple, Protocol
 
 from runtime.base.concurrency.serial import map_on_threads
@@ -162,15 +163,18 @@ def put(
     store: Store, name: str, parts: Iterable[bytes | memoryview], *, replace: bool = True
 ) -> None:
     """Write and publish a file. If S3 reports a conflict, write a sequence of parts again."""
-
-    def write() -> None:
-        with store.stage(name, parts) as staged:
-            store.publish(staged, name, replace=replace)
-
+    write = partial(_stage_and_publish, store, name, parts, replace)
     if isinstance(parts, Sequence):
         repeat_after_conflict(write)
     else:
         write()
+
+
+def _stage_and_publish(
+    store: Store, name: str, parts: Iterable[bytes | memoryview], replace: bool
+) -> None:
+    with store.stage(name, parts) as staged:
+        store.publish(staged, name, replace=replace)
 
 
 def repeat_after_conflict[T](write: Callable[[], T]) -> T:

@@ -29,7 +29,7 @@ from runtime.processes import descriptors
 
 
 @dataclass
-class _Entry:
+class _LendableSave:
     """A save of this host, with the copy that it writes once that is known."""
 
     save: RankSave
@@ -55,12 +55,12 @@ class Lender:
     """Knows the saves of this host in the order of their steps, until they are closed."""
 
     def __init__(self) -> None:
-        self._entries: dict[RankSave, _Entry] = {}
+        self._entries: dict[RankSave, _LendableSave] = {}
 
     def add_save(self, save: RankSave, source: BeginSave | OfferHeldSteps, peer: str) -> None:
         """Make a borrower wait until it is clear whether `save` has a copy for it."""
         withdrawn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        entry = _Entry(save, _get_subject(source), peer, withdrawn)
+        entry = _LendableSave(save, _get_subject(source), peer, withdrawn)
         # A trainer never overwrites the copies that it has offered, even if it goes on.
         entry.has_trainer_ended = isinstance(source, OfferHeldSteps)
         self._entries[save] = entry
@@ -107,7 +107,7 @@ class Lender:
         error = save.outcome.result().error if save.has_outcome else "its master is lost"
         send_line(to_trainer, SaveEnded(error))
 
-    async def _wait_for_sealed_copy(self, request: BorrowCopy) -> _Entry | None:
+    async def _wait_for_sealed_copy(self, request: BorrowCopy) -> _LendableSave | None:
         """Return the newest open save of a rank once it is sealed, or None if there is none."""
         while True:
             entries = [
@@ -125,7 +125,7 @@ class Lender:
             changes = [newest.save.sealed, *newest.list_ends()]
             await asyncio.wait(changes, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _wait_until_one_copy_is_left(self, entry: _Entry) -> None:
+    async def _wait_until_one_copy_is_left(self, entry: _LendableSave) -> None:
         """Wait until either the lent copy is freed, or the copies of all earlier writes."""
         save = entry.save
         # A withdrawn save does not count, since it only repeats an earlier one from the same copy.

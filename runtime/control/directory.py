@@ -2,14 +2,20 @@
 
 For example, a queue's owner registers the queue's name with its address, and clients look it up.
 When the owner is lost its names become free, and another process may register them.
+
+A name is *vacant* if its owner has died and no restart brings a next one. Any process that needs
+the name may then *stand in* for that owner. The loss of a stand-in leaves the name vacant again.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from runtime.base.messages import Payload, decode, encode
 from runtime.base.wait_records import OpenWait
+from runtime.control.events import NameVacated
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.state_machine import (
     CallId,
@@ -27,10 +33,12 @@ class NameRecord(Payload):
     """A name's owner, and the value that it has registered."""
 
     owner: str
-    """The owning process. It is empty if the owner has left a last value and given the name up."""
+    """The owning process. It is empty if the name is vacant, or has only a last value."""
     value: Any
     last_owner: str = ""
-    """The process that has given the name up."""
+    """The process that has given the name up, or has left it vacant."""
+    vacancy: Any = None
+    """What a stand-in must know. It is None unless the name is vacant or has a stand-in."""
 
 
 class _DirectoryRequest[AnswerT](ControlRequest[AnswerT]):
@@ -39,8 +47,11 @@ class _DirectoryRequest[AnswerT](ControlRequest[AnswerT]):
     state_machine = "directory"
 
 
-class RegisterName(_DirectoryRequest[None], tag="register"):
-    """Makes the caller the owner of a name. It fails if another living process owns the name."""
+class RegisterName(_DirectoryRequest[bool], tag="register"):
+    """Makes the caller the owner of a name. It fails if another living process owns the name.
+
+    The answer is False if the caller does not get the name because of a stand-in.
+    """
 
     name: str
     value: Any = None
@@ -48,6 +59,8 @@ class RegisterName(_DirectoryRequest[None], tag="register"):
     """If true, the caller gives the name up, and its value stays until the name is registered
     again, or the caller restarts.
     """
+    stands_in: bool = False
+    """If true, the caller gets the name only if the name is vacant."""
 
 
 class LookUpName(_DirectoryRequest[NameRecord], tag="lookup"):
@@ -77,7 +90,7 @@ class NameDirectory(StateMachine):
     """The state machine that maps names to their owners and values."""
 
     accepts = DirectoryRequest
-    listens_to = (ActorsRestarting,)
+    listens_to = (ActorsRestarting, NameVacated)
 
     def __init__(self) -> None:
         self._records: dict[str, NameRecord] = {}
@@ -101,19 +114,26 @@ class NameDirectory(StateMachine):
                 ]
                 return [Reply(call, sorted(names))]
 
-    def handle_event(self, event: ActorsRestarting, now: float) -> list[Effect]:
-        """Forget the last values of restarting actors, so that look-ups wait for the new ones."""
+    def handle_event(self, event: ActorsRestarting | NameVacated, now: float) -> list[Effect]:
+        """Record a vacancy, or forget what restarting actors have left, so that look-ups wait."""
+        if isinstance(event, NameVacated):
+            vacant = NameRecord("", None, event.last_owner, event.vacancy)
+            self._records.setdefault(event.name, vacant)
+            return [Changed(_make_name_topic(event.name))]
         actors = set(event.names)
         for name, record in list(self._records.items()):
-            if record.last_owner.rpartition(".")[0] in actors:
+            if not record.owner and record.last_owner.rpartition(".")[0] in actors:
                 del self._records[name]
         return []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Free the names of a lost process."""
-        self._records = {
-            name: record for name, record in self._records.items() if record.owner != peer
-        }
+        lost = {name: record for name, record in self._records.items() if record.owner == peer}
+        for name, record in lost.items():
+            if record.vacancy is None:
+                del self._records[name]
+            else:
+                self._records[name] = replace(record, owner="", value=None)
         return []
 
     def dump(self) -> dict[str, Any]:
@@ -126,14 +146,23 @@ class NameDirectory(StateMachine):
 
     def _register_name(self, request: RegisterName, call: CallId) -> list[Effect]:
         name = request.name
-        existing = self._records.get(name)
-        if existing is not None and existing.owner not in ("", call.client):
+        existing = self._records.get(name, NameRecord("", None))
+        has_other_owner = existing.owner not in ("", call.client)
+        needs_stand_in = existing.vacancy is not None
+        if (has_other_owner and needs_stand_in) or (request.stands_in and not needs_stand_in):
+            return [Reply(call, False)]
+        if has_other_owner:
             raise MisuseError(f"the name {name!r} is owned by {existing.owner}, which is alive")
         if request.last:
-            self._records[name] = NameRecord("", request.value, last_owner=call.client)
+            # Leave a stand-in's last value in the name of the dead owner, since only a restart of
+            # that owner brings the name back.
+            last_owner = existing.last_owner if needs_stand_in else call.client
+            self._records[name] = NameRecord("", request.value, last_owner)
+        elif request.stands_in:
+            self._records[name] = replace(existing, owner=call.client, value=request.value)
         else:
             self._records[name] = NameRecord(call.client, request.value)
-        return [Reply(call, None), Changed(_make_name_topic(name))]
+        return [Reply(call, True), Changed(_make_name_topic(name))]
 
 
 def _make_name_topic(name: str) -> str:

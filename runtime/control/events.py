@@ -5,6 +5,8 @@ Events that concern only one state machine and its listeners are declared with t
 
 from __future__ import annotations
 
+from typing import Any
+
 from runtime.control.state_machine import Event
 
 
@@ -46,6 +48,15 @@ class ItemsLost(Event, tag="items lost"):
     reason: str
     dead_owner: str = ""
     """The worker whose end has taken the items with it, if that is the cause."""
+
+
+class NameVacated(Event, tag="vacated"):
+    """The owner of a name has died and does not restart, so another process has to stand in."""
+
+    name: str
+    last_owner: str
+    vacancy: Any
+    """What the stand-in must know."""
 
 
 class MemberChanged(Event, tag="member"):

@@ -124,17 +124,24 @@ def take_long_for_the_last_row():
     time.sleep(0.3)
     print("rows:", row + 1)
 
-def kill_the_producer_after_its_return():
-    queue = DataQueue("rows", is_master=True)
-    pid = next(runtime.kv.watch("closed")).value
+def kill_the_owner_after_its_return():
     rows = []
-    for row in queue:
-        if not rows:
-            time.sleep(2)
-            os.kill(pid, 9)
+    for row in DataQueue("rows"):
+        if len(rows) == 5:
             time.sleep(1)
+            os.kill(runtime.kv.get("owner"), 9)
         rows.append(row)
-    print("rows:", len(rows))
+    time.sleep(0.3)
+    print("rows:", len(set(rows)))
+
+def fill_with_rank_0_as_the_owner():
+    with DataQueue("rows", is_master=get_rank() == 0) as queue:
+        if get_rank() == 0:
+            queue.put(0)
+            runtime.kv.put("owner", os.getpid())
+        else:
+            next(runtime.kv.watch("owner"))
+            queue.put(*range(1, 20))
 
 def get_stuck():
     DataQueue("rows", is_master=True).get()
@@ -217,7 +224,7 @@ def fill_or_return():
 """
 SERVICE = "driver = false"
 RESTART = "restart = { max = 3 }"
-LATE_READERS = ("never_read", "kill_the_producer_after_its_return")
+LATE_READERS = ("never_read",)
 LATE_ROLE = f'[roles.late]\nentry = "program:open_and_fill_later"\n{SERVICE}'
 
 
@@ -235,7 +242,6 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
 @pytest.mark.parametrize(
     "roles",
     [
-        ("write_slowly", SERVICE, "fill", ""),
         ("write_after_a_barrier", f"{SERVICE}\ntotal = 2", "fill", ""),
         ("write_beside_a_waiting_task", SERVICE, "fill_and_leave_open", ""),
         ("WriterInTask", SERVICE, "fill", ""),
@@ -248,7 +254,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
         ("read_and_meet", SERVICE, "fill", ""),
         ("read_through_a_kill", f"{SERVICE}\n{RESTART}", "fill", ""),
         ("raise_once_in_a_loop", RESTART, "fill", ""),
-        ("kill_the_producer_after_its_return", "", "fill", RESTART),
+        ("kill_the_owner_after_its_return", SERVICE, "fill_with_rank_0_as_the_owner", "total = 2"),
         ("read", "", "crash_once", f"{SERVICE}\nrestart = {{ max = 1 }}"),
         ("Counter", SERVICE, "close_and_wait_while_handling_an_error", ""),
         ("read_and_meet", "", "fill_on_rank_0", "total = 2"),

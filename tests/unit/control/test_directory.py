@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from runtime.control.directory import ListNames, NameDirectory, RegisterName
+from runtime.control.events import NameVacated
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.state_machine import CallId, Changed, Reply, StateMachine
 from runtime.errors import MisuseError
@@ -40,7 +41,7 @@ def test_a_name_waits_for_its_owner() -> None:
     (later,) = machine.handle(*lookup)
     assert later.why == "waiting for somebody to own the name 'q'"
     assert _register(machine, "o.0", 1, "here") == [
-        Reply(CallId("o.0", 1), None),
+        Reply(CallId("o.0", 1), True),
         Changed(later.topic),
     ]
     assert machine.handle(*lookup) == [Reply(CallId("c.0", 1), {"owner": "o.0", "value": "here"})]
@@ -66,7 +67,7 @@ def test_a_name_is_free_when_its_owner_is_lost_or_gives_it_back() -> None:
     machine.handle_loss("o.0", "SIGKILL", 0)
     _register(machine, "p.0", 1)
     machine.handle({"op": "register", "name": "q", "last": True}, CallId("p.0", 2), 0)
-    assert _register(machine, "o.1", 1)[0] == Reply(CallId("o.1", 1), None)
+    assert _register(machine, "o.1", 1)[0] == Reply(CallId("o.1", 1), True)
 
 
 def test_the_names_of_one_owner_can_be_listed() -> None:
@@ -83,3 +84,15 @@ def test_a_last_value_goes_when_the_actor_that_has_left_it_restarts() -> None:
         directory.handle(RegisterName(owner, last=True), CallId(f"{owner}.0", 1), 0)
     directory.handle_event(ActorsRestarting("a", ["a-0"], [], 1, 3, None), 0)
     assert directory.handle(ListNames(), CallId("b-0.0", 1), 0)[0].value == ["a-1"]
+
+
+@pytest.mark.parametrize(("restarted", "names"), [("owner-0", []), ("reader-0", ["q"])])
+def test_the_last_value_of_a_stand_in_goes_only_when_the_dead_owner_restarts(restarted, names):
+    directory = NameDirectory()
+    call = CallId("reader-0.0", 1)
+    assert directory.handle(RegisterName("q", stands_in=True), call, 0) == [Reply(call, False)]
+    directory.handle_event(NameVacated("q", "owner-0.0", vacancy={}), 0)
+    assert directory.handle(RegisterName("q", stands_in=True), call, 0)[0].value
+    directory.handle(RegisterName("q", last=True), call, 0)
+    directory.handle_event(ActorsRestarting(restarted[:-2], [restarted], [], 1, 3, None), 0)
+    assert directory.handle(ListNames(), call, 0)[0].value == names

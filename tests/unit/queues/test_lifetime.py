@@ -346,3 +346,61 @@ def test_an_item_that_goes_straight_to_a_reader_is_kept_only_if_that_is_slow(
     job.kill("user-1")
     job.kill("owner-0")
     assert has_job_failed() == is_reader_slow
+
+
+# -- the death of an owner that has returned -------------------------------------------------------
+
+
+def kill_after_return(job, owner):
+    job.loop.submit(owner._part.finish()).result(WAIT_S)
+    job.kill("owner-0", has_returned=True)
+
+
+def test_a_queue_moves_with_its_items_its_closes_and_its_size(job, owner, queue, other):
+    reader = job["late-0"].run(DataQueue, "q")
+    queue.put("a", "b")
+    queue.close()
+    kill_after_return(job, owner)
+    wait_until(lambda: other.qsize() == 2)
+    with pytest.raises(Full) as caught:
+        other.put_nowait(*"cde")
+    assert caught.value.taken == 2
+    other.close()
+    assert list(reader) == ["a", "b", "c", "d"]
+    assert not has_job_failed()
+
+
+def test_a_queue_that_nobody_has_closed_ends_at_its_stand_in(job, owner, queue):
+    queue.put("a")
+    kill_after_return(job, owner)
+    assert list(queue) == ["a"]
+
+
+def test_a_queue_moves_again_when_its_stand_in_dies(job, owner, queue, other):
+    queue.close()
+    kill_after_return(job, owner)
+    assert job["late-0"].run(DataQueue, "q").qsize() == 0
+    other.put("a")
+    other.close()
+    job.kill("late-0")
+    assert list(queue) == ["a"]
+    assert not has_job_failed()
+
+
+def test_a_later_owner_only_uses_a_queue_that_has_a_stand_in(job, owner, queue):
+    queue.put("a")
+    kill_after_return(job, owner)
+    wait_until(queue.qsize)
+    late = job["late-0"].run(DataQueue, "q", is_master=True)
+    assert list(late) == ["a"]
+    (leaving,) = job.end_program("late-0")
+    leaving.result(WAIT_S)
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_the_job_fails_only_for_the_unread_items_of_a_returned_owner(job, owner, queue, is_read):
+    owner.put("a")
+    if is_read:
+        queue.get()
+    kill_after_return(job, owner)
+    assert has_job_failed() != is_read

@@ -205,6 +205,11 @@ class Actor(Payload):
         return "exited" if self.code == 0 else "failed"
 
     @property
+    def is_program_over(self) -> bool:
+        """Return whether the actor's program has returned, so that only its gang may rerun it."""
+        return self.returned or self.is_handing_over
+
+    @property
     def gone(self) -> bool:
         """Return whether the actor has ended and will not start again."""
         return self.state in ("exited", "failed")

@@ -108,7 +108,7 @@ def _handle_changed_urls(job: JobState, client: Role, server: str, why: str) -> 
     outdated = [
         actor
         for actor in client.actors
-        if actor.desired == "run" and not actor.awaits_servers and not actor.returned
+        if actor.desired == "run" and not actor.awaits_servers and not actor.is_program_over
     ]
     if not outdated:
         return

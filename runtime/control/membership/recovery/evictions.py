@@ -121,7 +121,7 @@ def _can_job_do_without_node(job: JobState, node: int) -> bool:
 
 def _can_actor_be_restarted(job: JobState, actor: Actor) -> bool:
     """Return whether an actor that runs may be stopped, and then be started on another host."""
-    return not actor.returned and job.may_move(job.roles[actor.role])
+    return not actor.is_program_over and job.may_move(job.roles[actor.role])
 
 
 def _stop_actors_moving_along(job: JobState, partners: list[Actor], why: str) -> None:

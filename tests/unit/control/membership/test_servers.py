@@ -114,3 +114,13 @@ def test_a_client_that_has_ended_starts_for_a_new_url_only_in_a_gang(policy, sta
     report_ready(rig, "llm-0", "new")
     assert "llm has a new URL, so client-0 must start again" in rig.said
     assert rig.exits("client-0", **STOPPED)[0]["names"] == started
+
+
+@pytest.mark.parametrize("report", ["returned", "handover"])
+def test_a_client_that_has_returned_does_not_run_again_for_a_new_url(report):
+    rig = Rig(server(), role("client", 2, "one", wait_for=["llm"], named_servers=["llm"]))
+    report_ready(rig, "llm-0", "old")
+    rig.tell(rig.peers["client-1"], op=report)
+    rig.exits("llm-0", **KILLED)
+    (stop,) = report_ready(rig, "llm-0", "new")
+    assert stop["names"] == ["client-0"]

@@ -202,3 +202,13 @@ def test_the_other_actors_of_its_role_leave_the_host_with_it():
         fail(rig, "w-0", KILLED)
     assert rig.where() == "w-0@h1 w-1@h1"
     assert [event["attempt"] for event in rig.emitted] == [1, 2, 0]
+
+
+@pytest.mark.parametrize("report", ["returned", "handover"])
+def test_a_program_that_has_returned_is_not_run_again_to_leave_a_host(report):
+    rig = Rig(role("w", 2, "one", most=2), nodes=[{}, SPARE])
+    rig.tell(rig.peers["w-1"], op=report)
+    for _ in range(2):
+        changes = rig.exits("w-0", **KILLED)
+    assert ops(changes) == ["start"]
+    assert rig.where() == "w-0@h0 w-1@h0"

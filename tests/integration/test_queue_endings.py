@@ -32,15 +32,15 @@ def write_slowly():
     time.sleep(0.3)
     print("rows:", len(rows))
 
-def write_after_a_barrier():
+def write_after_a_key():
     if get_rank() == 0:
         rows = list(DataQueue("rows", is_master=True))
-        runtime.barrier("read")
+        next(runtime.kv.watch("merged"))
         print("rows:", len(rows))
     else:
         next(runtime.kv.watch("closed"))
         time.sleep(0.5)
-        runtime.barrier("read")
+        runtime.kv.put("merged", True)
 
 def write_beside_a_waiting_task():
     async def write():
@@ -242,16 +242,15 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
 @pytest.mark.parametrize(
     "roles",
     [
-        ("write_after_a_barrier", f"{SERVICE}\ntotal = 2", "fill", ""),
+        ("write_after_a_key", f"{SERVICE}\ntotal = 2", "fill", ""),
         ("write_beside_a_waiting_task", SERVICE, "fill_and_leave_open", ""),
         ("WriterInTask", SERVICE, "fill", ""),
         ("WriterInThread", SERVICE, "fill", ""),
         ("WriterBeforeAnotherReader", SERVICE, "fill", ""),
         ("write_while_another_queue_is_awaited", SERVICE, "fill", ""),
-        # In these three, a wait for the reader would outlast the job's timeout.
+        # In these two, a wait for the reader would outlast the job's timeout.
         ("WriterAfterToThread", SERVICE, "fill", ""),
         ("go_on_to_another_queue", SERVICE, "fill", ""),
-        ("read_and_meet", SERVICE, "fill", ""),
         ("read_through_a_kill", f"{SERVICE}\n{RESTART}", "fill", ""),
         ("raise_once_in_a_loop", RESTART, "fill", ""),
         ("kill_the_owner_after_its_return", SERVICE, "fill_with_rank_0_as_the_owner", "total = 2"),

@@ -134,6 +134,17 @@ def kill_the_owner_after_its_return():
     time.sleep(0.3)
     print("rows:", len(set(rows)))
 
+def write_after_the_owner_has_left():
+    rows = DataQueue("rows").get(20, min_size=20)
+    time.sleep(1)
+    print("rows:", len(rows))
+
+def own_or_fill():
+    if get_rank() == 0:
+        never_read()
+    else:
+        fill()
+
 def fill_with_rank_0_as_the_owner():
     with DataQueue("rows", is_master=get_rank() == 0) as queue:
         if get_rank() == 0:
@@ -244,7 +255,7 @@ def run_job(folder, reader, reader_keys, producer, producer_keys, *options):
     [
         ("write_after_a_key", f"{SERVICE}\ntotal = 2", "fill", ""),
         ("write_beside_a_waiting_task", SERVICE, "fill_and_leave_open", ""),
-        ("WriterInTask", SERVICE, "fill", ""),
+        ("write_after_the_owner_has_left", SERVICE, "own_or_fill", "total = 2"),
         ("WriterInThread", SERVICE, "fill", ""),
         ("WriterBeforeAnotherReader", SERVICE, "fill", ""),
         ("write_while_another_queue_is_awaited", SERVICE, "fill", ""),

@@ -1,6 +1,7 @@
 """The rollout workers: each keeps one `vllm serve` up to date, and plays episodes against it."""
 
 import asyncio
+import os
 from statistics import mean
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +22,8 @@ class Rollout:
         server_count = len(runtime.RoleGroup("vllm"))
         if server_count != worker.actor_info.world_size:
             raise ValueError(f"each server needs a worker: set roles.rollout.total={server_count}")
-        url = await runtime.server_url_async("vllm", worker.actor_info.rank)
+        address = await runtime.server_url_async("vllm", worker.actor_info.rank)
+        url = f"{address}/{os.environ['RUNTIME_SERVER_TOKEN']}"  # The server demands the token.
         self.policy = VllmWeightReceiver("policy", url, pause_mode="keep")
         self.environment = Environment(url, self.config)
         await self.environment.start()

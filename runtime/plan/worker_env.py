@@ -17,7 +17,13 @@ from runtime.base import ray_path
 from runtime.base.user_program import start_variables
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.job.restarts import resolve_restart
-from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, bypass_proxy, make_url_env
+from runtime.job.servers import (
+    IP_VARIABLE,
+    PORT_VARIABLE,
+    TOKEN_VARIABLE,
+    bypass_proxy,
+    make_url_env,
+)
 from runtime.job.validation import IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE, VIRTUAL_LOCAL_RANK_VARIABLE, parse_mask
 from runtime.plan.plan import Facts
@@ -46,7 +52,7 @@ _SCHEDULER_TASK_VARIABLES = {
 UNINHERITED_VARIABLES = (
     IDENTITY_ENV
     | _SCHEDULER_TASK_VARIABLES
-    | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY", "RUNTIME_DASHBOARD_TOKEN"}
+    | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY", "RUNTIME_DASHBOARD_TOKEN", TOKEN_VARIABLE}
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 
@@ -71,6 +77,8 @@ class WorkerStart(NamedTuple):
     """For a client, the URLs of each server role that it has waited for."""
     rank_variables: bool = True
     """The `RoleSpec.rank_variables` of the worker's role."""
+    server_token: str = ""
+    """The secret by which the job's servers can recognize its workers."""
 
 
 def plan_worker_envs(
@@ -231,4 +239,6 @@ def make_server_env(start: WorkerStart) -> dict[str, str]:
         ip, port = start.listen_on
         env[IP_VARIABLE] = ip
         env[PORT_VARIABLE] = str(port)
+    if start.server_token:
+        env[TOKEN_VARIABLE] = start.server_token
     return env

@@ -12,8 +12,11 @@ computed from an old prefix with new weights would match neither.
 import copy
 import json
 import sys
+import urllib.error
 import urllib.request
 from itertools import takewhile
+
+import pytest
 
 import runtime
 from runtime.integrations.vllm import VllmWeightReceiver
@@ -97,12 +100,19 @@ def check_new_request(trainer, request):
     assert max(new_gaps) < TOLERANCE < max(stale_gaps)
 
 
+def check_strangers_are_refused(address):
+    for route in ("/collective_rpc", "/update_weights", "/sleep", "/v1/completions", "/x/sleep"):
+        with pytest.raises(urllib.error.HTTPError, match="403"):
+            urllib.request.urlopen(address + route, b"{}")
+
+
 def main(model):
     options = {"model": model, "max_model_len": 2048, "enable_prompt_tokens_details": True}
     job = vllm_weights.build_job(Trainer, vllm_weights.ServerRollout, **options)
     with runtime.start(job) as run:
         trainer = run.group("trainer")[0]
-        url = runtime.server_url("vllm")
+        url = run.group("rollout")[0].call("get_url").result()
+        check_strangers_are_refused(runtime.server_url("vllm"))
         policy = VllmWeightReceiver("policy", url, pause_mode="keep")
         trainer.call("step", 0).result()
         policy.update()

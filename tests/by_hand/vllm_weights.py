@@ -13,6 +13,7 @@ It prints a line for each check, and exits with 0 if all hold.
 import argparse
 import asyncio
 import json
+import os
 import shlex
 import tempfile
 import time
@@ -162,11 +163,20 @@ class AsyncRollout:
         return self.llm.generate(prompt, SamplingParams(**sampling), uuid.uuid4().hex)
 
 
+def find_server_url():
+    """Return the base URL of `vllm serve`, with the token that only workers have."""
+    return f"{runtime.server_url('vllm')}/{os.environ['RUNTIME_SERVER_TOKEN']}"
+
+
 class ServerRollout:
     """Is the client of a `vllm serve`."""
 
     def __init__(self):
-        self.url = runtime.server_url("vllm")
+        self.url = find_server_url()
+
+    @runtime.rpc
+    def get_url(self):
+        return self.url
 
     @runtime.rpc
     def update(self, name, **arguments):
@@ -363,6 +373,7 @@ def build_job(trainer, rollout, **engine_options):
 
 def build_server_command(options):
     words = ["vllm", "serve", options["model"], "--host", "$RUNTIME_IP", "--port", "$RUNTIME_PORT"]
+    words += ["--middleware", "runtime.integrations.vllm.RequireToken"]
     for name, value in options.items():
         if name != "model":
             words.append("--" + name.replace("_", "-"))

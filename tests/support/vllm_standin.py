@@ -3,6 +3,7 @@
 This says nothing about vLLM's loader. `tests/by_hand/vllm_weights.py` checks the real thing.
 """
 
+import asyncio
 import json
 import multiprocessing
 import threading
@@ -162,10 +163,33 @@ class AsyncLlm:
         self.llm.label = label
 
 
-def serve_http(llm, port=0):
+def pass_through(middleware, path):
+    """Return the path that an ASGI middleware hands to its application, or None if it refuses."""
+    passed_paths = []
+
+    async def application(scope, receive, send):
+        passed_paths.append(scope["path"])
+
+    async def ignore_answer(message):
+        pass
+
+    asyncio.run(middleware(application)({"type": "http", "path": path}, None, ignore_answer))
+    return passed_paths[0] if passed_paths else None
+
+
+def serve_http(llm, port=0, middleware=None):
     """Serve the routes of `vllm serve` for the ranks of `llm` on a thread, and return the URL."""
 
     class Handler(BaseHTTPRequestHandler):
+        def parse_request(self):
+            is_valid = super().parse_request()
+            if is_valid and middleware:
+                self.path = pass_through(middleware, self.path)
+                if self.path is None:
+                    self.send_error(403)
+                    return False
+            return is_valid
+
         def do_GET(self):
             answers = {
                 "/health": {},

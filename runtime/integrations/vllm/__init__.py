@@ -12,7 +12,8 @@ from runtime.base.exports import export_lazily
 # Export lazily, since vLLM imports this package in all its processes, even if nobody uses the
 # plug-in.
 if TYPE_CHECKING:
+    from runtime.integrations.vllm.middleware import RequireToken as RequireToken
     from runtime.integrations.vllm.receiver import VllmWeightReceiver as VllmWeightReceiver
 
-__all__ = ["VllmWeightReceiver"]
+__all__ = ["RequireToken", "VllmWeightReceiver"]
 export_lazily(__name__)

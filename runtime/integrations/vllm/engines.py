@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import urllib.error
 import urllib.request
 from collections.abc import Coroutine
@@ -17,6 +18,7 @@ from typing import Any, Literal, Protocol
 
 from runtime.errors import MisuseError, PeerLostError, RuntimeFault
 from runtime.integrations.vllm.names import WORKER_METHOD
+from runtime.job.servers import TOKEN_VARIABLE
 
 PauseMode = Literal["wait", "keep", "abort"]
 """What vLLM does with the requests that are running when it is paused."""
@@ -163,9 +165,15 @@ class ServerControl:
                 return json.load(response)
         except urllib.error.HTTPError as error:
             with error:
-                raise _explain_status(url, error) from None
+                raise _explain_status(_hide_token(url), error) from None
         except (OSError, HTTPException) as error:
-            raise PeerLostError(f"vLLM does not answer at {url}: {error}") from None
+            raise PeerLostError(f"vLLM does not answer at {_hide_token(url)}: {error}") from None
+
+
+def _hide_token(url: str) -> str:
+    """Return a URL for an error's message, which may reach logs that others can read."""
+    token = os.environ.get(TOKEN_VARIABLE)
+    return url.replace(token, f"${TOKEN_VARIABLE}") if token else url
 
 
 def _check_all_have_answered(answers: list[str], rank_count: int) -> None:
@@ -180,7 +188,8 @@ def _check_all_have_answered(answers: list[str], rank_count: int) -> None:
 def _explain_status(url: str, error: urllib.error.HTTPError) -> RuntimeFault:
     if error.code == HTTPStatus.NOT_FOUND:
         return MisuseError(
-            f"{url} does not exist: give the server's URL without a path, and start it with "
-            'env = { VLLM_SERVER_DEV_MODE = "1" }'
+            f"{url} does not exist: give the server's base URL, without /v1, and start the server "
+            'with env = { VLLM_SERVER_DEV_MODE = "1" }. A URL with a token also needs '
+            "--middleware runtime.integrations.vllm.RequireToken"
         )
     return RuntimeFault(f"{url} has answered {error.code}: {error.read().decode(errors='replace')}")

@@ -1,9 +1,9 @@
 """Stand for the user's own script in the manual's recipe for `GRPOTrainer`."""
 
+import os
 import random
 
 from datasets import Dataset
-from transformers import HfArgumentParser
 from trl import GRPOConfig, GRPOTrainer
 
 from runtime.integrations.transformers import RuntimeTrainerCallback, find_last_checkpoint
@@ -13,9 +13,14 @@ def reward_at_random(completions, **_):
     return [random.random() for _ in completions]
 
 
-parser = HfArgumentParser(GRPOConfig)
-parser.set_defaults(output_dir="out", save_steps=2, max_steps=10)
-[config] = parser.parse_args_into_dataclasses()
+config = GRPOConfig(
+    "out",
+    save_steps=2,
+    max_steps=10,
+    use_vllm=True,
+    vllm_mode="server",
+    vllm_server_base_url=os.environ["SERVER_URL"],
+)
 trainer = GRPOTrainer(
     "Qwen/Qwen2.5-7B",
     reward_at_random,

@@ -1,6 +1,6 @@
 """Train an adapter with TRL's `AsyncGRPOTrainer`, as docs/trl.md does. It handles no failure."""
 
-import sys
+import os
 
 from datasets import Dataset
 from instruments import ObservedTrainer, replace_gpu_code
@@ -18,7 +18,7 @@ def main():
     replace_gpu_code()
     config = AsyncGRPOConfig(
         output_dir="out",
-        vllm_server_base_url=sys.argv[1],
+        vllm_server_base_url=os.environ["SERVER_URL"],
         use_cpu=True,
         bf16=False,
         gradient_checkpointing=False,

@@ -3,6 +3,8 @@
 Without a GPU, TRL's own transfer of the weights is replaced by the plug-in's.
 """
 
+import os
+
 from datasets import Dataset
 from transformers import HfArgumentParser
 from transformers.trainer_utils import get_last_checkpoint
@@ -36,7 +38,7 @@ def reward_length(completions, **_):
 
 def main():
     parser = HfArgumentParser(GRPOConfig)
-    parser.set_defaults(**OPTIONS)
+    parser.set_defaults(**OPTIONS, vllm_server_base_url=os.environ["SERVER_URL"])
     (config,) = parser.parse_args_into_dataclasses()
 
     VLLMClient.init_communicator = lambda self, device: None

@@ -12,7 +12,7 @@ class Environment:
         self.rewards = itertools.cycle([1, 0])
 
     async def start(self):
-        self.session = aiohttp.ClientSession(self.server_url)
+        self.session = aiohttp.ClientSession()
 
     async def stop(self):
         await self.session.close()
@@ -32,5 +32,5 @@ class Environment:
         return {"reward": reward, "sequences": [sequence] * sequence_count}
 
     async def fetch_version(self):
-        async with self.session.get("/weight_info") as response:
+        async with self.session.get(f"{self.server_url}/weight_info") as response:
             return int((await response.json(content_type=None))["weight_version"])

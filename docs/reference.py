@@ -3,8 +3,9 @@
 A page lists its names in tables, one row for each, and their members in a comment. This fills in
 the rows' summaries, and writes the signatures and docstrings below the page's `MARKER`.
 
-What a page shows is promised to users, so it shows no member that it does not list. `__init__`
-stands for the signature of a class.
+Every member that a page names is promised to users, so only the listed members get an entry.
+`__init__` stands for the signature of a class. `MEMBERS_WITHOUT_ENTRY` has the promised members
+that a page names only in a signature or in a docstring.
 """
 
 import argparse
@@ -17,9 +18,11 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import runtime
 from docs.definitions import ROOT, Definition, Function, find_definition
 from runtime import cli
 from runtime.config import Config
+from runtime.launcher.command_line.flags import FLAGS_BY_SECTION
 from runtime.launcher.command_line.help import format_full_help
 
 PAGES = sorted(ROOT.glob("docs/api/*.md"))
@@ -31,10 +34,36 @@ MAX_SUMMARY_LENGTH = 100  # Of a longer first paragraph, only the first sentence
 MAX_SIGNATURE_LENGTH = 88
 MIN_SHARING_COMMANDS = 3  # An argument that so many commands take is described only once.
 SECTION = re.compile(r"(?m)^(Args|Raises):\n((?: {4}.*\n?)+)")
+BARE_CALL = r"def \w+\(\) -> (None|Self|bool|int)"  # The heading and docstring say all of this.
 SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 
 # These settings act only if the user sets them, so the value in the source is no default.
 UNSET_BY_DEFAULT = ("interval_steps",)
+
+MEMBERS_WITHOUT_ENTRY = {
+    "CallStream": "aclose close",
+    "CheckpointManager": "list_checkpoints_sync load_latest_sync load_sync verify_sync wait_async",
+    "ConsistentHash": "add_node from_json get_node_for_shard nodes remove_node to_json",
+    "DataQueue": "close_async get_async name qsize_async statistics_async",
+    "DatasetRegistry": "current_epoch remove_worker",
+    "Dispatcher": "cleanup services submit tasks",
+    "Future": "cancelled done exception set_exception set_result",
+    "JobBuilder": "actor as_data_stream critic reference reward rollout",
+    "Leased": "ack_async nack_async",
+    "LocalEnvironment": "from_batch",
+    "RoleGroup": "wait_ready_async",
+    "RoleSpec": "memory_limit nnodes nproc_per_node per_group ready_timeout sub_stage",
+    "RandomState": "load_state_dict state_dict",
+    "Run": "logs_async restart_async results_async status_async stop_async wait_async",
+    "ShardIterator": "close epoch load_state_dict reset state_dict",
+    "ShardedDataset": "batch filter load_state_dict map prefetch set_epoch",
+    "Stream": "filter flat_map map sink",
+    "TaskContext": "key wait_for_calls",
+    "WorkerGroup": "run_all_workers_multiple_data_async run_all_workers_single_data_async "
+    "run_rank_0_async run_single_worker_single_data_async",
+    "WorkerStatus": "metrics state",
+    "kv": "delete_async get_async get_entry_async put_async watch_async",
+}
 
 
 def generate_page(page: Path) -> str:
@@ -61,7 +90,20 @@ def format_row(path: str) -> str:
     summary = join_lines(docstring.split("\n\n")[0])
     if len(summary) > MAX_SUMMARY_LENGTH:
         summary = re.split(r"(?<=\.) ", summary)[0]
-    return f"| [`{name}`](#{path}) | {summary} |"
+    links = [f"[`{each.rpartition('.')[2]}`](#{each})" for each in list_forms(path)]
+    return f"| {', '.join(links)} | {summary} |"
+
+
+def list_forms(path: str) -> list[str]:
+    """Return a row's name, and its public async form if it has one, which shares the row."""
+    async_path = f"{path}_async"
+    has_async_form = async_path.removeprefix("runtime.") in runtime.__all__
+    return [path, async_path] if has_async_form else [path]
+
+
+def list_entries(text: str) -> list[str]:
+    """Return the names that get an entry from the rows in `text`."""
+    return [form for path in ROW.findall(text) for form in list_forms(path)]
 
 
 def describe_name(name: str, definition: Definition) -> str:
@@ -78,7 +120,7 @@ def read_member_lists(head: str) -> dict[str, list[str]]:
 def format_entries(head: str) -> Iterator[str]:
     """Yield the entries of a page's rows, and then the members of classes of other pages."""
     member_lists = read_member_lists(head)
-    for path in ROW.findall(head):
+    for path in list_entries(head):
         yield from format_entry(path, member_lists.pop(path, []))
     for path, member_names in member_lists.items():
         definition = find_definition(path)
@@ -96,7 +138,7 @@ def format_entry(path: str, member_names: list[str]) -> Iterator[str]:
     yield f"## `{name}`"
     has_signature = "__init__" in member_names or not isinstance(definition.node, ast.ClassDef)
     if definition.name == name and has_signature:
-        yield from format_signature(definition)
+        yield from format_signature(definition, find_sync_form(path))
     yield format_docstring(describe_name(name, definition))
     source_link = f"[Source](../../{definition.file.relative_to(ROOT)})"
     if is_alias:
@@ -109,7 +151,7 @@ def format_entry(path: str, member_names: list[str]) -> Iterator[str]:
             base_link = collect_entry_links()[base.node]
             yield f"`{name}` inherits the methods and attributes of {base_link}."
     yield source_link
-    yield from format_members(path, [name for name in member_names if name != "__init__"])
+    yield from format_members(path, member_names)
 
 
 @cache
@@ -139,11 +181,19 @@ def format_members(class_path: str, names: list[str]) -> Iterator[str]:
     class_name = class_path.rpartition(".")[2]
     members = find_definition(class_path).find_members()
     for name in names:
+        if name == "__init__":
+            continue
         member = members[name]
         assert member.docstring, f"{class_name}.{name} needs a docstring"
         yield f'<a id="{class_path}.{name}"></a>'
-        yield f"### `{class_name}.{name}`"
-        yield from format_signature(member)
+        is_method = isinstance(member.node, Function)
+        is_in_class_signature = not is_method and "__init__" in names and "__init__" not in members
+        is_bare_call = is_method and re.fullmatch(BARE_CALL, format_function(member, None))
+        yield f"### `{class_name}.{name}{'()' if is_bare_call else ''}`"
+        if not is_in_class_signature and not is_bare_call:
+            sync_name = name.removesuffix("_async")
+            has_sync_form = sync_name != name and sync_name in names
+            yield from format_signature(member, members[sync_name] if has_sync_form else None)
         yield format_docstring(member.docstring)
 
 
@@ -165,13 +215,19 @@ def join_lines(text: str) -> str:
 # -- signatures ----------------------------------------------------------------------------------
 
 
-def format_signature(definition: Definition) -> Iterator[str]:
+def find_sync_form(path: str) -> Definition | None:
+    """Return the definition of `x` if `path` names the function `x_async`."""
+    sync_path = path.removesuffix("_async")
+    return find_definition(sync_path) if sync_path != path else None
+
+
+def format_signature(definition: Definition, sync_form: Definition | None) -> Iterator[str]:
     """Yield a block of code with the definition's signature, if users need one."""
     node = definition.node
     if isinstance(node, ast.ClassDef):
         code = format_constructor(definition)
     elif isinstance(node, Function):
-        code = format_function(definition)
+        code = format_function(definition, sync_form)
     else:
         code = format_field(definition)
     if code:
@@ -194,7 +250,7 @@ def format_constructor(definition: Definition) -> str:
     return wrap_call(definition.name, fields) if fields else ""
 
 
-def format_function(definition: Definition) -> str:
+def format_function(definition: Definition, sync_form: Definition | None) -> str:
     node = definition.node
     decorators = [ast.unparse(decorator) for decorator in node.decorator_list]
     result = format_code(node.returns) if node.returns else ""
@@ -206,10 +262,18 @@ def format_function(definition: Definition) -> str:
         del parameters[0]
     if parameters[:1] == ["/"]:
         del parameters[0]
+    comment = ""
+    if (
+        len(parameters) > 1
+        and sync_form
+        and list_parameters(sync_form) == list_parameters(definition)
+    ):
+        parameters = ["..."]
+        comment = f"  # {sync_form.name}'s arguments"
     keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
     lines = [f"@{decorator}" for decorator in decorators if decorator in SHOWN_DECORATORS]
     lines.append(wrap_call(f"{keyword} {node.name}", parameters, result and f" -> {result}"))
-    return "\n".join(lines)
+    return "\n".join(lines) + comment
 
 
 def format_field(definition: Definition) -> str:
@@ -300,6 +364,7 @@ def format_commands() -> Iterator[str]:
     parsers = dict(walk_commands("peer-runtime", cli._build_parser()))
     row_counts = Counter(row for parser in parsers.values() for row in list_rows(parser))
     shared_rows = [row for row, count in row_counts.items() if count >= MIN_SHARING_COMMANDS]
+    launch_meanings = {flag.help for flags in FLAGS_BY_SECTION.values() for flag in flags}
     yield "## Shared arguments"
     yield format_arguments(shared_rows)
     for command, parser in parsers.items():
@@ -311,13 +376,16 @@ def format_commands() -> Iterator[str]:
         rows = list_rows(parser)
         if shared := [usage for usage, meaning in rows if (usage, meaning) in shared_rows]:
             yield f"[Shared arguments](#shared-arguments): {', '.join(shared)}."
-        if own_rows := [row for row in rows if row not in shared_rows]:
+        launch_rows = [(usage, meaning) for usage, meaning in rows if meaning in launch_meanings]
+        if launch_rows:
+            names = ", ".join(f"`{re.search(r'--[\w-]+', usage)[0]}`" for usage, _ in launch_rows)
+            yield f"Options [as for `launch`](#peer-runtime-launch): {names}."
+        if own_rows := [row for row in rows if row not in shared_rows + launch_rows]:
             yield format_arguments(own_rows)
 
 
 def format_arguments(rows: list[tuple[str, str]]) -> str:
-    lines = [f"| {usage} | {meaning} |" for usage, meaning in rows]
-    return "\n".join(["| argument | meaning |", "| --- | --- |", *lines])
+    return "\n".join(f"- {usage}: {meaning}" for usage, meaning in rows)
 
 
 def list_rows(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
@@ -339,15 +407,13 @@ def is_listed(action: argparse.Action) -> bool:
 
 
 def describe_option(action: argparse.Action) -> tuple[str, str]:
-    """Return an argument's usage and meaning, as cells of a table."""
+    """Return an argument's usage and meaning, in Markdown."""
     value = action.metavar or "|".join(action.choices or [action.dest.upper()])
     usage = ", ".join(action.option_strings)
     if action.nargs != 0:
         usage = f"{usage} {value}".strip()
-    # A bar would end the table's cell, even in backticks.
-    usage = f"`{usage}`".replace("|", "` or `")
     meaning = (action.help or "").replace("%%", "%").replace("*", r"\*")
-    return usage, meaning
+    return f"`{usage}`", meaning
 
 
 if __name__ == "__main__":

@@ -38,7 +38,8 @@ class JobBuilder:
     sys.exit(builder.build().submit())
     ```
 
-    A role's settings apply to the last `role` in the chain. The job's settings may appear anywhere.
+    In a chain of builder calls, a role's settings apply to the last `.role(...)`, and the job's
+    settings may appear anywhere.
     """
 
     def __init__(self) -> None:
@@ -59,8 +60,8 @@ class JobBuilder:
     def by_run_cmd(cls, command: str) -> Self:
         """Create a builder with one elastic role from a torchrun command line.
 
-        The line may begin with environment variables. `--nproc-per-node gpu` counts this machine's
-        GPUs. Launcher options, such as `--log-dir`, are ignored with a warning.
+        The torchrun command may begin with environment variables. `--nproc-per-node gpu` counts
+        this machine's GPUs. Launcher options, such as `--log-dir`, are ignored with a warning.
         """
         builder = cls()
         try:
@@ -84,7 +85,7 @@ class JobBuilder:
     def build(self) -> JobSpec:
         """Return the `JobSpec`, or raise one `ConfigError` that lists all mistakes.
 
-        Functions, classes and the config are copied now, so build again after you change them. A
+        `build` copies functions, classes and the config, so build again after you change them. A
         job without roles can be passed to `start`, and filled with `add_roles`.
 
         An entry that the script defines inherits the script's torch settings: default dtype, matmul
@@ -101,11 +102,11 @@ class JobBuilder:
     # -- the job ------------------------------------------------------------------------------
 
     def dl_type(self, dl_type: str = "SFT") -> Self:
-        """Label the job as "PRE", "SFT", "RL" or "MULTIMODAL". The label has no effect."""
+        """Give the job a label without effect: "PRE", "SFT", "RL" or "MULTIMODAL"."""
         return self._set_job_options(dl_type=dl_type)
 
     def node_num(self, num: int) -> Self:
-        """Set how many hosts the job uses. The default is all."""
+        """Set how many of the given hosts the job uses, by default all."""
         return self._set_job_options(node_num=num)
 
     def device_per_node(self, num: int) -> Self:
@@ -146,17 +147,17 @@ class JobBuilder:
         return self
 
     def as_task_stream(self) -> Self:
-        """Set the label `JobSpec.stream_type` to "task". The label has no effect."""
+        """Set the unused label `stream_type` to "task", as `as_data_stream` does to "data"."""
         return self._set_job_options(stream_type="task")
 
     def as_data_stream(self) -> Self:
-        """Set the label `JobSpec.stream_type` to "data". The label has no effect."""
+        """Set the label `JobSpec.stream_type`, which has no effect, to "data"."""
         return self._set_job_options(stream_type="data")
 
     # -- new roles ----------------------------------------------------------------------------
 
     def role(self, role: str) -> Self:
-        """Begin a new role. Follow this with `run` or `train`."""
+        """Begin a new role, whose code you then name with `run` or `train`."""
         if str(role) in self._roles:
             self._problems.append(f"role {role!r} is defined twice: give each its own .role(name)")
         self._roles[str(role)] = {}
@@ -169,7 +170,7 @@ class JobBuilder:
     def train(self, entrypoint: Runnable) -> Self:
         """Make this an elastic role, whose ranks run `entrypoint` and restart together.
 
-        The ranks get torchrun's variables and a process group.
+        An elastic role's ranks get torchrun's variables and a process group.
         """
         return self._find_role_without_entry()._set_role_options(kind="elastic", entry=entrypoint)
 
@@ -189,7 +190,10 @@ class JobBuilder:
         return self.role(role).run(entrypoint)
 
     def trainer(self, module_name: Runnable, class_name: str = "") -> Self:
-        """Add the simple role "trainer", from a module and a class, or from one entry point."""
+        """Add the simple role "trainer", from a module and a class, or from one entry point.
+
+        `actor`, `rollout`, `reference`, `reward` and `critic` add roles of those names alike.
+        """
         return self._add_simple_role("trainer", module_name, class_name)
 
     def actor(self, module_name: Runnable, class_name: str = "") -> Self:
@@ -241,8 +245,8 @@ class JobBuilder:
     def resource(self, amounts: Mapping[str, Any] | None = None, /, **more: Any) -> Self:
         """Set each worker's `Resource`, as in `resource(accelerator=1)`.
 
-        Without `accelerator`, a role that is not collocated sees every GPU of its host. `cpu`,
-        `memory`, `disk` and `extra` reserve nothing.
+        Without `accelerator`, a role that is not collocated sees every GPU of its host. Only
+        `accelerator` reserves anything.
         """
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 
@@ -259,7 +263,7 @@ class JobBuilder:
     ) -> Self:
         """Restart a failed worker instead of ending the job.
 
-        `max` defaults to 3. `Restart` describes the arguments.
+        The restart limit `max` defaults to 3. `Restart` describes the arguments of `restart`.
         """
         given = {"max": max, "policy": policy or None, "together_with": together_with}
         restart = {key: value for key, value in given.items() if value is not None}
@@ -276,16 +280,15 @@ class JobBuilder:
     def ready(self, check: str, timeout: float | None = None) -> Self:
         """Make this role a server, which is ready when a GET of the path `check` succeeds.
 
-        With "tcp", accepting a connection is enough. Each worker must listen on `$RUNTIME_IP` and
-        `$RUNTIME_PORT` and be ready within `timeout` seconds.
+        With `check="tcp"`, a server is ready once it accepts a connection. Each worker must listen
+        on `$RUNTIME_IP` and `$RUNTIME_PORT` and be ready within `timeout` seconds.
         """
         if timeout is not None:
             self._set_role_options(ready_timeout=timeout)
         return self._set_role_options(ready=check)
 
     def wait_for(self, *servers: str) -> Self:
-        """Start this role once these servers are ready, instead of all. With none, start at
-        once."""
+        """Start this role once the named servers are ready, or at once if you name no server."""
         return self._set_role_options(wait_for=list(servers))
 
     def disable_auto_visible_device(self) -> Self:
@@ -311,7 +314,7 @@ class JobBuilder:
         return self._set_role_options(node_group_failover=[label, timeout])
 
     def end(self) -> Self:
-        """End the role's description. This call is optional."""
+        """End the role's description. Calling `end` is optional."""
         return self._switch_to_role(None)
 
     # -- helpers ------------------------------------------------------------------------------

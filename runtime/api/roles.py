@@ -59,14 +59,15 @@ def add_roles(
 ) -> RoleGroup:
     """Add roles to the running job, and return their workers.
 
-    Either all the roles start, or none. If the roles do not fit, raise `ResourceInsufficientError`
-    or, with `wait`, wait for free resources, and raise `Timeout` after `timeout` seconds. A name
-    that is taken raises `MisuseError`. With `exist_ok`, the existing role is kept.
+    Either all the added roles start, or none. If the roles do not fit, raise
+    `ResourceInsufficientError` or, with `wait`, wait for free resources, and raise `Timeout` after
+    `timeout` seconds. A role name that is taken raises `MisuseError`, unless `exist_ok` keeps the
+    existing role.
 
-    The roles outlive the caller, and hold their devices until they are removed, even after they
-    have returned. Only roles added together can be collocated. By default, the workers get the
-    job's config and Python. Added workers inherit the caller's current working directory,
-    `sys.path` and changes to `os.environ`, except for rank and device variables.
+    Added roles outlive the caller, and hold their devices until they are removed, even after they
+    have returned. Only roles added together can be collocated. By default, added workers get the
+    job's config and Python interpreter. Added workers inherit the caller's current working
+    directory, `sys.path` and changes to `os.environ`, except for rank and device variables.
 
     The job waits for an added role, and fails if that role fails, except for a `not_driver()` role,
     a class without `run()`, and an entry that cannot be imported. If an added role fails without
@@ -100,10 +101,10 @@ def remove_role(
 ) -> None:
     """Stop a role's workers, and free its devices and its name.
 
-    The workers get `--shutdown-timeout` to exit, or are killed at once with `kill`. `remove_role`
-    waits for their exit, unless `wait` is False or the caller belongs to the role. Later calls to
-    the workers raise `PeerLostError` with this `cause`. An unknown role raises `MisuseError`, but a
-    temporary role that has ended does not.
+    A removed role's workers get `--shutdown-timeout` to exit, or are killed at once with `kill`.
+    `remove_role` waits for the workers' exit, unless `wait` is False or the caller belongs to the
+    role. Later calls to the workers raise `PeerLostError` with this `cause`. An unknown role raises
+    `MisuseError`, but a temporary role that has ended does not.
     """
     request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited):
@@ -115,7 +116,7 @@ async def remove_role_async(
 ) -> None:
     """Remove a role in async code.
 
-    Cancelling does not stop the removal.
+    Cancelling the call does not stop the role's removal.
     """
     request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited, is_task=True):

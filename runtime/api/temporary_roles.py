@@ -80,24 +80,24 @@ def add_temporary_role(
 ) -> TemporaryRole:
     """Add a simple role that starts once resources are free.
 
-    `add_temporary_role` returns at once, and calls to the workers wait until they run. The role's
-    name gets a unique number, as in "judge.7". The role is removed when its workers have ended for
-    good or, if it is `owned`, when this process ends. The job never waits for the role, and never
-    fails with it.
+    `add_temporary_role` returns at once, and calls to the workers wait until they run. A temporary
+    role's name gets a unique number, as in "judge.7". A temporary role is removed when its workers
+    have ended for good or, if it is `owned`, when this process ends. The job never waits for a
+    temporary role, and never fails because of one.
 
     - `alias` is the name for `find_role`, within `namespace`. If the alias is taken, raise
-      `NameTakenError` or, with `exist_ok`, return the existing role. `note` is stored with the
-      role.
+      `NameTakenError` or, with `exist_ok`, return the existing role. `note` is your own value,
+      stored with the role.
     - `needs` are each worker's resources, such as `{"accelerator": 0.5, "licence": 1}`.
     - `reservation` is the key of a reservation to run in, and `bundle` a bundle's index there.
     - `host` pins the role to a host. With `soft_host`, another host is used if `host` is full.
     - `always_restart` applies the restart policy to exit code 0 too.
     - `deferred` keeps the role pending until `admit_role` is called.
 
-    A pending role reserves nothing, so small roles can starve a large one. A lost host's workers
-    move to another host, unless their policy is "never" or they are pinned.
+    A pending role reserves no resources, so small roles can keep a large role from starting. A lost
+    host's workers move to another host, unless their policy is "never" or they are pinned.
 
-    The job remembers the last 64 removed roles, and keeps the logs of all.
+    The job remembers the last 64 removed temporary roles, and keeps the logs of all roles.
     """
     check_alias(alias, namespace)
     _check_place(reservation, bundle, host)
@@ -153,8 +153,8 @@ def list_roles() -> list[TemporaryRole]:
 def kill_workers(name: str) -> None:
     """Kill a temporary role's workers.
 
-    The call waits for the workers' death, which counts as a failure, so they restart if the role's
-    policy allows it.
+    `kill_workers` waits for the workers' death, which counts as a failure, so they restart if the
+    role's policy allows it.
     """
     run_with_client(partial(_kill_workers, name), "asyncio.to_thread")
 
@@ -162,7 +162,8 @@ def kill_workers(name: str) -> None:
 def release_needs(name: str) -> None:
     """Release a running temporary role's resources.
 
-    The workers keep running and still see their devices, so they must have stopped using them.
+    After `release_needs`, the workers keep running and still see their GPUs, so they must have
+    stopped using the GPUs.
     """
     ask_sync(ReleaseNeeds(name))
 

@@ -27,9 +27,10 @@ _pinned_futures: set[Future[Any]] = set()
 def put[T](value: T) -> EncodedFuture[T]:
     """Copy `value`, and return a future of it, like `ray.put`.
 
-    The value stays in this process until nobody refers to the future, and `peer-runtime status`
-    counts it under `held`. Each reader fetches its own copy directly from this process. Raise
-    `MisuseError` outside a job, or for a value that cannot be serialized.
+    A value from `put` stays in this process until nobody refers to its future, and
+    `peer-runtime status` counts it under `held`. Each reader fetches the value directly from the
+    process that called `put`. Raise `MisuseError` outside a job, or for a value that cannot be
+    serialized.
 
     A value of 1 MiB or more crosses the network once per host, which caches it for five seconds. A
     host's workers share tensors of 128 KiB or more, copy-on-write.

@@ -18,7 +18,7 @@ _CLASS_PATH_PATTERN = re.compile(r"[\w.]+[.:][\w.]+")
 class WorkerBuilder:
     """A worker class with its constructor's arguments.
 
-    Give the class as "pkg.mod:Class" to avoid importing it in this program.
+    Give the worker class as "pkg.mod:Class" to avoid importing it in this program.
 
     A class from the script or notebook is pickled with the globals that it uses, up to 64 MiB,
     except those reached only through `globals()` or `eval`. A function passed in a call overwrites
@@ -26,8 +26,8 @@ class WorkerBuilder:
     empty a worker's cache. Globals that share an object, such as a model and its optimizer, are
     replaced together if sent together.
 
-    A function keeps the globals that it was sent with. But overlapping calls see the newest class
-    attributes, and the newest values of variables assigned with `global`.
+    A function passed to a worker keeps the globals that it was sent with, but overlapping calls see
+    the newest class attributes, and the newest values of variables assigned with `global`.
     """
 
     def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:

@@ -43,7 +43,7 @@ def ddp(model: Any, **options: Any) -> Any:
     """Wrap `model` in `DistributedDataParallel`.
 
     `ddp` creates the process group if needed, and adds the worker group's gradient compression.
-    PowerSGD has rank 4, and leaves the first 1,000 steps uncompressed.
+    PowerSGD compression uses rank-4 matrices, and leaves the first 1,000 steps uncompressed.
     """
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
     from torch.nn.parallel import DistributedDataParallel

@@ -25,9 +25,9 @@ _ANSWER_TIMEOUT_AFTER_DEATH_S = 0.5
 class MultiWorkerFuture(list[Future[Any]]):
     """The futures of one call to several workers.
 
-    The object is a list with one future per result. `result()` or `await` gives all results, or
-    raises one `WorkerFailureError`. `called_workers` lists the called ranks, and
-    `return_from_workers` those whose results are returned.
+    A `MultiWorkerFuture` is a list with one future per result. `result()` or `await` gives all
+    results, or raises one `WorkerFailureError`. `called_workers` lists the called ranks, and
+    `return_from_workers` the ranks whose results are returned.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class MultiWorkerFuture(list[Future[Any]]):
     def cancel(self) -> bool:
         """Cancel the calls. A sync method that is running is not interrupted.
 
-        If one rank of a process group has begun the call, all ranks run it.
+        If one rank of a process group has begun a cancelled call, all ranks still run that call.
         """
         return futures.cancel_all(self.futures)
 
@@ -90,7 +90,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return [future.result() for future in self]
 
     def get_results(self, worker_group: object = None) -> list[Any]:
-        """Return `result()`. The argument is ignored."""
+        """Return all workers' results, as `result()` does, and ignore the argument."""
         return self.result()
 
     def __await__(self) -> Generator[Any, None, list[Any]]:

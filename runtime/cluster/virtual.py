@@ -50,8 +50,8 @@ class VirtualCluster:
     - `monitor_memory` shows the workers' memory in `peer-runtime status`.
     - `port_range` is (low, high) for `MASTER_PORT`, with high excluded.
 
-    All clusters of a program share one job. The first cluster that is used decides its hosts, and
-    passes its `launch_options` to `runtime.start`.
+    All clusters of a program share one job. The first cluster that is used decides the job's hosts,
+    and passes its `launch_options` to `runtime.start`.
     """
 
     def __init__(
@@ -104,22 +104,24 @@ class VirtualCluster:
     def get_placement_groups(self) -> list[PlacementGroup]:
         """Return each node's `host`, `bundle_count` and `gpu_ids`.
 
-        The first call reserves the bundles, and may raise `ResourceInsufficientError`.
+        The first `get_placement_groups` reserves the bundles, and may raise
+        `ResourceInsufficientError`.
         """
         return list(self._ensure_reserved().placement_groups)
 
     def get_master_address_and_port(self, node: int = 0) -> tuple[str, int]:
         """Return a node's address, and a new free port on that node.
 
-        A host's last 256 returned ports stay reserved, so listen with `SO_REUSEADDR` like torch.
+        The last 256 ports returned for a host stay reserved, so bind them with `SO_REUSEADDR`, as
+        torch does.
         """
         return self._ensure_reserved().reserve_port(node)
 
     def shutdown(self) -> bool:
         """Shut down the cluster's groups, and release its bundles.
 
-        Return False if a pending call or a checkpoint was lost. The program's last cluster also
-        ends the job.
+        Return False if a pending call or a checkpoint was lost. Shutting down the program's last
+        cluster also ends the job.
         """
         bundles = self._bundles
         if bundles is None:

@@ -14,13 +14,13 @@ from runtime.job.servers import bypass_proxy
 def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
     """Wait for a server's worker, and return its URL.
 
-    The URL has no path, as in "http://10.0.0.2:20417". The wait continues across restarts. Raise
-    `Timeout`, `PeerLostError` if the server will not return, or `MisuseError` for a role without
-    `ready`.
+    A server's URL has no path, as in "http://10.0.0.2:20417". `server_url` keeps waiting while the
+    server restarts. Raise `Timeout`, `PeerLostError` if the server will not return, or
+    `MisuseError` for a role without `ready`.
 
     A restarted server gets a new URL only if its host was lost, or another process has taken its
-    port. Roles whose `entry` or `env` uses `$RUNTIME_URL_<ROLE>` then restart. Other clients must
-    call `server_url` again.
+    port. Roles whose `entry` or `env` uses `$RUNTIME_URL_<ROLE>` restart when the URL changes.
+    Other clients must call `server_url` again for the new URL.
     """
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(ask_sync(query, timeout, async_name="server_url_async"))
@@ -28,7 +28,7 @@ def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str
 
 
 async def server_url_async(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
-    """Do `server_url` in async code."""
+    """Wait for a server's URL in async code."""
     query = _build_query(role, check_int("rank", rank, 0))
     (url,) = _make_reachable(await ask_async(query, timeout))
     return url
@@ -44,7 +44,7 @@ def server_urls(role: str, *, timeout: float | None = None) -> list[str]:
 
 
 async def server_urls_async(role: str, *, timeout: float | None = None) -> list[str]:
-    """Do `server_urls` in async code."""
+    """Wait for a server's URLs in async code."""
     return _make_reachable(await ask_async(_build_query(role), timeout))
 
 

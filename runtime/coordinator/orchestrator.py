@@ -32,9 +32,9 @@ class TrainingOrchestrator:
     """A worker's client for a standalone coordinator.
 
     Omitted arguments come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`, and the
-    rank otherwise from torch's process group. Without a URL, the client uses this process's job, or
-    else `[coordinator] address`. The client connects at the first call, and raises `PeerLostError`
-    if the coordinator is silent for the heartbeat timeout.
+    rank otherwise from torch's process group. Without a URL, a `TrainingOrchestrator` uses this
+    process's job, or else `[coordinator] address`. The client connects at the first call, and
+    raises `PeerLostError` if the coordinator is silent for the heartbeat timeout.
 
     For dtruntime's `RegisterDataset` and `GetDataShard`, use `DatasetRegistry.register` and
     `get_assignment`.
@@ -81,7 +81,8 @@ class TrainingOrchestrator:
     ) -> str:
         """Take this worker's rank, or a free one, and return the worker's id.
 
-        Registering replaces a process with the same id. The arguments are only recorded.
+        Registering replaces a process with the same id. The arguments of `register_worker` are
+        stored, and have no other effect.
         """
         link = self._link
         if isinstance(link, CoordinatorLink):
@@ -114,7 +115,7 @@ class TrainingOrchestrator:
     async def heartbeat(
         self, step: int | None = None, epoch: int | None = None, state: str | None = None
     ) -> None:
-        """Report this worker's progress. A thread keeps the worker alive without this call."""
+        """Report this worker's progress. A background thread also sends heartbeats."""
         link = self._link
         if not isinstance(link, CoordinatorLink):
             values = {} if epoch is None else {"epoch": epoch}

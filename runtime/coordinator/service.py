@@ -32,19 +32,19 @@ class CoordinatorService(Service):
     """A standalone coordinator, for use with `async with`.
 
     The coordinator listens at `address`, or else at `[coordinator] address`, and runs on its own
-    thread. Port 0 picks a free port, and `.address` then has the URL. An unusable address or key
-    file raises `ConfigError`.
+    thread. Port 0 picks a free port, and `.address` has the resulting URL. An unusable address or
+    key file raises `ConfigError`.
 
     The coordinator serves one run at a time, whose first worker sets the world size. When all ranks
-    have left, the next registration begins a new run. Datasets, their progress and the latest
-    checkpoint are kept.
+    have left, the next registration begins a new run. The coordinator keeps datasets, their
+    progress and the latest checkpoint between runs.
 
-    A worker leaves by exiting or by missing the heartbeat timeout. A worker that has left loses its
-    leased shards, and gets no share of future epochs. A worker that registers with an existing id
-    replaces the old process, whose requests are then rejected.
+    A worker leaves the coordinator by exiting or by missing the heartbeat timeout. A worker that
+    has left loses its leased shards, and gets no share of future epochs. A worker that registers
+    with an existing id replaces the old process, whose requests are then rejected.
 
     A coordinator does not commit checkpoints. Let one rank call `save(..., alone=True)`, or let all
-    ranks save with `dcp_writer` or as bytes. Then call `notify_checkpoint`.
+    ranks save with `dcp_writer` or as bytes, and then call `notify_checkpoint`.
     """
 
     def __init__(self, config: Config | None = None, *, address: str | None = None) -> None:

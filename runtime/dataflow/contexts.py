@@ -145,8 +145,8 @@ class BaseRuntimeContext:
         errors that are unread when the operator ends.
 
         A replica's calls reach a service in order, except with an interceptor, a custom service
-        manager, or synchronous calls from a callback. Time in the queue does not count towards
-        `timeout` while the service answers other calls.
+        manager, or synchronous calls from a callback. An async call's time in the service's queue
+        does not count towards `timeout` while the service answers other calls.
         """
         route = self.current.route
         packet = self.current.packet
@@ -197,7 +197,7 @@ class ServiceContext(BaseRuntimeContext):
 class TaskContext(BaseRuntimeContext):
     """An operator's `self.ctx`.
 
-    The context has `name`, `parallel_index`, `parallelism`, `restart_count`, `logger`, and the
+    A `TaskContext` has `name`, `parallel_index`, `parallelism`, `restart_count`, `logger`, and the
     `key` of the current item.
     """
 

@@ -23,8 +23,8 @@ from runtime.errors import MisuseError
 class LocalEnvironment:
     """A pipeline whose replicas are threads of this process.
 
-    Items are copied even between threads. To customize the engine, set `task_factory`,
-    `connection_class`, `queue_class` or `service_manager_class` to a subclass of
+    A pipeline copies items even between threads. To customize how a pipeline runs, set
+    `task_factory`, `connection_class`, `queue_class` or `service_manager_class` to a subclass of
     `TaskFactory`, `Connection`, `QueueDescriptor` and `ServiceManager`.
     """
 
@@ -60,7 +60,8 @@ class LocalEnvironment:
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
         """Add a source for the items of an iterable, or for a table's rows as dicts.
 
-        This program reads the items, as fast as the pipeline accepts them. A dict gives its keys.
+        Your program reads the collection as fast as the pipeline accepts its items. A dict as a
+        source yields its keys.
         """
         check_collection(items)
         return self.graph.add("collection", items, (), {"name": name})
@@ -74,9 +75,9 @@ class LocalEnvironment:
         operator, and its `close` after the last. SAGE's `setup`, `start` and `cleanup` are not
         called.
 
-        Sync methods may run on any thread, so put `torch.no_grad()` inside them. A sync method
-        keeps running after a timeout, beside the next call. `signal.alarm` works only in an
-        `Environment`, in a sync method with `concurrency=1`.
+        A service's sync methods may run on any thread, so put `torch.no_grad()` inside them. A
+        service's sync method keeps running after a timeout, concurrently with the next call.
+        `signal.alarm` works only in an `Environment`, in a sync method with `concurrency=1`.
         """
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(

@@ -46,12 +46,14 @@ class ShardIterator:
 
     Each loop reads one epoch, whose number is the attribute `epoch`. "ordered" mode yields this
     rank's slice of each global batch of `batch_size`, split at shard boundaries. "dynamic" mode
-    leases whole shards until `ack`, and the loop ends once all readers have acknowledged theirs.
+    leases whole shards until `ack`, and the loop ends once all readers have acknowledged their
+    shards.
 
     `options`, `state_dict`, `load_state_dict`, `reset` and `close` work as in `ShardedDataset`. In
-    dynamic mode, the state holds the acknowledged shards, and exiting releases the others. Loading
-    a state invalidates earlier leases. All readers share the shards, so if two roles each need all
-    samples, register the files under a second id. Give each task or thread its own iterator.
+    dynamic mode, the state holds the acknowledged shards, and an exiting reader releases its
+    unacknowledged shards. Loading a state invalidates earlier leases. All readers share the shards,
+    so if two roles each need all samples, register the files under a second id. Give each task or
+    thread its own iterator.
     """
 
     def __init__(

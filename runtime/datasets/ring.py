@@ -24,9 +24,9 @@ class ConsistentHash:
     """Assigns keys to nodes by consistent hashing, with `vnodes` × weight virtual nodes each.
 
     `add_node(node, weight=1.0)` adds a node or changes its weight, and `remove_node(node)` removes
-    one if it is there. Only the keys of the added or removed node move. With `vnodes=128`, loads
-    differ by about 10 %. `nodes` lists the sorted names. `to_json()` and `from_json(text)` save and
-    load a ring.
+    one if it is there. Only the keys of the added or removed node change owners. With `vnodes=128`,
+    the nodes' shares of keys differ by about 10 %. `nodes` lists the nodes' sorted names.
+    `to_json()` and `from_json(text)` save and load a ring.
     """
 
     def __init__(

@@ -152,8 +152,8 @@ def compute_share(
 class ShardManager:
     """Assigns shards locally, as a `DatasetRegistry` would.
 
-    Add and remove workers in the same order in every process, so that all get the same answers. The
-    manager does not notice when a worker dies.
+    Add and remove workers in the same order in every process, so that all processes get the same
+    assignments. A `ShardManager` does not notice when a worker dies.
     """
 
     def __init__(
@@ -174,11 +174,11 @@ class ShardManager:
         self._changes: WeightChanges = tuple((worker, 1) for worker in workers)
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
-        """Add a worker, which takes its share from the others. Nothing else moves."""
+        """Add a worker, which takes its shards from the other workers. No other shard moves."""
         self._changes += ((worker_id, check_weight(weight)),)
 
     def remove_worker(self, worker_id: str) -> None:
-        """Give a worker's shards to the others; nothing else moves."""
+        """Give a worker's shards to the other workers, and move no other shard."""
         self._changes += ((resolve_worker_id(worker_id, self._changes), 0),)
 
     def assign_shards(self, epoch: int, worker: int | str) -> list[int]:

@@ -33,13 +33,12 @@ _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 class DeepSpeedState:
     """Lets `CheckpointManager` save and restore an engine with ZeRO 1, 2 or 3.
 
-    The checkpoint has the weights, buffers, optimizer, scheduler, loss scale and step counters.
+    A `DeepSpeedState` has the weights, buffers, optimizer, scheduler, loss scale and step counters.
     Save on all ranks after an optimizer step, and restore on all ranks together. The number of
-    ranks, the ZeRO stage and the trained parameters must stay the same.
+    ranks, the ZeRO stage and the trained parameters must stay the same at a resume.
 
     With `exclude_frozen_parameters=True`, your script must load the frozen parameters at each
-    start. `export` cannot merge ZeRO's partitions, so write the final model with
-    `engine.save_16bit_model()`.
+    start. `export` cannot merge ZeRO's partitions, so use `engine.save_16bit_model()`.
     """
 
     def __init__(self, engine: Any, *, exclude_frozen_parameters: bool = False) -> None:

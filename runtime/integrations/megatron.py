@@ -52,8 +52,8 @@ class MegatronModelState(_InPlaceEntry):
     """Lets `CheckpointManager` save a model, and restore it in the same parallel layout.
 
     `model` is Megatron's `DistributedDataParallel`, or the list of them in a virtual pipeline. A
-    model that is not trained needs no wrapper. With `overlap_param_gather`, a save first gathers
-    the weights, so all ranks must save together.
+    model that is not trained needs no `DistributedDataParallel`. With `overlap_param_gather`, a
+    save first gathers the weights, so all ranks must save together.
 
     If you restore the model without its optimizer, call `optimizer.reload_model_params()`, or the
     next step overwrites the restored weights with the old master weights.
@@ -86,10 +86,10 @@ class MegatronModelState(_InPlaceEntry):
 class MegatronOptimizerState(_InPlaceEntry):
     """Lets `CheckpointManager` save and restore an optimizer from `get_megatron_optimizer`.
 
-    The checkpoint has the master weights, the moments, the loss scale, and the
+    A `MegatronOptimizerState` has the master weights, the moments, the loss scale, and the
     `OptimizerParamScheduler` if you pass one. The distributed optimizer's own `state_dict()` lacks
-    the master weights and the moments. The parallel layout and the sizes of the buckets must stay
-    the same.
+    the master weights and the moments. The parallel layout and the sizes of the gradient buckets
+    must stay the same at a resume.
     """
 
     def __init__(self, optimizer: Any, scheduler: Any = None) -> None:

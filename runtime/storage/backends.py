@@ -24,8 +24,9 @@ from runtime.storage.store import Stat, Store, StoreAddress, put
 class StorageBackend:
     """The base class of `LocalBackend` and `S3Backend`.
 
-    Names are relative paths with `/`. The methods raise `FileNotFoundError` for a missing name,
-    `MisuseError` for a name outside the root, and `CheckpointError` if the storage fails.
+    A backend's file names are relative paths with `/`. A backend's methods raise
+    `FileNotFoundError` for a missing name, `MisuseError` for a name outside the root, and
+    `CheckpointError` if the storage fails.
     """
 
     def __init__(self, address: StoreAddress) -> None:
@@ -58,7 +59,7 @@ class StorageBackend:
     async def write_if_absent(self, name: str, data: bytes) -> bool:
         """Write a file atomically unless it exists, and return whether it was written.
 
-        On S3 the method needs a server that supports `If-None-Match`.
+        On S3, `write_if_absent` needs a server that supports `If-None-Match`.
         """
         write = partial(_write_file, data=_view_as_bytes(data), replace=False)
         return await self._run_on_file(name, write)
@@ -120,9 +121,9 @@ class LocalBackend(StorageBackend):
 class S3Backend(StorageBackend):
     """A backend for the objects in a bucket, or below "bucket/prefix".
 
-    Omitted arguments come from the settings in `[storage]`, and then from boto3. A request is
+    Omitted arguments come from the settings in `[storage]`, and then from boto3. An S3 request is
     retried for 10 minutes while the server is busy or down, unless it has never answered or
-    `AWS_MAX_ATTEMPTS` is set. The server need not support `Content-MD5` or conditional requests.
+    `AWS_MAX_ATTEMPTS` is set. The S3 server need not support `Content-MD5` or conditional requests.
     Google Cloud Storage ignores conditional writes, so there `write_if_absent` may replace an
     object, and so may a late request from a lost host.
 
@@ -137,10 +138,11 @@ class S3Backend(StorageBackend):
     each GB. Plain HTTP costs more CPU time than HTTPS. Each save also makes one small request for
     every checkpoint that is kept.
 
-    **Checksums.** Uploads to Amazon use CRC32. Uploads to other servers use MD5, which is five
+    **Checksums.** Uploads to Amazon use CRC32. Uploads to other S3 servers use MD5, which is five
     times slower to compute. If your server checks CRC32, as MinIO does, set
-    `upload_args = "ChecksumAlgorithm=CRC32"`. A server that ignores CRC32 then checks nothing.
-    Other algorithms are sent in addition to MD5, and may need `botocore[crt]`.
+    `upload_args = "ChecksumAlgorithm=CRC32"`. With `ChecksumAlgorithm=CRC32`, a server that ignores
+    CRC32 verifies no upload. Checksums other than CRC32 are sent in addition to MD5, and may need
+    `botocore[crt]`.
     """
 
     def __init__(

@@ -9,6 +9,7 @@ import pytest
 
 import runtime
 from docs import reference
+from docs.definitions import find_definition
 from runtime import job_toml
 from runtime.base.annotations import read_signature
 from runtime.job.validation import IDENTITY_ENV
@@ -45,7 +46,7 @@ def test_the_pages_agree_with_the_source(page):
 
 
 def test_every_public_name_has_one_entry():
-    paths = reference.ROW.findall(read_pages(DOCS / "api"))
+    paths = reference.list_entries(read_pages(DOCS / "api"))
     names = [path.rpartition(".")[2] for path in paths]
     assert len(set(names)) == len(names)
     public = {*runtime.__all__, *runtime.cluster.__all__, *runtime.data.__all__}
@@ -69,6 +70,18 @@ def test_a_class_links_to_its_base_and_prints_only_the_listed_members():
     entry = "\n".join(reference.format_entry(path, ["update", "update_async"]))
     assert "(weights.md#runtime.WeightReceiver)" in entry
     assert re.findall(r"### `\w+\.(\w+)`", entry) == ["update", "update_async"]
+
+
+@pytest.mark.parametrize("class_name", reference.MEMBERS_WITHOUT_ENTRY)
+def test_a_promised_member_without_an_entry_exists_and_is_named_under_its_class(class_name):
+    entry_pattern = rf'(?s)<a id="([\w.]+)"></a>\s+## `{class_name}`(.*?)(?=^## |^# |\Z)'
+    text = read_pages(DOCS / "api")
+    path, entry = re.search(entry_pattern, text, re.MULTILINE).groups()
+    entry += text.partition(f"## More of `{class_name}`")[2].partition("\n## ")[0]
+    members = find_definition(path).find_members()
+    for name in reference.MEMBERS_WITHOUT_ENTRY[class_name].split():
+        assert name in members
+        assert re.search(rf"`(await )?{name}\b|^    {name}:", entry, re.MULTILINE), name
 
 
 def test_the_manual_names_every_key_of_a_job_file():

@@ -72,8 +72,8 @@ class Service:
     async def close(self) -> None:
         """End the service gracefully, and then cancel the tasks that are left.
 
-        Closing takes a bounded time and never raises a task's error. A second caller waits for the
-        first.
+        Closing takes a bounded time and never raises a task's error. A second `close` waits for the
+        first to finish.
         """
         if self._closing:
             if self._finished is not None:

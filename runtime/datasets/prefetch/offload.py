@@ -27,10 +27,10 @@ _HELPERS = Feature(
 class DataLoaderIter[T]:
     """Prefetches the batches of `dataloader` in order.
 
-    Each loop starts from the beginning. `num_actors` processes read and collate, each up to
-    `prefetch` batches ahead. A process that dies is replaced without losing a batch. An
-    `IterableDataset` gets as many processes as `dataloader` has workers, and at least one, since it
-    may not shard itself.
+    Each loop over a `DataLoaderIter` starts at the first batch. `num_actors` processes read and
+    collate, each up to `prefetch` batches ahead. A process that dies is replaced without losing a
+    batch. An `IterableDataset` gets as many processes as `dataloader` has workers, and at least
+    one, since it may not shard itself.
     """
 
     def __init__(self, dataloader: DataLoader[T], num_actors: int = 4, prefetch: int = 2) -> None:
@@ -63,7 +63,8 @@ class DataLoaderIter[T]:
 def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], None]:
     """Make every `DataLoader` of this process replace its dead workers, as `DataLoaderIter` does.
 
-    A loader that sets `num_workers` keeps that number. Returns a function that undoes the change.
+    A patched `DataLoader` that sets `num_workers` keeps that number. `patch_dataloader` returns a
+    function that undoes the patch.
     """
     from multiprocessing import current_process
 

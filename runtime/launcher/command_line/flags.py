@@ -127,11 +127,11 @@ class Flag(NamedTuple):
 FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "What runs": (
         Flag("-m --module", "the program is a module, as with python -m"),
-        Flag("--entry", "a function or a class", "PKG.MOD:OBJ", parse_text, dest="entry_text"),
-        Flag("--job", "a job of several roles", "FILE", parse_path, dest="job_file"),
+        Flag("--entry", "run a function or a class", "PKG.MOD:OBJ", parse_text, dest="entry_text"),
+        Flag("--job", "run a job file with several roles", "FILE", parse_path, dest="job_file"),
         Flag(
             "--set",
-            "change a value of the job file, such as config.lr=1e-5; +KEY adds one; repeatable",
+            "change a value of the job file, such as config.lr=1e-5; +KEY adds a key; repeatable",
             "KEY=VALUE",
             Override.parse,
             dest="overrides",
@@ -142,20 +142,32 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--as-torchrun", "parse the options as torchrun does, and start only this node"),
         Flag(
             "--as-deepspeed",
-            "as deepspeed: use all GPUs, pass --local_rank, set its variables",
+            "use all GPUs, pass --local_rank and set variables, as the deepspeed launcher does",
         ),
-        Flag("--as-ray", "the program is written for Ray: run it once, with the `ray` shim"),
-        Flag("--python", "the interpreter of the workers (default: this one)", "PATH", parse_path),
-        Flag("--workdir", "the workers' working directory (default: this one)", "DIR", parse_path),
+        Flag("--as-ray", "run a program for Ray once, with the runtime in place of Ray"),
+        Flag(
+            "--python", "the workers' Python (default: the launcher's Python)", "PATH", parse_path
+        ),
+        Flag(
+            "--workdir",
+            "the workers' working directory (default: the current directory)",
+            "DIR",
+            parse_path,
+        ),
     ),
     "How many": (
         Flag(
             "--nproc-per-node --num-gpus",
-            "workers on each host (default: its slots, or else 1)",
+            "workers on each host (default: the count in --hosts or the host file, or else 1)",
             "N|gpu|cpu|auto",
             parse_nproc,
         ),
-        Flag("--nnodes --num-nodes", "number of hosts, or a range", "N|MIN:MAX", parse_nnodes),
+        Flag(
+            "--nnodes --num-nodes",
+            "number of hosts, or a range for elastic training",
+            "N|MIN:MAX",
+            parse_nnodes,
+        ),
         Flag(
             "-n -np --np",
             "total number of workers, instead of --nproc-per-node",
@@ -168,10 +180,25 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--node-rank", "this node's rank, if nodes are started separately", "N", parse_count),
     ),
     "Where": (
-        Flag("--hosts", "hosts with their slots; gpu[01-04]:8 is four", "H1:8,H2:8", parse_text),
-        Flag("-H --hostfile", "one host a line: host slots=8, host:8", "FILE", parse_path),
-        Flag("-i --include", "only these hosts, or these slots of them", "H1@H2:0,2", parse_text),
-        Flag("-e --exclude", "leave out these hosts or slots", "H1@H2:0,2", parse_text),
+        Flag(
+            "--hosts",
+            "hosts, each with its number of workers; gpu[01-04]:8 names four hosts",
+            "H1:8,H2:8",
+            parse_text,
+        ),
+        Flag(
+            "-H --hostfile",
+            "a file with one host a line: host slots=8, or host:8",
+            "FILE",
+            parse_path,
+        ),
+        Flag(
+            "-i --include",
+            "use only the listed hosts, or their listed slots",
+            "H1@H2:0,2",
+            parse_text,
+        ),
+        Flag("-e --exclude", "leave out the listed hosts or slots", "H1@H2:0,2", parse_text),
         Flag(
             "--launcher",
             "local: only this machine; ssh: each host by ssh; "
@@ -189,11 +216,11 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag(
             "--witness",
             "an extra host without workers that votes in the election of the master, so that a "
-            "job survives the loss of its first host, or of many others at once",
+            "job survives the loss of its first host, or of many hosts at once",
             "HOST",
             parse_text,
         ),
-        Flag("--spares", "keep the last N hosts free, to replace lost ones", "N", parse_count),
+        Flag("--spares", "keep the last N hosts free, to replace lost hosts", "N", parse_count),
         Flag(
             "--join-timeout",
             "let hosts join the running job, and wait this long for a missing host (default: 600 "
@@ -226,7 +253,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "Rendezvous": (
         Flag(
             "--rdzv-id --job-id",
-            "id of the job (default: a new one)",
+            "id of the job (default: a new id)",
             "ID",
             parse_job_id,
             dest="job_id",
@@ -234,7 +261,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--master-addr", "address that rank 0 of a role listens on", "ADDR", parse_text),
         Flag(
             "--master-port",
-            "port of rank 0 (default: a free one)",
+            "port of rank 0 (default: a free port)",
             "PORT",
             make_int_parser(0, MAX_PORT),
         ),
@@ -302,7 +329,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--init-process-group", "set up torch.distributed before a script runs"),
         Flag(
             "--preload",
-            "modules imported once, before workers are forked; `none` turns it off; repeatable",
+            "modules imported once, before workers are forked; `none` preloads nothing; repeatable",
             "MODULE,…",
             parse_module_names,
             many=True,
@@ -315,7 +342,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--memory-limit",
-            "kill a worker that uses more of the host's memory than this, such as 8GB",
+            "kill a worker that uses more host memory than SIZE, such as 8GB",
             "SIZE",
             parse_memory_limit,
         ),
@@ -329,7 +356,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--arena",
-            "shared memory for large arguments and results; 0 turns it off "
+            "shared memory for large arguments and results; 0 uses no shared memory "
             "(default: a quarter of the host's memory)",
             "8GiB|512MiB|…",
             parse_size,
@@ -338,7 +365,10 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "Output": (
         Flag("--log-dir", "where the log files go", "DIR", parse_path),
         Flag(
-            "-r --redirects", "streams that go to files only", "0-3|RANK:N,…", StreamSelection.parse
+            "-r --redirects",
+            "streams that go only to files: 1 is stdout, 2 stderr, 3 both",
+            "0-3|RANK:N,…",
+            StreamSelection.parse,
         ),
         Flag(
             "-t --tee",
@@ -348,19 +378,28 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--local-ranks-filter",
-            "only these local ranks on the console",
+            "print only the listed local ranks' output",
             "0,1",
             parse_local_ranks,
         ),
-        Flag("--tag-output", "a prefix before each line on the console (default)"),
+        Flag("--tag-output", "print role and rank before each line (default)"),
         Flag(
             "--no-tag-output", "print lines without a prefix", dest="tag_output", switch_value=False
         ),
-        Flag("--timestamp --timestamp-output", "the time in the prefix", dest="timestamp"),
-        Flag("--log-prefix", f"another prefix, of {PREFIX_FIELDS}", "TEMPLATE", parse_log_prefix),
+        Flag(
+            "--timestamp --timestamp-output",
+            "show the time in each line's prefix",
+            dest="timestamp",
+        ),
+        Flag(
+            "--log-prefix",
+            f"each line's prefix, made of {PREFIX_FIELDS}",
+            "TEMPLATE",
+            parse_log_prefix,
+        ),
         Flag(
             "--log-line-prefix-template",
-            "the same, with torchrun's ${role_name} and ${hostname}",
+            "like --log-prefix, with torchrun's ${role_name} and ${hostname}",
             "TEMPLATE",
             parse_torchrun_log_prefix,
             dest="log_prefix",
@@ -372,7 +411,13 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             switch_value=1,
             many=True,
         ),
-        Flag("-q --quiet", "print less", dest="verbosity", switch_value=-1, many=True),
+        Flag(
+            "-q --quiet",
+            "print fewer launcher messages",
+            dest="verbosity",
+            switch_value=-1,
+            many=True,
+        ),
     ),
     "Failures and the end": (
         Flag(
@@ -400,7 +445,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--hang-timeout",
-            "report a hang after this time without progress; 0 turns that off "
+            "report a hang after this time without progress; 0 reports no hangs "
             "(default: adapts to the step time, at least 60)",
             "SECONDS",
             parse_seconds,
@@ -424,7 +469,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
     "The launcher itself": (
         Flag(
             "--name",
-            "the job's name in other commands (default: the program's)",
+            "the job's name in other commands (default: the program's name)",
             "NAME",
             parse_text,
         ),
@@ -441,8 +486,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             parse_path,
             dest="config_file",
         ),
-        Flag("--detach", "leave the job running when the launcher has started it"),
-        Flag("--dashboard", "serve a web page about the job on this machine, while it runs"),
+        Flag("--detach", "start the job, and leave it running in the background"),
+        Flag("--dashboard", "serve a web page about the running job on this machine"),
         Flag("--dry-run", "print the plan and start nothing"),
         Flag("--json", "with --dry-run, print the plan as JSON"),
         Flag("-h --help", "show examples and the common options", switch_value="short"),

@@ -21,9 +21,9 @@ Examples:
 
 Common options:
   --nproc-per-node N|gpu   workers on each host; gpu means one for each GPU
-  -n N                     or else the number of workers on all hosts together
+  -n N                     the number of workers on all hosts together
   --hosts H1:8,H2:8        hosts to reach by ssh, each with its workers
-  -H, --hostfile FILE      the same from a file; under Slurm, give neither
+  -H, --hostfile FILE      read the hosts from a file; not needed under Slurm
   --job FILE               run a job of several roles in place of a script
   --set KEY=VALUE          change a value of the job file, such as config.lr
   --config-file FILE       take the settings from a config of accelerate

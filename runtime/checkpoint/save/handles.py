@@ -78,8 +78,9 @@ class SaveHandle(NamedTuple):
     """The progress of one `save`.
 
     The stages of a save are `staged` (the state is copied), `durable` (this rank's part is written)
-    and `committed` (the whole checkpoint is written). Await a stage, or call its `result(timeout)`
-    or `done()`. For an in-memory checkpoint, `durable` and `committed` raise `MisuseError`.
+    and `committed` (the whole checkpoint is written). Await a stage of the `SaveHandle`, or call
+    its `result(timeout)` or `done()`. For an in-memory checkpoint, `durable` and `committed` raise
+    `MisuseError`.
     """
 
     step: int

@@ -16,8 +16,9 @@ RAY_DATA = "Ray Data 2.61"
 XOSCAR = "xoscar 0.12"
 _REQUIREMENTS = {
     "ray": "ray==2.60.0",
-    # Without aiohttp, Ray Data cannot resume from its checkpoint.
-    "ray-data": "ray[data]==2.61.0 aiohttp",
+    # Add two packages that Ray Data does not declare. It imports typing_extensions, and needs
+    # aiohttp to resume from its checkpoint.
+    "ray-data": "ray[data]==2.61.0 aiohttp typing_extensions",
     "torchmonarch": "torchmonarch==0.7.0",
     "xoscar": "xoscar==0.12.2",
 }

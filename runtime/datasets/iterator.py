@@ -151,7 +151,7 @@ class ShardIterator:
         return self._reader.read(samples[start:end])
 
     def ack(self, shard: Shard | None = None) -> None:
-        """Acknowledge that a shard is consumed. The default is the last shard yielded.
+        """Acknowledge that a shard is consumed. `shard` defaults to the last shard yielded.
 
         Raises `LeaseLost` if `reset` or `load_state_dict` has rewound the dataset meanwhile.
         """

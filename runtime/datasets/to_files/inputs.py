@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import posixpath
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from copy import copy
 from itertools import batched
 from typing import Any
@@ -38,7 +39,12 @@ class MapInputs(SampleSource):
         # Check through a copy, since the check runs on another thread than the map's own reads.
         self._checked_source = copy(source)
         self._dataset = source.user_dataset
-        self._read_stored = None if self._dataset is None else stored.open_stored(self._dataset)
+        search = stored.StoredSearch()
+        self._read_stored = None if self._dataset is None else search.open(self._dataset)
+        self.attributes = search.attributes
+        self._read_as_recorded = self._read_stored
+        if self._dataset is not None and self.attributes != record.attributes:
+            self._read_as_recorded = stored.StoredSearch(record.attributes).open(self._dataset)
         self._digests: dict[int, int] = {}
         self._head_rows = _count_head_rows(source)
         self.head_runs = _extend_head_runs(record, self._head_rows)
@@ -89,6 +95,11 @@ class MapInputs(SampleSource):
             raise self._build_refusal(path, "some inputs were")  # A blend has only its fingerprint.
         elif self._read_stored is None and stored.declares_state(self._dataset):
             return checksum  # The class has taken its attributes out of the comparison.
+        elif checksum != saved and self.attributes != record.attributes:
+            # Compare the attributes that the record covers, since a change of the dataset's length
+            # also changes which attributes have one item for each input.
+            with suppress(IndexError):  # Such an attribute has lost items.
+                compared = _sum_up(self._read_as_recorded, ledger)
         if compared == saved:
             return checksum
         position = compared.locate_edit(saved)

@@ -100,6 +100,7 @@ class OutputFolder:
             self.inputs.fingerprint,
             head_name,
             self.inputs.head_runs,
+            self.inputs.attributes,
         )
         put(self._records, self._record_name, [msgspec.json.encode(self._record)])
         if content:

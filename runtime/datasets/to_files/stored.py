@@ -29,35 +29,71 @@ _ARRAY_CLASSES = (
 )
 
 
-def open_stored(dataset: Any, depth: int = 0) -> StoredReader | None:
-    """Return the reader of a dataset's stored samples, or None if no such data can be found."""
-    if isinstance(dataset, list):
-        # Copy the list, since a `__getitem__` may fill it as a cache.
-        return partial(_read_items, list.copy(dataset))
-    if _is_sequence(dataset):
-        return partial(_read_items, dataset)
-    if _is_hugging_face(dataset):
-        # The Arrow format leaves out transforms, and decodes no images.
-        return partial(_read_rows, _find_table(dataset).with_format("arrow"))
-    if is_instance(dataset, "pandas", "DataFrame") or is_instance(dataset, "pandas", "Series"):
-        return lambda numbers: dataset.take(list(numbers)).to_numpy(object).tolist()
-    if is_instance(dataset, "torch.utils.data", "TensorDataset"):
-        return partial(_read_columns, [partial(_read_items, each) for each in dataset.tensors])
-    if is_instance(dataset, "torch.utils.data", "Subset"):
-        read = open_stored(dataset.dataset, depth) or list
-        return lambda numbers: read([int(dataset.indices[number]) for number in numbers])
-    if is_instance(dataset, "torch.utils.data", "ConcatDataset"):
-        parts = [open_stored(part, depth) or list for part in dataset.datasets]
-        return partial(_read_parts, parts, [0, *dataset.cumulative_sizes])
+class StoredSearch:
+    """Finds the stored samples of a dataset.
 
-    state = getattr(dataset, "__dict__", None)
-    if declares_state(dataset) and not depth:
-        with suppress(Exception):  # The class may refuse to be pickled.
-            state = dataset.__getstate__()
-    columns = _open_columns(state, len(dataset), depth + 1)
-    if len(columns) > 1:
-        return partial(_read_columns, columns)
-    return columns[0] if columns else None
+    In a class of the user's, the search takes each attribute that has one item for each sample.
+    With `earlier_attributes`, it takes the `attributes` of an earlier search instead.
+    """
+
+    def __init__(self, earlier_attributes: Sequence[str] | None = None) -> None:
+        self._earlier_attributes = earlier_attributes
+        self.attributes: list[str] = []
+        """The dotted names of the attributes that were taken."""
+
+    def open(self, dataset: Any, name: str = "", depth: int = 0) -> StoredReader | None:
+        """Return the reader of a dataset's stored samples, or None if no such data is found."""
+        if isinstance(dataset, list):
+            # Copy the list, since a `__getitem__` may fill it as a cache.
+            return partial(_read_items, list.copy(dataset))
+        if _is_sequence(dataset):
+            return partial(_read_items, dataset)
+        if _is_hugging_face(dataset):
+            # The Arrow format leaves out transforms, and decodes no images.
+            return partial(_read_rows, _find_table(dataset).with_format("arrow"))
+        if is_instance(dataset, "pandas", "DataFrame") or is_instance(dataset, "pandas", "Series"):
+            return lambda numbers: dataset.take(list(numbers)).to_numpy(object).tolist()
+        if is_instance(dataset, "torch.utils.data", "TensorDataset"):
+            return partial(_read_columns, [partial(_read_items, each) for each in dataset.tensors])
+        if is_instance(dataset, "torch.utils.data", "Subset"):
+            read = self.open(dataset.dataset, name, depth) or list
+            return lambda numbers: read([int(dataset.indices[number]) for number in numbers])
+        if is_instance(dataset, "torch.utils.data", "ConcatDataset"):
+            parts = [
+                self.open(part, f"{name}.{index}", depth) or list
+                for index, part in enumerate(dataset.datasets)
+            ]
+            return partial(_read_parts, parts, [0, *dataset.cumulative_sizes])
+
+        state = getattr(dataset, "__dict__", None)
+        if declares_state(dataset) and not depth:
+            with suppress(Exception):  # The class may refuse to be pickled.
+                state = dataset.__getstate__()
+        columns = self._open_columns(state, len(dataset), name, depth + 1)
+        if len(columns) > 1:
+            return partial(_read_columns, columns)
+        return columns[0] if columns else None
+
+    def _open_columns(self, state: Any, length: int, owner: str, depth: int) -> list[StoredReader]:
+        """Return a reader for each attribute in `state` that the search takes."""
+        if not isinstance(state, Mapping) or depth > _MAX_DEPTH:
+            return []
+        columns = []
+        for key in sorted(state, key=str):
+            value = state[key]
+            name = f"{owner}.{key}"
+            if isinstance(value, Mapping):
+                columns += self._open_columns(value, length, name, depth + 1)
+            elif self._is_column(name, value, length) and (column := self.open(value, name, depth)):
+                columns.append(column)
+                self.attributes.append(name)
+        return columns
+
+    def _is_column(self, name: str, value: Any, length: int) -> bool:
+        item_count = _count_items(value)
+        if self._earlier_attributes is None:
+            return item_count == length
+        return item_count is not None and name in self._earlier_attributes
 
 
 def declares_state(dataset: Any) -> bool:
@@ -86,24 +122,12 @@ def describe_table_files(dataset: Any) -> str:
     return ""
 
 
-def _open_columns(state: Any, length: int, depth: int) -> list[StoredReader]:
-    """Return a reader for each attribute in `state` that has one item for each sample."""
-    if not isinstance(state, Mapping) or depth > _MAX_DEPTH:
-        return []
-    columns = []
-    for name in sorted(state, key=str):
-        value = state[name]
-        if isinstance(value, Mapping):
-            columns += _open_columns(value, length, depth + 1)
-        elif _has_length(value, length) and (column := open_stored(value, depth)):
-            columns.append(column)
-    return columns
-
-
-def _has_length(value: Any, length: int) -> bool:
+def _count_items(value: Any) -> int | None:
+    """Return the length of a value that can be indexed, and None for any other value."""
     with suppress(Exception):  # An array without dimensions raises, and so does a closed file.
-        return hasattr(type(value), "__getitem__") and len(value) == length
-    return False
+        if hasattr(type(value), "__getitem__"):
+            return len(value)
+    return None
 
 
 def _is_sequence(dataset: Any) -> bool:

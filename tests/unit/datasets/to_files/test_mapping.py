@@ -447,6 +447,31 @@ def test_an_edit_of_any_stored_sample_is_refused(tmp_path, make_dataset):
         finish_all(tmp_path, make_dataset([0, 1, 777, *range(3, 101)]))
 
 
+class FirstPrompts:
+    """A dataset with two attributes that are as long as the dataset only at some lengths."""
+
+    def __init__(self, length, texts="abcdefgh"):
+        self.length = length
+        self.mean = (0.5, 0.4, 0.3)
+        self.texts = list(texts)
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, number):
+        return self.texts[number]
+
+
+def test_appending_may_change_which_attributes_are_as_long_as_the_dataset(tmp_path):
+    for length in (2, 3, 5, 8):
+        finish_all(tmp_path, FirstPrompts(length))
+    with pytest.raises(MisuseError, match="input 1 was edited"):
+        finish_all(tmp_path, FirstPrompts(9, "aXcdefghij"))
+    with pytest.raises(MisuseError, match="several inputs"):
+        finish_all(tmp_path, FirstPrompts(9, "abc"))
+    finish_all(tmp_path, FirstPrompts(9, "abcdefghij"))
+
+
 def test_a_class_may_take_its_attributes_out_of_the_comparison(tmp_path):
     finish_all(tmp_path, Prompts([1, 2]))
     with pytest.raises(MisuseError, match="let __getstate__ return None"):

@@ -183,6 +183,12 @@ def test_a_run_resumes_although_its_best_model_is_several_saves_ahead(tmp_path, 
     with pytest.raises(MisuseError, match="of an earlier run"):
         best.save(3)
 
+    for unreadable in ("7", '{"format": 2, "resume_folders": ["../latest"]}'):
+        (tmp_path / "best/.run").write_text(unreadable)
+        _, best = open_folders("latest")
+        with pytest.raises(MisuseError, match="of an earlier run"):
+            best.save(3)
+
 
 def test_saving_the_restored_step_again_goes_back_unless_it_is_only_kept(tmp_path):
     run = fill(tmp_path, "state", [10, 20, 30])

@@ -165,15 +165,15 @@ class ServerControl:
                 return json.load(response)
         except urllib.error.HTTPError as error:
             with error:
-                raise _explain_status(_hide_token(url), error) from None
+                raise _explain_status(hide_token(url), error) from None
         except (OSError, HTTPException) as error:
-            raise PeerLostError(f"vLLM does not answer at {_hide_token(url)}: {error}") from None
+            raise PeerLostError(hide_token(f"vLLM does not answer at {url}: {error}")) from None
 
 
-def _hide_token(url: str) -> str:
-    """Return a URL for an error's message, which may reach logs that others can read."""
+def hide_token(text: str) -> str:
+    """Take the job's token out of an error's text, which may reach logs that others can read."""
     token = os.environ.get(TOKEN_VARIABLE)
-    return url.replace(token, f"${TOKEN_VARIABLE}") if token else url
+    return text.replace(token, f"${TOKEN_VARIABLE}") if token else text
 
 
 def _check_all_have_answered(answers: list[str], rank_count: int) -> None:

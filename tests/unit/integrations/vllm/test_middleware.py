@@ -5,8 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from runtime.agent.supervision.starting import make_server_token
-from runtime.errors import MisuseError
+from runtime.errors import MisuseError, PeerLostError
 from runtime.integrations.vllm import RequireToken
+from runtime.integrations.vllm.engines import ServerControl
+from runtime.integrations.vllm.receiver import _check_engine
 
 
 async def send_request(path, kind="http"):
@@ -63,3 +65,12 @@ def test_the_hosts_of_a_job_share_a_token_that_other_jobs_lack():
 
     assert make_token(b"first") == make_token(b"first") != make_token(b"second")
     assert make_token(None) != make_token(None)
+
+
+def test_an_error_about_a_mistyped_url_hides_the_token():
+    with pytest.raises(MisuseError, match="is no engine") as without_scheme:
+        _check_engine("127.0.0.1:1/secret")
+    # http.client refuses the space before it connects, and quotes the path.
+    with pytest.raises(PeerLostError, match="control characters") as with_space:
+        ServerControl("http://127.0.0.1:1/secret ")._request("/pause")
+    assert "secret" not in f"{without_scheme.value} {with_space.value}"

@@ -91,7 +91,8 @@ def list_mistakes(kind, reached, restores, written_steps, was_writing, unwritten
     if restored < max(written_steps, default=0):
         mistakes.append(f"step {max(written_steps)} was written")
     # While a step is being written, only one copy is free, and the kill may tear that one.
-    is_fallback = was_writing and restored in (*written_steps, *unwritten_steps)
+    # Step 0 is never written, so a restore of step 0 has lost even the step of that write.
+    is_fallback = was_writing and restored > 0 and restored in (*written_steps, *unwritten_steps)
     if kind != "agent" and reached - restored > 1 and not is_fallback:
         mistakes.append("held steps are lost")
     return mistakes

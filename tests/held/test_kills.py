@@ -28,3 +28,10 @@ def test_the_judge_finds_a_mistake(change, reached, written_steps, mistake):
     restores = [restore, restore | change]
     (found,) = list_mistakes("rank", reached, restores, written_steps, was_writing=False)
     assert mistake in found
+
+
+@pytest.mark.parametrize(("restored", "is_excused"), [(5, True), (4, False), (0, False)])
+def test_the_judge_excuses_only_a_step_that_was_being_written(restored, is_excused):
+    restores = [{"rank": 0, "step": restored, "saved_by": 1, "is_right": True}]
+    found = list_mistakes("rank", 9, restores, [], was_writing=True, unwritten_steps=[0, 5])
+    assert found == ([] if is_excused else ["held steps are lost"])

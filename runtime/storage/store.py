@@ -163,6 +163,7 @@ def put(
     store: Store, name: str, parts: Iterable[bytes | memoryview], *, replace: bool = True
 ) -> None:
     """Write and publish a file. If S3 reports a conflict, write a sequence of parts again."""
+    # Use no closure, which would keep the parts alive through the traceback of a failed write.
     write = partial(_stage_and_publish, store, name, parts, replace)
     if isinstance(parts, Sequence):
         repeat_after_conflict(write)

@@ -2,6 +2,7 @@
 
 import pickle
 from concurrent.futures import wait
+from functools import partial
 
 import pytest
 import torch
@@ -146,6 +147,15 @@ def test_a_failed_merge_leaves_the_previous_version(sender, receiver, monkeypatc
     with pytest.raises(torch.OutOfMemoryError):
         sender.publish(2)
     assert receiver.update(timeout=WAIT_S) == 1
+
+
+def test_only_one_merge_of_each_shape_is_tried():
+    weights = {"a": torch.ones(3), "b": torch.ones(3), "c": torch.ones(4)}
+    merged = locate_tensors(weights, writable=False)
+    tried = []
+    merged.formulas = {name: partial(tried.append, len(weights[name])) for name in weights}
+    merged.try_formulas()
+    assert tried == [3, 4]
 
 
 def test_a_cancelled_wait_leaves_the_version_published(sender, receiver):

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from runtime.base.imports import is_instance
+from runtime.datasets.to_files.stored_rows import StoredRows
 
 StoredReader = Callable[[Sequence[int]], list[Any]]
 """Returns what is stored of the samples with these numbers."""
@@ -43,6 +44,8 @@ class StoredSearch:
 
     def open(self, dataset: Any, name: str = "", depth: int = 0) -> StoredReader | None:
         """Return the reader of a dataset's stored samples, or None if no such data is found."""
+        if isinstance(dataset, list) and depth:
+            return StoredRows(dataset).read
         if isinstance(dataset, list):
             # Copy the list, since a `__getitem__` may fill it as a cache.
             return partial(_read_items, list.copy(dataset))

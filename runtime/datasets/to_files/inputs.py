@@ -43,8 +43,13 @@ class MapInputs(SampleSource):
         self._read_stored = None if self._dataset is None else search.open(self._dataset)
         self.attributes = search.attributes
         self._read_as_recorded = self._read_stored
+        self._has_left_out_attributes = False
         if self._dataset is not None and self.attributes != record.attributes:
-            self._read_as_recorded = stored.StoredSearch(record.attributes).open(self._dataset)
+            recorded_search = stored.StoredSearch(record.attributes)
+            self._read_as_recorded = recorded_search.open(self._dataset)
+            has_lost_attributes = recorded_search.attributes != record.attributes
+            declares_state = stored.declares_state(self._dataset)
+            self._has_left_out_attributes = has_lost_attributes and declares_state
         self._digests: dict[int, int] = {}
         self._head_rows = _count_head_rows(source)
         self.head_runs = _extend_head_runs(record, self._head_rows)
@@ -93,8 +98,8 @@ class MapInputs(SampleSource):
                 compared = _sum_up(self._read_values, ledger)
         elif not is_files and self._dataset is None:
             raise self._build_refusal(path, "some inputs were")  # A blend has only its fingerprint.
-        elif self._read_stored is None and stored.declares_state(self._dataset):
-            return checksum  # The class has taken its attributes out of the comparison.
+        elif self._has_left_out_attributes:
+            return checksum  # The saved sum covers attributes that the class now leaves out.
         elif checksum != saved and self.attributes != record.attributes:
             # Compare the attributes that the record covers, since a change of the dataset's length
             # also changes which attributes have one item for each input.
@@ -114,7 +119,8 @@ class MapInputs(SampleSource):
         if self._dataset is not None and stored.runs_user_code(self._dataset):
             message += (
                 ". In a dataset class of your own, the attributes with one item for each input are "
-                "compared. If those may differ between launches, let __getstate__ return None"
+                "compared. If such an attribute is a cache or may change, leave the attribute out "
+                "of the dict that __getstate__ returns"
             )
         return MisuseError(message)
 

@@ -147,6 +147,7 @@ def test_a_missing_path_among_others_is_refused_also_where_no_file_is_needed():
 
 def test_the_summary_names_what_was_left_out_and_why():
     write("train.jsonl test.jsonl README.md _temporary/0.jsonl")
+    Path("_SUCCESS").touch()
     assert find_files(["."], "jsonl", "train").summarize(1200) == (
         "1,200 samples in 1 file (train.jsonl); left out 1 file with another ending (README.md); "
         "left out 1 file with a hidden name (0.jsonl); "

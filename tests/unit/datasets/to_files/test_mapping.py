@@ -417,6 +417,11 @@ class UncheckedPrompts(Prompts):
         return None
 
 
+class PromptsWithoutCache(Prompts):
+    def __getstate__(self):
+        return {"table": self.table}
+
+
 def finish_all(folder, dataset):
     """Check the finished inputs of a dataset, and finish the others one by one."""
     output = OutputFolder(FolderStore(folder), MapSource(dataset, None))
@@ -474,9 +479,16 @@ def test_appending_may_change_which_attributes_are_as_long_as_the_dataset(tmp_pa
 
 def test_a_class_may_take_its_attributes_out_of_the_comparison(tmp_path):
     finish_all(tmp_path, Prompts([1, 2]))
-    with pytest.raises(MisuseError, match="let __getstate__ return None"):
+    with pytest.raises(MisuseError, match="the dict that __getstate__ returns"):
         finish_all(tmp_path, Prompts([3, 4]))
     finish_all(tmp_path, UncheckedPrompts([3, 4]))
+
+
+def test_a_class_may_leave_out_its_cache_after_a_launch_and_keep_the_comparison(tmp_path):
+    finish_all(tmp_path, Prompts([1, 2]))
+    finish_all(tmp_path, PromptsWithoutCache([1, 2, 3]))
+    with pytest.raises(MisuseError, match="input 1 was edited"):
+        finish_all(tmp_path, PromptsWithoutCache([1, 5, 3]))
 
 
 def test_a_digest_depends_on_the_content_alone():

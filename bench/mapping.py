@@ -24,6 +24,8 @@ _ROLES = common.format_role("engine", "bench.mapping_ours:Engine", total=work.EN
 _ROLES += common.format_role("writer", "bench.mapping_ours:write", driver=True)
 _OURS = [sys.executable, "-m", "runtime.launch", "--job", "job.toml", "--log-dir", "logs"]
 _LIMIT_S = 900
+_IDLE_BLOCK_SIZES = (10_000, 50_000)
+"""Ray Data is fastest with one of these sizes for rows without work. Blocks of 2,000 are slower."""
 
 
 def start(
@@ -131,8 +133,8 @@ def measure_rows(turns: int = 1) -> list[Row]:
     many = timing.scale_count(1_000_000)
     clean, rays = compare(measure_clean_run, count, [64], turns)
     killed, rays_killed = compare(measure_killed_run, count, [32], turns)
-    idle, rays_idle = compare(measure_rows_without_work, many, [1000, 10_000], turns)
-    sync, rays_sync = compare(measure_sync_rows_without_work, many, [10_000], turns)
+    idle, rays_idle = compare(measure_rows_without_work, many, _IDLE_BLOCK_SIZES, turns)
+    sync, rays_sync = compare(measure_sync_rows_without_work, many, _IDLE_BLOCK_SIZES, turns)
     return [
         Row("the engines' slots in use", clean, "busy", "% busy", rays),
         Row("from the launch to the first row in a file", clean, "first row", "s", rays),

@@ -128,7 +128,7 @@ def compare(
     return common.take_turns(measure.__name__, sides, turns), list(commands)
 
 
-def measure_rows(turns: int = 1) -> list[Row]:
+def measure_rows(turns: int = 3) -> list[Row]:
     count = timing.scale_count(5120)
     many = timing.scale_count(1_000_000)
     clean, rays = compare(measure_clean_run, count, [64], turns)

@@ -167,9 +167,11 @@ def test_the_base_gives_way_to_a_checkpoint_even_while_it_is_read(job, monkeypat
     model.step(0)
     model.publish(1)
     encode = base_copy.encode_changes
+    # The host copies' releaser may come first, depending on the order of imports.
+    assert base_copy._free_one_base in staging.releasers[:2]
 
     def release_and_encode(parts):
-        staging.releasers[0](1, None)
+        base_copy._free_one_base(1, None)
         return encode(parts)
 
     copies_bytes = staging._measure_own_copies()

@@ -38,7 +38,7 @@ class NameRecord(Payload):
     last_owner: str = ""
     """The process that has given the name up, or has left it vacant."""
     vacancy: Any = None
-    """What a stand-in must know. It is None unless the name is vacant or has a stand-in."""
+    """The `NameVacated.vacancy`, or None unless the name is vacant or has a stand-in."""
 
 
 class _DirectoryRequest[AnswerT](ControlRequest[AnswerT]):

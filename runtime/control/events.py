@@ -56,7 +56,7 @@ class NameVacated(Event, tag="vacated"):
     name: str
     last_owner: str
     vacancy: Any
-    """What the stand-in must know."""
+    """The settings that the next owner needs, such as the limits of a queue."""
 
 
 class MemberChanged(Event, tag="member"):

@@ -4,10 +4,10 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.test_cli import Terminal
-from tests.integration.test_dashboard import assert_all_is_text, run_dashboard_command
 from tests.support.browser import open_browser
+from tests.support.dashboard_command import assert_all_is_text, run_dashboard_command
 from tests.support.job import Job
+from tests.support.terminal import Terminal
 
 MIB = 2**20
 STUCK = "RolloutAndReferenceWorker.Worker_0_1.1-0"

@@ -3,55 +3,27 @@
 import re
 import shlex
 import textwrap
-from typing import NamedTuple
 
 import pytest
 
 from runtime.base.version import VERSION
 from runtime.launcher.command_line.options import parse_options
+from tests.examples.pages import (
+    PAGES,
+    count_needed_gpus,
+    find_fragment,
+    list_blocks,
+    walk_page,
+)
 from tests.support.gpus import export_standin
-from tests.support.job import ROOT
 from tests.support.quiet import assert_quiet
 
-PATHS = [
-    ROOT / "README.md",
-    *sorted(ROOT.glob("docs/*.md")),
-    ROOT / "docs/api/coordinator.md",
-    ROOT / "docs/api/dataflow.md",
-    ROOT / "docs/api/launching.md",
-    ROOT / "docs/contributing/checkpoint-format.md",
-]
-PAGES = {path.name: path.read_text() for path in PATHS}
 CODE_TO_RUN = r"```(python|bash)\n(?!.*-m venv)"
 RUNNABLE = [name for name, text in PAGES.items() if re.search(CODE_TO_RUN, text)]
-# What starts the Python of a page, where that is not `python`.
-STARTERS = {"from-torchrun.md": "torchrun --standalone --nproc-per-node 2"}
-# What the Python of a page must print. It runs last, so no `text` block can say that.
-PRINTED_BY_PYTHON = {
-    "README.md": "[default 0] ['hello from 0', 'hello from 1']",
-    "from-torchrun.md": "losses: [1.0, 0.5]",
-}
 # Blocks that are only shown: `py` is a fragment, and a block without a kind is a sample of output.
 NOT_RUN = ("console", "text", "py", "")
 NAMES_GPUS = r"(?i)gpu|cuda|accelerator|VirtualCluster"
 REFUSAL = r"not enough devices for role|ResourceInsufficientError: .*GPU"
-
-
-class Step(NamedTuple):
-    """A script that runs blocks of the kind "bash" or "python", or a "text" that it must print."""
-
-    kind: str
-    text: str
-    needed_gpus: int
-
-
-def count_needed_gpus(code):
-    return max(map(int, re.findall(r"[Nn]eeds (\d+) GPUs, or none", code)), default=0)
-
-
-def list_blocks(page):
-    """Return the kind and the text of each block of a page."""
-    return re.findall(r"(?ms)^```(\w*)\n(.*?)^```", PAGES[page])
 
 
 def list_machines():
@@ -64,28 +36,6 @@ def list_machines():
         count = max(2, count_needed_gpus(code)) if uses_gpus else 0
         machines.append((page, count))
     return machines
-
-
-def walk_page(page, write):
-    """Yield the steps of a page, and write each of its files when its turn has come."""
-    program = ""
-    for kind, code in list_blocks(page):
-        file_name = re.match(r"# (\w+\.\w+)\n", code)
-        if file_name:
-            write(file_name[1], code)
-        elif kind == "python":
-            program += code
-        elif kind == "bash" and "-m venv" in code:
-            continue  # These blocks install, and one of them runs this test.
-        elif kind in ("bash", "text"):
-            yield Step(kind, code, count_needed_gpus(code))
-    if program:
-        # Without a handler, a warning would look like any other line.
-        program = "import logging\nlogging.basicConfig()\n" + program
-        command = f"{STARTERS.get(page, 'python')} {write('page.py', program)}"
-        yield Step("python", command, count_needed_gpus(program))
-        if page in PRINTED_BY_PYTHON:
-            yield Step("text", PRINTED_BY_PYTHON[page], 0)
 
 
 def make_prelude(gpus):
@@ -151,11 +101,6 @@ def test_commands_for_other_hosts_have_options_that_exist():
     for command in commands:
         options = parse_options(shlex.split(command, comments=True), {})
         assert options.entry or options.job_file
-
-
-def find_fragment(page, words):
-    [fragment] = [code for kind, code in list_blocks(page) if kind == "py" and words in code]
-    return fragment
 
 
 RECIPE_PROGRAM = """

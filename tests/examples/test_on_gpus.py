@@ -69,7 +69,7 @@ def test_grpo_shares_one_gpu_or_spreads_over_many(run, trainers, engines):
 
 @pytest.mark.parametrize("gpus", [1])
 def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
-    """`tests/integration/test_worker_groups.py` shows that it learns."""
+    """`tests/integration/cluster/test_worker_groups.py` shows that it learns."""
     # The whole warm-up takes a minute. This one ends at the first right answers.
     program = """
         from examples.grpo import one_program, settings

@@ -7,7 +7,7 @@ import textwrap
 import pytest
 
 from runtime import CheckpointError, CheckpointManager
-from tests.examples.test_docs import list_blocks
+from tests.examples.pages import list_blocks
 from tests.support.quiet import assert_quiet
 
 TRAINER = """

@@ -9,35 +9,28 @@ import runpy
 import shutil
 import signal
 from contextlib import chdir, contextmanager
-from pathlib import Path
-from unittest import mock
 
-import psutil
 import pytest
 from safetensors.numpy import load_file
 
+from tests.examples.running import (
+    INSTALLED_PRELOAD,
+    PROGRAMS,
+    find_worker,
+    kill_worker,
+    run_program,
+)
 from tests.support.gpus import standin_env
 from tests.support.job import ROOT
 from tests.support.quiet import assert_quiet
 
 EXAMPLE = ROOT / "examples" / "smollm_grpo"
-PROGRAMS = Path(__file__).with_name("smollm_grpo_programs")
 WAIT_S = 240
 # Nine samples in batches of two leave the second trainer without one in the last pass.
 SETTINGS = {"prompts_per_step": 3, "group_size": 3, "micro_batch_size": 2, "learning_rate": 0.01}
-# Otherwise each of the four workers would import these, which takes longer than its work.
-INSTALLED_PRELOAD = "transformers.models.llama.modeling_llama"
 PRELOAD = f"tests.support.without_torchao,{INSTALLED_PRELOAD}"
 
 pytestmark = pytest.mark.timeout(900)
-
-
-def run_program(name, *arguments):
-    """Run a program in this process, which imports transformers only once. Return its globals."""
-    argv = [name, *map(str, arguments)]
-    # The thread of tqdm's monitor would outlive the test.
-    with mock.patch("sys.argv", argv), mock.patch("tqdm.tqdm.monitor_interval", 0):
-        return runpy.run_path(str(PROGRAMS / name))
 
 
 def replay(job, model, tolerance):
@@ -77,18 +70,6 @@ def start(launch, model, tmp_path):
         return launch(*options, env=env)
 
     return start
-
-
-def find_worker(job, name):
-    """Return the pid of the worker whose process title has this name."""
-    for process in job.processes():
-        if f"worker {name} " in " ".join(psutil.Process(process.pid).cmdline()):
-            return process.pid
-    raise AssertionError(f"{name} does not run{job.describe()}")
-
-
-def kill_worker(job, name):
-    os.kill(find_worker(job, name), signal.SIGKILL)
 
 
 def list_gaps(job):

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.test_docs import find_fragment, list_blocks, walk_page
-from tests.examples.test_smollm_grpo import INSTALLED_PRELOAD, find_worker, kill_worker, run_program
+from tests.examples.pages import find_fragment, list_blocks, walk_page
+from tests.examples.running import INSTALLED_PRELOAD, find_worker, kill_worker, run_program
 from tests.support.gpus import export_standin, standin_env
 from tests.support.job import ROOT
 from tests.support.quiet import assert_quiet

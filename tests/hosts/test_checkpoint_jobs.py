@@ -3,7 +3,7 @@
 from textwrap import dedent
 
 from runtime import CheckpointManager
-from tests.integration.test_checkpoint_jobs import HEAD
+from tests.support.checkpoint_script import HEAD
 from tests.support.hosts_job import HostsJob
 
 

@@ -18,13 +18,13 @@ from typing import Any
 
 import pytest
 
-from tests.hosts.test_cli import Away
-from tests.integration.test_cli import STEPS
-from tests.integration.test_status_details import NVIDIA_SMI
+from tests.hosts.away import Away
 from tests.support.browser import open_browser
 from tests.support.dashboards import find_url_file
 from tests.support.gpus import standin_env
 from tests.support.hosts import OWN_HOME, Hosts, make_heartbeat_env
+from tests.support.nvidia_smi import NVIDIA_SMI
+from tests.support.terminal import STEPS
 
 GET = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(input()).read())"
 

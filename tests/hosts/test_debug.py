@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 
-from tests.hosts.test_cli import Away
+from tests.hosts.away import Away
 
 PROGRAM = """
 import os, runtime

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.integration.test_embedding import PLAIN, TORCHRUN, Write
+from tests.support.embedded_script import PLAIN, TORCHRUN, Write
 from tests.support.hosts import Hosts
 from tests.support.needs import need
 

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.test_security import KEYS, leaks
 from tests.support.hosts import Hosts
+from tests.support.secret_keys import KEYS, leaks
 
 SSH = {"0.0.0.0"}
 

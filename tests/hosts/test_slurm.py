@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from tests.hosts.test_embedding import PLAIN
 from tests.support import http_server
 from tests.support.checking import PATIENT, Report
 from tests.support.driving import PRELUDE
+from tests.support.embedded_script import PLAIN
 from tests.support.testbed.slurm import cluster, testbed
 from tests.support.testbed.slurm_programs import SHOW_GPU, list_used_gpus
 from tests.support.testbed.waiting import wait_for

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.integration.test_stops import GANG, LOOP, PRELUDE
 from tests.support.job import ROOT
+from tests.support.stopping_script import GANG, LOOP, PRELUDE
 from tests.support.testbed.slurm import cluster, testbed
 from tests.support.testbed.slurm_programs import SAVE_AND_RESUME
 from tests.support.testbed.waiting import wait_for

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from tests.hosts.test_cli import Away
+from tests.hosts.away import Away
 from tests.support.hosts import Hosts
 
 PROGRAM = """

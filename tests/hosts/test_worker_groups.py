@@ -2,7 +2,7 @@
 
 from textwrap import dedent
 
-from tests.integration.test_worker_groups import HEAD
+from tests.support.group_script import HEAD
 
 
 def test_nodes_on_hosts(hosts, write, tmp_path):

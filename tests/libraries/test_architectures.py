@@ -6,7 +6,7 @@ The imports cost more than the checks, so one job has two roles that share them.
 
 import json
 
-from tests.libraries.test_trainers import EXPORT_SETTINGS, LAUNCH_TIMEOUT_S, MAIN
+from tests.libraries.launching import EXPORT_SETTINGS, LAUNCH_TIMEOUT_S, MAIN
 
 CHECKS = [
     "architectures.check_architectures",

@@ -4,8 +4,7 @@ import shlex
 
 import pytest
 
-from tests.libraries.test_trainer_holds import RESTARTING_LAUNCHER
-from tests.libraries.test_trainers import LAUNCH_TIMEOUT_S, run
+from tests.libraries.launching import LAUNCH_TIMEOUT_S, RESTARTING_LAUNCHER, run
 from tests.support.gpus import export_standin
 from tests.support.large_trainers import install_large_trainers
 

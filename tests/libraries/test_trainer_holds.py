@@ -2,9 +2,7 @@
 
 import pytest
 
-from tests.libraries.test_trainers import LAUNCH_TIMEOUT_S, SHARE_IMPORTS, run
-
-RESTARTING_LAUNCHER = f"peer-runtime launch -n 2 --max-restarts 2 {SHARE_IMPORTS}"
+from tests.libraries.launching import LAUNCH_TIMEOUT_S, RESTARTING_LAUNCHER, SHARE_IMPORTS, run
 
 
 @pytest.mark.timeout(LAUNCH_TIMEOUT_S + 100)

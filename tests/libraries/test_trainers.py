@@ -8,24 +8,19 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.libraries.launching import (
+    FORKING_TORCHRUN,
+    LAUNCH_TIMEOUT_S,
+    MAIN,
+    SETTINGS,
+    SHARE_IMPORTS,
+    TORCHRUN_OPTIONS,
+    run,
+)
 from tests.support.job import ROOT
-
-MAIN = Path(__file__).parent / "programs" / "main.py"
-FORKING_TORCHRUN = MAIN.with_name("forking_torchrun.py")
-SETTINGS = {
-    "OMP_NUM_THREADS": "1",
-    "HF_HUB_OFFLINE": "1",
-    # Trainer imports pyarrow, whose thread would keep the ranks from sharing that import.
-    "JE_ARROW_MALLOC_CONF": "background_thread:false",
-}
-EXPORT_SETTINGS = "".join(f"export {name}={value}\n" for name, value in SETTINGS.items())
-TORCHRUN_OPTIONS = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2"
-SHARE_IMPORTS = "--preload=tests.libraries.shared_imports"
-LAUNCH_TIMEOUT_S = 1500
 
 EACH_LIBRARY = "unchanged.train_with_each"
 TRL = "preempted_trl.train"
@@ -104,12 +99,6 @@ def preempt_last_task(launch, shell, folder, tasks, step, saved_step):
     assert "Traceback" not in job.err, job.describe()
     assert not (folder / tasks[-1] / "result.json").exists(), "the program went on"
     return shown["metrics"]
-
-
-def run(shell, launcher, *tasks):
-    command = f"{EXPORT_SETTINGS}{launcher} {MAIN} {' '.join(tasks)}"
-    output = shell(command, timeout=LAUNCH_TIMEOUT_S)
-    assert "before the workers are forked" not in output, output
 
 
 @pytest.mark.parametrize("task", [EACH_LIBRARY])

@@ -3,12 +3,12 @@
 from importlib.util import find_spec
 from pathlib import Path
 
-from tests.libraries.test_trainer_holds import RESTARTING_LAUNCHER
-from tests.libraries.test_trainers import (
+from tests.libraries.launching import (
     EXPORT_SETTINGS,
     FORKING_TORCHRUN,
     LAUNCH_TIMEOUT_S,
     MAIN,
+    RESTARTING_LAUNCHER,
     SHARE_IMPORTS,
     TORCHRUN_OPTIONS,
     run,

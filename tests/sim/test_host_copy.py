@@ -26,7 +26,7 @@ from runtime.weights.receive.host_copy.writing import (
     HostCopy,
     WriterStopped,
 )
-from tests.sim.test_weight_updates import NAME, World, lower_limits, run_world  # noqa: F401
+from tests.sim.weight_updates import NAME, World, lower_limits, run_world  # noqa: F401
 
 ROUND_COUNT = 3
 STALL_TIMEOUT_S = 30

@@ -12,8 +12,8 @@ from runtime.datasets.map_source import MapSource
 from runtime.datasets.rollouts import calls
 from runtime.datasets.to_files import batches, display, mapping, output
 from runtime.storage.folder import FolderStore
+from tests.sim.map_outputs import InlineExecutor, UnsyncedFiles
 from tests.sim.network import NetworkSettings
-from tests.sim.test_map_to_files import InlineExecutor, UnsyncedFiles
 from tests.unit.calls.support import World
 
 pytestmark = [pytest.mark.looptime(noop_cycles=0), pytest.mark.may_block]

@@ -8,7 +8,6 @@ import asyncio
 import json
 import os
 import random
-from concurrent import futures
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -20,9 +19,9 @@ from runtime.datasets.map_source import MapSource
 from runtime.datasets.rollouts import calls
 from runtime.datasets.to_files import batches, display, mapping, output
 from runtime.errors import MisuseError
-from runtime.storage.files import FileSystem
 from runtime.storage.folder import FolderStore
 from runtime.storage.store import put
+from tests.sim.map_outputs import InlineExecutor, UnsyncedFiles
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World
 
@@ -35,23 +34,6 @@ SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(6)
 
 class KilledError(Exception):
     """Ends a writer without any clean-up."""
-
-
-class InlineExecutor(futures.Executor):
-    def submit(self, function, /, *args):
-        future = futures.Future()
-        future.set_result(function(*args))
-        return future
-
-
-class UnsyncedFiles(FileSystem):
-    """Spares the test the disk's time. A kill loses nothing that is in the page cache."""
-
-    def fsync(self, fd):
-        pass
-
-    def sync_directory(self, path):
-        pass
 
 
 async def run_engine(job, rank, rng, counts):

@@ -9,7 +9,7 @@ import pytest
 from runtime.control.kv import PutKey
 from runtime.processes import lease
 from tests.sim.network import MemoryLink
-from tests.unit.agent.test_session import Replicated
+from tests.unit.agent.several_sessions import Replicated
 
 pytestmark = pytest.mark.looptime(noop_cycles=0)
 

@@ -20,7 +20,7 @@ from runtime.status import jobs
 from runtime.status.records import JobHost, JobRecord
 from tests.sim.mutants import mutated
 from tests.sim.succession import FIRST_HOSTS, ReplicatedJob, get_node
-from tests.unit.launcher.test_session import FakeAgent
+from tests.unit.launcher.fake_agent import FakeAgent
 
 SEEDS = range(10)
 EVENTS_FOR_THE_LAUNCHER = ("master", "voters", "hosts", "begun", "restarting", "message")

@@ -1,4 +1,4 @@
-"""The job of `tests/integration/test_endings.py`: a trainer that saves one step, and an engine.
+"""The job of `integration/checkpoint/test_endings.py`: a trainer that saves a step, and an engine.
 
 The test and the job signal each other with files in the working directory. As a program, this
 module is a driver with a `with runtime.start()` block or, under a launcher, a rank of the trainer.

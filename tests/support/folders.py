@@ -30,7 +30,7 @@ LONGEST_FILES = (
     "weights/test_faults.py",
     "rl/test_faults.py",
     "sim/test_simulation.py",
-    "integration/test_endings.py",
+    "integration/checkpoint/test_endings.py",
 )
 
 

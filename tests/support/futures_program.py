@@ -1,4 +1,4 @@
-"""Pass futures between the processes of a job. `tests/integration/test_futures.py` runs this.
+"""Pass futures between the processes of a job. `tests/integration/calls/test_futures.py` runs this.
 
 `check_uses` tries each way to pass one. `check_hand_overs` moves many at random, and kills workers.
 """

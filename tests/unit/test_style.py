@@ -191,6 +191,30 @@ def test_no_message_is_written_as_a_dict() -> None:
     assert places == [], "declare these as classes: see runtime/base/messages.py"
 
 
+def list_imported_modules(path: Path) -> Iterator[str]:
+    for node in nodes(path):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def test_no_file_imports_a_test_file() -> None:
+    imports = [
+        f"{name(path)}: {module}"
+        for path in AROUND
+        for module in list_imported_modules(path)
+        if module.startswith("tests.") and ".test_" in module
+    ]
+    assert imports == [], "move what these files share into a module of its own"
+
+
+def test_the_integration_tests_lie_in_the_folders_of_the_package() -> None:
+    entries = (ROOT / "tests" / "integration").iterdir()
+    strays = {entry.name for entry in entries if not (ROOT / "runtime" / entry.name).is_dir()}
+    assert strays - {"__pycache__"} == {"bench", "support"}
+
+
 _FILE_IN_PROSE = re.compile(r"`((?:\w+/)*\w+\.py)`")
 _USERS_FILES = {"remote_call.py", "script.py", "train.py", "setup.py"}
 

@@ -7,7 +7,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from runtime import CheckpointError, CheckpointManager, MisuseError
-from tests.unit.checkpoint.test_writer import bits, save
+from tests.unit.checkpoint.saves import bits, save
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

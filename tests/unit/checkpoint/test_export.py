@@ -20,7 +20,7 @@ from runtime.cli import main
 from runtime.storage import locks
 from runtime.storage.folder import compute_host_mark
 from runtime.storage.store import ABANDONED_S
-from tests.unit.checkpoint.test_writer import bits, save, shard
+from tests.unit.checkpoint.saves import bits, save, shard
 
 
 @pytest.fixture(autouse=True)

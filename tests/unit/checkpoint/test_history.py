@@ -19,7 +19,7 @@ from runtime.checkpoint.series import Series
 from runtime.cli import main
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles
-from tests.unit.checkpoint.test_writer import save as write
+from tests.unit.checkpoint.saves import save as write
 
 pytestmark = pytest.mark.usefixtures("writer_on_thread")
 

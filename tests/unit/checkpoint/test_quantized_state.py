@@ -6,7 +6,7 @@ import torch
 from runtime import CheckpointError, CheckpointManager
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.quantized_state import RECIPE, MisfitError, plan_assembly, take_apart
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 
 
 class ScaledCodes(torch.Tensor):

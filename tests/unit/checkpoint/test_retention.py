@@ -17,7 +17,7 @@ from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.retention import choose_expired, choose_generation
 from runtime.checkpoint.series import Series
 from runtime.storage.folder import FolderStore
-from tests.unit.checkpoint.test_writer import save, shard
+from tests.unit.checkpoint.saves import save, shard
 
 
 @given(st.lists(st.integers(0, 12), max_size=30), st.integers(1, 4))

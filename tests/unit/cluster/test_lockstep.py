@@ -1,6 +1,6 @@
 """The program's `Lockstep` with the workers' gates, for what a real process group cannot show.
 
-The workers only count collectives. Real ones are in `tests/integration/test_lockstep.py`.
+The workers only count collectives. Real ones are in `tests/integration/cluster/test_lockstep.py`.
 """
 
 import functools

@@ -6,20 +6,12 @@ import torch
 
 from runtime import BatchedDataDict, MisuseError
 from runtime.cluster import sequences
+from tests.unit.cluster.micro_batches import cut
 
 
 @pytest.fixture(autouse=True)
 def _forget_earlier_batches():
     sequences._fixed_columns.clear()
-
-
-def cut(width, input_key="ids", **columns):
-    """Return the micro-batch of a row with two tokens, from a batch whose text is so wide."""
-    batch = BatchedDataDict(columns, ids=torch.ones(2, width), lengths=torch.tensor([2, width]))
-    limits = {"max_tokens_per_microbatch": width, "input_lengths_key": "lengths"}
-    [shard], _ = batch.shard_by_batch_size(1, None, False, limits | {"input_key": input_key})
-    micro_batches = shard.make_microbatch_iterator_with_dynamic_shapes()
-    return min(micro_batches, key=lambda micro_batch: micro_batch["lengths"].max())
 
 
 def test_images_as_wide_as_the_text_stay_whole(caplog):

@@ -5,13 +5,13 @@
 
 import pytest
 
-from tests.sim import job, test_held_steps, test_temporary_roles, test_weight_updates
+from tests.sim import held_steps, job, temporary_roles, weight_updates
 
 SIMULATIONS = {
     "jobs": (job.play, 24),
-    "saves": (test_held_steps.play, 8),
-    "temporary roles": (test_temporary_roles.play, 8),
-    "weights": (test_weight_updates.simulate, 8),
+    "saves": (held_steps.play, 8),
+    "temporary roles": (temporary_roles.play, 8),
+    "weights": (weight_updates.simulate, 8),
 }
 
 

@@ -1,6 +1,6 @@
 """The parts of preparing a loader for accelerate that need no accelerate.
 
-The rest is in `tests/integration/loader_programs/with_accelerate.py`.
+The rest is in `tests/integration/datasets/loader_programs/with_accelerate.py`.
 """
 
 from torch.utils.data import DataLoader

@@ -18,22 +18,9 @@ from runtime.status import jobs
 from runtime.status.outcome import store_outcome
 from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
 from runtime.status.report import Outcome
+from tests.unit.status.job_files import endpoint, home
 
-
-@pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("HOME", str(tmp_path))
-    return tmp_path / ".runtime" / "jobs"
-
-
-def endpoint(job_id: str = "j1", **more: object) -> JobRecord:
-    values: dict[str, object] = {
-        "name": "train",
-        "started": 100.0,
-        "hosts": (JobHost("h1", "/nowhere/logs"), JobHost("h2", "~/logs")),
-        "peer": "@agent-0.ab",
-    }
-    return JobRecord(job_id, **{**values, **more})  # type: ignore[arg-type]
+__all__ = ["home"]  # These are fixtures.
 
 
 @pytest.mark.may_block

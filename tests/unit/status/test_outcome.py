@@ -5,27 +5,14 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from runtime.control.failures import Death
-from runtime.control.membership.messages import JobEnd
 from runtime.status.outcome import build_outcome, decode_outcome, read_stored_outcome, store_outcome
 from runtime.status.report import Outcome, format_failure_box
+from tests.unit.status.outcomes import BASE, end, failure
 
-BASE = Outcome(0, "finished", "job-1", "train", log_dir="/logs")
 LINES = ["Traceback", "boom"]
-
-
-def failure(**changes: Any) -> Death:
-    death = Death("trainer-1", "trainer", 1, "here", pid=77, code=3, cause="exit 3", at=1.5)
-    return replace(death, **changes)
-
-
-def end(code: int, *failures: Death, reason: str = "") -> JobEnd:
-    first, *others = failures or (None,)
-    return JobEnd(code, reason, first, others, restarts=0, lost_hosts=[])
 
 
 def test_a_job_that_finished_has_no_box() -> None:

@@ -10,7 +10,7 @@ from runtime.processes import lease
 from runtime.storage import locks
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import Died, RecordingFiles
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 
 
 class FreezingFiles(RecordingFiles):

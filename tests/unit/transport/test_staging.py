@@ -12,7 +12,7 @@ from runtime.base import syscalls
 from runtime.base.tensors.sizes import estimate_bytes
 from runtime.processes import cgroups
 from runtime.transport import staging
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 
 MIB = 1 << 20
 

@@ -14,7 +14,7 @@ from runtime.weights.receive import receiver_state
 from runtime.weights.receive.held_pins import HeldPins
 from runtime.weights.send import publisher
 from tests.unit.control.threaded_job import WAIT_S
-from tests.unit.weights.test_receiver import Engine, make_weights, update_together
+from tests.unit.weights.small_engine import Engine, make_weights, update_together
 
 
 @pytest.fixture

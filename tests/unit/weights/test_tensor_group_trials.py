@@ -8,7 +8,7 @@ from runtime.weights import tensor_group, tensor_matcher
 from runtime.weights.process_groups import nccl_failures, side_group
 from runtime.weights.process_groups.gloo_backend import GlooBackend
 from tests.unit.control.threaded_job import WAIT_S
-from tests.unit.weights.test_tensor_group import FIRST, SECOND, TEACHER, WORKERS, job
+from tests.unit.weights.group_job import FIRST, SECOND, TEACHER, WORKERS, job
 
 __all__ = ["job"]
 

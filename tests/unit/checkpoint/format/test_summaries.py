@@ -24,7 +24,7 @@ from runtime.checkpoint.restore.reading import read_whole
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.storage.folder import FolderStore
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 
 
 class Cut(NamedTuple):

@@ -6,7 +6,7 @@ import torch
 
 from runtime import CheckpointManager
 from runtime.checkpoint.format import blobs
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 
 
 def test_a_restore_with_many_cores_reads_on_threads_and_is_right(tmp_path, monkeypatch):

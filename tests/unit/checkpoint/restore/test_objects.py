@@ -5,8 +5,8 @@ import torch
 
 from runtime import CheckpointError
 from runtime.checkpoint.restore.objects import FixedLayout
-from tests.unit.checkpoint.restore.test_tensor_shards import restore
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.restore.restores import restore
+from tests.unit.checkpoint.saves import save
 
 
 class Partition:

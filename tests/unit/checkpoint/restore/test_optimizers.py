@@ -2,14 +2,14 @@
 
 import pytest
 import torch
-import torch.distributed as dist
-from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
-from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from runtime import CheckpointManager
 from runtime.checkpoint.restore.optimizers import _find_matching_state_dim
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.restore.restores import mesh
+from tests.unit.checkpoint.saves import save
+
+__all__ = ["mesh"]  # These are fixtures.
 
 
 @pytest.mark.parametrize(
@@ -27,13 +27,6 @@ def test_factored_and_flat_states_follow_their_parameter(
     dim, parameter, state, split_dims, expected
 ):
     assert _find_matching_state_dim(dim, parameter, state, split_dims) == expected
-
-
-@pytest.fixture
-def mesh():
-    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)
-    yield init_device_mesh("cpu", (1,))
-    dist.destroy_process_group()
 
 
 def test_a_new_optimizer_gets_its_state_sharded_as_it_was(tmp_path, mesh):

@@ -17,8 +17,8 @@ from runtime.checkpoint import snapshot
 from runtime.checkpoint.format.index import DIM_ORDER, IS_PARAMETER, REQUIRES_GRAD
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.errors import MisuseError
-from tests.unit.checkpoint.restore.test_tensor_shards import restore
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.restore.restores import restore
+from tests.unit.checkpoint.saves import save
 
 
 @pytest.fixture(params=["new step", "step of 0.30.0"])

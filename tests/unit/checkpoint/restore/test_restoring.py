@@ -8,45 +8,15 @@ import torch
 
 from runtime import CheckpointError, CheckpointManager
 from tests.support.work_counters import CallCounter
-from tests.unit.checkpoint.test_writer import bits, save
+from tests.unit.checkpoint.restore.restores import (
+    assert_refused,
+    make_layers,
+    make_trainer,
+    round_trip,
+)
+from tests.unit.checkpoint.saves import bits, save
 
-
-@pytest.fixture
-def round_trip(tmp_path):
-    def save_and_restore(saved, target):
-        assert not save(tmp_path, saved)
-        return CheckpointManager(tmp_path).restore(target)
-
-    return save_and_restore
-
-
-@pytest.fixture
-def assert_refused(round_trip):
-    """Assert that restoring `saved` into `target` is refused before an earlier entry changes."""
-
-    def check(saved, target, words):
-        first = torch.zeros(1)
-        with pytest.raises(CheckpointError, match=words):
-            round_trip({"first": torch.ones(1), **saved}, {"first": first, **target})
-        assert not first.any()
-
-    return check
-
-
-def make_layers():
-    return torch.nn.Sequential(*(torch.nn.Linear(2, 2, bias=False) for _ in range(3)))
-
-
-def make_trainer(*groups, kind=torch.optim.AdamW, is_named=False):
-    """Return a model, and an optimizer with groups of the layers that have these numbers."""
-    model = make_layers()
-
-    def select(number):
-        weight = model[number].weight
-        return (f"{number}.weight", weight) if is_named else weight
-
-    optimizer = kind([{"params": list(map(select, group))} for group in groups])
-    return {"model": model, "optimizer": optimizer}
+__all__ = ["round_trip", "assert_refused"]  # These are fixtures.
 
 
 def train(trainer):

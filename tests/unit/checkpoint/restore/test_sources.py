@@ -10,7 +10,7 @@ from runtime.checkpoint.format.index import open_node
 from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.storage.folder import FolderStore
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 
 
 def make_shard(rank, value):

@@ -7,23 +7,15 @@ import torch
 from safetensors.torch import load_file
 
 from runtime import CheckpointError, CheckpointManager, MisuseError, TensorShard
-from runtime.checkpoint.format import manifests
-from runtime.checkpoint.format.saved import SavedStep
-from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.storage.folder import FolderStore
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.restore.restores import restore
+from tests.unit.checkpoint.saves import save
 
 MATRIX = torch.arange(24.0).view(4, 6)
 MODEL = {}
 for layer in range(4):
     MODEL[f"{layer}.sharded"] = MATRIX + 100 * layer
     MODEL[f"{layer}.plain"] = torch.full((128, 128), layer + 1.0)
-
-
-def restore(folder, target, rank=0, world=1):
-    store = FolderStore(str(folder))
-    return StateRestorer(SavedStep(store, manifests.read(store, 1)), rank, world).restore(target)
 
 
 def cut_rows(start, end, whole=MATRIX):

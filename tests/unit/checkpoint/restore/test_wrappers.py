@@ -9,7 +9,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 from runtime import CheckpointError, CheckpointManager
 from runtime.base.logs import warn_once
-from tests.unit.checkpoint.restore.test_optimizers import mesh  # noqa: F401
+from tests.unit.checkpoint.restore.restores import mesh  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("writer_on_thread")
 

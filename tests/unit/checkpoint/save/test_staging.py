@@ -18,7 +18,7 @@ from runtime.checkpoint import commands, output, writer
 from runtime.checkpoint.format import manifests
 from runtime.checkpoint.identity import SaverIdentity
 from runtime.checkpoint.save import earlier_saves, handover, staging
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.saves import save
 from tests.unit.control.threaded_job import WAIT_S
 
 pytestmark = pytest.mark.usefixtures("writer_on_thread")

@@ -5,7 +5,7 @@ import pytest
 from runtime.base.messages import decode
 from runtime.control.membership.messages import PackedUpdate
 from runtime.errors import MisuseError, PeerLostError
-from tests.unit.control.membership.test_temporary_roles import add, job_on
+from tests.unit.control.membership.adding_roles import add, job_on
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, role
 
 

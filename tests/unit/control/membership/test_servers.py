@@ -3,6 +3,7 @@
 import pytest
 
 from runtime.errors import MisuseError, PeerLostError
+from tests.unit.control.membership.server_urls import get_urls, report_ready
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 
 EARLY = WELL | {"ended_early": True}
@@ -10,18 +11,6 @@ EARLY = WELL | {"ended_early": True}
 
 def server(count=1, policy="one", **more):
     return role("llm", count, policy, driver=False, is_server=True, **more)
-
-
-def report_ready(rig, name, url):
-    return rig.tell(op="server", peer=rig.peers[name], url=url, is_ready=True)
-
-
-def get_urls(rig):
-    """Return the URLs with which the client is to start, or None while it is held back."""
-    client = rig.ask("wanted", node=0, since=-1)["roles"]["client"]
-    if client["workers"][0].get("awaits_servers"):
-        return None
-    return client["server_urls"]["llm"]
 
 
 def test_each_start_of_a_client_waits_for_all_its_servers():

@@ -2,16 +2,15 @@
 
 import pytest
 
-from runtime.base.messages import decode, encode
+from runtime.base.messages import decode
 from runtime.control.membership.messages import PackedLayout, PackedUpdate, RemoveRole
-from runtime.control.membership.records import ClusterShape, TemporaryOptions
+from runtime.control.membership.records import ClusterShape
 from runtime.control.membership.reservation_messages import (
     AddReservation,
     OfferAmounts,
     ReleaseReservation,
 )
 from runtime.control.membership.temporary_role_messages import (
-    AddTemporaryRole,
     KillWorkers,
     ReleaseNeeds,
 )
@@ -22,28 +21,10 @@ from runtime.errors import (
     PeerLostError,
     ResourceInsufficientError,
 )
+from tests.unit.control.membership.adding_roles import add, job_on, send
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 
 GPU = {"accelerator": 1}
-
-
-def job_on(*device_counts):
-    """Make a job with so many devices on each host. Its two drivers run on h0, and hold none."""
-    nodes = [{"devices": [str(n) for n in range(count)]} for count in device_counts]
-    return Rig(role("main", 2, "one", per_group=2), nodes=nodes)
-
-
-def send(rig, request, by="main-0"):
-    """Send a request as a worker does, and return its answer."""
-    rig.changes = rig.tell(rig.peers[by], **encode(request))
-    return rig.answers[0].value
-
-
-def add(rig, total=1, most=0, *, owned=True, exist_ok=False, reservation="", **options):
-    description = role("a", total, "one" if most else "never", most, reservation=reservation)
-    return send(
-        rig, AddTemporaryRole(description, b"", TemporaryOptions(**options), owned, exist_ok)
-    )
 
 
 def reserve(rig, key, bundles, strategy="pack", **options):

@@ -9,7 +9,7 @@ import pytest
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.rollouts.retries import LOST_WORKER
 from runtime.datasets.rollouts.window import WindowLimits
-from tests.unit.datasets.rollouts.test_window import FAILURE, UNREACHABLE, World, flatten
+from tests.unit.datasets.rollouts.timed_workers import FAILURE, UNREACHABLE, World, flatten
 
 CALL_S = 20
 HALF_AN_HOUR = 1800

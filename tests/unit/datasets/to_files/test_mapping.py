@@ -27,6 +27,7 @@ from runtime.datasets.to_files.output import OutputFolder
 from runtime.errors import DatasetError, PeerLostError
 from runtime.storage.folder import FolderStore
 from tests.unit.control.threaded_job import WAIT_S, ThreadedJob
+from tests.unit.datasets.to_files.finishing import finish_all
 
 
 @pytest.fixture
@@ -420,16 +421,6 @@ class UncheckedPrompts(Prompts):
 class PromptsWithoutCache(Prompts):
     def __getstate__(self):
         return {"table": self.table}
-
-
-def finish_all(folder, dataset):
-    """Check the finished inputs of a dataset, and finish the others one by one."""
-    output = OutputFolder(FolderStore(folder), MapSource(dataset, None))
-    output.check_inputs()
-    positions = range(output.ledger.position, len(dataset))
-    for position in positions:
-        output.inputs.read(0, [position])
-    output.commit(dict.fromkeys(positions, b""))
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from runtime import MisuseError
 from runtime.datasets.to_files import stored_rows
 from runtime.datasets.to_files.checksum import digest_input
-from tests.unit.datasets.to_files.test_mapping import finish_all
+from tests.unit.datasets.to_files.finishing import finish_all
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""The guard's wrappers of a vLLM worker. `tests/integration/test_vllm_plugin.py` updates one."""
+"""The guard's wrappers of a vLLM worker. `test_vllm_plugin.py` updates a whole worker."""
 
 import pytest
 

@@ -7,7 +7,7 @@ import pytest
 from runtime import PeerLostError, RoleGroup
 from runtime.weights.receive import update_waits
 from tests.unit.control.threaded_job import WAIT_S, wait_until
-from tests.unit.weights.test_receiver import Engine, make_weights
+from tests.unit.weights.small_engine import Engine, make_weights
 
 
 def start_engines(job, count):

@@ -23,7 +23,7 @@ from runtime.datasets.rollouts import collector, ranks
 from runtime.datasets.rollouts.loop import rollouts
 from runtime.weights.receive import shared_updates, update_waits
 from tests.unit.control.threaded_job import WAIT_S, find_wait, wait_until
-from tests.unit.weights.test_receiver import Engine, make_weights
+from tests.unit.weights.small_engine import Engine, make_weights
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,7 @@
 
 The process group is a real one of gloo, and only the dump is replaced. Its entries are shaped as
 torch's `FlightRecorderDetail.hpp` and `ProcessGroupNCCL.cpp` make them. Real recordings are tested
-in `tests/integration/test_watcher.py`.
+in `tests/integration/worker/test_watcher.py`.
 """
 
 import ctypes

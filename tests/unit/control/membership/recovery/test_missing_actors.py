@@ -2,7 +2,7 @@
 
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import Emit
-from tests.unit.control.membership.test_servers import get_urls, report_ready
+from tests.unit.control.membership.server_urls import get_urls, report_ready
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 
 HOST = {"devices": ["0"]}

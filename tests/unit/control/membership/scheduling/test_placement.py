@@ -6,7 +6,7 @@ from runtime.control.membership.messages import RemoveRole
 from runtime.control.membership.records import TemporaryOptions
 from runtime.control.membership.reservation_messages import AddReservation, ReleaseReservation
 from runtime.control.membership.temporary_role_messages import AddTemporaryRole
-from tests.unit.control.membership.scheduling.test_reservations import (
+from tests.unit.control.membership.scheduling.reserving import (
     let_hosts_join,
     reserve,
     send,

@@ -2,16 +2,19 @@
 
 import random
 from collections import Counter
-from itertools import islice
 
 import pytest
 
-from runtime.base.messages import encode
-from runtime.control.membership.records import ClusterShape
-from runtime.control.membership.reservation_messages import AddReservation, ReleaseReservation
+from runtime.control.membership.reservation_messages import ReleaseReservation
 from runtime.control.membership.state import make_reservation_topic
-from runtime.control.state_machine import CallId, Changed
+from runtime.control.state_machine import Changed
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError
+from tests.unit.control.membership.scheduling.reserving import (
+    find_nodes,
+    let_hosts_join,
+    reserve,
+    send,
+)
 from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
 
 TWO = {"devices": ["0", "1"]}
@@ -21,42 +24,6 @@ FOUR = {"devices": ["4", "5", "6", "7"]}
 def job_on(*nodes):
     """Make a job whose two drivers hold no GPUs."""
     return Rig(role("main", 2, "one"), nodes=list(nodes))
-
-
-def let_hosts_join(rig):
-    rig.machine._job.nodes[0].ip = "10.0.0.1"
-
-
-def send(rig, entry, by="main-0"):
-    """Send an entry as a worker does, and return its answer, or None if it waits."""
-    rig.tell(rig.peers[by], **encode(entry))
-    own = [answer for answer in rig.answers if answer.call == CallId(rig.peers[by], rig.calls)]
-    return own[0][-1] if own else None
-
-
-def reserve(rig, key, counts, by="main-0", gpus_per_bundle=1, wait=False, **shape):
-    """Do what a cluster does. Return the host and the GPUs of each node, or None if it waits."""
-    bundles = [{"accelerator": gpus_per_bundle}] * sum(counts)
-    send(rig, AddReservation(key, bundles, cluster=ClusterShape(key, counts, **shape)), by)
-    try:
-        return find_nodes(rig, key, wait)
-    except ResourceInsufficientError:
-        send(rig, ReleaseReservation(key), by)
-        raise
-
-
-def find_nodes(rig, key, wait=True):
-    """Return the host and the GPUs of each node of a cluster, or None if it waits."""
-    if isinstance(rig.ask("placed", key=key, patient=wait), str):
-        return None
-    reservation = rig.machine._job.reservations[key]
-    bundles = iter(reservation.bundles)
-    nodes = []
-    for count in filter(None, reservation.cluster.bundle_counts):
-        own = list(islice(bundles, count))
-        (host,) = {bundle.node for bundle in own}
-        nodes.append((host, "".join(device for bundle in own for device in bundle.devices)))
-    return nodes
 
 
 def add_group(rig, key, name, bundles, share=1):

@@ -474,3 +474,29 @@ async def test_items_that_are_sent_back_twice_come_back_once() -> None:
     for _ in range(2):
         queue.owner.return_items(ReturnItems(result.groups, 98), "c", unused)
     assert queue.owner.compute_statistics().depth == 1
+
+
+async def test_a_small_put_goes_in_once_the_large_one_before_it_has_timed_out() -> None:
+    queue = Queue(size=3)
+    await queue.put(1, 2)
+    large = await started(queue.put(3, 4, whole=True, timeout=5))
+    small = await started(queue.put(5, timeout=60))
+    assert (await large, await small) == (0, 1)
+
+
+async def test_a_closed_queue_keeps_to_min_size_while_earlier_items_may_still_come() -> None:
+    queue = Queue()
+    await queue.put(1)
+    queue.owner.set_restoring(True)
+    queue.owner.close()
+    assert await queue.get(least=2) == []
+    queue.owner.set_restoring(False)
+    assert await queue.get(least=2) == [1]
+
+
+async def test_the_limit_of_bytes_holds_again_once_a_get_that_needed_more_is_served() -> None:
+    queue = Queue(max_bytes=10)
+    assert await queue.get(least=3) == []
+    assert await queue.put(1, 2, 3, size=6, timeout=0) == 3
+    assert await queue.get(least=3) == [1, 2, 3]
+    assert await queue.put(4, 5, 6, size=6, timeout=0) == 1

@@ -178,3 +178,24 @@ def test_a_save_is_told_of_the_other_open_saves_in_its_folder():
     rig.ask("begin", 0, "beside", path="p", role="other", step=2, world=1)
     rig.ask("begin", 0, "elsewhere", path="q", role="other", step=3, world=1)
     assert rig.ask("others", 0, own)["steps"] == [2]
+
+
+@pytest.mark.parametrize("ranks", [(0, 1), (1, 0)])
+def test_the_manifest_has_the_metadata_of_rank_0_and_is_kept_if_any_rank_asks(ranks):
+    rig = Rig()
+    for rank in ranks:
+        token = rig.begin(rank, 1)
+        blobs = {"index": [str(rank), 9]}
+        rig.ask("offer", rank, token, blobs=blobs, metadata=f"of {rank}", is_kept=rank == 1)
+    rig.ask("written", 0, token)
+    manifest = rig.ask("written", 1, token)["manifest"]
+    assert (manifest["metadata"], manifest.get("is_kept")) == ("of 0", True)
+
+
+def test_a_save_is_not_superseded_while_its_manifest_is_written():
+    rig = Rig(world=1)
+    token = rig.begin(0, 1)
+    rig.ask("offer", 0, token, blobs={"index": ["0", 9]})
+    assert "manifest" in rig.ask("written", 0, token)
+    rig.ask("supersede", 0, token, attempt="second")
+    assert isinstance(rig.ask("outcome", 0, token), Later)

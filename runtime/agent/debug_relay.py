@@ -17,7 +17,7 @@ from runtime.control.membership.messages import GetMembershipStatus
 from runtime.control.membership.records import JobNode
 from runtime.errors import RuntimeFault
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.processes.jobdir import locate_debugger_socket
+from runtime.processes.jobdir import locate_worker_file
 from runtime.status.debug_protocol import ConsoleQuery, ConsoleView, DebugAnswer, DebugRequest
 
 _METHOD = "agent.debug"
@@ -63,7 +63,7 @@ class DebugRelay:
             question = msgpack.encode(queries.get(name, ConsoleQuery()))
             try:
                 async with asyncio.timeout(_WORKER_TIMEOUT_S):
-                    answer = await exchange(locate_debugger_socket(spec.address), question)
+                    answer = await exchange(locate_worker_file(spec.address, "pdb"), question)
                 views[name] = msgpack.decode(answer, type=ConsoleView)
             except (FileNotFoundError, ConnectionRefusedError):
                 pass  # The worker has never stopped in the debugger, or has just ended.

@@ -22,7 +22,7 @@ from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
-from runtime.processes.jobdir import locate_exit_note, locate_unsaved_steps
+from runtime.processes.jobdir import locate_worker_file
 from runtime.processes.proctable import ProcessInfo
 from runtime.processes.spawn import ExitStatus
 
@@ -163,7 +163,7 @@ def add_error_file(death: Death, path: str) -> Death:
 def read_unsaved_steps(address: str) -> list[UnsavedStep]:
     """Return the last saves that the worker at `address` has not seen to their end."""
     try:
-        with open(locate_unsaved_steps(address), "rb") as file:
+        with open(locate_worker_file(address, "unsaved"), "rb") as file:
             rows = json.load(file)
     except (OSError, ValueError):  # The worker has left no file, or was killed while it wrote one.
         return []
@@ -173,7 +173,7 @@ def read_unsaved_steps(address: str) -> list[UnsavedStep]:
 def add_exit_note(death: Death, address: str) -> Death:
     """Return `death` with the exit note of the worker at `address`."""
     try:
-        with open(locate_exit_note(address), "rb") as file:
+        with open(locate_worker_file(address, "exit"), "rb") as file:
             note = json.load(file)
     except (OSError, ValueError):  # The worker has left no note, or was killed while it wrote one.
         return death

@@ -25,8 +25,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime.base.messages import encode
-from runtime.calls.method import RESERVED_PREFIX, is_generator_function
-from runtime.calls.references.arguments import ON_ARGUMENT_FAILURE
+from runtime.calls.method import RESERVED_PREFIX, change_rpc_options, is_generator_function
 from runtime.cluster.collectives import CollectiveCounts, count_collectives
 from runtime.cluster.messages import PauseAnswer, StepReport
 from runtime.errors import WorkerFailureError
@@ -140,9 +139,11 @@ class StepGate:
             finally:
                 self._end_counting_collectives(call)
 
-        setattr(call_async, ON_ARGUMENT_FAILURE, self._note_missed_async_step)
-        wrapper = call_sync if is_sync else call_async
-        return functools.update_wrapper(wrapper, method)
+        if is_sync:
+            return functools.update_wrapper(call_sync, method)
+        wrapper = functools.update_wrapper(call_async, method)
+        change_rpc_options(wrapper, name, on_argument_failure=self._note_missed_async_step)
+        return wrapper
 
     def _wrap_generator(self, method: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a generator method so that its start is held back or refused like any call.

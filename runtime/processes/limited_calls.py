@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 from typing import NamedTuple
 
-from runtime.processes.jobdir import locate_limited_calls
+from runtime.processes.jobdir import locate_worker_file
 
 
 class LimitedCall(NamedTuple):
@@ -33,7 +33,7 @@ def write_note(address: str, call: LimitedCall) -> None:
     try:
         os.symlink(json.dumps(call), path)
     except FileNotFoundError:  # This is the worker's first note, so the folder does not exist yet.
-        os.makedirs(locate_limited_calls(address), exist_ok=True)
+        os.makedirs(locate_worker_file(address, "calls"), exist_ok=True)
         os.symlink(json.dumps(call), path)
 
 
@@ -47,11 +47,11 @@ def read_notes(address: str) -> list[LimitedCall]:
     """Return the limited calls that the worker at `address` is running."""
     calls = []
     with suppress(OSError):  # Most workers have no such folder.
-        for note in list(os.scandir(locate_limited_calls(address))):
+        for note in list(os.scandir(locate_worker_file(address, "calls"))):
             with suppress(OSError):  # The call has just ended.
                 calls.append(LimitedCall(*json.loads(os.readlink(note))))
     return calls
 
 
 def _locate_note(address: str, call: LimitedCall) -> str:
-    return f"{locate_limited_calls(address)}/{call.thread_id}"
+    return f"{locate_worker_file(address, 'calls')}/{call.thread_id}"

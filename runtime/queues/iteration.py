@@ -11,11 +11,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import repeat
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from runtime.errors import Closed
 from runtime.queues.client import QueueClient
 from runtime.queues.messages import ConfirmDelivery, LeaveLoop
+
+if TYPE_CHECKING:
+    from runtime.queues.queue import DataQueue
 
 
 class LoopFetch(NamedTuple):
@@ -40,10 +43,9 @@ class QueueIterator[T]:
     which of them are unused.
     """
 
-    def __init__(self, queue: Any, *, overrides_get: bool) -> None:
+    def __init__(self, queue: DataQueue[T], *, overrides_get: bool) -> None:
         self._queue = queue
-        """The `DataQueue`. Its module imports this one, so it has no type here."""
-        self._client: QueueClient = queue._client
+        self._client = queue._client
         self._overrides_get = overrides_get
         self._values = deque[tuple[T, int, int]]()
         """The items that are still to be yielded, each with its get's call id and its index."""

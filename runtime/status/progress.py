@@ -34,6 +34,7 @@ import msgpack
 import msgspec
 
 from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes.jobdir import locate_worker_file
 from runtime.status.checked_record import map_file, read_record, write_record
 from runtime.status.extremes import find_extremes
 
@@ -152,7 +153,7 @@ class ProgressFile:
     """The file to which this worker writes its progress. Creating it may raise `OSError`."""
 
     def __init__(self, spec: WorkerSpec) -> None:
-        self._path = _get_progress_file_path(spec)
+        self._path = locate_worker_file(spec.address, "step")
         self._metrics_by_name: dict[str, _ReportedMetric] = {}
         """Each metric, by its shortened name."""
         self._adding_metric = threading.RLock()
@@ -263,7 +264,7 @@ class ProgressReader:
     """Reads what a local worker has reported since the last reading."""
 
     def __init__(self, spec: WorkerSpec) -> None:
-        self._path = _get_progress_file_path(spec)
+        self._path = locate_worker_file(spec.address, "step")
         self._read_counts: dict[str, int] = {}
         self._non_finite_metrics: set[str] = set()
         self.first_step: int | None = None
@@ -302,7 +303,10 @@ class ProgressReader:
 
 def read_progress(spec: WorkerSpec) -> dict[str, Any]:
     """Return the "step" and "metrics" of a local worker, or `{}` if it has not reported any."""
-    with suppress(OSError), open(_get_progress_file_path(spec), "rb", buffering=0) as file:
+    with (
+        suppress(OSError),
+        open(locate_worker_file(spec.address, "step"), "rb", buffering=0) as file,
+    ):
         record = _load_record(file.fileno())
         if record:
             return {"step": record["step"], "metrics": record["metrics"]}
@@ -357,7 +361,3 @@ def _shorten_name(name: str) -> str:
     # The checksum keeps apart the names that differ only in the part that is cut out.
     ending = f"~{crc32(encoded):08x}~{name[-_KEPT_NAME_ENDING:]}"
     return name[: _MAX_METRIC_NAME_LENGTH - len(ending)] + ending
-
-
-def _get_progress_file_path(spec: WorkerSpec) -> str:
-    return spec.address.removeprefix("ipc://") + ".step"

@@ -12,12 +12,12 @@ import threading
 from contextlib import suppress
 
 from runtime.base.user_program import background_saves
-from runtime.processes.jobdir import locate_unsaved_steps
+from runtime.processes.jobdir import locate_worker_file
 
 
 def keep_file_up_to_date(address: str) -> None:
     """Rewrite the file of the worker at `address` whenever one of its saves begins or ends."""
-    path = locate_unsaved_steps(address)
+    path = locate_worker_file(address, "unsaved")
     worker_pid = os.getpid()
     rewriting = threading.RLock()
 

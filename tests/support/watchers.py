@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from runtime.diagnosis.worker_state import Arrivals, Pulse, WorkerState
 from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes.jobdir import locate_worker_file
 from runtime.status import watcher_protocol
 from runtime.status.pulse import read_pulse
 
@@ -17,7 +18,7 @@ TIMEOUT_S = 60.0
 def ask(spec: WorkerSpec, question: bytes) -> bytes:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(TIMEOUT_S)
-        connection.connect(watcher_protocol.locate_watcher_socket(spec))
+        connection.connect(locate_worker_file(spec.address, "watch"))
         connection.sendall(question)
         with connection.makefile("rb") as stream:
             return stream.read()

@@ -25,7 +25,7 @@ from runtime.base.concurrency import aio
 from runtime.diagnosis.activity import is_pulse_stale
 from runtime.diagnosis.looks import StackSource, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import ThreadStack, WorkerState
-from runtime.status.watcher_protocol import locate_stack_file
+from runtime.processes.jobdir import locate_worker_file
 
 _WATCHER_HEAD_START_S = 0.3
 """How long the watcher has to answer before the other ways are tried as well."""
@@ -107,7 +107,7 @@ async def _find_stacks_from_outside(
         return _FoundStacks("py-spy", stacks)
 
     if is_gil_kept:
-        stack_file = locate_stack_file(worker.spec)
+        stack_file = locate_worker_file(worker.spec.address, "stack")
         stacks = await signal_stacks.collect_stacks(worker.pid, stack_file, deadline)
         if stacks:
             return _FoundStacks("signal", await reader.add_user_code(worker, worker.pid, stacks))

@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from runtime.agent.inspection.inspected import InspectedWorker
 from runtime.processes import proctable
+from runtime.processes.jobdir import locate_worker_file
 from runtime.status.pulse import read_pulse
-from runtime.status.watcher_protocol import locate_wrapped_pythons
 
 UNWATCHED_AFTER_S = 20.0
 """How long a program may prepare before the user is told that it runs no watched Python."""
@@ -57,7 +57,7 @@ def find_watched_python(worker: InspectedWorker) -> InspectedWorker:
     """
     if worker.spec.entry.form != "program":
         return worker
-    folder = locate_wrapped_pythons(worker.spec)
+    folder = locate_worker_file(worker.spec.address, "py")
     pythons = []
     with suppress(OSError):
         for name in os.listdir(folder):

@@ -17,7 +17,7 @@ from runtime.base.user_program.user_code import is_user_file
 from runtime.diagnosis.stack_clues import format_place, is_in_debugger
 from runtime.diagnosis.worker_state import ThreadStack
 from runtime.processes import limited_calls
-from runtime.status.watcher_protocol import locate_stack_file
+from runtime.processes.jobdir import locate_worker_file
 
 _CHECK_INTERVAL_S = 0.5
 _WATCHER_TIMEOUT_S = 0.5
@@ -72,7 +72,9 @@ async def _collect_stacks(worker: InspectedWorker) -> Sequence[ThreadStack]:
     if state is not None:
         return state.stacks
     deadline = asyncio.get_running_loop().time() + _SIGNAL_TIMEOUT_S
-    return await signal_stacks.collect_stacks(worker.pid, locate_stack_file(worker.spec), deadline)
+    return await signal_stacks.collect_stacks(
+        worker.pid, locate_worker_file(worker.spec.address, "stack"), deadline
+    )
 
 
 def describe_overdue_call(

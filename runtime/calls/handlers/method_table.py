@@ -14,9 +14,7 @@ import msgspec
 from runtime.base.annotations import read_signature
 from runtime.calls.handlers.time_limit import limit_time
 from runtime.calls.method import (
-    PeerLoopRpcOptions,
     RpcOptions,
-    RuntimeRpcOptions,
     get_qualified_name,
     get_rpc_options,
     is_internal,
@@ -37,6 +35,7 @@ class ExportedMethod(msgspec.Struct, frozen=True):
     is_async: bool
     concurrency: int | None
     pickle: bool
+    options: RpcOptions
     raw: bool = False
     """True if the handler gets its arguments as one `Encoded`, and may return an `Encoded`.
 
@@ -103,11 +102,12 @@ class MethodTable:
             is_async=is_async_generator or returns_coroutine(function),
             concurrency=options.concurrency if concurrency is None else concurrency,
             pickle=options.pickle if pickle is None else pickle,
+            options=options,
             raw=raw,
             is_generator=is_async_generator or inspect.isgeneratorfunction(function),
             thread=options.thread,
-            on_peer_loop=isinstance(options, PeerLoopRpcOptions) or is_internal(name),
-            is_users=not isinstance(options, RuntimeRpcOptions) and not is_internal(name),
+            on_peer_loop=options.on_peer_loop or is_internal(name),
+            is_users=options.is_users and not is_internal(name),
             original=function,
         )
         self._methods[name] = method

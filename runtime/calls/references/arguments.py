@@ -29,12 +29,6 @@ from runtime.calls.references.encoded_future import EncodedFuture, get_encoded
 Arguments = tuple[list[Any], dict[str, Any]]
 """The positional and the keyword arguments of a call."""
 
-ON_ARGUMENT_FAILURE = "__on_argument_failure__"
-"""The attribute in which an async handler may have a function, to learn of calls that it misses.
-
-That function gets the keyword arguments of each call that ends while its futures are fetched.
-"""
-
 # Limit the description of awaited futures. A future may belong to a call that waits for futures
 # itself, in a chain of any length.
 _MAX_DESCRIPTION_DEPTH = 4

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from runtime.job import Entry
+from runtime.processes.jobdir import locate_worker_file
 from runtime.status import watcher_protocol
 from runtime.status.pulse import read_pulse
 from tests.support import watchers
@@ -90,7 +91,7 @@ def test_phase_and_stack_are_known_while_the_gil_is_held(tmp_path: Path) -> None
         def signal_main_thread() -> str:
             pid = worker.process.pid
             ctypes.CDLL(None).syscall(TGKILL, pid, pid, watcher_protocol.STACK_SIGNAL)
-            return Path(watcher_protocol.locate_stack_file(worker.spec)).read_text()
+            return Path(locate_worker_file(worker.spec.address, "stack")).read_text()
 
         watchers.wait_for(signal_main_thread, lambda text: 'train.py", line 8' in text)
         assert worker.process.poll() is None

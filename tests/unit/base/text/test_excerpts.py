@@ -15,7 +15,7 @@ from runtime.control.kv import PutKey
 from runtime.control.membership import messages
 from runtime.control.requester import Requester
 from runtime.diagnosis.worker_state import ThreadStack, WorkerState
-from runtime.processes.jobdir import locate_exit_note
+from runtime.processes.jobdir import locate_worker_file
 from runtime.processes.stdio.lines import OutputTail
 from runtime.status import watcher_protocol
 from runtime.weights.control.messages import AttemptReport, ConfirmUpdate
@@ -70,7 +70,7 @@ def test_a_death_has_an_excerpt_and_the_log_has_all(error, tmp_path, capsys):
 def test_an_error_that_an_exit_has_hidden_is_cut(tmp_path):
     address = f"ipc://{tmp_path}/w"
     note = {"trace": error_report.describe_error(ValueError(LONG), ""), "code": 1}
-    with open(locate_exit_note(address), "w") as file:
+    with open(locate_worker_file(address, "exit"), "w") as file:
         json.dump(note, file)
     assert_is_cut(add_exit_note(DEATH, address))
 

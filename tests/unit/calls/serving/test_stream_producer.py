@@ -13,8 +13,8 @@ from runtime.calls import stream_consumer
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.group import RoleGroup
 from runtime.calls.handlers.handler_context import get_current_call
+from runtime.calls.method import RpcOptions
 from runtime.calls.outgoing import CallOptions
-from runtime.calls.serving.stream_producer import KEEPS_TURN
 from runtime.calls.serving.stream_producer import MAX_UNFETCHED_BYTES as ITEM_BYTES
 from runtime.calls.serving.stream_producer import MAX_UNFETCHED_ITEMS as ITEMS
 from runtime.calls.stream_consumer import CallStream, StreamBuffer
@@ -466,8 +466,7 @@ async def test_a_generator_that_keeps_its_turn_ends_unread_before_the_next_call(
             yield number
         raise KeyError("at the end")
 
-    setattr(numbers, KEEPS_TURN, True)
-    worker(job, 0).export("numbers", numbers)
+    worker(job, 0).export("numbers", numbers, options=RpcOptions("numbers", keeps_turn=True))
     actor = RoleGroup("w")[0]
     stream = actor.stream("numbers")
     await actor.call("plain", 1)

@@ -183,10 +183,10 @@ def _compile(torch: Path, library: Path) -> None:
         str(SOURCES / "native" / "standin.cpp"),
         f"-o{unfinished}",
         f"-I{torch / 'include'}",
-        f"-I{sys.prefix}/include",  # conda-forge keeps torch's headers here.
+        f"-I{sys.base_prefix}/include",  # conda-forge keeps torch's headers here.
         f"-L{torch / 'lib'}",
         f"-Wl,-rpath,{torch / 'lib'}",
-        f"-Wl,-rpath,{sys.prefix}/lib",  # conda-forge's torch needs its own libstdc++.
+        f"-Wl,-rpath,{sys.base_prefix}/lib",  # conda-forge's torch needs its own libstdc++.
         "-lc10",
         "-ltorch_cpu",
     ]

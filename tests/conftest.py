@@ -74,6 +74,7 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's `&` ignores it
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # and nohup this one
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 asks no server but the test's
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # Several test processes share the cores.
     shared_memory.make_private()
     # On a busy machine, a thread of gloo wakes, preempts the holder of a lock, and spins on that
     # lock. Under this policy, which all children inherit, a thread that wakes preempts nobody.

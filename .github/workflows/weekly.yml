@@ -23,7 +23,7 @@ jobs:
           - { name: libraries, command: tox run -e renew-pins && tox run -e newest }
           - { name: vllm, command: RUNTIME_TEST_VLLM=newest tox run -e vllm }
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       # The tests need namespaces, and an init must reap the killed processes.
       options: --privileged --cgroupns=host --init --shm-size=8g
     steps:

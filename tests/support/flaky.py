@@ -1,16 +1,33 @@
 """With `pytest -p tests.support.flaky`, a test of real processes that fails is run once more.
 
-If it passes then, the last lines of the output name it as flaky.
+If it passes then, the last lines of the output name it as flaky. Soaks, chaos tests and audits
+get no second run.
 """
 
 import pytest
 
 from tests.support.folders import starts_processes
 
+# These audit a job under faults. What they find depends on timing, so a second run would hide it.
+AUDITS = (
+    "held/test_kills.py",
+    "hosts/test_chaos.py",
+    "hosts/test_lost_hosts.py",
+    "hosts/test_master_moves.py",
+    "hosts/test_pools.py",
+    "hosts/test_queue_kills.py",
+    "hosts/test_soak.py",
+    "integration/base/test_signals.py",
+    "integration/calls/test_handover.py",
+    "integration/checkpoint/test_checkpoint_crash.py",
+    "rl/test_faults.py",
+)
+
 
 def pytest_collection_modifyitems(items):
     for test in filter(starts_processes, items):
-        test.add_marker(pytest.mark.flaky(reruns=1))  # the marker of pytest-rerunfailures
+        if not str(test.path).endswith(AUDITS):
+            test.add_marker(pytest.mark.flaky(reruns=1))  # the marker of pytest-rerunfailures
 
 
 def pytest_terminal_summary(terminalreporter):

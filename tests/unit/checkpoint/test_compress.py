@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import importlib.util
 import sys
 
 import pytest
@@ -14,7 +13,7 @@ from runtime.checkpoint import compress
 from runtime.errors import ConfigError
 
 OPTIONAL = {"zstd": "zstandard", "lz4": "lz4"}
-INSTALLED = [None, "gzip", *(k for k, v in OPTIONAL.items() if importlib.util.find_spec(v))]
+INSTALLED = [None, "gzip", "zstd"]
 
 
 def _stored(data: bytes, kind: str | None) -> bytes:

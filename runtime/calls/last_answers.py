@@ -32,12 +32,12 @@ async def _wait_for_answers(link: Link, calls: list[IncomingCall], stall_limit_s
     """
     output_counts = {call: call.output_count for call in calls if call.output_count}
     results = [call for call in output_counts if call.stream is None]
-    streams = [call for call in output_counts if call.stream is not None]
+    streams = {call: call.stream for call in output_counts if call.stream is not None}
 
     def measure_backlog() -> tuple[int, int]:
         item_count = sum(
-            call.stream.count_left_to_fetch(output_counts[call])
-            for call in streams
+            stream.count_left_to_fetch(output_counts[call])
+            for call, stream in streams.items()
             if call.state != CLOSED
         )
         return item_count, link.count_queued_bytes()
@@ -53,7 +53,9 @@ async def _wait_for_answers(link: Link, calls: list[IncomingCall], stall_limit_s
 
     # Wait once more for the generators that have ended meanwhile. Their consumers must also receive
     # the last items and the end of the stream.
-    ended_streams = [call for call in streams if call.state != CLOSED and call.stream.has_ended]
+    ended_streams = [
+        call for call, stream in streams.items() if call.state != CLOSED and stream.has_ended
+    ]
     if ended_streams and not any(measure_backlog()):
         await _wait_for_answers(link, ended_streams, stall_limit_s)
 

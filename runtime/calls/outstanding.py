@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -258,7 +258,7 @@ class _CallClassifier:
         return _CallKind(f"calls of {name}", _CALL_REMEDY)
 
 
-def _collect_calls(futures: Iterable[Any]) -> set[OutgoingCall]:
+def _collect_calls(futures: Iterable[object]) -> set[OutgoingCall]:
     return {
         call for future in futures if isinstance(future, Future) for call in future._list_calls()
     }
@@ -313,6 +313,6 @@ def finish_for_roles(
     return list(left)
 
 
-def _run(endpoint: Endpoint, work: Any) -> Any:
+def _run[T](endpoint: Endpoint, work: Coroutine[Any, Any, T]) -> T:
     loop = endpoint.mailbox.loop
     return peer_loop.run_blocking(work, loop, "this", "`await asyncio.to_thread(...)`")

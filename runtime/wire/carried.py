@@ -9,23 +9,26 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from runtime.errors import MisuseError
 from runtime.wire.frames import Buffer
+
+if TYPE_CHECKING:
+    from runtime.calls.future import Future
 
 
 class CarriedFutures(bytes):
     """The futures in one encoded value. It poses as an empty buffer."""
 
-    futures: dict[str, Any]
-    """The `calls.future.Future`s, by id."""
-    ready: Any = None
+    futures: dict[str, Future[Any]]
+    """The futures, by id."""
+    ready: Future[None] | None = None
     """If some are direct arguments of a call, a future that is done when all of those are."""
     only_direct: Sequence[str] = ()
     """The ids of those that the receiver needs for nothing but their values."""
 
-    def __new__(cls, futures: dict[str, Any]) -> CarriedFutures:
+    def __new__(cls, futures: dict[str, Future[Any]]) -> CarriedFutures:
         carried = super().__new__(cls)
         carried.futures = futures
         return carried
@@ -34,9 +37,9 @@ class CarriedFutures(bytes):
 class _ThreadState(threading.local):
     """The futures, by id, of the value that this thread is encoding or decoding."""
 
-    collected: dict[str, Any] | None = None
+    collected: dict[str, Future[Any]] | None = None
     """Those that pickle has met so far. It is None where futures cannot be carried."""
-    arrived: dict[str, Any] | None = None
+    arrived: dict[str, Future[Any]] | None = None
     """Those that have come with the value."""
 
 

@@ -126,7 +126,9 @@ async def serve(folder: Path, name: str, incarnation: str) -> None:
     transport = ZmqTransport(peer, f"ipc://{folder}/{peer}")
     async with Endpoint(transport, directory=directory, role="p", rank=int(name[2:])) as endpoint:
         endpoint.export_instance(None, Server())
-        context.install(context.Context(asyncio.get_running_loop(), endpoint, directory))
+        context.install(
+            context.Context(asyncio.get_running_loop(), endpoint, directory, control=None)
+        )
         (folder / f"{name}.new").write_text(incarnation)
         (folder / f"{name}.new").replace(folder / name)  # a caller must never read it empty
         print("ready", flush=True)

@@ -9,7 +9,7 @@ only done for the caller's own values, and while no other call to that callee is
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from runtime.base.concurrency.futures import SafeFuture
 from runtime.calls.future import Future
@@ -62,7 +62,7 @@ def set_aside(
     return other_args, other_kwargs, futures
 
 
-def carry(payload: Encoded, futures: dict[str, Any]) -> None:
+def carry(payload: Encoded, futures: dict[str, Future[Any]]) -> None:
     """Add the `futures` from `set_aside` to the encoded arguments."""
     carried = find_carried(payload.buffers)
     if carried is None:
@@ -74,7 +74,7 @@ def carry(payload: Encoded, futures: dict[str, Any]) -> None:
     carried.futures.update(futures)
 
 
-def has_value(future: Future[Any]) -> bool:
+def has_value[T](future: Future[T]) -> TypeGuard[EncodedFuture[T]]:
     """Return whether `future` is this process's own, and holds an encoded value already."""
     if type(future) is not EncodedFuture or not future.done() or future.cancelled():
         return False

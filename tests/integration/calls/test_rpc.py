@@ -107,7 +107,9 @@ def peers() -> Iterator[Peers]:
 async def me(peers: Peers) -> AsyncIterator[Endpoint]:
     async with peers.endpoint() as endpoint:
         endpoint.export_instance(None, Server())
-        context.install(context.Context(asyncio.get_running_loop(), endpoint, peers.directory))
+        context.install(
+            context.Context(asyncio.get_running_loop(), endpoint, peers.directory, control=None)
+        )
         (peers.folder / "p-9").write_text(endpoint.peer.partition(".")[2])
         yield endpoint
         context.install(None)
@@ -237,7 +239,9 @@ def test_a_plain_program_calls_through_a_loop_in_another_thread(peers: Peers) ->
 
     async def node() -> None:
         async with peers.endpoint() as endpoint:
-            context.install(context.Context(asyncio.get_running_loop(), endpoint, peers.directory))
+            context.install(
+                context.Context(asyncio.get_running_loop(), endpoint, peers.directory, control=None)
+            )
             started.set()
             await asyncio.to_thread(ended.wait, 50)
             context.install(None)

@@ -39,6 +39,9 @@ class Directory:
             for role, size in self.planned.items()
         }
 
+    async def refresh(self) -> None:
+        """Do nothing, since `roles` is always up to date. This serves as the control client."""
+
     def _info(self, role: str, rank: int) -> ActorInfo:
         name = f"{role}-{rank}"
         return ActorInfo(name, role, rank, host=self.hosts.get(name, "localhost"))
@@ -177,7 +180,9 @@ class World:
 
     def install(self, endpoint: Endpoint) -> None:
         """Make `endpoint` the node of this test."""
-        context.install(context.Context(asyncio.get_running_loop(), endpoint, self.directory))
+        context.install(
+            context.Context(asyncio.get_running_loop(), endpoint, self.directory, self.directory)
+        )
 
 
 @asynccontextmanager

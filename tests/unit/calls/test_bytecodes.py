@@ -34,6 +34,7 @@ BYTECODES = {
     (3, 12): {"blocking": 3473, "async": 4506},
     (3, 13): {"blocking": 3542, "async": 4615},
     (3, 14): {"blocking": 3764, "async": 4919},
+    (3, 15): {"blocking": 3810, "async": 4986},
 }
 """What one call runs in the package and in Python's library, in caller and callee together."""
 

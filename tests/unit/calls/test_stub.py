@@ -10,7 +10,7 @@ import pytest
 
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
-from runtime.calls.method import get_rpc_options, rpc
+from runtime.calls.method import RpcOptions, get_rpc_options, rpc
 from runtime.calls.sequence import FutureSequence
 from runtime.calls.stub import remote
 from runtime.errors import CallGroupError, MisuseError, Timeout
@@ -118,8 +118,8 @@ def test_a_provider_takes_the_name_of_its_stub() -> None:
         async def method(self, rows: list[int], note: str = "", extra: int = 1) -> list[int]:
             return rows
 
-    assert get_rpc_options(other_name) == ("plain", False, None, True, True, None)
-    assert get_rpc_options(Provider.method) == ("double", False, 2, True, True, None)
+    assert get_rpc_options(other_name) == RpcOptions("plain")
+    assert get_rpc_options(Provider.method) == RpcOptions("double", concurrency=2)
 
 
 def _fewer(x: int) -> None: ...

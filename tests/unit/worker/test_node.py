@@ -193,7 +193,11 @@ async def test_a_start_that_is_refused_leaves_the_running_node_and_its_hooks(hos
         context.install(None)
         with pytest.raises(MisuseError, match="still this text"):
             context.get_current()
-        context.install(context.Context(asyncio.get_running_loop(), first.endpoint, first.control))
+        context.install(
+            context.Context(
+                asyncio.get_running_loop(), first.endpoint, first.control, first.control
+            )
+        )
 
 
 async def _double(x: int) -> int:

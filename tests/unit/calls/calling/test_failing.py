@@ -1,6 +1,7 @@
 """Pauses of members that keep failing, with a clock that the test moves."""
 
 from runtime.calls.calling.failing import FailingMembers
+from runtime.calls.calling.routes import Route
 from runtime.calls.outgoing import DEFAULT_OPTIONS, OutgoingCall
 from runtime.wire.codec import Encoded
 
@@ -8,8 +9,9 @@ BOTH = ["w-0", "w-1"]
 
 
 def start(members, target, now):
-    call = OutgoingCall(1, target, "generate", Encoded(b"", []), DEFAULT_OPTIONS)
-    call.callback = print
+    call = OutgoingCall(
+        1, target, "generate", Encoded(b"", []), DEFAULT_OPTIONS, print, Route(target, print)
+    )
     members.record_start(call, now)
     return call
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 from runtime.control.commits import messages
 from tests.sim import job as simulated
@@ -113,6 +114,8 @@ class HoldingJob(simulated.Job):
         return super()._settled() and (is_over or not commits._state.open_saves)
 
 
+@patch.object(simulated, "Agent", HoldingAgent)
+@patch.object(simulated, "Process", HoldingProcess)
 def play(seed: int) -> Counter[str]:
     job = HoldingJob(seed)
     try:

@@ -13,16 +13,9 @@ import pytest
 
 from runtime.control.commits.held_steps import Gathering, HeldSteps
 from runtime.control.commits.state_machine import Commits
-from tests.sim import job as simulated
-from tests.sim.held_steps import HoldingAgent, HoldingProcess, play
+from tests.sim.held_steps import play
 from tests.sim.mutants import mutated
 from tests.sim.referee import Violation
-
-
-@pytest.fixture(autouse=True)
-def hold_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(simulated, "Agent", HoldingAgent)
-    monkeypatch.setattr(simulated, "Process", HoldingProcess)
 
 
 @pytest.mark.timeout(0)

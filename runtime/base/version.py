@@ -4,7 +4,7 @@ Processes of different versions refuse each other, so the version is raised when
 between processes changes. `docs/contributing/README.md` has the rule.
 """
 
-VERSION = "0.36.0"
+VERSION = "0.37.0"
 
 UNSTATED = "0.1.0"
 """The version of a peer or a job record that states none. All later ones state theirs."""

@@ -19,6 +19,10 @@ ROOT = Path(__file__).parents[2]
 MAX_NESTING = 4
 MAX_PARAMETERS = 6
 MAX_MODULES_IN_FOLDER = 30
+MAX_PACKAGE_LINES = 189_265
+"""The lines of Python in `runtime/` at the last release. New code must replace as much."""
+
+FEATURES = {"as_ray", "checkpoint", "cluster", "dataflow", "datasets", "weights"}
 
 PACKAGE = sorted((ROOT / "runtime").rglob("*.py"))
 AROUND = sorted(
@@ -143,6 +147,11 @@ def test_no_function_of_the_package_takes_too_many_parameters() -> None:
     assert {key: count for key, count in counts.items() if count > MAX_PARAMETERS} == {}
 
 
+def test_the_package_has_not_grown() -> None:
+    lines = sum(len(path.read_text().splitlines()) for path in PACKAGE)
+    assert lines <= MAX_PACKAGE_LINES, "remove a mechanism, and do not pack code"
+
+
 def test_every_file_says_what_it_is_for() -> None:
     silent = [
         name(path)
@@ -197,6 +206,18 @@ def list_imported_modules(path: Path) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def test_no_feature_imports_another_even_for_an_annotation() -> None:
+    """Check what `.importlinter` cannot, since it leaves out imports under `TYPE_CHECKING`."""
+    imports = []
+    for path in PACKAGE:
+        folder = path.relative_to(ROOT).parts[1]
+        if folder in FEATURES:
+            others = tuple(f"runtime.{feature}." for feature in FEATURES - {folder})
+            modules = list_imported_modules(path)
+            imports += [(name(path), each) for each in modules if f"{each}.".startswith(others)]
+    assert imports == []
 
 
 def test_no_file_imports_a_test_file() -> None:

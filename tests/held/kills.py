@@ -76,11 +76,11 @@ def draw_kinds(chance, count):
             return kinds
 
 
-def list_mistakes(kind, reached, restores, written_steps, was_writing, unwritten_steps=()):
+def list_mistakes(kind, reached, restores, written_steps, was_writing, resumed):
     """Judge the records of the ranks that have restored after a kill.
 
     `was_writing` says that a writer had a copy of some rank when that began its last save.
-    `unwritten_steps` are those whose write may have been running at the kill.
+    `resumed` is the step that the killed ranks had restored.
     """
     mistakes = [f"rank {one['rank']} has wrong bytes" for one in restores if not one["is_right"]]
     origins = {(one["step"], one["saved_by"]) for one in restores}
@@ -90,10 +90,17 @@ def list_mistakes(kind, reached, restores, written_steps, was_writing, unwritten
     restored = restores[0]["step"]
     if restored < max(written_steps, default=0):
         mistakes.append(f"step {max(written_steps)} was written")
-    # While a step is being written, only one copy is free, and the kill may tear that one.
-    # Step 0 is never written, so a restore of step 0 has lost even the step of that write.
-    is_fallback = was_writing and restored > 0 and restored in (*written_steps, *unwritten_steps)
-    if kind != "agent" and reached - restored > 1 and not is_fallback:
+    if kind == "agent":
+        return mistakes  # A lost host also loses the steps that are being written.
+
+    # While a step is being written, only one copy is free, and the kill may tear that one. The job
+    # then falls back to its last durable step, or to the step that it has resumed from.
+    saved_by_all = reached - 1
+    last_durable = saved_by_all - saved_by_all % WRITE_INTERVAL
+    is_fallback = was_writing and restored == max(last_durable, resumed)
+    if restored < resumed:
+        mistakes.append(f"the ranks had resumed from step {resumed}")
+    elif restored < saved_by_all and not is_fallback:
         mistakes.append("held steps are lost")
     return mistakes
 
@@ -154,12 +161,8 @@ class StruckJobs:
         restored = self._ranks[0]["step"]
         # The new ranks may have gone on to write a step already.
         written_before = [step for step in self._written_steps if step <= reached + 1]
-        restores = self._journals.select("restored")
-        unwritten_steps = [one["step"] for one in restores if one["life"] <= earlier_life]
-        unwritten_steps.append(reached - reached % WRITE_INTERVAL)
-        mistakes = list_mistakes(
-            kind, reached, self._ranks, written_before, was_writing, unwritten_steps
-        )
+        resumed = earlier_ranks[0]["step"] if earlier_ranks else 0
+        mistakes = list_mistakes(kind, reached, self._ranks, written_before, was_writing, resumed)
         if len(self._written_steps) < min(earlier_count, KEPT_STEPS):
             mistakes.append(f"only the written steps {self._written_steps} are left")
         # A write that is being committed just now has yet to remove the step before it.

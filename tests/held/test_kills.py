@@ -26,12 +26,23 @@ def test_no_kill_leaves_wrong_bytes_or_costs_more_than_the_manual_says(tmp_path,
 def test_the_judge_finds_a_mistake(change, reached, written_steps, mistake):
     restore = {"rank": 0, "step": 7, "saved_by": 1, "is_right": True}
     restores = [restore, restore | change]
-    (found,) = list_mistakes("rank", reached, restores, written_steps, was_writing=False)
+    (found,) = list_mistakes("rank", reached, restores, written_steps, was_writing=False, resumed=0)
     assert mistake in found
 
 
-@pytest.mark.parametrize(("restored", "is_excused"), [(5, True), (4, False), (0, False)])
-def test_the_judge_excuses_only_a_step_that_was_being_written(restored, is_excused):
-    restores = [{"rank": 0, "step": restored, "saved_by": 1, "is_right": True}]
-    found = list_mistakes("rank", 9, restores, [], was_writing=True, unwritten_steps=[0, 5])
-    assert found == ([] if is_excused else ["held steps are lost"])
+@pytest.mark.parametrize(
+    ("resumed", "reached", "allowed"),
+    [
+        (5, 9, [5, 8, 9]),
+        (5, 6, [5, 6]),
+        (5, 45, [40, 44, 45]),
+        (5, 40, [5, 39, 40]),
+        (42, 46, [42, 45, 46]),
+    ],
+)
+def test_during_a_write_the_judge_allows_only_the_manuals_fallback(resumed, reached, allowed):
+    def is_allowed(step):
+        restores = [{"rank": 0, "step": step, "saved_by": 1, "is_right": True}]
+        return not list_mistakes("rank", reached, restores, [], was_writing=True, resumed=resumed)
+
+    assert list(filter(is_allowed, range(reached + 1))) == allowed

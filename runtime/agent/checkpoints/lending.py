@@ -1,14 +1,13 @@
 """Lend a restarted rank the newest copy that its predecessor has left, while that is being written.
 
 The copy is that of a held step, or of a durable save. Its write may have to wait for an earlier
-one, so that the host has two copies already. The borrower then gives the lent copy up for its own
-first copy, just as a steady run overwrites its only free copy during a write.
+one, so that the host has two copies already. The borrower's first save then waits for the earlier
+write. If it replaced the lent copy, a kill during that save would lose the step that was restored.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,10 +20,8 @@ from runtime.agent.checkpoints.save_messages import (
     SaveEnded,
     send_line,
 )
-from runtime.base.concurrency import aio
 from runtime.base.concurrency.freeing import wait_until_freed
-from runtime.control.commits.messages import BeginSave, OfferHeldSteps, SupersedeSave
-from runtime.errors import RuntimeFault
+from runtime.control.commits.messages import BeginSave, OfferHeldSteps
 from runtime.processes import descriptors
 
 
@@ -80,12 +77,7 @@ class Lender:
         for entry in self._entries.values():
             entry.has_trainer_ended |= entry.peer == peer
 
-    async def lend(
-        self,
-        request: BorrowCopy,
-        from_trainer: asyncio.StreamReader,
-        to_trainer: asyncio.StreamWriter,
-    ) -> None:
+    async def lend(self, request: BorrowCopy, to_trainer: asyncio.StreamWriter) -> None:
         """Send the newest copy of a rank once it is sealed, and then report on its write."""
         entry = await self._wait_for_sealed_copy(request)
         if entry is None:
@@ -99,8 +91,7 @@ class Lender:
             descriptors.send(connection, entry.copy.memory.fileno())
         send_line(to_trainer, LentCopy(order.begin.step, order.begin.token, jobs, blobs))
 
-        async with aio.background(_supersede_on_request(save, order.begin, from_trainer), "loan"):
-            await self._wait_until_one_copy_is_left(entry)
+        await self._wait_until_one_copy_is_left(entry)
         send_line(to_trainer, RoomFreed())
 
         await asyncio.wait(entry.list_ends(), return_when=asyncio.FIRST_COMPLETED)
@@ -108,7 +99,7 @@ class Lender:
         send_line(to_trainer, SaveEnded(error))
 
     async def _wait_for_sealed_copy(self, request: BorrowCopy) -> _LendableSave | None:
-        """Return the newest open save of a rank once it is sealed, or None if there is none."""
+        """Return the newest open save of a rank once it is sealed, or None if none is to be lent."""
         while True:
             entries = [
                 entry
@@ -121,7 +112,10 @@ class Lender:
                 return None
             newest = entries[-1]
             if newest.save.sealed.done():
-                return newest
+                # Lend no kept step. The borrower would take the step for stored, and might delete
+                # the former best step, although the write can still fail.
+                assert newest.copy is not None
+                return None if newest.copy.order.is_kept else newest
             changes = [newest.save.sealed, *newest.list_ends()]
             await asyncio.wait(changes, return_when=asyncio.FIRST_COMPLETED)
 
@@ -138,17 +132,6 @@ class Lender:
         for end in [save.turn, *earlier_ends]:
             await asyncio.wait([end, save.closed], return_when=asyncio.FIRST_COMPLETED)
         await wait_until_freed()
-
-
-async def _supersede_on_request(
-    save: RankSave, begin: BeginSave, from_trainer: asyncio.StreamReader
-) -> None:
-    """Tell the master if the borrower needs room before the write of its copy has begun."""
-    with suppress(OSError, RuntimeFault):
-        attempt = await from_trainer.readline()
-        if attempt and not save.turn.done():
-            await save.ask(SupersedeSave(begin.token, begin.rank, attempt.decode().strip()))
-            await save.wait_for_outcome()
 
 
 def _get_subject(message: BeginSave | OfferHeldSteps | BorrowCopy) -> tuple[str, str, int, int]:

@@ -80,8 +80,10 @@ def run(write, shell, tmp_path):
 
 
 @pytest.mark.parametrize("launcher", [LAUNCH, TORCHRUN], ids=["launch", "torchrun"])
-def test_ranks_train_on_through_failures_during_one_write(run, launcher, tmp_path):
+def test_a_restored_step_outlives_further_failures_during_one_write(run, launcher, tmp_path):
     program = """
+    import threading
+
     if life == 0:
         stop_disk()
         train(1, durable=True)
@@ -91,18 +93,38 @@ def test_ranks_train_on_through_failures_during_one_write(run, launcher, tmp_pat
         train(2)
         crash()
     resume(3)
-    train(3)
-    assert count_copies() == 2, "one is being written, and one has replaced that of step 3"
     assert not glob.glob("c/*.manifest.json")
+    runtime.barrier("resumed")
+    if life == 2:
+        threading.Timer(0.5, os.kill, [os.getpid(), signal.SIGKILL]).start()
+        train(1)
+    assert count_copies() == 2, "steps 1 and 3 are being written"
     runtime.barrier("counted")
-    start_disk()
+    threading.Timer(0.3, start_disk).start()
+    train(1)
+    assert glob.glob("c/*.manifest.json"), "the first save waits for the write of step 1"
     train(1, durable=True)
     train(2)
     assert count_copies() == 2
     """
-    output = run(launcher, program, restart_count=2)
+    output = run(launcher, program, restart_count=3)
     assert "loses" not in output
-    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 7, 9]
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 5, 7]
+
+
+def test_a_kept_step_is_restored_only_from_storage(run):
+    program = """
+    import threading
+
+    if life == 0:
+        stop_disk()
+        manager.save(state, 0, keep=True)
+        crash()
+    threading.Timer(1, start_disk).start()
+    manager.restore(state)
+    assert glob.glob("c/*.manifest.json"), "the former best step may be deleted from now on"
+    """
+    run(LAUNCH, program, restart_count=1)
 
 
 def test_no_rank_takes_an_older_step_when_the_write_fails_between_two_restores(run):

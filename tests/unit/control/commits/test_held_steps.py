@@ -21,7 +21,6 @@ from runtime.control.commits.messages import (
     ReportHolding,
     ReportSaveFailed,
     ReportWriteProgress,
-    SupersedeSave,
     WaitForSaves,
     WaitForTurn,
 )
@@ -210,18 +209,6 @@ def test_steps_are_chosen_during_earlier_writes_and_written_in_their_order():
     rig.ask(ReportCommitted(repeat, 0, "p", "t-0"))
     assert list_turns() == [True, True]
     assert [event.step for event in rig.events if isinstance(event, HeldStepChosen)] == [5, 8]
-
-
-def test_a_step_is_superseded_only_by_all_ranks_of_one_attempt():
-    rig = HeldRig()
-    rig.offer(0, 8)
-    token = rig.offer(1, 8)
-    rig.ask(SupersedeSave(token, 0, "second"))
-    rig.ask(SupersedeSave(token, 1, "third"))
-    assert rig.must_restore_wait(), "rank 0 of the third attempt has yet to restore the step"
-    rig.ask(SupersedeSave(token, 0, "third"))
-    assert rig.events[-1] == HeldStepEnded("t", "p", 8, "", is_superseded=True)
-    assert not rig.must_restore_wait()
 
 
 def test_the_event_of_a_failure_says_whether_a_rank_or_the_storage_is_the_cause():

@@ -190,12 +190,3 @@ def test_the_manifest_has_the_metadata_of_rank_0_and_is_kept_if_any_rank_asks(ra
     rig.ask("written", 0, token)
     manifest = rig.ask("written", 1, token)["manifest"]
     assert (manifest["metadata"], manifest.get("is_kept")) == ("of 0", True)
-
-
-def test_a_save_is_not_superseded_while_its_manifest_is_written():
-    rig = Rig(world=1)
-    token = rig.begin(0, 1)
-    rig.ask("offer", 0, token, blobs={"index": ["0", 9]})
-    assert "manifest" in rig.ask("written", 0, token)
-    rig.ask("supersede", 0, token, attempt="second")
-    assert isinstance(rig.ask("outcome", 0, token), Later)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import torch
@@ -23,9 +23,9 @@ class PinnedBlock:
 
     def __init__(self) -> None:
         self._memory = memoryview(b"")
-        self._pin: staging.MemoryPin | None = None
-        self._storages = weakref.WeakSet[torch.UntypedStorage]()
-        """The storages in the block that some tensor still uses."""
+        self._release: Callable[[], object] = lambda: None
+        self._storages = weakref.WeakKeyDictionary[torch.UntypedStorage, range]()
+        """The storages that some tensor still uses, with their offsets in the block."""
 
     def allocate_like(
         self, originals: Sequence[torch.UntypedStorage]
@@ -44,14 +44,14 @@ class PinnedBlock:
             if original.nbytes():
                 part = self._memory[offset : offset + original.nbytes()]
                 storage = torch.frombuffer(part, dtype=torch.uint8).untyped_storage()
-                self._storages.add(storage)
+                self._storages[storage] = range(offset, offset + original.nbytes())
             storages.append(storage)
             offset += align_size(original.nbytes())
         return storages
 
     def _renew(self, size: int, device: torch.device) -> None:
         # Free the old block first, so that the host never needs room for both.
-        self._pin = None
+        self._release()
         self._memory = memoryview(b"")
         self._storages.clear()
         segment = allocate_segment(
@@ -59,8 +59,39 @@ class PinnedBlock:
         )
         close_descriptor(segment)
         self._memory = segment.begin_use()
-        self._pin = staging.MemoryPin("an offloaded model")
-        self._pin.try_once(self._memory, device)
+        pin = staging.MemoryPin("an offloaded model")
+        pin.try_once(self._memory, device)
+        discard = partial(_discard_pages, os.getpid(), segment, self._memory)
+        release = weakref.finalize(self, _release_block, pin, self._storages, size, discard)
+        release.atexit = False
+        self._release = release
+
+
+def _release_block(
+    pin: staging.MemoryPin,
+    kept: Mapping[torch.UntypedStorage, range],
+    size: int,
+    discard: Callable[[int, int], None],
+) -> None:
+    """Free a block around the storages that the program keeps, and each of those when it goes."""
+    pin.release()
+    gap_start = 0
+    for storage, offsets in list(kept.items()):
+        discard(gap_start, offsets.start)
+        weakref.finalize(storage, discard, offsets.start, offsets.stop).atexit = False
+        gap_start = offsets.stop
+    discard(gap_start, size)
+
+
+def _discard_pages(
+    owner_pid: int, segment: SharedSegment, memory: memoryview, start: int, stop: int
+) -> None:
+    """Free the whole pages between two offsets. The view `memory` keeps the segment mapped."""
+    start += -start % mmap.PAGESIZE
+    size = stop - stop % mmap.PAGESIZE - start
+    # Do nothing in a forked child, which may have mapped something else at that address.
+    if size > 0 and os.getpid() == owner_pid:
+        segment.advise(start, size, mmap.MADV_REMOVE)
 
 
 def allocate_segment(

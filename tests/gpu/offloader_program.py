@@ -5,6 +5,7 @@ import gc
 import sys
 from functools import partial
 
+import psutil
 import pytest
 import standin
 import torch
@@ -16,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 import runtime
-from tests.support.gpus import are_gpus_real, assert_copied
+from tests.support.gpus import are_gpus_real, assert_copied, should_test_with
 
 ADAMW = partial(optim.AdamW, lr=0.1)
 FUSED_ADAMW = partial(optim.AdamW, lr=0.1, fused=True)
@@ -201,6 +202,82 @@ def check_training_without_onload():
     assert len(calls) == 1
 
 
+def check_frozen_parameters():
+    """DDP averages the parameters that were frozen at the offload, also those of torchao."""
+
+    def train_with(prepare, *, takes_turns):
+        torch.manual_seed(0)
+        model = prepare(nn.Linear(8, 8).cuda())
+        wrapped = DistributedDataParallel(model, init_sync=False)
+        offloader = runtime.Offloader(model)
+        for step in range(3):
+            compute_loss(wrapped, step)
+            model.requires_grad_(step != 1)
+            if takes_turns:
+                offloader.offload()
+                assert model.weight.is_cpu
+                assert model.weight.requires_grad == (step != 1)
+                offloader.onload()
+            model.requires_grad_(True)
+        return [parameter.grad for parameter in model.parameters()]
+
+    preparations = [lambda model: model]
+    if should_test_with("torchao"):
+        preparations.append(quantize_for_training)
+    for prepare in preparations:
+        actual = train_with(prepare, takes_turns=True)
+        torch.testing.assert_close(actual, train_with(prepare, takes_turns=False), rtol=0, atol=0)
+
+
+def quantize_for_training(model):
+    from torchao.prototype.quantized_training import int8_weight_only_quantized_training
+    from torchao.quantization import quantize_
+
+    quantize_(model, int8_weight_only_quantized_training())
+    return model
+
+
+def check_properties_of_tensors():
+    model = nn.Linear(4, 4, bias=False).cuda().bfloat16()
+    model.weight.grad_dtype = torch.float32
+    with torch.inference_mode():
+        model.register_buffer("cache", torch.ones(4, device="cuda"))
+        model.table = nn.Parameter(torch.ones(4, device="cuda"), requires_grad=False)
+    offloader = runtime.Offloader(model)
+    for _ in range(2):
+        model(torch.ones(1, 4).cuda().bfloat16()).sum().backward()
+        offloader.offload()
+        assert (model.cache[:2] + model.table[:2]).tolist() == [2, 2]
+        offloader.onload()
+    assert (model.cache[:2] + model.table[:2]).tolist() == [2, 2]
+    torch.testing.assert_close(model.weight.grad.cpu(), torch.full((4, 4), 2.0))
+
+
+def check_kept_tensors():
+    """A kept tensor holds only its own pages, once its `Offloader` has left the block."""
+
+    def measure_held_mib():
+        return (psutil.Process().memory_info().shared - shared_before) / 2**20
+
+    model = nn.Linear(2048, 2048).cuda().requires_grad_(False)  # It has 16 MiB.
+    offloader = runtime.Offloader(model)
+    shared_before = psutil.Process().memory_info().shared
+    states = []
+    for step in range(4):
+        model.bias.fill_(step)
+        offloader.offload()
+        states.append(model.state_dict())
+        offloader.onload()
+    assert measure_held_mib() > 60
+    torch.testing.assert_close(states[0]["weight"], model.weight.cpu(), rtol=0, atol=0)
+    biases = [state["bias"] for state in states]
+    del states
+    assert measure_held_mib() < 24
+    del offloader
+    assert measure_held_mib() < 8
+    assert [bias.unique().item() for bias in biases] == [0, 1, 2, 3]
+
+
 def check_failed_onload():
     model, optimizer, offloader = start_training(lambda model: model)
     model.register_buffer("large", torch.ones(2**24, device="cuda"))
@@ -226,6 +303,9 @@ if __name__ == "__main__":
     check_changes_while_offloaded()
     check_use_while_offloaded()
     check_training_without_onload()
+    check_frozen_parameters()
+    check_properties_of_tensors()
+    check_kept_tensors()
     check_failed_onload()
     check_save_and_restore(sys.argv[1])
     with pytest.raises(runtime.MisuseError, match="but got Linear, Linear"):

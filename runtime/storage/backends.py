@@ -123,9 +123,10 @@ class S3Backend(StorageBackend):
 
     Omitted arguments come from the settings in `[storage]`, and then from boto3. An S3 request is
     retried for 10 minutes while the server is busy or down, unless it has never answered or
-    `AWS_MAX_ATTEMPTS` is set. The S3 server need not support `Content-MD5` or conditional requests.
-    Google Cloud Storage ignores conditional writes, so there `write_if_absent` may replace an
-    object, and so may a late request from a lost host.
+    `AWS_MAX_ATTEMPTS` is set. The S3 server need not support `Content-MD5`. Checkpoints need no
+    conditional writes, but `map_to_files` and `write_if_absent` do. Google Cloud Storage ignores
+    the conditions, so there those two may replace an object, and so may a late request from a lost
+    host.
 
     **Permissions.** The bucket must exist, and the credentials must allow `GetObject`, `PutObject`,
     `DeleteObject` and `ListBucket`. Cleaning up abandoned uploads needs

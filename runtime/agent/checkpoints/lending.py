@@ -99,7 +99,7 @@ class Lender:
         send_line(to_trainer, SaveEnded(error))
 
     async def _wait_for_sealed_copy(self, request: BorrowCopy) -> _LendableSave | None:
-        """Return the newest open save of a rank once it is sealed, or None if none is to be lent."""
+        """Return the newest open save of a rank once it is sealed, or None if none is lent."""
         while True:
             entries = [
                 entry

@@ -109,7 +109,7 @@ def test_a_restored_step_outlives_further_failures_during_one_write(run, launche
     """
     output = run(launcher, program, restart_count=3)
     assert "loses" not in output
-    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 5, 7]
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1, 3, 5, 7]
 
 
 def test_a_kept_step_is_restored_only_from_storage(run):

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from runtime.base import waits
 from runtime.base.concurrency.threads import run_on_thread
@@ -42,6 +43,12 @@ class _NoQueues:
 
     def has_unwanted_results(self) -> bool:
         return False
+
+    async def end_unclosed_inputs(self) -> None:
+        pass
+
+    async def list_unfinished_inputs(self) -> list[Outstanding]:
+        return []
 
     async def list_used_workers(self) -> list[str]:
         return []
@@ -82,6 +89,7 @@ class ServiceDrain:
                     ending.note_drain()
                     self._client.spawn(self._watch_for_stuck_cleanup(), "watch the clean-up")
                 last_round = next_round
+                await self._finish_reading()
                 loss = await self._drain() or unread.take_failure() or _describe_failure()
                 used_roles = await self._list_used_roles()
                 await self._client.ask(ReportDrained(loss, used_roles, cleanup.is_possible()))
@@ -155,6 +163,12 @@ class ServiceDrain:
                 return await self._client.ask(WaitForDrain(last_round))
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
+    async def _finish_reading(self) -> None:
+        """Let this service read to their end the queues that their producers have left open."""
+        queues = self._open_queue_drain()
+        await queues.end_unclosed_inputs()
+        await self._wait_for(queues.list_unfinished_inputs)
+
     async def _drain(self) -> str:
         """Wait for the work that has been handed over so far. Return what is lost, in words."""
         # Skip a later round unless this service was given more to do. Its new work otherwise comes
@@ -173,20 +187,28 @@ class ServiceDrain:
             self._has_stalled = bool(works)
             return works
 
-        def poll() -> Sequence[Outstanding]:
-            return peer_loop.submit(list_outstanding(), self._context.loop).result()
-
         try:
-            left: Sequence[Outstanding] = await list_outstanding()
-            if left:
-                await self._client.ask(ReportEndWait(ending.describe(left)))
-                wait = partial(ending.wait_for, poll, self._stall_limit_s, show=self._report_wait)
-                left = await asyncio.wrap_future(run_on_thread("runtime-drain", wait))
+            left = await self._wait_for(list_outstanding)
         finally:
             await calls.close()
         if ending.is_stopped():
             return ""
         return ending.judge_stalled_work(left, self._stall_limit_s)
+
+    async def _wait_for(
+        self, list_outstanding: Callable[[], Coroutine[Any, Any, list[Outstanding]]]
+    ) -> Sequence[Outstanding]:
+        """Do `ending.wait_for` on a thread, and tell the master meanwhile what is left."""
+
+        def poll() -> Sequence[Outstanding]:
+            return peer_loop.submit(list_outstanding(), self._context.loop).result()
+
+        left = await list_outstanding()
+        if not left:
+            return left
+        await self._client.ask(ReportEndWait(ending.describe(left)))
+        wait = partial(ending.wait_for, poll, self._stall_limit_s, show=self._report_wait)
+        return await asyncio.wrap_future(run_on_thread("runtime-drain", wait))
 
     def _report_wait(self, awaited: str) -> None:
         """Tell the master what is left, so that it goes on waiting. Any thread may call this."""

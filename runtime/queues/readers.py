@@ -43,12 +43,18 @@ class QueueReaders:
 
     def may_use_items(self, client: object) -> bool:
         """Return whether this process may still work on what it has got through `client`."""
+        if not self._list_living():
+            return waits.runs_program_or_handler()  # The readers may have passed the items on.
+        return self.is_any_at_work(client)
+
+    def is_any_at_work(self, client: object) -> bool:
+        """Return whether a reader lives that has not gone on to another queue than `client`'s."""
+        return not all(_asks_other_queue(reader, client) for reader in self._list_living())
+
+    def _list_living(self) -> list[_Reader]:
         # Go through `keyrefs`, which is a snapshot, since other threads may add readers meanwhile.
         readers = [reference() for reference in self._readers.keyrefs()]
-        living = [reader for reader in readers if reader is not None and _is_alive(reader)]
-        if not living:
-            return waits.runs_program_or_handler()  # The readers may have passed the items on.
-        return not all(_asks_other_queue(reader, client) for reader in living)
+        return [reader for reader in readers if reader is not None and _is_alive(reader)]
 
 
 def _is_alive(reader: _Reader) -> bool:

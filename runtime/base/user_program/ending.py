@@ -13,6 +13,7 @@ from __future__ import annotations
 import atexit
 import enum
 import logging
+import math
 import os
 import signal
 import time
@@ -289,7 +290,9 @@ def wait_for(
                 advanced_at = time.monotonic()
             elif needs_notice and left and time.monotonic() - advanced_at > LONG_WAIT_S:
                 needs_notice = False
-                logger.warning("waiting up to %g s for %s", stall_limit_s, describe(left))
+                is_endless = not is_fixed and any(work.patience == math.inf for work in left)
+                limit = "" if is_endless else f"up to {stall_limit_s:g} s "
+                logger.warning("waiting %sfor %s", limit, describe(left))
     return left
 
 

@@ -27,7 +27,8 @@ def stop_job(
     # whose launcher is gone, or whose host shuts down, has notice and has not failed yet.
     is_orderly = has_notice or code not in (None, HOST_LOST)
 
-    if job.stage not in ("stopping", "ended"):
+    # A job may wait for its services without a limit, so any other stop overrides that success.
+    if job.stage not in ("stopping", "ended") or (job.awaits_services and code != 0):
         job.enter_stage(stage)
         job.reason = reason
         job.code = code
@@ -89,7 +90,7 @@ def stop_for_timeout(job: JobState) -> None:
 
 def stop_hung_job(job: JobState, reason: str) -> None:
     """Stop a job that hangs, unless it has begun to end for another reason."""
-    if job.stage == "running":
+    if job.stage == "running" or job.awaits_services:
         job.has_hung = True
         stop_job(job, reason, TIMED_OUT, grace_s=job.failure_grace_s)
         # Stop all workers at once, since no driver of a hung job will finish its step.
@@ -107,7 +108,7 @@ def fail_for_lost_items(job: JobState, loss: ItemsLost) -> None:
             return
     # Let a failure that has not been recovered from decide the code, so that the report shows it.
     has_failure = any(not death.recovered for death in job.failures)
-    if job.stage in ("running", "finishing"):
+    if job.stage in ("running", "finishing") or job.awaits_services:
         job.notify_user(loss.reason)
         stop_job(job, "has lost items of a queue", None if has_failure else 1)
 

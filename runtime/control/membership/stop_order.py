@@ -57,7 +57,10 @@ def stop_remaining_workers_if_unneeded(job: JobState) -> None:
         return
     services = _list_services_to_drain(job)
     role_count = len({actor.role for actor in services})
-    if draining.round - draining.round_of_last_stop < role_count:
+    if draining.last_round is None:
+        # Count the roles only once, since a service that returns has used up a round already.
+        draining.last_round = draining.round + role_count
+    if services and draining.round < draining.last_round:
         draining.round += 1
         draining.busy_services = dict.fromkeys(actor.name for actor in services)
         job.mark_stage_changed()
@@ -106,7 +109,7 @@ def _choose_roles_to_stop_first(services: list[Actor]) -> set[str]:
 
 def _stop_services(job: JobState, draining: Draining, services: list[Actor]) -> None:
     """Stop some of the services, and wait for their clean-up while the others still serve."""
-    draining.round_of_last_stop = draining.round
+    draining.last_round = None
     draining.busy_services = dict.fromkeys(actor.name for actor in services)
     # Leave the others their full time, even if these services use up theirs.
     draining.deadline = job.now + 2 * draining.grace_s

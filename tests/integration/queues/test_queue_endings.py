@@ -124,6 +124,11 @@ def take_long_for_the_last_row():
     time.sleep(0.3)
     print("rows:", row + 1)
 
+def take_long_after_the_last_row():
+    rows = list(DataQueue("rows", is_master=True))
+    time.sleep(3)
+    print("rows:", len(rows))
+
 def kill_the_owner_after_its_return():
     rows = []
     for row in DataQueue("rows"):
@@ -279,9 +284,10 @@ def test_all_rows_arrive(tmp_path, roles):
     assert "rows: 20" in ended.stdout
 
 
-def test_a_loop_may_take_longer_for_a_row_than_any_timeout(tmp_path):
+@pytest.mark.parametrize("reader", ["take_long_for_the_last_row", "take_long_after_the_last_row"])
+def test_a_reader_may_take_longer_for_its_rows_than_any_timeout(tmp_path, reader):
     limits = ("--drain-timeout", "1", "--shutdown-timeout", "2")
-    ended = run_job(tmp_path, "take_long_for_the_last_row", SERVICE, "fill", "", *limits)
+    ended = run_job(tmp_path, reader, SERVICE, "fill", "", *limits)
     assert ended.returncode == 0, ended.stderr
     assert "rows: 20" in ended.stdout
 

@@ -10,7 +10,7 @@ from runtime.base.user_program import ending
 from runtime.control.membership.messages import GetMembershipStatus
 from runtime.control.public import ask_sync, barrier
 from runtime.errors import Closed, Empty, Full, MisuseError, Timeout
-from runtime.queues import receipts
+from runtime.queues import part, receipts
 from runtime.queues.messages import ListQueueUsers
 from runtime.queues.owner import QueueOwner
 from runtime.queues.queue import DataQueue
@@ -184,7 +184,15 @@ def test_a_refusal_is_unread_only_if_no_thread_waits_for_it(owner, queue, is_blo
 
 
 @pytest.mark.parametrize("for_all", [False, True])
-def test_a_close_during_an_error_counts_only_at_the_return(job, queue, other, for_all):
+@pytest.mark.parametrize(
+    ("is_driver", "may_restart", "counts_at_once"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_a_close_during_an_error_waits_for_the_return_unless_a_crash_fails_the_job(
+    job, queue, other, for_all, monkeypatch, is_driver, may_restart, counts_at_once
+):
+    monkeypatch.setattr(part, "is_driver", lambda: is_driver)
+    monkeypatch.setattr(part, "_may_restart", lambda: may_restart)
     other.close()
     queue.put("a")
     with suppress(EOFError):
@@ -192,7 +200,7 @@ def test_a_close_during_an_error_counts_only_at_the_return(job, queue, other, fo
             raise EOFError
         finally:
             queue.close(for_all=for_all)
-    assert not queue.statistics().closed
+    assert queue.statistics().closed == counts_at_once
     job.loop.submit(queue._part.finish()).result(WAIT_S)
     assert queue.statistics().closed
 

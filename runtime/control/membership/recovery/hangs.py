@@ -43,7 +43,7 @@ def describe_roles(job: JobState) -> RoleStates:
     timeout_in_s = None
     if is_running and job.deadline is not None and not job.settings.embedded:
         timeout_in_s = job.deadline - job.now
-    return RoleStates(is_running, states, timeout_in_s)
+    return RoleStates(is_running, states, timeout_in_s, awaits_services=job.awaits_services)
 
 
 def describe_hang(

@@ -66,6 +66,14 @@ def test_a_service_that_cleans_up_is_stopped_before_its_callees(rig, front, back
     assert end(rig)["code"] == 0
 
 
+def test_a_stop_ends_the_drain_of_a_job_whose_program_has_left_it(rig):
+    rig.tell(op="stop", reason="", code=0)
+    rig.exits("trainer-0", **WELL)
+    assert rig.ask("role states")["awaits_services"]
+    assert len(rig.tell(op="stop", reason="stopped", code=143)) == 2
+    assert end(rig)["code"] == 143
+
+
 def test_a_job_that_is_stopped_does_not_drain(rig):
     rig.tell(op="stop", reason="stopped", code=143)
     assert len(rig.exits("trainer-0", **WELL)) == 2
@@ -74,7 +82,9 @@ def test_a_job_that_is_stopped_does_not_drain(rig):
 def test_a_service_that_has_ended_is_not_waited_for(rig):
     rig.exits("trainer-0", **WELL)
     drain(rig, "front-0")
-    assert len(rig.exits("back-0", **KILLED)) == 1
+    rig.exits("back-0", **KILLED)
+    assert rig.ask("drain", last_round=1) == 2, "the ended service may have left items to read"
+    assert len(drain(rig, "front-0")) == 1
 
 
 def test_lost_work_fails_the_job(rig):

@@ -1,0 +1,127 @@
+"""The job's end ends a queue whose producers have returned without `close()`."""
+
+import pytest
+
+PROGRAM = """
+import os, threading, time
+import runtime
+from runtime import DataQueue
+
+def fill():
+    DataQueue("numbers").put(*range(5))
+
+def fill_and_close():
+    with DataQueue("numbers") as numbers:
+        numbers.put(*range(5))
+
+def own_the_last_queue():
+    DataQueue("squares", is_master=True)
+    fill_and_close()
+    time.sleep(1)
+
+def square():
+    for number in DataQueue("numbers", is_master=True):
+        DataQueue("squares").put(number * number)
+
+def square_nothing():
+    list(DataQueue("numbers", is_master=True))
+
+def pass_on():
+    squares = list(DataQueue("squares", is_master=True))
+    DataQueue("copies").put(*squares)
+
+def add(name="squares", is_master=True):
+    total = sum(DataQueue(name, is_master))
+    time.sleep(0.5)
+    print("sum:", total)
+
+def add_copies():
+    add("copies")
+
+def add_as_client():
+    add(is_master=False)
+
+def add_batches():
+    squares = DataQueue("squares", is_master=True)
+    total = 0
+    try:
+        while True:
+            total += sum(squares.get(2))
+    except runtime.Closed:
+        print("sum:", total)
+
+def poll():
+    squares = DataQueue("squares", is_master=True)
+    total = 0
+    while not runtime.current_worker().should_stop:
+        try:
+            total += sum(squares.get(timeout=0.1))
+        except runtime.Timeout:
+            pass
+    print("sum:", total)
+
+def add_beside_an_endless_program():
+    threading.Thread(target=add, daemon=True).start()
+    time.sleep(600)
+
+def fail():
+    add()
+    raise OSError("no space")
+
+def get_killed():
+    add()
+    os.kill(os.getpid(), 9)
+
+def hang(name="squares"):
+    add(name)
+    time.sleep(600)
+
+def hang_after_numbers():
+    hang("numbers")
+"""
+
+
+@pytest.fixture
+def launch_stages(write, shell):
+    """Provide a function that runs a driver and services, and returns their output."""
+
+    def launch_stages(stages, options="", exit_code=0):
+        driver, *services = stages.split()
+        roles = [f'[roles.driver]\nentry = "program:{driver}"\n']
+        roles += [
+            f'[roles.{name}]\nentry = "program:{name}"\ndriver = false\n' for name in services
+        ]
+        write("program.py", PROGRAM)
+        write("job.toml", "".join(roles))
+        return shell(f"peer-runtime launch --timeout 50 {options} --job job.toml", exit_code)
+
+    return launch_stages
+
+
+@pytest.mark.parametrize(
+    ("stages", "total"),
+    [
+        ("fill square pass_on add_copies", 30),
+        ("fill_and_close square add_batches", 30),
+        ("fill_and_close square_nothing add", 0),
+        ("own_the_last_queue square add_as_client", 30),
+        ("fill_and_close square poll", 30),
+        ("fill_and_close square add_beside_an_endless_program", 30),
+    ],
+)
+def test_the_last_stage_writes_its_result(launch_stages, stages, total):
+    output = launch_stages(stages)
+    assert f"sum: {total}" in output
+    assert "Traceback" not in output
+
+
+@pytest.mark.parametrize(("last_stage", "exit_code"), [("fail", 1), ("get_killed", 137)])
+def test_a_last_stage_that_dies_after_its_loop_fails_the_job(launch_stages, last_stage, exit_code):
+    launch_stages(f"fill_and_close square {last_stage}", exit_code=exit_code)
+
+
+@pytest.mark.parametrize("services", ["square hang", "hang_after_numbers"])
+def test_a_last_stage_that_never_ends_is_reported(launch_stages, services):
+    output = launch_stages(f"fill_and_close {services}", "--hang-timeout 2 --on-hang fail", 124)
+    assert "--on-hang fail" in output
+    assert "time.sleep(600)" in output

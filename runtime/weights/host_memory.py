@@ -11,11 +11,12 @@ from functools import partial
 import torch
 
 from runtime.base import syscalls
+from runtime.base.concurrency.freeing import free_off_loop
 from runtime.base.text.phrases import format_size
 from runtime.calls.identity import count_local_ranks
 from runtime.errors import ResourceInsufficientError
 from runtime.transport import huge_pages, staging
-from runtime.transport.segments import SharedSegment, align_size
+from runtime.transport.segments import SharedSegment, align_size, find_segment_use
 
 
 class PinnedBlock:
@@ -61,7 +62,7 @@ class PinnedBlock:
         self._memory = segment.begin_use()
         pin = staging.MemoryPin("an offloaded model")
         pin.try_once(self._memory, device)
-        discard = partial(_discard_pages, os.getpid(), segment, self._memory)
+        discard = partial(_discard_pages, os.getpid(), self._memory)
         release = weakref.finalize(self, _release_block, pin, self._storages, size, discard)
         release.atexit = False
         self._release = release
@@ -75,6 +76,8 @@ def _release_block(
 ) -> None:
     """Free a block around the storages that the program keeps, and each of those when it goes."""
     pin.release()
+    if not kept:
+        return  # The block is unmapped with its last view.
     gap_start = 0
     for storage, offsets in list(kept.items()):
         discard(gap_start, offsets.start)
@@ -83,15 +86,15 @@ def _release_block(
     discard(gap_start, size)
 
 
-def _discard_pages(
-    owner_pid: int, segment: SharedSegment, memory: memoryview, start: int, stop: int
-) -> None:
-    """Free the whole pages between two offsets. The view `memory` keeps the segment mapped."""
+def _discard_pages(owner_pid: int, block: memoryview, start: int, stop: int) -> None:
+    """Free the whole pages between two offsets of a block."""
+    use = find_segment_use(block)  # The block stays mapped while this object is referenced.
+    assert use is not None
     start += -start % mmap.PAGESIZE
     size = stop - stop % mmap.PAGESIZE - start
     # Do nothing in a forked child, which may have mapped something else at that address.
     if size > 0 and os.getpid() == owner_pid:
-        segment.advise(start, size, mmap.MADV_REMOVE)
+        free_off_loop(lambda: use.segment.advise(start, size, mmap.MADV_REMOVE), size)
 
 
 def allocate_segment(

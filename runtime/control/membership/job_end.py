@@ -27,7 +27,7 @@ def stop_job(
     # whose launcher is gone, or whose host shuts down, has notice and has not failed yet.
     is_orderly = has_notice or code not in (None, HOST_LOST)
 
-    # A job may wait for its services without a limit, so any other stop overrides that success.
+    # Let a failure or a stop override a success whose services still work, or hang.
     if job.stage not in ("stopping", "ended") or (job.awaits_services and code != 0):
         job.enter_stage(stage)
         job.reason = reason

@@ -72,12 +72,13 @@ def get_killed():
     add()
     os.kill(os.getpid(), 9)
 
-def hang(name="squares"):
-    add(name)
+def hang():
+    add()
     time.sleep(600)
 
 def hang_after_numbers():
-    hang("numbers")
+    add("numbers")
+    time.sleep(600)
 """
 
 

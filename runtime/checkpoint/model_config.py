@@ -42,6 +42,17 @@ def read_config(config: Any) -> Any:
         ) from error
 
 
+def read_generation_config(config: Any) -> dict[str, bytes]:
+    """Return the `generation_config.json` of a folder or of a model on the hub, if it has one."""
+    if not isinstance(config, str | os.PathLike) or os.path.isfile(config):
+        return {}
+    try:
+        path = _import_transformers().utils.cached_file(config, "generation_config.json")
+    except OSError:
+        return {}
+    return {"generation_config.json": Path(path).read_bytes()}
+
+
 def rebuild_config(architecture: str | None, settings: dict[str, Any]) -> Any:
     """Return the config with these settings for a class of transformers, or None for another."""
     model_class = getattr(_import_transformers(), architecture or "", None)

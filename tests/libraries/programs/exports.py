@@ -1,7 +1,6 @@
 """Export with a config in the ways that the sweep of architectures does not try."""
 
 import json
-import re
 from pathlib import Path
 from unittest import mock
 
@@ -72,7 +71,7 @@ def check_exports_with_a_config():
     check_a_dict_needs_the_class_in_its_config(checkpoints, config)
     check_other_configs_are_refused(checkpoints)
     check_exports_without_a_config(checkpoints)
-    check_only_the_models_own_config_stays(checkpoints)
+    check_a_changed_config_is_kept_as_old(checkpoints)
     check_steps_without_a_config_are_refused_if_they_need_one(plain)
     check_a_class_of_the_users(checkpoints)
 
@@ -124,38 +123,33 @@ def check_other_configs_are_refused(checkpoints):
     assert not list(Path().glob("refused*"))
 
 
-def check_only_the_models_own_config_stays(checkpoints):
-    def edit_config(**settings):
-        Path("used/config.json").write_text(json.dumps(read_config("used") | settings))
+def check_a_changed_config_is_kept_as_old(checkpoints):
+    edits = {
+        "config.json": {"max_position_embeddings": 77},
+        "generation_config.json": {"eos_token_id": [2, 7]},
+    }
 
-    checkpoints.export("used", key="agent.policy")
-    edit_config(max_position_embeddings=77)
-    checkpoints.export("used", key="agent.policy")
-    assert read_config("used") == read_config("published") | {"max_position_embeddings": 77}
+    def read_configs(folder, suffix=""):
+        return {name: json.loads(Path(folder, name + suffix).read_text()) for name in edits}
 
-    # The exports of 0.35 have no digest of their config.
-    weights = Path("used/model.safetensors")
-    digest = re.compile(rb', "config_sha256": "\w{64}"\}')
-    stored, count = digest.subn(lambda match: b"}".ljust(len(match[0])), weights.read_bytes())
-    weights.write_bytes(stored)
-    checkpoints.export("used", key="agent.policy")
-    assert (count, read_config("used")["max_position_embeddings"]) == (1, 77)
+    def edit_configs():
+        for name, settings in edited.items():
+            Path("used", name).write_text(json.dumps(settings))
 
-    for settings in ({"num_hidden_layers": 1}, {"vocab_size": 40}, {"model_type": "llama"}):
-        edit_config(**settings)
+    for _ in range(2):
         checkpoints.export("used", key="agent.policy")
-        assert read_config("used") == read_config("published")
+    assert not list(Path("used").glob("*.old"))
+    own = read_configs("used")
+    edited = {name: own[name] | edits[name] for name in edits}
 
-    # This model differs in no shape.
-    other = transformers.Qwen3MoeConfig(**MIXTURE, rms_norm_eps=0.5)
-    transformers.Qwen3MoeForCausalLM(other).save_pretrained("used")
+    edit_configs()
     checkpoints.export("used", key="agent.policy")
-    assert read_config("used") == read_config("published")
-    assert json.loads(Path("used/config.json.old").read_text())["rms_norm_eps"] == 0.5
+    assert (read_configs("used"), read_configs("used", ".old")) == (own, edited)
 
-    with pytest.raises(runtime.MisuseError, match="the config of another model"):
-        checkpoints.export("used", key="agent.value")
-    assert_same_weights("used", "published")
+    edit_configs()
+    for folder, key in [("used", "agent.policy"), ("edited-dict", "weights")]:
+        checkpoints.export(folder, key=key, config="used")
+        assert read_configs(folder) == edited
 
 
 def check_exports_without_a_config(checkpoints):

@@ -304,14 +304,14 @@ def test_an_export_outwaits_the_slow_renames_of_another_but_no_other_holder(monk
     folder = os.getcwd()
     with ThreadPoolExecutor() as pool:
         with begin_export(folder), lock_for_renaming(folder):
-            second = pool.submit(write_folder, {}, lambda sources: iter(()), folder, 1000)
+            second = pool.submit(write_folder, {}, lambda sources: iter(()), folder, 1000, {})
             wait([second], timeout=0.1)
             assert not second.done()
         second.result()
     assert not caplog.text
 
     with locks.lock_folder(folder):
-        write_folder({}, lambda sources: iter(()), folder, 1000)
+        write_folder({}, lambda sources: iter(()), folder, 1000, {})
     assert "going on without the folder's lock" in caplog.text
 
 

@@ -23,7 +23,7 @@ def test_each_question_is_answered_once_and_the_relevant_answers_are_kept(shell,
     answers = read_rows(tmp_path / "out" / "answers")
     assert sorted(row["input_index"] for row in answers) == sorted([*range(6)] * 2)
     kept = read_rows(tmp_path / "out" / "kept")
-    assert len({row["input_index"] for row in kept}) == len(kept) > 0
+    assert 0 < len(kept) <= len(answers)
     for row in kept:
-        assert row["score"] >= 5
-        assert row["answer"] == answers[row["input_index"]]["answer"]
+        assert row.pop("score") >= 5
+        assert row in answers

@@ -45,6 +45,8 @@ def digest_input(position: int, value: Any) -> int:
     """Return a digest that is the same in every process, and in every release."""
     try:
         content = _encode(value)
+    except OSError:
+        raise  # Fail a damaged image now. PIL would hand out its broken pixels at a second try.
     except Exception:  # noqa: BLE001 - a dataset may store what cannot be pickled, such as a file
         return 0
     return int.from_bytes(hashlib.sha256(b"%d %b" % (position, content)).digest()[:16])

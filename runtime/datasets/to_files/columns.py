@@ -1,7 +1,7 @@
-"""Notice the rows that show a new column, or a new type in a column.
+"""Find the kinds of values in the columns of rows, as far as they decide the types of a reader.
 
-`datasets` and pyarrow take the columns' types from the first file, and `load_dataset("json")` reads
-no description beside the data. So `output.py` puts these rows into the first file.
+`datasets` takes the columns' types from the first file. It then infers the types of each other file
+anew, and casts them. `head.py` chooses the rows of the first file so that this changes no value.
 """
 
 from __future__ import annotations
@@ -13,63 +13,45 @@ from datetime import datetime
 from itertools import chain
 from typing import Any
 
+import msgspec
+
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d([ T]\d\d(:\d\d){0,2}(Z|[+-]\d\d(:?\d\d)?)?)?")
 """The form of the strings that pyarrow reads as timestamps, if their numbers are valid."""
-_INT64_LIMIT = 2**63
-_MAX_EXACT_FLOAT = 1e5
-"""In a larger float, the error of the parser of `datasets` may reach the tenth decimal."""
 _MAX_NESTED_FIELDS = 100
 """Further keys of a dict are data, such as tokens. `datasets` keeps such a dict as JSON."""
 
 # These kinds of values matter to a reader, although Python has no types for them.
 _TIME = "timestamp"
-_LONG_FLOAT = "float that ten decimals cannot hold"
+_LONG_INT = "integer that a float cannot hold"
 _OTHER_KEYS = "dict that is empty, or has other keys than those before it"
-_FURTHER_KEYS = "dict with keys beyond the limit"
-_TYPES_OF_KINDS: dict[type | str, type] = {
-    int: float,
-    _LONG_FLOAT: float,
-    _TIME: str,
-    _OTHER_KEYS: dict,
-}
-"""The type with which Arrow can read a kind of value in one column."""
+_LOSSY_CASTS: dict[type | str, type] = {_TIME: str, _LONG_INT: float}
+"""A cast to text rewrites a timestamp, and a cast to float refuses a long integer."""
 
 _Path = tuple[str | None, ...]
 """The keys that lead from a row to a column. None stands for the items of a list."""
-_Kind = type | str
+Kinds = set[tuple[_Path, type | str]]
+
+_decode_rows = msgspec.json.Decoder().decode_lines
 
 
 class ColumnTypes:
-    """The kinds of values that were seen in rows, which were decoded from JSON."""
+    """The kinds of values that were seen in lines of JSON."""
 
     def __init__(self) -> None:
-        self._kinds = defaultdict[_Path, set[_Kind]](set)
+        self.seen = Kinds()
         self._keys = defaultdict[_Path, set[str | None]](set)
 
-    def has_seen(self, rows: list[Any]) -> bool:
-        """Return whether these rows show nothing new. That is quick for many rows at once."""
-        return all(kind in self._kinds.get(path, ()) for path, kind in self._find_kinds((), rows))
+    def find_kinds(self, lines: bytes) -> Kinds:
+        """Return the kinds of values in these rows. That is quick for many rows at once."""
+        return set(self._walk((), _decode_rows(lines)))
 
-    def add(self, row: Any) -> None:
-        for path, kind in list(self._find_kinds((), [row])):
-            self._kinds[path].add(kind)
+    def add(self, lines: bytes) -> None:
+        for path, kind in self.find_kinds(lines):
+            self.seen.add((path, kind))
             if path:
                 self._keys[path[:-1]].add(path[-1])
 
-    def would_round_floats(self) -> bool:
-        """Return whether dicts with differing keys would make `datasets` change a float."""
-        kinds = set[_Kind]().union(*self._kinds.values())
-        return _OTHER_KEYS in kinds and _LONG_FLOAT in kinds
-
-    def find_untyped_column(self) -> str | None:
-        """Return the name of a column for whose values Arrow has no type, if there is one."""
-        for path, kinds in self._kinds.items():
-            types = {_TYPES_OF_KINDS.get(kind, kind) for kind in kinds} - {type(None)}
-            if len(types) > 1:
-                return "".join("[]" if key is None else f".{key}" for key in path)[1:]
-        return None
-
-    def _find_kinds(self, path: _Path, column: list[Any]) -> Iterator[tuple[_Path, _Kind]]:
+    def _walk(self, path: _Path, column: list[Any]) -> Iterator[tuple[_Path, type | str]]:
         """Yield the kinds of a column's values, and of the columns within those."""
         types = dict.fromkeys(map(type, column))
         for kind in types:
@@ -82,15 +64,17 @@ class ColumnTypes:
                     yield path, _TIME
                 if len(times) == len(values):
                     continue
-            elif kind in (int, float) and _has_long_float(values):
-                yield path, _LONG_FLOAT
+            elif kind is int and max(map(abs, values)) > 2**53:
+                # Readers take an integer beyond int64 for a float.
+                fits_int64 = min(values) >= -(2**63) and max(values) < 2**63
+                yield path, _LONG_INT if fits_int64 else float
             elif kind is list:
-                yield from self._find_kinds((*path, None), list(chain.from_iterable(values)))
+                yield from self._walk((*path, None), list(chain.from_iterable(values)))
             elif kind is dict:
-                yield from self._find_kinds_in_dicts(path, values)
+                yield from self._walk_dicts(path, values)
             yield path, kind
 
-    def _find_kinds_in_dicts(self, path: _Path, dicts: list[Any]) -> Iterator[tuple[_Path, _Kind]]:
+    def _walk_dicts(self, path: _Path, dicts: list[Any]) -> Iterator[tuple[_Path, type | str]]:
         columns = defaultdict[str, list[Any]](list)
         for each in dicts:
             for key, value in each.items():
@@ -100,20 +84,15 @@ class ColumnTypes:
             first_keys = known_keys or dicts[0].keys()
             if not first_keys or any(each.keys() != first_keys for each in dicts):
                 yield path, _OTHER_KEYS
-        is_full = bool(path) and len(known_keys) >= _MAX_NESTED_FIELDS
+        has_room = not path or len(known_keys) < _MAX_NESTED_FIELDS
         for key, column in columns.items():
-            if is_full and key not in known_keys:
-                yield path, _FURTHER_KEYS
-            else:
-                yield from self._find_kinds((*path, key), column)
+            if has_room or key in known_keys:
+                yield from self._walk((*path, key), column)
 
 
-def _has_long_float(numbers: list[Any]) -> bool:
-    """Return whether `datasets` may change one of these numbers, which have one type."""
-    if type(numbers[0]) is int:
-        # Readers take an integer beyond int64 for a float.
-        return bool(min(numbers) < -_INT64_LIMIT or max(numbers) >= _INT64_LIMIT)
-    return any(round(each, 10) != each or abs(each) > _MAX_EXACT_FLOAT for each in numbers)
+def find_lossy_casts(kinds: Kinds) -> Kinds:
+    """Return the column types to which `datasets` would cast these kinds wrongly."""
+    return {(path, _LOSSY_CASTS[kind]) for path, kind in kinds if kind in _LOSSY_CASTS}
 
 
 def _is_valid_time(text: str) -> bool:

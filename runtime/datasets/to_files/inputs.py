@@ -1,25 +1,25 @@
 """Give a map its inputs at positions that stay the same, and notice if a finished one has changed.
 
 Each input has a digest of its stored data (`stored.py`), and a record has the sum of the finished
-inputs' digests. A resume computes that sum again, unless the inputs' files are untouched.
+inputs' digests. A resume computes that sum again, unless the inputs' files are untouched. A dataset
+class of the user's is compared by `probes.py`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import posixpath
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import batched
 from typing import Any
 
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.files.storage import list_files
-from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.source import SampleSource
 from runtime.datasets.to_files import stored
 from runtime.datasets.to_files.checksum import InputChecksum, digest_input
+from runtime.datasets.to_files.probes import Probes
 from runtime.datasets.to_files.record import FIRST_RECORD, HEAD, RECORD_FOLDER, ProgressRecord
 from runtime.errors import MisuseError
 
@@ -36,20 +36,12 @@ class MapInputs(SampleSource):
     def __init__(self, source: SampleSource, record: ProgressRecord) -> None:
         self.name = source.name
         self._source = source
-        # Check through a copy, since the check runs on another thread than the map's own reads.
+        # Check through a copy, so that the check and the map each keep their own files open.
         self._checked_source = copy(source)
         self._dataset = source.user_dataset
-        search = stored.StoredSearch()
-        self._read_stored = None if self._dataset is None else search.open(self._dataset)
-        self.attributes = search.attributes
-        self._read_as_recorded = self._read_stored
-        self._has_left_out_attributes = False
-        if self._dataset is not None and self.attributes != record.attributes:
-            recorded_search = stored.StoredSearch(record.attributes)
-            self._read_as_recorded = recorded_search.open(self._dataset)
-            has_lost_attributes = recorded_search.attributes != record.attributes
-            declares_state = stored.declares_state(self._dataset)
-            self._has_left_out_attributes = has_lost_attributes and declares_state
+        self._read_stored = stored.open_stored(self._dataset)
+        self._has_user_class = self._dataset is not None and stored.has_user_class(self._dataset)
+        self.probes = Probes(source, record.probes if self._has_user_class else {})
         self._digests: dict[int, int] = {}
         self._head_rows = _count_head_rows(source)
         self.head_runs = _extend_head_runs(record, self._head_rows)
@@ -64,64 +56,69 @@ class MapInputs(SampleSource):
 
     def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
         """Return these inputs, and keep their digests for `take_digests`."""
-        # Digest the stored data before its first read, since a `__getitem__` may edit that data.
         if self._read_stored is not None:
-            for position, digest in _digest_all(self._read_stored, positions):
-                self._digests.setdefault(position, digest)
+            self._digests.update(_digest_all(self._read_stored, positions))
         values = self._source.read(0, self._find_lines(positions))
         if isinstance(self._source, FileSource):
             self._digests.update(_digest_all(lambda _: values, positions))
+        if self._has_user_class:
+            self.probes.note(positions, values)
         return values
 
     def take_digests(self, positions: Iterable[int]) -> list[tuple[int, int]]:
         """Return each of these inputs, which were read, with what it adds to the checksum."""
         return [(position, self._digests.pop(position, 0)) for position in positions]
 
-    def check(self, record: ProgressRecord, path: str) -> InputChecksum:
-        """Return the checksum of the finished inputs, or raise `MisuseError` if one has changed."""
+    def check(self, record: ProgressRecord, path: str) -> Generator[None, None, InputChecksum]:
+        """Return the checksum of the finished inputs, or raise `MisuseError` if one has changed.
+
+        Yield between reads, so that the caller can keep the workers busy.
+        """
         saved = InputChecksum(*record.checksum)
         if not record.position or (self.fingerprint and self.fingerprint == record.fingerprint):
             return saved
         ends = [start + count for start, count in self.head_runs]
-        if max([record.position, *ends]) > len(self):
+        is_files = isinstance(self._source, FileSource)
+        # A blend has only its fingerprint, which format 1 lacks.
+        is_other_blend = not is_files and self._dataset is None and record.format > 1
+        if is_other_blend or max([record.position, *ends]) > len(self):
             raise self._build_refusal(path, "several inputs were")
 
-        ledger = PromptLedger(record.position, record.owed)
-        is_files = isinstance(self._source, FileSource)
-        checksum = _sum_up(self._read_values if is_files else self._read_stored, ledger)
+        checksum = yield from _sum_up(self._read_values if is_files else self._read_stored, record)
+        if record.probes:
+            position = yield from Probes(self._source, record.probes).find_changed()
+            if position is not None:
+                raise self._build_refusal(path, f"input {position} was")
+        elif self._has_user_class:
+            yield from self.probes.fill(_list_finished(record))
+        if checksum == saved or not self._can_compare_sums(record):
+            return checksum
+
         compared = checksum
-        if record.fingerprint is None:
-            # Format 1 has summed up the values. Compare that sum unless it needs the user's code.
-            if not is_files and stored.runs_user_code(self._dataset):
-                return checksum
-            if checksum != saved:
-                compared = _sum_up(self._read_values, ledger)
-        elif not is_files and self._dataset is None:
-            raise self._build_refusal(path, "some inputs were")  # A blend has only its fingerprint.
-        elif self._has_left_out_attributes:
-            return checksum  # The saved sum covers attributes that the class now leaves out.
-        elif checksum != saved and self.attributes != record.attributes:
-            # Compare the attributes that the record covers, since a change of the dataset's length
-            # also changes which attributes have one item for each input.
-            with suppress(IndexError):  # Such an attribute has lost items.
-                compared = _sum_up(self._read_as_recorded, ledger)
+        if record.format == 1 or (self._has_user_class and not record.probes):
+            # Format 1 has summed up the values, and so has a launch that had them in a list.
+            compared = yield from _sum_up(self._read_values, record)
         if compared == saved:
             return checksum
         position = compared.locate_edit(saved)
         change = f"input {position} was" if position < record.position else "several inputs were"
         raise self._build_refusal(path, change)
 
+    def _can_compare_sums(self, record: ProgressRecord) -> bool:
+        if record.format == 1:  # Its sum covers the values, which may be random.
+            return self._dataset is None or not stored.runs_user_code(self._dataset)
+        if record.format == 2:  # Its sum covers the attributes of a class of the user's.
+            return not self._has_user_class
+        # Beside probes there is a sum only if one of torch's datasets wraps the user's class.
+        return not record.probes or (any(record.checksum) and self._read_stored is not None)
+
     def _build_refusal(self, path: str, change: str) -> MisuseError:
         message = (
             f"{path} has the rows of other inputs: {change} edited, moved or removed since. Undo "
             "that, or give another folder. New inputs go at the end"
         )
-        if self._dataset is not None and stored.runs_user_code(self._dataset):
-            message += (
-                ". In a dataset class of your own, the attributes with one item for each input are "
-                "compared. If such an attribute is a cache or may change, leave the attribute out "
-                "of the dict that __getstate__ returns"
-            )
+        if self._has_user_class:
+            message += ". If the dataset shuffles or draws its items once per launch, seed it"
         return MisuseError(message)
 
     def _compute_fingerprint(self) -> str:
@@ -172,12 +169,19 @@ def _extend_head_runs(record: ProgressRecord, head_rows: int) -> list[tuple[int,
     return [*runs, (start, new_rows)] if new_rows else runs
 
 
-def _sum_up(read: stored.StoredReader | None, ledger: PromptLedger) -> InputChecksum:
+def _list_finished(record: ProgressRecord) -> Iterator[int]:
+    owed = set(record.owed)
+    return (position for position in range(record.position) if position not in owed)
+
+
+def _sum_up(
+    read: stored.StoredReader | None, record: ProgressRecord
+) -> Generator[None, None, InputChecksum]:
     checksum = InputChecksum()
     if read is not None:
-        finished = (each for each in range(ledger.position) if each not in ledger.owed)
-        for positions in batched(finished, _INPUTS_PER_READ):
+        for positions in batched(_list_finished(record), _INPUTS_PER_READ):
             checksum = checksum.add(_digest_all(read, positions))
+            yield
     return checksum
 
 

@@ -6,7 +6,7 @@ it counts only once this very part exists. Creating the part is therefore the si
 commits both. No kill can lose or double a row, and of two writers only one gets the next number.
 
 One file does change: the *head*, whose name sorts first. It has the rows that show the columns'
-types (`columns.py`). A record names a hidden copy of the head, so the same step commits those rows.
+types (`head.py`). A record names a hidden copy of the head, so the same step commits those rows.
 The visible head is then made equal to the copy that the newest record names.
 """
 
@@ -14,18 +14,18 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
+import math
 import re
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from itertools import batched
 
 import msgspec
 
 from runtime.datasets.rollouts.ledger import PromptLedger
 from runtime.datasets.source import SampleSource
 from runtime.datasets.to_files.checksum import InputChecksum
-from runtime.datasets.to_files.columns import ColumnTypes
+from runtime.datasets.to_files.head import Head, read_copy
 from runtime.datasets.to_files.inputs import MapInputs
 from runtime.datasets.to_files.record import (
     FIRST_RECORD,
@@ -37,18 +37,7 @@ from runtime.datasets.to_files.record import (
 from runtime.errors import MisuseError, join_names
 from runtime.storage.store import Store, put
 
-log = logging.getLogger(__name__)
-
 _PART_PATTERN = re.compile(r"part-\d{6,}\.jsonl")
-_EXACT_FLOATS_FILE = "_exact-floats.jsonl"
-"""An empty file, which `datasets` reads first. pyarrow and the registry skip such a name."""
-_MAX_HEAD_BYTES = 10 << 20
-"""`datasets` looks no further for the columns' types."""
-_INPUTS_PER_TYPE_CHECK = 128
-
-_decode_rows = msgspec.json.Decoder().decode_lines
-
-
 _EMPTY_RECORD = ProgressRecord(RECORD_FORMAT, 0, [], InputChecksum(), head="")
 
 
@@ -63,17 +52,31 @@ class OutputFolder:
         self.inputs = MapInputs(source, self._record)
         self._checksum = InputChecksum(*self._record.checksum)
         self.ledger = PromptLedger(self._record.position, self._record.owed)
-        self._head = self._records.read(self._record.head) if self._record.head else b""
-        self._types = ColumnTypes()
-        self._add_types(self._head)
-        self._has_warned = False
+        self._head = Head(self._records, self._record.head)
+        self.is_checked = False
+        self._check_steps = self._check_in_steps()
+        if self._record.format == 2:
+            # Remove this empty file of version 0.36, for which `datasets` adds keys to dicts.
+            store.remove("_exact-floats.jsonl")
         for folder in (store, self._records):
             folder.create()
             folder.sweep(lambda _: False)
 
-    def check_inputs(self) -> None:
-        """Raise `MisuseError` unless the finished inputs are as they were."""
-        self._checksum = self.inputs.check(self._record, self._store.path)
+    def check_inputs(self, seconds: float = math.inf) -> None:
+        """Go on comparing the finished inputs for a while. Raise `MisuseError` if one has changed.
+
+        Call this on the thread that reads the inputs, since a dataset need not be thread-safe.
+        """
+        deadline = time.monotonic() + seconds
+        for _ in self._check_steps:
+            if time.monotonic() > deadline:
+                return
+
+    def _check_in_steps(self) -> Iterator[None]:
+        self._checksum = yield from self.inputs.check(self._record, self._store.path)
+        if self.inputs.probes.digests and not self._record.probes:
+            self.commit({})  # Record the first probes now, since no input may be left to finish.
+        self.is_checked = True
 
     def commit(self, finished: Mapping[int, bytes]) -> None:
         """Write the lines of the inputs at these positions as the next part.
@@ -82,12 +85,9 @@ class OutputFolder:
         """
         self.ledger.record(finished, {})
         self._checksum = self._checksum.add(self.inputs.take_digests(finished))
-        old_head = self._head
-        content = self._divert_to_head(finished.values())
-        head_name = self._record.head
-        if self._head != old_head:
-            head_name = f"head-{_hash([self._head])}"
-            put(self._records, head_name, [self._head])
+        self.inputs.probes.finish(finished)
+        content = self._head.divert(finished.values())
+        has_head_grown = self._head.name != self._record.head
 
         # Without rows for a part, replace the last part's record. Readers refuse an empty file.
         if content:
@@ -98,9 +98,9 @@ class OutputFolder:
             list(self.ledger.owed),
             self._checksum,
             self.inputs.fingerprint,
-            head_name,
+            self._head.name,
             self.inputs.head_runs,
-            self.inputs.attributes,
+            self.inputs.probes.digests,
         )
         put(self._records, self._record_name, [msgspec.json.encode(self._record)])
         if content:
@@ -109,72 +109,22 @@ class OutputFolder:
         if content and self._part_count == 1:
             # Empty the first record, so that a map begins anew if its user deletes the parts.
             put(self._records, FIRST_RECORD, [msgspec.json.encode(_EMPTY_RECORD)])
-        if self._head != old_head:
+        if has_head_grown:
             # Create the head if there is none. Without any file, the first record would not count.
             with suppress(FileExistsError):
-                put(self._store, HEAD, [self._head], replace=False)
+                put(self._store, HEAD, [bytes(self._head.content)], replace=False)
             self.publish_head()
 
     def publish_head(self) -> None:
         """Make the visible head equal to the newest record's, which may be another writer's."""
-        self._prevent_rounding()
+        self._head.remove_old_copies()
         # Look again after each write, since another writer may have committed meanwhile.
         while name := self._read_newest_record()[2].head:
-            head = self._records.read(name)
+            head = read_copy(self._records, name)
             with suppress(FileNotFoundError):
                 if self._store.read(HEAD) == head:
                     return
             put(self._store, HEAD, [head])
-
-    def _prevent_rounding(self) -> None:
-        """Keep `datasets` from the type `Json` where it would round a float, or else warn.
-
-        With one column of that type, `datasets` 5 encodes whole rows again, with ten decimals. It
-        gives the type to dicts whose keys differ in the first file, so an empty first file makes it
-        read those dicts as pyarrow does. A column without a type in Arrow always becomes `Json`.
-        """
-        untyped_column = self._types.find_untyped_column()
-        if untyped_column is not None and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "In %s, the column %r mixes types or has dicts with ever new keys, and Arrow has "
-                "no type for such values. pyarrow cannot read that column whole, and `datasets` "
-                "rounds the floats of all columns to ten decimals. Return that column as a JSON "
-                "string, or read the output with pandas",
-                self._store.path,
-                untyped_column,
-            )
-        is_wanted = untyped_column is None and self._types.would_round_floats()
-        exists = _EXACT_FLOATS_FILE in self._store.list_files()
-        if is_wanted and not exists:
-            put(self._store, _EXACT_FLOATS_FILE, [])
-        elif exists and not is_wanted:
-            self._store.remove(_EXACT_FLOATS_FILE)
-
-    def _divert_to_head(self, all_lines: Iterable[bytes]) -> list[bytes]:
-        """Append the inputs whose rows show a new type to the head. Return the others' rows."""
-        others = []
-        for chunk in batched(all_lines, _INPUTS_PER_TYPE_CHECK):
-            joined = b"".join(chunk)
-            if not self._belongs_in_head(joined):
-                others.append(joined)
-                continue
-            for lines in chunk:
-                if self._belongs_in_head(lines):
-                    self._add_types(lines)
-                    self._head += lines
-                else:
-                    others.append(lines)
-        # Leave the chunks apart, since the page faults of one large copy cost more than its bytes.
-        return list(filter(None, others))
-
-    def _belongs_in_head(self, lines: bytes) -> bool:
-        has_room = self._record.head is not None and len(self._head) < _MAX_HEAD_BYTES
-        return has_room and not self._types.has_seen(_decode_rows(lines))
-
-    def _add_types(self, lines: bytes) -> None:
-        for row in _decode_rows(lines):
-            self._types.add(row)
 
     def _write_part(self, content: list[bytes]) -> None:
         name = _name_part(self._part_count)
@@ -192,7 +142,6 @@ class OutputFolder:
         """Return the number of parts, and the name and the content of the record that counts."""
         path = self._store.path
         names = {name for name in self._store.list_files() if not name.startswith(".")}
-        names.discard(_EXACT_FLOATS_FILE)
         count = self._count_parts(names)
         name = FIRST_RECORD
         if count:
@@ -204,7 +153,7 @@ class OutputFolder:
                 raise MisuseError(
                     f"a newer version of peer-runtime has written {path}: resume with that version"
                 )
-            record = msgspec.convert(stored, ProgressRecord)
+            record = msgspec.convert(stored, ProgressRecord, str_keys=True)
         if record is _EMPTY_RECORD and count:
             raise MisuseError(
                 f"{path}/{RECORD_FOLDER} has no record of {_name_part(count - 1)}, so that file "
@@ -232,11 +181,7 @@ def _name_part(number: int) -> str:
 
 
 def _name_record(number: int, content: list[bytes]) -> str:
-    return f"{number:06}-{_hash(content)}"
-
-
-def _hash(content: list[bytes]) -> str:
     digest = hashlib.sha256()
     for chunk in content:
         digest.update(chunk)
-    return digest.hexdigest()[:32]
+    return f"{number:06}-{digest.hexdigest()[:32]}"

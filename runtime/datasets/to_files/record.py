@@ -6,13 +6,13 @@ import msgspec
 
 HEAD = "part-0.jsonl"
 RECORD_FOLDER = ".progress"
-RECORD_FORMAT = 2
+RECORD_FORMAT = 3
 FIRST_RECORD = "start"
 """The name of the record while there is no part."""
 
 
 class ProgressRecord(msgspec.Struct):
-    """The progress of a map, as it is stored. The fields with defaults are new in format 2."""
+    """The progress of a map, as it is stored. Older formats lack the fields with defaults."""
 
     format: int
     position: int
@@ -23,5 +23,5 @@ class ProgressRecord(msgspec.Struct):
     """The name of the head's copy, or "" before the first row. A folder of format 1 gets none."""
     head_runs: list[tuple[int, int]] = []
     """If the inputs are a map's output, the positions of that output's head, as (start, count)."""
-    attributes: list[str] = []
-    """The attributes of the user's dataset class that the checksum covers."""
+    probes: dict[int, int] = {}
+    """If the inputs are a dataset class of the user's, the digests of `probes.py`."""

@@ -7,7 +7,6 @@ import threading
 import tracemalloc
 from collections import Counter, deque
 from contextvars import ContextVar
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -69,9 +68,9 @@ def test_a_result_gives_one_row_or_several_or_none(run, job, tmp_path):
     results = [{"a": np.arange(2), "input_index": 9}, None, [{"a": torch.ones(1)}, {"a": "é"}], []]
     run(range(4), results.__getitem__)
     assert [(row["input_index"], row["a"]) for row in read_rows(tmp_path)] == [
-        (0, [0, 1]),
         (2, [1.0]),
         (2, "é"),
+        (9, [0, 1]),
     ]
     metrics = job["driver-0"].metrics
     assert [metrics[f"map/{name}"] for name in ("done", "failed", "left", "left_s")] == [4, 0, 0, 0]
@@ -191,12 +190,6 @@ def test_a_chained_map_goes_on_after_rows_with_a_new_type_are_appended(
         run("edited")
 
 
-def test_a_column_without_a_type_in_arrow_is_named_once(run, caplog):
-    run(range(4), lambda value: {"messages": [{"content": "text" if value else [1]}]})
-    [warning] = caplog.messages
-    assert "'messages[].content' mixes types" in warning
-
-
 def test_a_handler_that_returns_only_none_makes_progress_past_a_bad_input(run, monkeypatch):
     monkeypatch.setattr(mapping, "_MAX_FAILING_INPUTS", 2)
 
@@ -245,13 +238,44 @@ def test_an_input_that_cannot_be_read_costs_only_itself(run, tmp_path, inputs):
     assert list_indexes(tmp_path) == [*range(30), *range(31, 60)]
 
 
-def test_a_resume_reads_no_finished_input_of_a_dataset(run, tmp_path):
+def test_a_dataset_with_random_items_resumes_unless_it_has_lost_some(run):
     run(Images(50))
-    images = Images(52)
-    run(images)
-    assert sorted(images.reads) == [50, 51]
+    run(Images(52))
+    assert len(run.calls) == 2
     with pytest.raises(MisuseError, match="removed since"):
         run(Images(51))
+
+
+class Texts:
+    """A dataset that notes its reads, which only the thread that has made it may do."""
+
+    def __init__(self, texts):
+        self.texts = texts
+        self.reads = []
+        self.thread = threading.current_thread()
+
+    def __len__(self):
+        return len(self.texts)
+
+    def __getitem__(self, number):
+        assert threading.current_thread() is self.thread
+        self.reads.append(number)
+        return self.texts[number]
+
+
+def test_calls_begin_during_a_long_check_but_no_row_is_written(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(mapping, "_FIRST_CHECK_S", -1)
+    monkeypatch.setattr(mapping, "_CHECK_STEP_S", -1)
+    run(Texts("abcdefgh"))
+    edited = Texts("abcdefgXi")
+    with pytest.raises(MisuseError, match="input 7 was edited"):
+        run(edited)
+    assert edited.reads[0] == 8
+    assert list_indexes(tmp_path) == list(range(8))
+    with pytest.raises(MisuseError, match="input 7 was edited"):
+        run(Texts("abcdefgX"))
+    run(Texts("abcdefghi"))
+    assert list_indexes(tmp_path) == list(range(9))
 
 
 def test_a_dataset_is_recognised_by_its_stored_samples(run):
@@ -396,33 +420,6 @@ def test_appended_inputs_are_mapped_and_edited_ones_are_refused(run, tmp_path):
         assert (run.calls, read_rows(tmp_path)) == ([], rows)
 
 
-class Prompts:
-    """A dataset whose reads fill a cache, and edit the stored rows at random."""
-
-    def __init__(self, numbers):
-        self.table = {"rows": [{"path": Path(f"{number}.txt")} for number in numbers]}
-        self.cache = [None] * len(numbers)
-        self.lock = threading.Lock()
-
-    def __len__(self):
-        return len(self.cache)
-
-    def __getitem__(self, number):
-        self.table["rows"][number]["template"] = os.urandom(8)
-        self.cache[number - 1] = self.cache[number] = os.urandom(8)
-        return self.table["rows"][number]
-
-
-class UncheckedPrompts(Prompts):
-    def __getstate__(self):
-        return None
-
-
-class PromptsWithoutCache(Prompts):
-    def __getstate__(self):
-        return {"table": self.table}
-
-
 @pytest.mark.parametrize(
     "make_dataset",
     [
@@ -432,8 +429,8 @@ class PromptsWithoutCache(Prompts):
         np.array,
         lambda numbers: TensorDataset(torch.tensor(numbers)),
         lambda numbers: Subset(Images(1000), numbers),
-        lambda numbers: ConcatDataset([numbers[:1], Prompts(numbers[1:])]),
-        Prompts,
+        lambda numbers: ConcatDataset([numbers[:1], Texts(numbers[1:])]),
+        Texts,
     ],
 )
 def test_an_edit_of_any_stored_sample_is_refused(tmp_path, make_dataset):
@@ -441,45 +438,6 @@ def test_an_edit_of_any_stored_sample_is_refused(tmp_path, make_dataset):
     finish_all(tmp_path, make_dataset(list(range(101))))
     with pytest.raises(MisuseError, match="input 2 was edited"):
         finish_all(tmp_path, make_dataset([0, 1, 777, *range(3, 101)]))
-
-
-class FirstPrompts:
-    """A dataset with two attributes that are as long as the dataset only at some lengths."""
-
-    def __init__(self, length, texts="abcdefgh"):
-        self.length = length
-        self.mean = (0.5, 0.4, 0.3)
-        self.texts = list(texts)
-
-    def __len__(self):
-        return self.length
-
-    def __getitem__(self, number):
-        return self.texts[number]
-
-
-def test_appending_may_change_which_attributes_are_as_long_as_the_dataset(tmp_path):
-    for length in (2, 3, 5, 8):
-        finish_all(tmp_path, FirstPrompts(length))
-    with pytest.raises(MisuseError, match="input 1 was edited"):
-        finish_all(tmp_path, FirstPrompts(9, "aXcdefghij"))
-    with pytest.raises(MisuseError, match="several inputs"):
-        finish_all(tmp_path, FirstPrompts(9, "abc"))
-    finish_all(tmp_path, FirstPrompts(9, "abcdefghij"))
-
-
-def test_a_class_may_take_its_attributes_out_of_the_comparison(tmp_path):
-    finish_all(tmp_path, Prompts([1, 2]))
-    with pytest.raises(MisuseError, match="the dict that __getstate__ returns"):
-        finish_all(tmp_path, Prompts([3, 4]))
-    finish_all(tmp_path, UncheckedPrompts([3, 4]))
-
-
-def test_a_class_may_leave_out_its_cache_after_a_launch_and_keep_the_comparison(tmp_path):
-    finish_all(tmp_path, Prompts([1, 2]))
-    finish_all(tmp_path, PromptsWithoutCache([1, 2, 3]))
-    with pytest.raises(MisuseError, match="input 1 was edited"):
-        finish_all(tmp_path, PromptsWithoutCache([1, 5, 3]))
 
 
 def test_a_digest_depends_on_the_content_alone():
@@ -529,6 +487,18 @@ def test_a_writer_that_has_lost_leaves_the_head_of_the_other(tmp_path):
     assert [file.read_text() for file in files] == ["0\n", "1\n"]
 
 
+def test_one_copy_of_the_head_serves_all_records(tmp_path):
+    output = open_output(tmp_path)
+    for number in range(3):
+        row = b'{"column %d": 1}\n' % number
+        output.commit({2 * number: row, 2 * number + 1: row})
+    assert len(list(tmp_path.glob(".progress/head-*"))) == 1
+
+    (tmp_path / "part-000002.jsonl").unlink()
+    open_output(tmp_path).publish_head()
+    assert (tmp_path / "part-0.jsonl").read_text() == '{"column 0": 1}\n{"column 1": 1}\n'
+
+
 @pytest.mark.parametrize("positions", [(0,), (0, 1)])
 def test_a_map_begins_anew_if_its_files_are_deleted(tmp_path, positions):
     output = open_output(tmp_path)
@@ -547,7 +517,6 @@ def test_a_folder_of_format_1_resumes(tmp_path):
     (tmp_path / ".progress/000000-4355a46b19d348dc2f57c046f8ef63d4").write_text(json.dumps(record))
     with pytest.raises(MisuseError, match="input 1 was edited"):
         OutputFolder(FolderStore(tmp_path), MapSource([0, 7], None)).check_inputs()
-    OutputFolder(FolderStore(tmp_path), MapSource(Prompts([1, 2]), None)).check_inputs()
     open_output(tmp_path).commit(finish(2))
     assert list(open_output(tmp_path).ledger.list_unfinished(4)[0]) == [0, 3]
     assert (tmp_path / "part-000001.jsonl").read_text() == "2\n"

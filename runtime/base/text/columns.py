@@ -10,7 +10,8 @@ UNSAFE_CHARACTER_PATTERN = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800
 `str.isprintable` would not do. It also rejects the spaces and joiners of other scripts, and all
 characters that are newer than the running Python.
 """
-ESCAPE_SEQUENCE_PATTERN = r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-_])"
+ESCAPE_SEQUENCE_PATTERN = r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[ -/]*[0-~])|\x0f"
+"""The commands for a terminal. `tput sgr0` also selects a character set, with `ESC ( B` or SI."""
 
 
 def sanitize(text: str) -> str:

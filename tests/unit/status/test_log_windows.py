@@ -70,6 +70,15 @@ def test_a_search_finds_only_what_the_page_shows(tmp_path: Path, padding: int, b
     assert [find_bytes(text) for text in ("31m", "1m", "10%", "lossnan")] == [None] * 4
 
 
+@pytest.mark.parametrize("reset", [b"\x1b(B\x1b[m", b"\x1b[m\x0f"], ids=["xterm", "tmux"])
+def test_the_codes_of_tput_are_neither_shown_nor_searched(tmp_path: Path, reset: bytes) -> None:
+    data = b"\x1b7\x1b[31mERROR" + reset + b": disk full\n"
+    (tmp_path / "stdout.log").write_bytes(data)
+    match = find(tmp_path, "ERROR: disk full", 0)
+    window = build_window(LogWindow("stdout.log", 0, data, len(data)), match)
+    assert window["parts"] == ["", "ERROR: disk full", "\n"]
+
+
 def test_a_large_log_takes_no_more_memory_than_a_small_one(tmp_path: Path) -> None:
     size = 200 * 2**20
     with open(tmp_path / "stdout.log", "wb") as file:

@@ -136,6 +136,7 @@ class ActivityTracker:
         self._progress_at: float | None = None
         self._worked_at = started_at
         self._progress_count = 0
+        self._barrier_wait_s = 0.0
         self._gaps: deque[float] = deque(maxlen=_REMEMBERED_GAPS)
         self._longest_gap_s = 0.0
         self._loading_s = 0.0
@@ -146,6 +147,9 @@ class ActivityTracker:
         old_pulse = self._pulse
         pulse = sample.pulse or old_pulse
         self._pulse = pulse
+        for (kind, what), seconds in pulse.measure_growth(old_pulse.seconds_by_use).items():
+            if kind == "wait" and what.startswith("barrier"):
+                self._barrier_wait_s += seconds
         touches_phase = bool(old_pulse.phase or pulse.phase)
         self._had_phase_in_step |= touches_phase
 
@@ -220,6 +224,7 @@ class ActivityTracker:
             held_bytes=self._pulse.held_bytes,
             queue_drops=self._pulse.queue_drops,
             weights_backend=self._pulse.weights_backend,
+            barrier_wait_s=self._barrier_wait_s,
             server_address=self._latest.server_address,
             unanswered_s=self._measure_age(self._latest.unanswered_since) or 0.0,
         )

@@ -85,6 +85,8 @@ class WorkerActivity(Payload):
     queue_drops: str = ""
     """How many items a queue of the worker has dropped, in words, or "" if none has."""
     weights_backend: tuple[str, str] = ("", "")
+    barrier_wait_s: float = 0.0
+    """How long the process has waited at `runtime.barrier`, in sum."""
 
 
 class ChildLook(Payload):

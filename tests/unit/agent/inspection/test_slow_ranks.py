@@ -138,6 +138,30 @@ async def test_the_monitor_logs_each_time_that_a_rank_is_slow_but_shows_only_the
     assert [(culprit.worker, culprit.pid) for culprit in monitor.latest.culprits] == [("t-1", 7)]
 
 
+async def test_a_worker_that_is_late_at_barriers_is_the_culprit_and_is_only_logged():
+    shown = []
+    logged = []
+    monitor = HangMonitor(
+        Assignment("j", JobSpec("j", {}), "h1", "", "", "/", {}, WorkerOptions()),
+        endpoint=mock.Mock(),
+        session=None,
+        inspector=None,
+        outlets=MonitorOutlets(shown.append, event_log=logged),
+    )
+    for now in range(0, 30, 5):
+        workers = [
+            WorkerActivity(f"t-{rank}", "t", rank, "h1", 7, age_s=now, barrier_wait_s=wait_s)
+            for rank, wait_s in enumerate([now, 0, now])
+        ]
+        monitor._tracker.update(workers, {"t": RoleState()}, now)
+        monitor._note_late_workers(workers)
+
+    verdict = monitor.latest
+    assert (verdict.verdict, verdict.summary) == ("slow", "the others wait for t-1 at barriers")
+    assert [culprit.worker for culprit in verdict.culprits] == ["t-1"]
+    assert ([event.text for event in logged], shown) == ([verdict.summary], [])
+
+
 async def read_once(inspector):
     """Return a finder that has read the recorders once."""
     finder = slow_ranks.SlowRankFinder(inspector, lambda: True, lambda event: None)

@@ -312,26 +312,3 @@ def test_why_counts_the_versions_that_came_whole_in_spite_of_fetching_changes():
     }
     assert "weights" not in dict(describe_times(times))
     assert {"changes", *fetch_counts._REASON_BY_KIND} == set(get_args(FetchKind))
-
-
-@pytest.mark.parametrize(
-    ("late_ranks", "expected"),
-    [
-        ({5}, ["the others wait for trainer-5 at barriers, for 80 % of their time after startup"]),
-        (
-            {2, 3},
-            ["the others wait for trainer-[2-3] at barriers, for 80 % of their time after startup"],
-        ),
-        (set(), []),
-    ],
-)
-def test_the_workers_for_which_a_barrier_waits_are_named(late_ranks, expected):
-    tracker = TimeTracker()
-    for rank in range(16):
-        process = FakeProcess(tracker, make_spec(rank=rank))
-        process.spend(WORK, 1, step=0)
-        for step in range(1, 100):  # These are more names than a process can list.
-            process.spend(WORK if rank in late_ranks else ("wait", f"barrier 'step{step}'"), 4)
-            process.spend(WORK, 1, step)
-    times = JobTimes([read_times(tracker.encode_news(), with_runs=False)], [])
-    assert [text for _, text in describe_times(times)[1:]] == expected

@@ -7,11 +7,10 @@ from itertools import groupby
 from typing import Any
 
 from runtime.base.text.phrases import fold_names
+from runtime.control.summaries import LastReport
 from runtime.dashboard.failures import FailureRow
 from runtime.job import format_actor_name, parse_actor_name
-from runtime.status.history.curves import Curve
 from runtime.status.history.event_log import JobEvent
-from runtime.status.history.recalling import recall_worker_reports
 from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
 from runtime.status.report import describe_cause
 
@@ -65,7 +64,7 @@ def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
 
 
 def rebuild_roles(
-    job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent], curves: Sequence[Curve]
+    job: JobRecord, end: EndedJob | MissingJob, events: list[JobEvent], reports: list[LastReport]
 ) -> dict[str, list[WorkerStatus]]:
     """Return the last status of each worker of a job that does not answer, by role."""
     state_by_kind = _STATE_BY_KIND | ({"start": "unknown"} if end.stage == "unknown" else {})
@@ -102,11 +101,12 @@ def rebuild_roles(
             )
 
     # A worker that was lost with its host has no event of its exit, and the events of earlier
-    # releases lack the metrics. In both cases, the curves end with the last reports.
-    for report in recall_worker_reports(curves):
+    # releases lack the metrics. In both cases, take the reports that the history has.
+    for report in reports:
         name = format_actor_name(report.role, report.rank)
         if name in workers and not workers[name].metrics:
-            workers[name] = workers[name]._replace(step=report.step, metrics=report.metrics)
+            step = workers[name].step or report.step
+            workers[name] = workers[name]._replace(step=step, metrics=report.metrics)
 
     roles: dict[str, list[WorkerStatus]] = {}
     for worker in sorted(workers.values(), key=lambda worker: worker.rank):

@@ -22,6 +22,8 @@ from runtime.status import screens
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.explaining import explain_end
 from runtime.status.history.history_files import choose_store_interval
+from runtime.status.history.recalling import recall_worker_reports
+from runtime.status.history.time_records import JobTimes
 from runtime.status.history.time_shares import describe_times
 from runtime.status.log_windows import Attempt
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob, WorkerStatus
@@ -58,7 +60,8 @@ class JobReader:
         )
         self._queue_owners = AnswerCache(self._find_queue_owners, _QUEUE_PAUSE_S)
         self._queues = AnswerCache(self._fetch_queues, _QUEUE_PAUSE_S)
-        self._times = AnswerCache(self._fetch_time_notes, _TIMES_PAUSE_S)
+        self._times = AnswerCache(lambda: job_client.fetch_times(self._job), _TIMES_PAUSE_S)
+        self._last_times = JobTimes([], [])
         self._time_notes: list[str] = []
         self._errors = ErrorReader()
         self._stacks: dict[str, tuple[object, AnswerCache[Any]]] = {}
@@ -183,7 +186,8 @@ class JobReader:
         past, job_curves = await asyncio.gather(self.events.read(), self.curves.read())
         events = past.value.events if past.value else []
         curves = job_curves.value.curves if job_curves.value else []
-        roles = history.rebuild_roles(self._job, end, events, curves)
+        reports = recall_worker_reports(events, curves, self._last_times)
+        roles = history.rebuild_roles(self._job, end, events, reports)
         status = screens.build_ended_status(self._job, end)._replace(roles=roles)
         ending = screens.list_progress_rows(end) + screens.list_launch_rows(self._job)
         self._final_verdict = explain_end(end, events)
@@ -196,14 +200,11 @@ class JobReader:
 
         Both come from the files of all hosts. A snapshot must not wait for a host that is lost.
         """
-        events, notes = await asyncio.gather(job_client.fetch_events(self._job), self._times.read())
-        self._time_notes = notes.value or []
+        events, times = await asyncio.gather(job_client.fetch_events(self._job), self._times.read())
+        self._last_times = times.value or self._last_times
+        self._time_notes = [f"{label}: {text}" for label, text in describe_times(self._last_times)]
         failures = list_failures(events, self._errors.final)
         return JobHistory(events, await self._errors.add_errors(self._job, failures))
-
-    async def _fetch_time_notes(self) -> list[str]:
-        times = await job_client.fetch_times(self._job)
-        return [f"{label}: {text}" for label, text in describe_times(times)]
 
     # Its queues
 

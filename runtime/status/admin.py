@@ -145,7 +145,7 @@ class AdminEndpoint:
         self, envelope: AdminEnvelope, request: ProcessesRequest
     ) -> ProcessesAnswer:
         """Kill the job's processes if the request says so, wait, and list those that still run."""
-        tree = _find_agent_process_tree(*envelope.process)
+        tree = find_agent_process_tree(*envelope.process)
         if tree:
             # Remember the processes now. Once the agent has exited, its descendants can no longer
             # be found.
@@ -256,7 +256,7 @@ def _answer_with_times(files: history_files.HistoryFiles, with_runs: bool) -> Pa
         return Problem(f"{files.times}: {error}")
 
 
-def _find_agent_process_tree(pid: int, start_time: int) -> list[ProcessInfo]:
+def find_agent_process_tree(pid: int, start_time: int) -> list[ProcessInfo]:
     """Return the agent, then its reaper and its descendants. Return none if the agent is gone."""
     agent = proctable.read_process(pid)
     # The start time reveals whether another process has got the agent's pid.

@@ -83,10 +83,12 @@ async def fetch_metrics(job: JobRecord, *, only_here: bool = False) -> JobCurves
     return JobCurves(curves, problems)
 
 
-async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
+async def fetch_times(
+    job: JobRecord, *, with_runs: bool = False, only_here: bool = False
+) -> JobTimes:
     """Return the accounts of the workers' time. Only a timeline needs their runs."""
     collector = _FileCollector(job, lambda agent: TimesRequest(agent, with_runs))
-    await collector.run()
+    await collector.run(only_here=only_here)
     files = [answer.times for answer in collector.answers.values() if answer.times is not None]
     problems = [
         f"the times of {host.name} cannot be read: {problem}"
@@ -109,10 +111,12 @@ async def recall_progress[EndT: EndedJob | MissingJob](
     """
     if not lacks_progress(end):
         return end
-    events, curves = await asyncio.gather(
-        fetch_events(job, only_here=only_here), fetch_metrics(job, only_here=only_here)
+    events, curves, times = await asyncio.gather(
+        fetch_events(job, only_here=only_here),
+        fetch_metrics(job, only_here=only_here),
+        fetch_times(job, only_here=only_here),
     )
-    return add_recalled_progress(end, events, curves.curves, read_wall_clock())
+    return add_recalled_progress(end, events, curves.curves, times, read_wall_clock())
 
 
 def _describe_only_host(job: JobRecord, subject: str) -> str:

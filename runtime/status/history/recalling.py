@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
+from runtime.base.text.phrases import format_duration
 from runtime.control.failures import HOST_LOST
 from runtime.control.summaries import CheckpointStatus, LastReport, choose_last_report
+from runtime.job import parse_actor_name
 from runtime.status.history.curves import Curve
 from runtime.status.history.event_log import JobEvent
+from runtime.status.history.time_records import JobTimes
+from runtime.status.history.time_shares import find_highest_step
 from runtime.status.records import EndedJob, MissingJob
 
 
@@ -22,15 +25,25 @@ def lacks_progress(end: EndedJob | MissingJob) -> bool:
 
 
 def add_recalled_progress[EndT: EndedJob | MissingJob](
-    end: EndT, events: Sequence[JobEvent], curves: Sequence[Curve], now: float
+    end: EndT, events: Sequence[JobEvent], curves: Sequence[Curve], times: JobTimes, now: float
 ) -> EndT:
     """Return a job's end with the last report and checkpoint of each role that it lacks."""
-    reports = _recall_reports(curves)
+    reports_by_role: dict[str, LastReport] = {}
+    for report in recall_worker_reports(events, curves, times):
+        earlier = reports_by_role.get(report.role, report)
+        reports_by_role[report.role] = choose_last_report(earlier, report)
+    checkpoints = _recall_checkpoints(events, now if isinstance(end, MissingJob) else end.at)
+    for role, step, _, _ in checkpoints:
+        reports_by_role.setdefault(role, LastReport(role, 0, step, {}))
     if isinstance(end, MissingJob):
-        checkpoints = _recall_checkpoints(events, now)
-        return cast(EndT, end._replace(last_checkpoints=checkpoints, last_reports=reports))
+        moments = [event.at for event in events if event.kind != "gap"]
+        moments += [process.counted_until for file in times.files for process in file.processes]
+        reason = end.reason
+        if moments and end.stage == "unknown":
+            reason += f"; the job last wrote its history {format_duration(now - max(moments))} ago"
+        reports = tuple(reports_by_role.values())
+        return cast(EndT, MissingJob(end.stage, reason, end.quorum_lost, checkpoints, reports))
     outcome = end.outcome
-    reports_by_role = {report.role: report for report in reports}
     for report in outcome.last_reports:
         recalled = reports_by_role.get(report.role, report)
         # The outcome's report of the same rank is newer than the curves, unless it is that of an
@@ -40,7 +53,7 @@ def add_recalled_progress[EndT: EndedJob | MissingJob](
         reports_by_role[report.role] = choose_last_report(*pair)
     outcome = replace(
         outcome,
-        last_checkpoints=outcome.last_checkpoints or _recall_checkpoints(events, end.at),
+        last_checkpoints=outcome.last_checkpoints or checkpoints,
         last_reports=tuple(reports_by_role.values()),
     )
     return cast(EndT, end._replace(outcome=outcome))
@@ -56,25 +69,29 @@ def _recall_checkpoints(events: Sequence[JobEvent], now: float) -> tuple[Checkpo
     return tuple(checkpoints.values())
 
 
-def recall_worker_reports(curves: Sequence[Curve]) -> list[LastReport]:
-    """Return the last report of each worker that has curves."""
-    curves_by_worker: dict[tuple[str, int], list[Curve]] = defaultdict(list)
+def recall_worker_reports(
+    events: Sequence[JobEvent], curves: Sequence[Curve], times: JobTimes
+) -> list[LastReport]:
+    """Return the last report of each worker that has reported a step or a metric."""
+    reports: dict[tuple[str, int], LastReport] = {}  # The keys are a worker and its incarnation.
     for curve in curves:
-        curves_by_worker[curve.role, curve.rank].append(curve)
+        blank = LastReport(curve.role, curve.rank, None, {})
+        report = reports.get((curve.worker, curve.incarnation), blank)
+        report.metrics[curve.metric] = curve.values[-1]
+        step = find_highest_step(report.step, curve.steps[-1] if curve.axis == "step" else None)
+        reports[curve.worker, curve.incarnation] = report._replace(step=step)
+    for process in (each for file in times.files for each in file.processes):
+        if process.last_step is not None:
+            blank = LastReport(*parse_actor_name(process.worker), None, {})
+            report = reports.get((process.worker, process.incarnation), blank)
+            step = find_highest_step(report.step, process.last_step)
+            reports[process.worker, process.incarnation] = report._replace(step=step)
 
-    reports = []
-    for (role, rank), own_curves in curves_by_worker.items():
-        incarnation = max(curve.incarnation for curve in own_curves)
-        current = [curve for curve in own_curves if curve.incarnation == incarnation]
-        step = max((curve.steps[-1] for curve in current if curve.axis == "step"), default=None)
-        metrics = {curve.metric: curve.values[-1] for curve in current}
-        reports.append(LastReport(role, rank, step, metrics))
-    return reports
-
-
-def _recall_reports(curves: Sequence[Curve]) -> tuple[LastReport, ...]:
-    """Return the last report of each role that has curves."""
-    reports: dict[str, LastReport] = {}
-    for report in recall_worker_reports(curves):
-        reports[report.role] = choose_last_report(reports.get(report.role, report), report)
-    return tuple(reports.values())
+    # Raise each step to that of the role's last checkpoint. A commit is logged at once, whereas
+    # the curves and the times are stored only now and then.
+    saved_steps = {each.role: each.step for each in _recall_checkpoints(events, 0.0)}
+    newest = {worker: report for (worker, _), report in sorted(reports.items())}
+    return [
+        report._replace(step=find_highest_step(report.step, saved_steps.get(report.role)))
+        for report in newest.values()
+    ]

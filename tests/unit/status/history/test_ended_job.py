@@ -6,6 +6,8 @@ import json
 import math
 from pathlib import Path
 
+import pytest
+
 from runtime.control.summaries import CheckpointStatus, LastReport, choose_last_report
 from runtime.diagnosis.slowness.slow_ranks import describe_slow_rank
 from runtime.diagnosis.verdicts import SlowRank, Verdict, WorkerWait
@@ -13,6 +15,7 @@ from runtime.status.history.curves import Curve
 from runtime.status.history.event_log import JobEvent
 from runtime.status.history.explaining import explain_end
 from runtime.status.history.recalling import add_recalled_progress
+from runtime.status.history.time_records import HostTimes, JobTimes, ProcessTime
 from runtime.status.history.why_screen import WhyAnswer, format_answer
 from runtime.status.outcome import read_stored_outcome, store_outcome
 from runtime.status.records import EndedJob, JobHost, JobRecord, MissingJob
@@ -20,6 +23,7 @@ from runtime.status.report import Outcome
 from runtime.status.screens import format_ended
 
 JOB = JobRecord("7", "sft", 0.0, (JobHost("h1", "/logs/7"),), "peer")
+NO_TIMES = JobTimes([], [])
 
 
 def test_a_roles_report_is_that_of_its_last_process_with_metrics() -> None:
@@ -45,11 +49,46 @@ def test_the_stored_outcome_is_strict_json_and_keeps_the_progress(tmp_path: Path
 def test_a_job_without_an_outcome_is_told_from_its_history() -> None:
     events = [JobEvent("checkpoint", "", role="t", step=step, path="/run") for step in (5, 10)]
     curves = [Curve("t-0", "t", 0, "loss", "step", [11, 12], [2.0, 0.5])]
-    end = add_recalled_progress(MissingJob("lost", "gone"), events, curves, 100.0)
+    end = add_recalled_progress(MissingJob("lost", "gone"), events, curves, NO_TIMES, 100.0)
     why = format_answer(WhyAnswer(JOB, explain_end(end, events), events, end))
     for screen in (why, format_ended(JOB, end, 100.0)):
         assert "reached    t-0: step 12, loss=0.5\n" in screen
         assert "checkpoint t last committed step 10 in /run" in screen
+
+
+def make_times(*last_steps: int | None) -> JobTimes:
+    """Return the times of the attempts of t-0, which were last stored at the moment 40."""
+    processes = [
+        ProcessTime("t-0", "t", attempt, 0.0, 0.0, 40.0, last_step=step)
+        for attempt, step in enumerate(last_steps)
+    ]
+    return JobTimes([HostTimes(1, processes)], [])
+
+
+@pytest.mark.parametrize(
+    ("charted", "stored", "saved", "expected"),
+    [
+        ([18], [18], [21, 24], LastReport("t", 0, 24, {"loss": 0.5})),
+        ([10], [18], [15], LastReport("t", 0, 18, {"loss": 0.5})),
+        ([], [18], [], LastReport("t", 0, 18, {})),
+        ([], [None], [3], LastReport("t", 0, 3, {})),
+        ([18], [18, 16], [15], LastReport("t", 0, 16, {})),
+        ([18], [18, None], [15], LastReport("t", 0, 18, {"loss": 0.5})),
+    ],
+)
+def test_a_killed_job_has_its_last_step_and_none_below_its_checkpoint(
+    charted: list[int], stored: list[int | None], saved: list[int], expected: LastReport
+) -> None:
+    events = [JobEvent("checkpoint", "", role="t", step=step) for step in saved]
+    curves = [Curve("t-0", "t", 0, "loss", "step", [step], [0.5]) for step in charted]
+    end = add_recalled_progress(MissingJob("lost", ""), events, curves, make_times(*stored), 100.0)
+    assert end.last_reports == (expected,)
+
+
+def test_a_job_that_may_still_run_says_when_it_last_wrote() -> None:
+    events = [JobEvent("start", "", at=1.0), JobEvent("gap", "", at=90.0)]
+    end = add_recalled_progress(MissingJob("unknown", "silent"), events, [], make_times(7), 100.0)
+    assert end.reason == "silent; the job last wrote its history 1 min 0 s ago"
 
 
 def test_a_stall_has_lasted_until_the_jobs_end() -> None:

@@ -83,7 +83,7 @@ TRAINING = """
 import os, time, runtime, torch
 rank = int(os.environ["RANK"])
 loss = torch.tensor(0.25 + rank, device="cuda")
-print("the first line of rank", rank)
+print("the \\x1b[31mfirst\\x1b(B\\x1b[m line of rank", rank)
 print("a line\\n" * 20_000, flush=True)
 runtime.notify_checkpoint(5, "/data/run")
 for step in range(10_000):
@@ -171,6 +171,14 @@ def test_a_browser_follows_two_gpu_hosts_through_a_forwarded_port_and_sees_one_l
         browser.wait_for_text("#log", "a line")
         browser.type("#log input[type=search]", "first line")
         browser.wait_for_text("#log", "the first line of rank 1")
+        browser.wait_until_in_view("#log mark")
+
+        browser.click("#curves .log-scale")
+        browser.driver.refresh()
+        browser.wait_for_text("#log mark", "first line")
+        browser.wait_for_text("#worker-curves .chart-legend", "1.25")
+        browser.wait_until_in_view("#log mark")
+        browser.wait_until(lambda: browser.read("#curves [aria-pressed=true]"), "the log scale")
 
         hosts.kill("host2")
         browser.wait_for_text("#log-problem", "This is the log as of")

@@ -117,10 +117,52 @@ class Browser:
         return lambda: set(self.driver.execute_script("return labels"))
 
     def press(self, *keys: str) -> None:
-        """Press keys by selenium's names for them, such as "TAB"."""
+        """Press keys by their characters, or by selenium's names for them, such as "TAB"."""
         from selenium.webdriver import ActionChains, Keys
 
-        ActionChains(self.driver).send_keys(*(getattr(Keys, key) for key in keys)).perform()
+        ActionChains(self.driver).send_keys(*(getattr(Keys, key, key) for key in keys)).perform()
+
+    def focus(self, selector: str) -> None:
+        self.driver.execute_script("document.querySelector(arguments[0]).focus()", selector)
+
+    def touch(self, selector: str, *strokes: tuple[float, float]) -> None:
+        """Move fingers across an element. Each stroke's start and end are shares of its width."""
+        script = """
+            const element = document.querySelector(arguments[0]);
+            element.scrollIntoView({ block: "center" });
+            return element.getBoundingClientRect();
+        """
+        box = self.driver.execute_script(script, selector)
+
+        def send(kind: str, shares: list[float]) -> None:
+            y = box["y"] + box["height"] / 2
+            points = [
+                {"id": finger, "x": box["x"] + share * box["width"], "y": y}
+                for finger, share in enumerate(shares)
+            ]
+            event = {"type": kind, "touchPoints": points}
+            self.driver.execute_cdp_cmd("Input.dispatchTouchEvent", event)
+
+        send("touchStart", [start for start, _ in strokes])
+        send("touchMove", [end for _, end in strokes])
+        send("touchEnd", [])
+
+    @contextmanager
+    def resize(self, width: int, height: int) -> Iterator[None]:
+        """Give the page this size during the block."""
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+        try:
+            yield
+        finally:
+            self.driver.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+    def wait_until_in_view(self, selector: str) -> None:
+        script = """
+            const box = document.querySelector(arguments[0])?.getBoundingClientRect();
+            return box !== undefined && box.top >= 0 && box.bottom <= innerHeight;
+        """
+        self.wait_until(lambda: self.driver.execute_script(script, selector), f"{selector} in view")
 
     @contextmanager
     def hide_tab(self) -> Iterator[None]:

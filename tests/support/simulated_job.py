@@ -118,13 +118,12 @@ def serve_snapshot(snapshot: JobSnapshot) -> Iterator[str]:
         JobEvent(at=snapshot.status.since, kind="start", text="", worker=worker.name)
         for worker in snapshot.workers
     ]
-    documents = {
-        "/overview.json": build_overview(snapshot, time.time()),
-        "/events.json": history.build_events(starts),
-    }
+    documents = {"/events.json": history.build_events(starts)}
     curves = _make_curves()
 
     def fetch_document(path: str, query: Mapping[str, str]) -> object:
+        if path == "/overview.json":
+            return encode_answer(CachedAnswer(build_overview(snapshot, time.time())))
         if path == "/curves.json":
             return encode_answer(CachedAnswer(charts.build_charts(curves, 0, query.get("worker"))))
         return encode_answer(CachedAnswer(documents.get(path)))

@@ -1,9 +1,11 @@
 // Draw one metric: a line for some workers, a band for the others, and what restarts have replaced.
 // uPlot does the drawing. index.html loads it.
 
+import { followKeys, followTouches, MIN_DRAG } from "./chart_input.js";
 import { makeBox, makeButton, makeText, makeWorkerLink, makeWorkerNames } from "./dom.js";
-import { renderIfChanged, setText } from "./dom.js";
+import { holdHeight, renderIfChanged, setText } from "./dom.js";
 import { formatApart, formatCount, formatNumber } from "./format.js";
+import { readChoice, saveChoice } from "./saved_view.js";
 
 const HEIGHT = 150;
 const AXIS_FONT = "11px system-ui, sans-serif";
@@ -20,8 +22,6 @@ const MAX_EPOCH_BORDERS = 40;
 const MAX_LISTED_NON_FINITE = 8;
 /** So many pixels beside the pointer count as under it, since a spike is thinner than a pixel. */
 const POINTER_REACH = 4;
-/** A drag of fewer pixels is a click, and does not zoom. */
-const MIN_DRAG = 8;
 /** A canvas draws nothing for a point that is too far outside, so such a point is moved closer. */
 const MAX_FRACTION = 1e4;
 
@@ -46,9 +46,15 @@ function listSeries({ band, lines }) {
 
 /** One metric of one role, or of one worker. */
 export class Chart {
-  /** `view` has the scale, and the ranges of `x` and `y` to which the user has zoomed, or null. */
-  constructor(data, view = { isLog: false, x: null, y: null }) {
+  /**
+   * `key` names the chart across a reload. `view` has the scale, and the ranges of `x` and `y` to
+   * which the user has zoomed, or null.
+   */
+  constructor(data, key, view = { isLog: readChoice(key) === "log", x: null, y: null }) {
+    this.key = key;
     this.view = view;
+    /** The position whose values the user has chosen by key or by touch, or null. */
+    this.readX = null;
     this.setData(data);
     this.build();
   }
@@ -68,26 +74,33 @@ export class Chart {
       makeText("span", "names", data.metric),
       makeText("span", "muted", ` ${data.role}`),
     ]);
-    const resetZoom = () => this.changeView({ x: null, y: null });
+    const resetZoom = () => this.resetZoom();
     this.resetButton = makeButton("reset-zoom", "Reset zoom", resetZoom);
     this.logButton = makeButton("log-scale", "log", () => {
       this.changeView({ isLog: !this.view.isLog, y: null });
+      saveChoice(this.key, this.view.isLog ? "log" : undefined);
     });
     this.logButton.title = "Use a logarithmic scale, which leaves out the values up to 0";
     const hasReplaced = data.lines.some((line) => line.replaced.length > 0);
     const replacedNote = "Dashed: an earlier attempt, whose steps a restart has repeated.";
 
     const box = makeBox("div", "plot", []);
+    const legends = makeBox("div", "", [makeBox("ul", "chart-legend", entries), this.bandLegend]);
     this.figure = makeBox("figure", "chart", [
       makeBox("figcaption", "spread", [title, this.place, this.resetButton, this.logButton]),
       box,
-      makeBox("ul", "chart-legend", entries),
-      this.bandLegend,
+      legends,
       hasReplaced ? makeText("p", "muted", replacedNote) : null,
       this.problems,
     ]);
     this.plot = new uPlot(this.makeOptions(), this.alignLines(), box);
     this.plot.over.addEventListener("dblclick", resetZoom);
+    this.plot.over.addEventListener("mousemove", () => {
+      this.readX = null; // The mouse takes over from the keys.
+    });
+    followKeys(this, box);
+    followTouches(this);
+    this.heightHolder = holdHeight(legends);
     this.resizer = new ResizeObserver(() => {
       if (box.clientWidth > 0) {
         this.plot.setSize({ width: box.clientWidth, height: HEIGHT });
@@ -108,6 +121,7 @@ export class Chart {
 
   remove() {
     this.resizer.disconnect();
+    this.heightHolder.disconnect();
     this.plot.destroy();
     this.figure.remove();
   }
@@ -131,6 +145,48 @@ export class Chart {
     this.redraw();
     this.renderControls();
     this.renderValues();
+  }
+
+  resetZoom() {
+    this.changeView({ x: null, y: null });
+  }
+
+  /** Zoom the x axis in, or with a factor below 1 out, around the values that are shown. */
+  zoomBy(factor) {
+    const positions = this.plot.data[0];
+    const [first, last] = [positions[0], positions.at(-1)];
+    const [low, high] = this.view.x ?? [first, last];
+    const width = Math.max(2, Math.round((high - low) / factor));
+    const middle = this.readX ?? this.shownX;
+    const start = Math.max(first, Math.min(Math.round(middle - width / 2), last - width));
+    this.changeView({ x: width < last - first ? [start, start + width] : null, y: null });
+  }
+
+  /** Show the values at the position `x`, or with null the last values again. */
+  readAt(x) {
+    this.readX = x;
+    this.plot.setCursor({ left: x === null ? -1 : this.plot.valToPos(x, "x"), top: 0 });
+  }
+
+  /** Show the values so many points further right. A zoomed view follows. */
+  moveReading(count) {
+    const positions = [...new Set(this.plot.data[0])];
+    const current = this.readX ?? this.shownX;
+    const index = Math.max(0, positions.findLastIndex((x) => x <= current)) + count;
+    const x = positions[Math.max(0, Math.min(index, positions.length - 1))];
+    const [low, high] = this.view.x ?? [x, x];
+    const shift = Math.min(0, x - low) + Math.max(0, x - high);
+    if (shift !== 0) {
+      this.changeView({ x: [low + shift, high + shift] });
+    }
+    this.readAt(x);
+  }
+
+  /** Move the cursor along with `readX`, which new points and a zoom shift on the screen. */
+  keepCursorAtReading() {
+    if (this.readX !== null) {
+      this.readAt(this.readX);
+    }
   }
 
   /** Zoom to what the user has dragged over. A drag along one axis leaves the other as it is. */
@@ -269,7 +325,7 @@ export class Chart {
       hooks: {
         setCursor: [() => this.renderValues()],
         setSelect: [() => this.zoomToSelection()],
-        draw: [() => this.drawMarks()],
+        draw: [() => this.drawMarks(), () => this.keepCursorAtReading()],
       },
     };
   }
@@ -355,16 +411,18 @@ export class Chart {
     return rows;
   }
 
-  /** Show each worker's last value, or its value nearest to the pointer. */
+  /** Show each worker's last value, or its value nearest to the pointer or to `readX`. */
   renderValues() {
     const left = this.plot?.cursor.left ?? -1;
     const last = Math.max(...this.data.lines.map((line) => line.points.at(-1)[0]));
-    const target = left < 0 ? (this.view.x?.[1] ?? last) : this.plot.posToVal(left, "x");
+    const pointedX = left < 0 ? null : this.plot.posToVal(left, "x");
+    const target = this.readX ?? pointedX ?? this.view.x?.[1] ?? last;
     const findNearest = (points) => {
       return points.reduce((a, b) => (Math.abs(a[0] - target) < Math.abs(b[0] - target) ? a : b));
     };
     const points = this.data.lines.map((line) => findNearest(line.points));
     const [shownX] = findNearest(points);
+    this.shownX = shownX;
     const describePoint = ([x, y]) => {
       return x === shownX ? this.formatValue(y) : `${this.formatValue(y)} at ${this.describeX(x)}`;
     };

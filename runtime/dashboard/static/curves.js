@@ -16,14 +16,15 @@ export class ChartGroup {
 
   render({ charts, notes }) {
     const earlier = this.chartsByKey;
+    const focused = [...earlier.values()].find((chart) => chart.figure.matches(":focus-within"));
     this.chartsByKey = new Map();
     for (const data of charts) {
-      const key = JSON.stringify([data.role, data.metric, data.axis]);
+      const key = JSON.stringify([this.prefix, data.role, data.metric, data.axis]);
       let chart = earlier.get(key);
       if (chart !== undefined && describeSeries(chart.data) === describeSeries(data)) {
         earlier.delete(key);
       } else {
-        chart = new Chart(data, chart?.view);
+        chart = new Chart(data, key, chart?.view);
       }
       chart.update(data);
       this.chartsByKey.set(key, chart);
@@ -34,11 +35,16 @@ export class ChartGroup {
     const folded = all.filter((chart) => chart.data.is_folded);
     placeCharts(this.find("curves"), all.filter((chart) => !chart.data.is_folded));
     placeCharts(this.find("loop-curves"), folded);
+    if (focused?.figure.isConnected === false) {
+      // A restart or a new worker has replaced the chart that had the focus.
+      const successor = this.chartsByKey.get(focused.key);
+      successor?.figure.querySelector(".plot").focus({ preventScroll: true });
+    }
     this.find("loop-metrics").hidden = folded.length === 0;
     const advice =
       charts.length === 0
         ? "Nothing is recorded. current_worker().report(loss=...) draws a curve."
-        : "Drag across a chart to zoom.";
+        : "Drag across a chart to zoom. The arrow keys read its values, and + and - zoom.";
     setTextOrHide(this.find("curves-notes"), [...notes, advice].join(" · "));
   }
 

@@ -6,6 +6,8 @@ import { byId, makeBox, makeText, renderIfChanged, setText, setTextOrHide } from
 import { formatBytes, formatCount, formatDuration, formatFrame } from "./format.js";
 import { formatNumber, formatStepTime, formatTime, joinFacts } from "./format.js";
 import { refreshLogs, selectLogs, updateLogWorker } from "./logs.js";
+import { keepInView, setPanelOpen } from "./panel.js";
+import { storeChoices } from "./saved_view.js";
 import { CONDITIONS, describeGpus, findMedianStepTime, focusSquare } from "./workers.js";
 import { listSquares } from "./workers.js";
 
@@ -30,7 +32,7 @@ export function closeDetails() {
 }
 
 export function handleAttemptChoice() {
-  openDetails(selectedName, byId("log-attempt").selectedIndex);
+  openDetails(selectedName, byId("log-attempt").value);
 }
 
 /** Put the panel into the address and the browser's history, so that reload and Back work. */
@@ -44,12 +46,14 @@ function navigate(hash) {
 /** Show the worker and the attempt that the address names, or close the panel if it names none. */
 export function showAddressedPanel() {
   const query = new URLSearchParams(location.hash.slice(1));
-  const attempt = /^\d{1,5}$/.test(query.get("attempt")) ? Number(query.get("attempt")) : null;
+  const attempt = query.get("attempt");
+  storeChoices();
   const earlierName = selectedName;
   selectedName = query.get("worker");
-  byId("details").hidden = selectedName === null;
+  setPanelOpen(selectedName !== null);
   renderSelection();
   selectLogs(selectedName === null ? null : findSelectedWorker(), attempt);
+  keepInView(attempt === null ? null : byId("log-section"));
   if (selectedName === earlierName) {
     return;
   }

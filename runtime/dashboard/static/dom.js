@@ -82,9 +82,37 @@ export function renderIfChanged(container, data, build) {
   }
   shownDataByContainer.set(container, serialized);
 
-  const focusedIndex = listButtons(container).indexOf(document.activeElement);
+  const focused = document.activeElement;
+  const focusedIndex = listButtons(container).indexOf(focused);
   container.replaceChildren(...build(data).filter((child) => child !== null));
-  listButtons(container)[focusedIndex]?.focus({ preventScroll: true });
+  if (focusedIndex >= 0) {
+    const buttons = listButtons(container);
+    const sameButton = buttons.find((button) => button.isEqualNode(focused));
+    (sameButton ?? buttons[focusedIndex])?.focus({ preventScroll: true });
+  }
+}
+
+/**
+ * Let an element grow, but not shrink until its width changes. Text that wraps now and then would
+ * otherwise move all that lies below. Return the observer, which the caller may disconnect.
+ */
+export function holdHeight(node) {
+  let heldWidth = null;
+  const observer = new ResizeObserver(() => {
+    const { width, height } = node.getBoundingClientRect();
+    if (width === heldWidth || node.style.minHeight === "") {
+      node.style.minHeight = `${height}px`;
+    } else {
+      requestAnimationFrame(() => releaseHeight(node)); // An observer must not resize its element.
+    }
+    heldWidth = width;
+  });
+  observer.observe(node);
+  return observer;
+}
+
+export function releaseHeight(node) {
+  node.style.minHeight = "";
 }
 
 function listButtons(container) {

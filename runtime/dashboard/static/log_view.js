@@ -3,6 +3,8 @@
 import { fetchDocument } from "./api.js";
 import { makeBox, makeButton, makeOutput, makeText, setText, setTextOrHide } from "./dom.js";
 import { formatBytes } from "./format.js";
+import { keepInView } from "./panel.js";
+import { readChoice, saveChoice } from "./saved_view.js";
 
 const MAX_WINDOWS = 5;
 /** So many pixels from an edge of the box, the next window is fetched. */
@@ -13,6 +15,8 @@ export class LogView {
   /** `source` has the `worker`, the `attempt` and the `file`. */
   constructor(source) {
     this.source = source;
+    /** The name under which the search outlasts a reload. */
+    this.searchKey = JSON.stringify(source);
     /** The windows that are shown, in their order. Each has its element as `node`. */
     this.windows = [];
     /** The log's last window, as the server has last sent it. */
@@ -45,6 +49,7 @@ export class LogView {
     this.input = makeBox("input", "", []);
     Object.assign(this.input, { type: "search", placeholder: "Search" });
     this.input.ariaLabel = `Search ${file}`;
+    this.input.addEventListener("input", () => this.saveSearch());
     this.input.addEventListener("keydown", (event) => {
       if (event.key === "Enter" && !event.isComposing) {
         this.search(event.shiftKey);
@@ -97,8 +102,7 @@ export class LogView {
 
   follow() {
     this.jumpCount += 1;
-    this.match = null;
-    setTextOrHide(this.notice, "");
+    this.setMatch(null);
     this.showEnd();
   }
 
@@ -201,8 +205,7 @@ export class LogView {
 
   async jumpTo(offset) {
     this.jumpCount += 1;
-    this.match = null;
-    setTextOrHide(this.notice, "");
+    this.setMatch(null);
     await this.showAround(offset, offset);
   }
 
@@ -220,13 +223,39 @@ export class LogView {
     this.renderState();
   }
 
+  setMatch(match) {
+    this.match = match;
+    setTextOrHide(this.notice, "");
+    this.saveSearch();
+  }
+
+  saveSearch() {
+    const text = this.input.value;
+    const offset = this.match?.text === text ? this.match.start : null;
+    saveChoice(this.searchKey, { text, offset });
+  }
+
+  forgetSearch() {
+    saveChoice(this.searchKey, undefined);
+  }
+
+  /** Bring back the text and the match from before a reload. */
+  restoreSearch() {
+    const { text = "", offset = null } = readChoice(this.searchKey) ?? {};
+    this.input.value = text;
+    if (offset !== null) {
+      this.search(false, offset); // Search again, since the log may have been rotated.
+    }
+  }
+
   /** Show the next match, or the one before. A new text is looked for from the start or the end. */
-  async search(backwards) {
+  async search(backwards, firstOffset = 0) {
     const text = this.input.value;
     this.jumpCount += 1;
     if (text === "") {
       return;
     }
+    keepInView(this.node);
     const last = this.match?.text === text ? this.match : null;
     // The running bars follow the log's last line, and are not in its file.
     const isInBars = !last?.isInBars && splitAtMatch(this.end.bars, text).length > 1;
@@ -234,7 +263,7 @@ export class LogView {
       this.showMatchInBars(text);
       return;
     }
-    let offset = backwards ? (last?.start ?? this.end.size) : (last?.end ?? 0);
+    let offset = backwards ? (last?.start ?? this.end.size) : (last?.end ?? firstOffset);
     while (offset !== null) {
       const result = await this.fetch("log-search.json", { text, offset, backwards });
       if (result === null) {
@@ -242,8 +271,7 @@ export class LogView {
       }
       if (result.match !== null) {
         const [start, end] = result.match;
-        this.match = { text, start, end };
-        setTextOrHide(this.notice, "");
+        this.setMatch({ text, start, end });
         await this.showAround(start, end);
         return;
       }
@@ -256,7 +284,7 @@ export class LogView {
     }
     if (last === null) {
       // Unmark the match of an earlier text, since the mark would contradict the notice.
-      this.match = null;
+      this.setMatch(null);
       this.box.querySelectorAll("mark").forEach((mark) => mark.replaceWith(...mark.childNodes));
       this.renderState();
     }
@@ -265,8 +293,7 @@ export class LogView {
   }
 
   showMatchInBars(text) {
-    this.match = { text, start: this.end.size, end: this.end.size, isInBars: true };
-    setTextOrHide(this.notice, "");
+    this.setMatch({ text, start: this.end.size, end: this.end.size, isInBars: true });
     this.showEnd();
   }
 

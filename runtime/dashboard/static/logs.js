@@ -1,13 +1,13 @@
 // Show the logs of one attempt of the worker whose panel is open.
 
 import { fetchDocument } from "./api.js";
-import { byId, makeText, renderIfChanged, setTextOrHide } from "./dom.js";
+import { byId, renderIfChanged, setTextOrHide } from "./dom.js";
 import { formatTime } from "./format.js";
 import { LogView } from "./log_view.js";
 
 /** The worker whose logs are shown, as the overview describes it, or null. */
 let worker = null;
-/** The attempt that the user has chosen. With null, each new attempt is shown. */
+/** The attempt as the address has it, unchecked. With null, each new attempt is shown. */
 let chosenAttempt = null;
 let shownAttempt = null;
 let viewsByFile = new Map();
@@ -31,14 +31,20 @@ export function selectLogs(newWorker, attempt) {
 
 export function updateLogWorker(newWorker) {
   worker = newWorker;
-  const count = worker === null ? 0 : Math.max(worker.restart_count, chosenAttempt ?? 0) + 1;
+  renderAttempts();
+}
+
+/** Offer the worker's attempts. Of a removed role, only the attempt that is shown is known. */
+function renderAttempts() {
+  const last = worker?.restart_count ?? 0;
   const select = byId("log-attempt");
-  select.hidden = count < 2;
-  renderIfChanged(select, count, () => {
-    const labels = Array.from({ length: count }, (_, number) => `attempt ${number}`);
-    return labels.map((label) => makeText("option", "", label));
+  const extra = shownAttempt > last && viewsByFile.size > 0 ? [shownAttempt] : [];
+  renderIfChanged(select, [last, extra], () => {
+    const numbers = [...Array(last + 1).keys(), ...extra];
+    return numbers.map((number) => new Option(`attempt ${number}`, number));
   });
-  select.selectedIndex = shownAttempt ?? chosenAttempt ?? count - 1;
+  select.value = shownAttempt ?? chosenAttempt ?? last;
+  select.hidden = select.length < 2 && select.selectedIndex === 0;
 }
 
 export async function refreshLogs() {
@@ -73,7 +79,6 @@ function renderLogs({ attempt, is_found, logs }, isLive) {
   if (attempt !== shownAttempt) {
     clearViews();
     shownAttempt = attempt;
-    byId("log-attempt").selectedIndex = attempt;
   }
   for (const [file, view] of viewsByFile) {
     if (!files.has(file)) {
@@ -81,18 +86,33 @@ function renderLogs({ attempt, is_found, logs }, isLive) {
     }
   }
   logs.forEach((log, index) => {
-    if (!viewsByFile.has(log.file)) {
+    const isNew = !viewsByFile.has(log.file);
+    if (isNew) {
       const view = new LogView({ worker: worker.name, attempt, file: log.file });
       viewsByFile.set(log.file, view);
       byId("log").insertBefore(view.node, byId("log").children[index] ?? null);
     }
     viewsByFile.get(log.file).update(log, isLive);
+    if (isNew) {
+      viewsByFile.get(log.file).restoreSearch();
+    }
   });
-  const note = is_found ? "This attempt has printed nothing." : "No log of this attempt was found.";
-  setTextOrHide(byId("log-note"), viewsByFile.size === 0 ? note : "");
+  renderAttempts();
+  setTextOrHide(byId("log-note"), viewsByFile.size === 0 ? explainNoLog(attempt, is_found) : "");
+}
+
+function explainNoLog(attempt, isFound) {
+  if (isFound) {
+    return "This attempt has printed nothing.";
+  }
+  if (attempt > worker.restart_count) {
+    return `${worker.name} has no attempt ${attempt}. Its last attempt is ${worker.restart_count}.`;
+  }
+  return "No log of this attempt was found.";
 }
 
 function clearViews() {
+  viewsByFile.forEach((view) => view.forgetSearch());
   viewsByFile = new Map();
   fetchedAt = null;
   byId("log").replaceChildren();

@@ -144,7 +144,9 @@ function renderFreshness() {
   const age = formatDuration(ageSeconds);
   const isStale = overviewProblem !== "" || ageSeconds > STALE_AFTER_S;
   const reason = overviewProblem || "Waiting for the job's answer.";
-  setText(byId("freshness"), !isStale && ageSeconds < 5 ? "up to date" : `updated ${age} ago`);
+  const freshness = !isStale && ageSeconds < 5 ? "up to date" : `updated ${age} ago`;
+  const isFromFiles = lastOverview.job.stage === "unknown";
+  setText(byId("freshness"), isFromFiles ? "read from the job's files" : freshness);
   setTextOrHide(byId("stale"), isStale ? `This is the state of ${age} ago. ${reason}` : "");
   byId("page").classList.toggle("is-stale", isStale);
 }
@@ -164,7 +166,7 @@ document.addEventListener("click", (event) => {
   const button = event.target.closest("[data-worker]");
   if (button !== null) {
     const { worker, attempt } = button.dataset;
-    openDetails(worker, attempt === undefined ? null : Number(attempt));
+    openDetails(worker, attempt);
   }
 });
 document.addEventListener("keydown", (event) => {

@@ -12,11 +12,14 @@ export function findMedian(workers, readValue) {
   return entries[(entries.length - 1) >> 1]?.value ?? null;
 }
 
-/** Return the `end` of a range that is further from the median, and its worker's `name`. */
-export function findExtreme(workers, readValue) {
+/**
+ * Return the `end` of a range that is further from the median, and its worker's `name`. Return null
+ * if `isNoise(lowest, highest)` says that the range means nothing.
+ */
+export function findExtreme(workers, readValue, isNoise) {
   const entries = sortKnown(workers, readValue);
   const [lowest, highest] = [entries[0], entries.at(-1)];
-  if (lowest?.value === highest?.value) {
+  if (entries.length === 0 || isNoise(lowest.value, highest.value)) {
     return null;
   }
   const median = findMedian(workers, readValue);

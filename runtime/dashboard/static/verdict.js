@@ -1,6 +1,7 @@
 // Draw the verdict: whether the job moves, and which workers hold it up.
 
-import { byId, makeBox, makeText, makeWorkerLink, renderIfChanged } from "./dom.js";
+import { byId, holdHeight, makeBox, makeText, makeWorkerLink } from "./dom.js";
+import { releaseHeight, renderIfChanged } from "./dom.js";
 import { formatCount, formatFrame, joinFacts } from "./format.js";
 
 const MAX_CULPRITS = 4;
@@ -12,6 +13,10 @@ export function renderVerdict({ headline, culprits }) {
   section.className = `tone-${headline.tone}`;
   if (section.children.length === 0) {
     section.append(makeBox("div", "headline", []), makeBox("div", "findings", []));
+    holdHeight(section);
+  }
+  if (section.querySelector("h2")?.textContent !== headline.title) {
+    releaseHeight(section);
   }
   // The headline counts seconds. The findings are drawn apart, so that they can be selected.
   const [headlineBox, findingsBox] = section.children;

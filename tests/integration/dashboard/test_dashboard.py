@@ -12,6 +12,7 @@ from urllib.parse import urljoin
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from runtime.dashboard.overview import JobSnapshot
 from tests.support.browser import Browser, open_browser, request
 from tests.support.dashboard_command import assert_all_is_text, run_dashboard_command
 from tests.support.dashboards import URL_NOTICE, read_url
@@ -186,8 +187,60 @@ def check_zoom_and_scale(browser: Browser) -> None:
     browser.wait_until(lambda: "4560" not in browser.read(".band-legend")[0], "the whole curve")
 
 
+def check_keys_and_touches(browser: Browser) -> None:
+    def is_zoomed() -> bool:
+        return not browser.read("#curves .reset-zoom", "hidden")[0]
+
+    def read_step() -> int:
+        return int(browser.read("#curves .readout")[0].removeprefix("step "))
+
+    browser.focus("#curves .log-scale")
+    browser.press("TAB", "END", "ARROW_LEFT", "ARROW_LEFT")
+    assert read_step() == 9072
+    browser.press("+", "HOME", "ARROW_RIGHT")
+    assert (is_zoomed(), read_step()) == (True, 16)
+    browser.press("-")
+    assert not is_zoomed()
+
+    with browser.resize(390, 700):
+        browser.wait_until(lambda: browser.read("#curves .uplot", "offsetWidth")[0] < 390, "a fit")
+        browser.touch("#curves .u-over", (0.5, 0.5))
+        browser.wait_until(lambda: 4400 < read_step() < 4700, "the value under the finger")
+        browser.touch("#curves .u-over", (0.25, 0.5))
+        browser.wait_until(is_zoomed, "the zoom of a drag")
+        browser.touch("#curves .u-over", (0.05, 0.45), (0.95, 0.55))
+        browser.wait_until(lambda: not is_zoomed(), "the zoom of a pinch")
+
+        browser.click('.square[data-worker="trainer-3"]')
+        browser.wait_for_text("#worker-curves .chart-legend", "trainer-3")
+        for _ in range(12):
+            browser.press("TAB")
+            assert browser.read("#details :focus")
+        browser.press("ESCAPE")
+        assert browser.get_focused_worker() == "trainer-3"
+
+
+def check_noise(browser: Browser, snapshot: JobSnapshot) -> None:
+    """Let extremes come and go, while one of them has the focus."""
+
+    def set_cpu(percent: float) -> None:
+        for worker in snapshot.workers:
+            worker.cpu_percent = percent if worker.rank == 1 else 0.0
+        browser.wait_for_text("#usage", f"0 %..{percent} %")
+
+    set_cpu(1)
+    assert "trainer-1" not in browser.read("#usage .worker-link")
+    browser.focus('#usage [data-worker="rollout-80"]')
+    places = browser.read("section", "offsetTop")
+    set_cpu(90)
+    assert "trainer-1" in browser.read("#usage .worker-link")
+    assert browser.read("section", "offsetTop") == places
+    assert browser.get_focused_worker() == "rollout-80"
+
+
 def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) -> None:
-    with serve_snapshot(make_large_snapshot()) as url:
+    snapshot = make_large_snapshot()
+    with serve_snapshot(snapshot) as url:
         browser.open(url)
         browser.wait_for_text("#events", "trainer-[0-383] have started")
         browser.wait_for_text("#verdict", "trainer-205")
@@ -216,6 +269,8 @@ def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) 
 
         check_odd_workers(browser)
         check_zoom_and_scale(browser)
+        check_keys_and_touches(browser)
+        check_noise(browser, snapshot)
 
         colours = set()
         for scheme in ("light", "dark"):

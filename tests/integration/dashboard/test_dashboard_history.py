@@ -89,8 +89,10 @@ def check_failures(browser: Browser, count: int) -> None:
         browser.click(".failure:last-child summary")
     browser.wait_for_text(".failure:last-child", "size mismatch in attempt 0")
     assert "in load_model" in browser.read(".failure:last-child .traceback")[0]
-    browser.click(".failure:last-child .worker-link")
-    browser.wait_for_text(STDOUT, "before the crash 0")
+    with browser.resize(390, 600):
+        browser.click(".failure:last-child .worker-link")
+        browser.wait_for_text(STDOUT, "before the crash 0")
+        browser.wait_until_in_view(f"{STDERR} .log-lines")
     browser.press("ESCAPE")
 
 
@@ -105,6 +107,12 @@ def check_address(browser: Browser) -> None:
     browser.wait_for_text(STDOUT, "before the crash 0")
     browser.driver.back()
     browser.wait_until(lambda: browser.read("#details", "hidden") == [True], "a closed panel")
+
+    for attempt, words in (("99999", "has no attempt 99999"), ("x", "must be a whole number")):
+        browser.driver.execute_script(f"location.hash = 'worker=default-1&attempt={attempt}'")
+        browser.wait_for_text("#log-section", words)
+        assert len(browser.read("#log-attempt option")) == 5
+    browser.press("ESCAPE")
 
 
 def check_charts(browser: Browser) -> None:

@@ -44,7 +44,7 @@ class _DirectArgument:
 
 def set_aside(
     args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
+) -> tuple[list[Any], dict[str, Any], dict[str, Future[Any]]]:
     """Take the futures whose values may be enclosed out of the arguments of a call.
 
     Return the arguments to encode, and those futures by id, for `carry`.

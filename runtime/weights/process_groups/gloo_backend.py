@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from runtime.base import private_names
-from runtime.calls.context import get_identity
+from runtime.calls.context import require_identity
 from runtime.weights.process_groups.group_backend import PostedWork, TensorMessage
 from runtime.weights.process_groups.group_store import GroupStore
 
@@ -91,4 +91,4 @@ def _choose_network() -> dict[str, str]:
     if interfaces:
         return {"interface": interfaces.split(",")[0]}
     # Fall back to loopback, since the processes of a single-host job have no host address.
-    return {"hostname": get_identity().host_address or "127.0.0.1"}
+    return {"hostname": require_identity().host_address or "127.0.0.1"}

@@ -45,7 +45,7 @@ def _free_one_copy(missing_bytes: int, taker: object) -> bool:
     if context.get_installed() is None:
         return False
     ends_at = time.monotonic() + _GIVE_WAY_TIMEOUT_S
-    for key, file in open_shared_files(locate_job_dir(context.get_identity().address)).items():
+    for key, file in open_shared_files(locate_job_dir(context.require_identity().address)).items():
         if key.endswith(LASTING_SUFFIX) or not os.fstat(file.descriptor).st_blocks:
             continue
         while time.monotonic() < ends_at:

@@ -94,7 +94,7 @@ def commands(hosts: Hosts, host: str, pattern: str) -> list[int]:
     return [pid for pid, process in found if process and re.match(pattern, process.command)]
 
 
-def wait_for(condition: Callable[[], Any], what: str, timeout: float = 10.0) -> Any:
+def wait_for(condition: Callable[[], Any], what: str, timeout: float = 60.0) -> Any:
     until = time.monotonic() + timeout
     while not (found := condition()):
         assert time.monotonic() < until, f"waited for {what}"

@@ -48,6 +48,7 @@ MembershipChange = (
     | messages.ReportHandover
     | messages.ReportReturned
     | messages.ReportEndWait
+    | messages.ReportAwaitedReaders
     | messages.ReportDrained
     | messages.ReportServing
     | messages.AddRoles

@@ -161,6 +161,8 @@ class Actor(Payload):
     """The `ReportFinished.closed_by` of the actor's process."""
     end_wait: str = ""
     """The last `ReportEndWait.awaited` of the actor's process."""
+    is_awaited_reader: bool = False
+    """Whether a `ReportAwaitedReaders` has named the actor, and its process was not stopped."""
     drains: bool = False
     """The `JoinJob.drains` of the actor's process."""
     used_roles: tuple[str, ...] = ()

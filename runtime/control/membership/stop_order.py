@@ -126,6 +126,11 @@ def record_end_wait(job: JobState, actor: Actor, awaited: str) -> None:
         job.wake_agent(actor.node)  # The agent tells the launcher that the end takes longer.
 
 
+def record_awaited_readers(job: JobState, names: list[str]) -> None:
+    for actor in filter(None, map(job.find_actor, names)):
+        actor.is_awaited_reader |= actor.desired == "run"
+
+
 def record_drained(job: JobState, actor: Actor, report: ReportDrained) -> None:
     """Record that a service has finished its round, and fail the job if work of it is lost."""
     actor.end_wait = ""

@@ -23,6 +23,10 @@ def square():
     for number in DataQueue("numbers", is_master=True):
         DataQueue("squares").put(number * number)
 
+def square_and_close():
+    with DataQueue("squares") as squares:
+        squares.put(*(number * number for number in DataQueue("numbers", is_master=True)))
+
 def square_nothing():
     list(DataQueue("numbers", is_master=True))
 
@@ -64,9 +68,14 @@ def add_beside_an_endless_program():
     threading.Thread(target=add, daemon=True).start()
     time.sleep(600)
 
-def fail():
-    add()
+def fail_at_once():
+    list(DataQueue("squares", is_master=True))
     raise OSError("no space")
+
+def fail_at_an_item():
+    for square in DataQueue("squares", is_master=True):
+        time.sleep(2)
+        raise OSError("no space")
 
 def get_killed():
     add()
@@ -116,9 +125,13 @@ def test_the_last_stage_writes_its_result(launch_stages, stages, total):
     assert "Traceback" not in output
 
 
-@pytest.mark.parametrize(("last_stage", "exit_code"), [("fail", 1), ("get_killed", 137)])
+@pytest.mark.parametrize(("last_stage", "exit_code"), [("fail_at_once", 1), ("get_killed", 137)])
 def test_a_last_stage_that_dies_after_its_loop_fails_the_job(launch_stages, last_stage, exit_code):
     launch_stages(f"fill_and_close square {last_stage}", exit_code=exit_code)
+
+
+def test_a_reader_that_crashes_while_a_service_waits_for_it_fails_the_job(launch_stages):
+    assert "no space" in launch_stages("fill_and_close square_and_close fail_at_an_item", "", 1)
 
 
 @pytest.mark.parametrize("services", ["square hang", "hang_after_numbers"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.control.rig import KILLED, WELL, Rig, end_of, role
+from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, role
 
 SERVICES = ("front-0", "back-0")
 
@@ -85,6 +85,53 @@ def test_a_service_that_has_ended_is_not_waited_for(rig):
     rig.exits("back-0", **KILLED)
     assert rig.ask("drain", last_round=1) == 2, "the ended service may have left items to read"
     assert len(drain(rig, "front-0")) == 1
+
+
+CRASHED = {"code": 1, "signal": 0, "cause": "exit 1", "error": {"type": "OSError"}}
+LOST_TRAINER = CRASHED | {"error": {"type": "PeerLostError", "blames": ["trainer-0"]}}
+
+
+def await_readers(rig, *readers):
+    rig.exits("trainer-0", **WELL)
+    rig.tell(rig.peers["front-0"], op="awaited readers", readers=list(readers))
+
+
+@pytest.mark.parametrize(
+    ("readers", "death", "code"),
+    [
+        (["back-0"], CRASHED, 1),
+        (["back-0"], KILLED, 137),
+        (["back-0"], LOST_TRAINER, 0),
+        ([], CRASHED, 0),
+    ],
+)
+def test_the_death_of_an_awaited_reader_fails_the_job(rig, readers, death, code):
+    await_readers(rig, *readers)
+    rig.exits("back-0", **death)
+    assert end_of(rig.exits("front-0", **WELL))["code"] == code
+
+
+@pytest.mark.parametrize(
+    ("has_left", "death", "code"), [(True, CRASHED, 1), (True, STOPPED, 0), (False, CRASHED, 0)]
+)
+def test_only_a_crash_before_the_stop_counts_against_a_reader(rig, has_left, death, code):
+    await_readers(rig, "back-0")
+    if has_left:
+        rig.tell(rig.peers["back-0"], op="leave")
+    running = ["front-0"] if has_left else SERVICES
+    assert len(finish_rounds(rig, 2, dict.fromkeys(running, {}))) == 2
+    rig.exits("back-0", **death)
+    assert end_of(rig.exits("front-0", **WELL))["code"] == code
+
+
+@pytest.mark.parametrize(("policy", "code"), [("one", 0), ("never", 1)])
+def test_another_reader_stands_in_only_in_a_role_with_restarts(policy, code):
+    rig = Rig(role("trainer", 1), role("front", 2, policy, driver=False))
+    for name in ("front-0", "front-1"):
+        rig.tell(rig.peers[name], op="join", address="a", drains=True)
+    await_readers(rig, "front-0", "front-1")
+    rig.exits("front-1", **CRASHED)
+    assert end_of(rig.exits("front-0", **WELL))["code"] == code
 
 
 def test_lost_work_fails_the_job(rig):

@@ -124,6 +124,12 @@ def take_long_for_the_last_row():
     time.sleep(0.3)
     print("rows:", row + 1)
 
+def take_long_between_two_gets():
+    queue = DataQueue("rows", is_master=True)
+    rows = queue.get()
+    time.sleep(3)
+    print("rows:", len(rows + queue.get(19, min_size=19)))
+
 def take_long_after_the_last_row():
     rows = list(DataQueue("rows", is_master=True))
     time.sleep(3)
@@ -159,9 +165,9 @@ def fill_with_rank_0_as_the_owner():
             next(runtime.kv.watch("owner"))
             queue.put(*range(1, 20))
 
-def get_stuck():
+def go_on_to_another_queue():
     DataQueue("rows", is_master=True).get()
-    time.sleep(600)
+    DataQueue("others", is_master=True).get()
 
 def never_read():
     DataQueue("rows", is_master=True)
@@ -284,7 +290,10 @@ def test_all_rows_arrive(tmp_path, roles):
     assert "rows: 20" in ended.stdout
 
 
-@pytest.mark.parametrize("reader", ["take_long_for_the_last_row", "take_long_after_the_last_row"])
+@pytest.mark.parametrize(
+    "reader",
+    ["take_long_for_the_last_row", "take_long_between_two_gets", "take_long_after_the_last_row"],
+)
 def test_a_reader_may_take_longer_for_its_rows_than_any_timeout(tmp_path, reader):
     limits = ("--drain-timeout", "1", "--shutdown-timeout", "2")
     ended = run_job(tmp_path, reader, SERVICE, "fill", "", *limits)
@@ -301,7 +310,7 @@ def test_the_hang_report_names_the_producers_that_have_not_closed(tmp_path):
 
 
 def test_a_driver_fails_for_the_rows_that_a_service_does_not_read(tmp_path):
-    ended = run_job(tmp_path, "get_stuck", SERVICE, "fill", "", "--drain-timeout", "1")
+    ended = run_job(tmp_path, "go_on_to_another_queue", SERVICE, "fill", "", "--drain-timeout", "1")
     assert ended.returncode == 1, ended.stderr
     assert "19 of the items of queue 'rows'" in ended.stderr
 

@@ -229,6 +229,20 @@ def test_an_export_whose_rename_fails_leaves_the_old_model(failing_rename, monke
     assert {file: file.read_bytes() for file in Path("model").iterdir()} == before
 
 
+def test_later_exports_keep_the_copy_of_an_edited_config(caplog):
+    config = Path("config.json")
+    config.write_bytes(b"edited")
+    for content in (b"float32", b"bfloat16", b"float32", b"bfloat16", b"bfloat16"):
+        write_folder({}, lambda _: iter(()), ".", 1000, {config.name: content})
+    assert {file.name: file.read_bytes() for file in Path().glob("config*")} == {
+        "config.json": b"bfloat16",
+        "config.json.old": b"edited",
+        "config.json.old.2": b"float32",
+        "config.json.old.3": b"bfloat16",
+    }
+    assert len(caplog.messages) == 4
+
+
 def test_bytes_are_exported_as_they_are(caplog):
     manager = CheckpointManager("saved")
     manager.save_sync(b"first", 0)

@@ -57,7 +57,8 @@ class OutputFolder:
         self._check_steps = self._check_in_steps()
         if self._record.format == 2:
             # Remove this empty file of version 0.36, for which `datasets` adds keys to dicts.
-            store.remove("_exact-floats.jsonl")
+            with suppress(PermissionError):  # A bucket may forbid deleting.
+                store.remove("_exact-floats.jsonl")
         for folder in (store, self._records):
             folder.create()
             folder.sweep(lambda _: False)

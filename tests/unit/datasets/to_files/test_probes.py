@@ -106,3 +106,16 @@ def test_a_folder_of_a_release_resumes_and_is_then_compared(tmp_path, name):
     with pytest.raises(MisuseError, match="edited"):
         finish_all(tmp_path, make_dataset("aXcd"))
     finish_all(tmp_path, make_dataset("abcd"))
+
+
+@pytest.mark.parametrize("name", [name for name in RELEASED_FOLDERS if name.endswith("list")])
+def test_a_folder_of_a_release_opens_where_deleting_is_forbidden(tmp_path, name):
+    class StoreWithoutDeleting(FolderStore):
+        def remove(self, name):
+            raise PermissionError
+
+    (tmp_path / ".progress").mkdir()
+    for path, text in RELEASED_FOLDERS[name].items():
+        (tmp_path / path).write_text(text)
+    output = OutputFolder(StoreWithoutDeleting(tmp_path), MapSource(list("abc"), None))
+    assert output.ledger.position == 3

@@ -165,7 +165,7 @@ def fill_with_rank_0_as_the_owner():
             next(runtime.kv.watch("owner"))
             queue.put(*range(1, 20))
 
-def go_on_to_another_queue():
+def give_up_after_one_row():
     DataQueue("rows", is_master=True).get()
     DataQueue("others", is_master=True).get()
 
@@ -310,7 +310,7 @@ def test_the_hang_report_names_the_producers_that_have_not_closed(tmp_path):
 
 
 def test_a_driver_fails_for_the_rows_that_a_service_does_not_read(tmp_path):
-    ended = run_job(tmp_path, "go_on_to_another_queue", SERVICE, "fill", "", "--drain-timeout", "1")
+    ended = run_job(tmp_path, "give_up_after_one_row", SERVICE, "fill", "", "--drain-timeout", "1")
     assert ended.returncode == 1, ended.stderr
     assert "19 of the items of queue 'rows'" in ended.stderr
 

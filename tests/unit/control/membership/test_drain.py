@@ -119,7 +119,7 @@ def test_only_a_crash_before_the_stop_counts_against_a_reader(rig, has_left, dea
     if has_left:
         rig.tell(rig.peers["back-0"], op="leave")
     running = ["front-0"] if has_left else SERVICES
-    assert len(finish_rounds(rig, 2, dict.fromkeys(running, {}))) == 2
+    assert len(finish_rounds(rig, 2, {name: {} for name in running})) == 2
     rig.exits("back-0", **death)
     assert end_of(rig.exits("front-0", **WELL))["code"] == code
 

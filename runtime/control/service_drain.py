@@ -164,7 +164,7 @@ class ServiceDrain:
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
     async def _finish_reading(self) -> None:
-        """Let this service read to their end the queues that their producers have left open."""
+        """Let this service finish reading the queues that their producers have left open."""
         queues = self._open_queue_drain()
         await queues.end_unclosed_inputs()
         await self._wait_for(queues.list_unfinished_inputs)

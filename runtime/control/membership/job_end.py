@@ -27,7 +27,7 @@ def stop_job(
     # whose launcher is gone, or whose host shuts down, has notice and has not failed yet.
     is_orderly = has_notice or code not in (None, HOST_LOST)
 
-    # Let a failure or a stop override a success whose services still work, or hang.
+    # Let a failure or a stop replace exit code 0 as long as the job waits for its services.
     if job.stage not in ("stopping", "ended") or (job.awaits_services and code != 0):
         job.enter_stage(stage)
         job.reason = reason

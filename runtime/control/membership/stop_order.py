@@ -58,7 +58,8 @@ def stop_remaining_workers_if_unneeded(job: JobState) -> None:
     services = _list_services_to_drain(job)
     role_count = len({actor.role for actor in services})
     if draining.last_round is None:
-        # Count the roles only once, since a service that returns has used up a round already.
+        # Count the roles only once. A service that ends meanwhile may have handed over work,
+        # which still needs its round.
         draining.last_round = draining.round + role_count
     if services and draining.round < draining.last_round:
         draining.round += 1

@@ -1,6 +1,6 @@
 """Choose the rows of an output's first file, the *head*, and keep its hidden copy.
 
-The head only grows, so a copy also serves the records that name an earlier one.
+The head only grows, so the newest copy begins with every earlier one, which can then be removed.
 """
 
 from __future__ import annotations

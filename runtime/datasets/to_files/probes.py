@@ -58,7 +58,8 @@ class Probes:
         for position in sorted(current.keys() - equal):
             if (yield from self._has_varied([position], current)):
                 continue
-            # The last launch may have met a rare augmentation, which the other probes then show.
+            # Accept the difference if the equal probes vary too. The dataset is random then, and
+            # the last launch may have drawn a rare augmentation of this probe.
             return None if (yield from self._has_varied(equal, current)) else position
         return None
 

@@ -58,7 +58,8 @@ def stop_remaining_workers_if_unneeded(job: JobState) -> None:
     services = _list_services_to_drain(job)
     role_count = len({actor.role for actor in services})
     if draining.last_round is None:
-        # Count the roles only once, since a service that returns has used up a round already.
+        # Count the roles only once. A service that ends meanwhile may have handed over work,
+        # which still needs its round.
         draining.last_round = draining.round + role_count
     if services and draining.round < draining.last_round:
         draining.round += 1
@@ -124,6 +125,11 @@ def record_end_wait(job: JobState, actor: Actor, awaited: str) -> None:
     if draining is not None and actor.name in draining.busy_services:
         draining.deadline = job.now + max(draining.grace_s, _MIN_REPORT_TIMEOUT_S)
         job.wake_agent(actor.node)  # The agent tells the launcher that the end takes longer.
+
+
+def record_awaited_readers(job: JobState, names: list[str]) -> None:
+    for actor in filter(None, map(job.find_actor, names)):
+        actor.is_awaited_reader |= actor.desired == "run"
 
 
 def record_drained(job: JobState, actor: Actor, report: ReportDrained) -> None:

@@ -110,7 +110,7 @@ class OpenWork:
         self._first_calls = self._list_calls()
         if self._roles is None:
             casts = self._endpoint.list_incoming_casts()
-            self._arrived_casts = [cast for cast in casts if cast.method.is_users]
+            self._arrived_casts = [cast for cast in casts if cast.method.options.is_users]
 
         for target in {call.target for call in self._first_calls}:
             self._probes[target] = self._endpoint.spawn(self._follow_callee(target), "backlog")

@@ -35,7 +35,7 @@ class HandlerGate:
 
     def pass_through(self, call: IncomingCall) -> None:
         """Block the thread of a user's handler while the gate is closed."""
-        while call.method.is_users and (closures := self.closures.copy()):
+        while call.method.options.is_users and (closures := self.closures.copy()):
             self._held.add(call)
             try:
                 closures[0].wait()
@@ -45,7 +45,7 @@ class HandlerGate:
     def list_running(self) -> set[IncomingCall]:
         """Return the calls of the user's handlers that have passed the gate, and not ended."""
         running = {call for call in self._list_calls() if call.is_handler_running}
-        return {call for call in running if call.method.is_users} - self._held
+        return {call for call in running if call.method.options.is_users} - self._held
 
     @property
     def holds_user_loop(self) -> bool:

@@ -28,13 +28,11 @@ _MAX_LISTED_METHODS = 40
 
 
 class ExportedMethod(msgspec.Struct, frozen=True):
-    """One exposed method: its handler, and how that is run. `method.rpc` explains the options."""
+    """One exposed method: its handler, and how that is run."""
 
     name: str
     function: Callable[..., Any]
     is_async: bool
-    concurrency: int | None
-    pickle: bool
     options: RpcOptions
     raw: bool = False
     """True if the handler gets its arguments as one `Encoded`, and may return an `Encoded`.
@@ -42,12 +40,6 @@ class ExportedMethod(msgspec.Struct, frozen=True):
     A sync one on the peer loop may also return an asyncio future of an `Encoded`.
     """
     is_generator: bool = False
-    thread: bool = True
-    """False for a sync function that runs on an event loop."""
-    on_peer_loop: bool = False
-    """True for a handler of the runtime's own, which does not go to the user loop."""
-    is_users: bool = True
-    """False for any handler of the runtime's own. Serving its calls is not the job's progress."""
     original: Callable[..., Any] | None = None
     """The function that was exported. With a `kill_after`, `function` is a wrapper around it."""
 
@@ -92,6 +84,12 @@ class MethodTable:
             )
 
         options = options or get_rpc_options(function) or RpcOptions(name)
+        if concurrency is not None:
+            options = options._replace(concurrency=concurrency)
+        if pickle is not None:
+            options = options._replace(pickle=pickle)
+        if is_internal(name):
+            options = options._replace(on_peer_loop=True, is_users=False)
         handler = function
         if options.kill_after is not None:
             handler = limit_time(name, function, options.kill_after)
@@ -100,14 +98,9 @@ class MethodTable:
             name=name,
             function=handler,
             is_async=is_async_generator or returns_coroutine(function),
-            concurrency=options.concurrency if concurrency is None else concurrency,
-            pickle=options.pickle if pickle is None else pickle,
             options=options,
             raw=raw,
             is_generator=is_async_generator or inspect.isgeneratorfunction(function),
-            thread=options.thread,
-            on_peer_loop=options.on_peer_loop or is_internal(name),
-            is_users=options.is_users and not is_internal(name),
             original=function,
         )
         self._methods[name] = method

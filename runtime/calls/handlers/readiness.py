@@ -53,6 +53,6 @@ class Readiness:
         concurrency = {}
         for name in self._methods.list_names():
             method = self._methods.find(name)
-            if method.concurrency or not method.is_async:
-                concurrency[name] = method.concurrency or SHARED_SYNC_LIMIT
+            if method.options.concurrency or not method.is_async:
+                concurrency[name] = method.options.concurrency or SHARED_SYNC_LIMIT
         return " and ".join(self._reasons), bool(self._lasting_reasons), concurrency

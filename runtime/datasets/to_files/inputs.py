@@ -86,9 +86,9 @@ class MapInputs(SampleSource):
 
         checksum = yield from _sum_up(self._read_values if is_files else self._read_stored, record)
         if record.probes:
-            position = yield from Probes(self._source, record.probes).find_changed()
-            if position is not None:
-                raise self._build_refusal(path, f"input {position} was")
+            field = yield from Probes(self._source, record.probes).find_changed()
+            if field is not None:
+                raise self._build_refusal(path, f"input {field} was")
         elif self._has_user_class:
             yield from self.probes.fill(_list_finished(record))
         if checksum == saved or not self._can_compare_sums(record):

@@ -23,5 +23,5 @@ class ProgressRecord(msgspec.Struct):
     """The name of the head's copy, or "" before the first row. A folder of format 1 gets none."""
     head_runs: list[tuple[int, int]] = []
     """If the inputs are a map's output, the positions of that output's head, as (start, count)."""
-    probes: dict[int, int] = {}
+    probes: dict[int, dict[str, int]] = {}
     """If the inputs are a dataset class of the user's, the digests of `probes.py`."""

@@ -69,6 +69,20 @@ def test_random_items_do_not_hide_a_change_of_the_others(tmp_path):
         finish_all(tmp_path, ConcatDataset([noise, repeat("aXc", 1)]))
 
 
+def test_a_random_field_does_not_hide_a_change_of_another(tmp_path):
+    def make_chats(prompts):
+        def make_chat(number):
+            messages = [{"content": os.urandom(8).hex()}, {"content": prompts[number]}]
+            return {"id": os.urandom(8), "messages": messages}
+
+        return Computed(len(prompts), make_chat)
+
+    finish_all(tmp_path, make_chats("abc"))
+    finish_all(tmp_path, make_chats("abcd"))
+    with pytest.raises(MisuseError, match=r"input 1\['messages'\]\[1\]\['content'\] was edited"):
+        finish_all(tmp_path, make_chats("aXcd"))
+
+
 def test_a_finished_input_need_not_be_readable(tmp_path):
     finish_all(tmp_path, Computed(2, {0: "a", 1: "b"}.__getitem__))
     finish_all(tmp_path, Computed(3, {1: "b", 2: "c"}.__getitem__))

@@ -27,6 +27,8 @@ class QueueReaders:
 
     def __init__(self) -> None:
         self._readers = weakref.WeakKeyDictionary[_Reader, None]()
+        self.are_daemons = True
+        """Whether only daemon threads have read."""
 
     def note_get(self, get: PendingRequest[Any]) -> None:
         """Note that the calling thread or task asks the queue for items."""
@@ -40,18 +42,21 @@ class QueueReaders:
     def _add(self, reader: _Reader, get: PendingRequest[Any]) -> None:
         _last_gets[reader] = weakref.ref(get)
         self._readers[reader] = None
+        self.are_daemons &= isinstance(reader, threading.Thread) and reader.daemon
 
     def may_use_items(self, client: object) -> bool:
         """Return whether this process may still work on what it has got through `client`."""
-        if not self._list_living():
+        living = self.list_living()
+        if not living:
             return waits.runs_program_or_handler()  # The readers may have passed the items on.
-        return self.is_any_at_work(client)
+        return not all(_asks_other_queue(reader, client) for reader in living)
 
-    def is_any_at_work(self, client: object) -> bool:
-        """Return whether a reader lives that has not gone on to another queue than `client`'s."""
-        return not all(_asks_other_queue(reader, client) for reader in self._list_living())
+    def has_joined_thread(self) -> bool:
+        """Return whether a thread reads that Python joins, so that a stop cannot end the worker."""
+        threads = [each for each in self.list_living() if isinstance(each, threading.Thread)]
+        return any(not each.daemon and each is not threading.main_thread() for each in threads)
 
-    def _list_living(self) -> list[_Reader]:
+    def list_living(self) -> list[_Reader]:
         # Go through `keyrefs`, which is a snapshot, since other threads may add readers meanwhile.
         readers = [reference() for reference in self._readers.keyrefs()]
         return [reader for reader in readers if reader is not None and _is_alive(reader)]

@@ -3,7 +3,7 @@
 import pytest
 
 PROGRAM = """
-import os, threading, time
+import contextlib, os, threading, time
 import runtime
 from runtime import DataQueue
 
@@ -53,6 +53,21 @@ def add_batches():
             total += sum(squares.get(2))
     except runtime.Closed:
         print("sum:", total)
+
+def add_in_a_thread():
+    squares = DataQueue("squares", is_master=True)
+    values = []
+
+    def read():
+        with contextlib.suppress(runtime.Closed):
+            while True:
+                values.extend(squares.get())
+
+    thread = threading.Thread(target=read)
+    thread.start()
+    thread.join()
+    time.sleep(1)
+    print("sum:", sum(values))
 
 def poll():
     squares = DataQueue("squares", is_master=True)
@@ -115,6 +130,7 @@ def launch_stages(write, shell):
         ("fill_and_close square add_batches", 30),
         ("fill_and_close square_nothing add", 0),
         ("own_the_last_queue square add_as_client", 30),
+        ("fill_and_close square add_in_a_thread", 30),
         ("fill_and_close square poll", 30),
         ("fill_and_close square add_beside_an_endless_program", 30),
     ],

@@ -151,6 +151,10 @@ def check_a_changed_config_is_kept_as_old(checkpoints):
         checkpoints.export(folder, key=key, config="used")
         assert read_configs(folder) == edited
 
+    with pytest.raises(runtime.MisuseError, match="the config of another model"):
+        checkpoints.export("used", key="agent.value")
+    assert_same_weights("used", "published")
+
 
 def check_exports_without_a_config(checkpoints):
     checkpoints.export("value", key="agent.value")

@@ -13,7 +13,7 @@ from tests.support.quiet import assert_quiet
 TRAINER = """
 def train():
     checkpoints = runtime.CheckpointManager("checkpoints", keep_last_n=1)
-    state = {{"best_score": -math.inf, "best_step": None}}
+    state = {{"best_score": -math.inf, "best_step": None, "former_best": None}}
     for step, score in enumerate([1, 2, 9, 3, 4], start=1):
         state["model"] = [score]
 {recipe}
@@ -79,7 +79,7 @@ def test_the_trainers_and_the_evaluator_each_keep_one_best_step(write, shell, tm
 def test_the_best_step_outlives_a_second_and_a_failed_save(tmp_path):
     recipe = find_fragment("checkpoints.md", "keep=is_best")
     checkpoints = CheckpointManager(tmp_path, keep_last_n=1)
-    state = {"best_score": -math.inf, "best_step": None}
+    state = {"best_score": -math.inf, "best_step": None, "former_best": None}
 
     def save(step, score):
         names = {"checkpoints": checkpoints, "state": state, "contextlib": contextlib}

@@ -16,9 +16,6 @@ from lightning.pytorch import Trainer
 from torch.utils.data import DistributedSampler
 
 from runtime.base import private_names
-from runtime.datasets.cursors import OrderedCursor
-from runtime.datasets.loading import ShardedLoader
-from runtime.datasets.progress import find_progress
 
 _RESUMING = private_names.Feature(
     "exact resuming",
@@ -48,7 +45,7 @@ def correct_resumed_loops(trainer: Trainer, loader_states: list[dict[str, Any]])
         fit_loop.update_restart_stage()
         _continue_in_order_of_epoch(trainer, loader_states)
     else:
-        _begin_next_epoch(trainer, loader_states)
+        _begin_next_epoch(trainer)
 
 
 def _continue_in_order_of_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> None:
@@ -64,16 +61,10 @@ def _continue_in_order_of_epoch(trainer: Trainer, loader_states: list[dict[str, 
 
 def _has_batches_left(trainer: Trainer) -> bool:
     batches = trainer.fit_loop.epoch_loop.batch_progress
-    if batches.is_last_batch or batches.current.ready >= trainer.num_training_batches:
-        return False
-    # Under `limit_train_batches`, a `ShardedLoader` may run out before Lightning's epoch does.
-    # Its position is then the start of its own next epoch.
-    progress = find_progress(trainer.train_dataloader)
-    cursor = None if progress is None else progress.cursor
-    return not isinstance(cursor, OrderedCursor) or cursor.get_position() != (0, 0)
+    return not batches.is_last_batch and batches.current.ready < trainer.num_training_batches
 
 
-def _begin_next_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> None:
+def _begin_next_epoch(trainer: Trainer) -> None:
     """Put the loops into the state that an uninterrupted run has between two epochs."""
     fit_loop = trainer.fit_loop
     epoch_loop = fit_loop.epoch_loop
@@ -91,14 +82,6 @@ def _begin_next_epoch(trainer: Trainer, loader_states: list[dict[str, Any]]) -> 
     if fit_loop._data_fetcher.length is None:
         # Lightning 2.5.0 lacks this flag, so it is not among the required names.
         fit_loop._resuming_from_checkpoint = True
-        return
-
-    # Restore the position of a `ShardedLoader` under `limit_train_batches`, since such a loader
-    # continues where the last epoch has stopped.
-    loader = trainer.train_dataloader
-    is_limited = isinstance(loader, ShardedLoader) and trainer.num_training_batches < len(loader)
-    if loader_states and is_limited:
-        loader.load_state_dict(loader_states[0])
 
 
 def rewind_counters_after_epoch(trainer: Trainer) -> None:

@@ -171,7 +171,7 @@ def test_an_evaluation_is_whole_although_the_training_stands_within_an_epoch():
     take(batches, 2)
     resumed = resume(batches)
     assert evaluate(batches) == BATCHES
-    assert take(batches) == BATCHES[2:]
+    assert take(batches) == BATCHES
     assert [(batch, evaluate(resumed)) for batch in resumed] == [(b, BATCHES) for b in BATCHES[2:]]
 
 
@@ -267,7 +267,7 @@ def test_a_short_pass_and_a_save_before_or_within_epochs_cost_the_training_nothi
 
 
 @pytest.mark.parametrize(
-    ("count", "places"), [(2, [(1, 8), (1, 16), (2, 0)]), (None, [(2, 0), (3, 0), (4, 0)])]
+    ("count", "places"), [(2, [(1, 8), (2, 8), (3, 8)]), (None, [(2, 0), (3, 0), (4, 0)])]
 )
 def test_the_plain_rules_hold_after_epochs(count, places):
     batches = make_loader()
@@ -332,13 +332,11 @@ def test_set_epoch_begins_anew_after_a_break_unless_that_was_saved(saves):
     assert take(batches) == BATCHES[2 * saves :]
 
 
-def test_a_sampler_goes_on_after_a_break_only_while_its_epochs_count_up():
+def test_a_samplers_set_epoch_begins_a_whole_epoch_after_a_break():
     batches = make_loader()
-    for epoch in range(2):
+    for epoch in (0, 1, 0):
         batches.sampler.set_epoch(epoch)
-        assert take(batches, 2) == BATCHES[2 * epoch :][:2]
-    batches.sampler.set_epoch(0)
-    assert take(batches) == BATCHES
+        assert take(batches, 2) == BATCHES[:2]
 
 
 def test_a_copy_goes_on_where_the_training_stands():
@@ -359,13 +357,46 @@ def test_loaders_that_version_0_35_has_pickled_go_on_with_the_same_batches():
         assert take((take(batches) for _ in batches.epochs(9)), 2) == loops, moment
 
 
-def test_a_training_that_saves_goes_on_after_a_break_without_counting_epochs():
+def test_after_a_break_and_a_save_only_a_resume_goes_on_in_the_epoch():
     batches = make_loader()
-    trained = []
-    for length in (2, 2, 2):
-        trained += islice(batches, length)
-        batches.state_dict()
-    assert trained == BATCHES
+    take(batches, 2)
+    assert take(resume(batches)) == BATCHES[2:]
+    assert take(batches) == BATCHES
+
+
+@pytest.mark.parametrize("saved_step", range(12))
+def test_zipped_loaders_keep_their_epochs_through_saves_and_a_resume(saved_step):
+    def train(states=()):
+        loaders = [make_loader(range(length), shuffle=True) for length in (16, 16)]
+        for batches, state in zip(loaders, states, strict=False):
+            batches.load_state_dict(state)
+        return [
+            (epoch, step, [batches.state_dict() for batches in loaders])
+            for epoch in loaders[0].epochs(3)
+            for step in zip(*loaders, strict=False)
+        ]
+
+    whole = train()
+    assert len(whole) == 12
+    assert train(whole[saved_step][2]) == whole[saved_step + 1 :]
+
+
+def test_a_save_does_not_shorten_the_next_epoch_of_a_longer_zipped_loader():
+    shorter, longer = make_loader(range(16)), make_loader()
+    for _ in shorter.epochs(3):
+        assert len(list(zip(shorter, longer, strict=False))) == 4
+        longer.state_dict()
+
+
+def test_an_evaluation_and_a_save_in_the_first_step_do_not_spoil_later_saves():
+    batches = make_loader()
+    places = []
+    for _ in batches.epochs(1):
+        for step, _ in enumerate(batches):
+            if step == 0:
+                take(batches)
+            places.append(get_place(batches))
+    assert places[1:4] == [(0, 8), (0, 12), (0, 16)]
 
 
 @pytest.mark.parametrize("count", [3, None])

@@ -1,5 +1,6 @@
 """Loaders under Lightning, which starts 2 ranks itself. The program makes its own assertions."""
 
+import os
 from itertools import chain
 from pathlib import Path
 
@@ -51,11 +52,11 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-def make_trainer(callbacks=(), **options):
+def make_trainer(callbacks=(), devices=2, strategy="ddp", **options):
     return lightning.Trainer(
         accelerator="cpu",
-        devices=2,
-        strategy="ddp",
+        devices=devices,
+        strategy=strategy,
         max_epochs=3,
         callbacks=list(callbacks),
         enable_checkpointing=bool(callbacks),
@@ -77,15 +78,19 @@ def fit(callbacks=(), checkpoint=None, workers=0, **options):
 
 def check_read_ahead_is_refused():
     """In dynamic mode, Lightning asks for a batch before the last one has had its step."""
-    path = Path(f"rows-{dist.get_rank()}.jsonl")
+    path = Path("rows.jsonl")
     path.write_text("".join(f"{number}\n" for number in ALL))
     DatasetRegistry().register("rows", path, "jsonl", shard_size=8)
-    batches = loader(ShardedDataset("rows", mode="dynamic", alone=True), 4)
+    batches = loader(ShardedDataset("rows", mode="dynamic"), 4)
     with pytest.raises(MisuseError, match="Lightning reads ahead"):
-        make_trainer().validate(Model(), batches)
+        make_trainer(devices=1, strategy="auto").validate(Model(), batches)
 
 
 def main():
+    # Check dynamic mode before Lightning starts rank 1, since several ranks would need a job.
+    if "LOCAL_RANK" not in os.environ:
+        check_read_ahead_is_refused()
+
     each_step = ModelCheckpoint("steps", "{step}", save_top_k=-1, every_n_train_steps=1)
     each_epoch = ModelCheckpoint("epochs", "{step}", save_top_k=-1)
     model = fit([each_step, each_epoch], workers=1)
@@ -102,15 +107,16 @@ def main():
         resumed = fit(checkpoint=f"{folder}/step={step}.ckpt")
         assert resumed.seen == seen[step:], (folder, step, resumed.seen, seen)
 
-    # Short epochs go on in the data, and each of several validations in an epoch is whole.
+    # Each short epoch begins anew, and each of several validations in an epoch is whole.
     model = fit(limit_train_batches=2, val_check_interval=1)
-    assert model.seen == epochs[0] + epochs[2][:2]
+    assert model.seen == [batch for epoch in epochs for batch in epoch[:2]]
     assert list(map(gather, model.validations[1:])) == [ALL] * 6
 
-    assert fit(limit_train_batches=1).seen == epochs[0][:3]
+    assert fit(limit_train_batches=1).seen == [epoch[0] for epoch in epochs]
 
     assert gather(make_trainer().predict(Model(), DataLoader(ShardedDataset(ALL), 4))) == ALL
-    check_read_ahead_is_refused()
+    # Rank 0 reports for both, and Lightning does not pass on the exit code of rank 1.
+    dist.barrier()
     print("all checks have passed")
 
 

@@ -1,4 +1,4 @@
-"""Make the batches of a `DataLoader` ahead of time, in other processes.
+"""Make the batches of a `DataLoader` ahead of time.
 
-Begin with `offload.py`.
+Begin with `offload.py`. `prefetcher.py` runs a program's own prefetcher for `loader`.
 """

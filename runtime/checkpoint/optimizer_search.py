@@ -46,6 +46,13 @@ def find_inner_optimizers(wrapper: Any) -> list[Any]:
     return [each for each in found if hasattr(each, "param_groups") and each is not wrapper]
 
 
+def list_optimizers(owner: Any) -> list[Any]:
+    """Return an object if it is an optimizer, and the optimizers in its attributes."""
+    own_class: type = type(owner)
+    itself = [owner] if _classify(own_class) == "optimizer" else []
+    return itself + find_inner_optimizers(owner)
+
+
 def _list_items(container: Any) -> list[Any]:
     items = container.values() if isinstance(container, Mapping) else container
     skipped = (None, "container") if len(container) > _MAX_SEARCHED_ITEMS else (None,)

@@ -1,0 +1,111 @@
+"""Convert or refuse the counts that mean something else on another number of ranks.
+
+A `StatefulDataLoader` counts one rank's batches. accelerate steps a prepared scheduler once for
+each rank, and programs size its schedule either in the batches of all ranks, or in optimizer steps
+times ranks. A save records under `PACE` what a restore needs to tell these apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from runtime.base.imports import is_instance
+from runtime.calls.identity import identify_rank
+from runtime.checkpoint.format.index import MisfitError, Path, format_path, open_node, walk
+
+PACE = "pace"
+
+_STEPS_AHEAD = sorted({int(1.25**power) - 1 for power in range(64)})
+"""The distances from the save, in optimizer steps, at which two schedules are compared."""
+_LENGTH_KEYS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "_milestones")
+"""The entries in which torch's schedulers save their lengths."""
+
+
+def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, Any] | None:
+    """Return what an object's count means, if that depends on the ranks. `objects` are all."""
+    if is_instance(owner, "torch.utils.data", "DataLoader") and not _is_runtime_loader(owner):
+        return {"ranks": identify_rank().world}
+    is_prepared = is_instance(owner, "accelerate.scheduler", "AcceleratedScheduler")
+    if not is_prepared or owner.split_batches or not owner.step_with_optimizer:
+        return None
+    ranks = identify_rank().world
+    samples = None
+    for loader in [each for _, each in objects if _is_runtime_loader(each)][:1]:
+        samples = (loader.batch_size or 1) * owner.gradient_state.num_steps
+    count = getattr(owner.scheduler, "last_epoch", 0)
+    return {"ranks": ranks, "samples": samples, "factors": _list_factors(owner, count, ranks)}
+
+
+def adapt_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path: Path) -> None:
+    """Convert the count in a saved node to this number of ranks, or raise `MisfitError`."""
+    pace = measure_pace(owner, objects)
+    saved_ranks = node[PACE]["ranks"]
+    if pace is None or pace["ranks"] == saved_ranks:
+        return
+    if "factors" in pace:
+        _adapt_scheduler(owner, node, pace, path)
+    elif open_node(node)[1].get("_iterator_finished") is False and _has_begun(node):
+        raise MisfitError(
+            f"{format_path(path)} is a StatefulDataLoader that was saved within an epoch on "
+            f"{saved_ranks} ranks, and would repeat or skip samples on {pace['ranks']}. Resume on "
+            f"{saved_ranks}, or leave the loader out of the state to begin its epoch anew. If its "
+            "share is unchanged, restore it into None, and pass the result to load_state_dict()"
+        )
+
+
+def _adapt_scheduler(owner: Any, node: Any, pace: dict[str, Any], path: Path) -> None:
+    saved_pace = node[PACE]
+    kind, saved = open_node(node)
+    count = saved.get("last_epoch", 0)
+    steps, rest = divmod(count, saved_pace["ranks"])
+
+    def has_saved_factors(first_count: int, counts_per_step: int) -> bool:
+        own = _list_factors(owner, first_count, counts_per_step)
+        return len(own) == len(saved_pace["factors"]) and np.allclose(own, saved_pace["factors"])
+
+    # Keep the count if it stands for as many samples as before, in an unchanged schedule.
+    sizes = {pace["samples"], saved_pace["samples"]} - {None}
+    lengths = {key: getattr(owner.scheduler, key, None) for key in _LENGTH_KEYS if key in saved}
+    has_same_length = all(saved[key] == length for key, length in lengths.items())
+    if len(sizes) <= 1 and has_same_length and has_saved_factors(count, saved_pace["ranks"]):
+        return
+    # Convert the count if each further optimizer step then gets the rate that it would have had.
+    new_count = steps * pace["ranks"]
+    if saved_pace["factors"] and not rest and has_saved_factors(new_count, pace["ranks"]):
+        node[kind] = list((saved | {"last_epoch": new_count}).items())
+        return
+    raise MisfitError(
+        f"accelerate has stepped the scheduler {format_path(path)} once for each of "
+        f"{saved_pace['ranks']} ranks, so on {pace['ranks']} the learning rate would jump or "
+        f"change its pace. Resume on {saved_pace['ranks']}. Or leave the scheduler out of the "
+        "state, and step it up to the saved step. To resume on any number of ranks, size the "
+        "schedule in optimizer steps, and do not prepare the scheduler"
+    )
+
+
+def _list_factors(owner: Any, count: int, counts_per_step: int) -> list[float]:
+    """Return the values that a `LambdaLR`'s functions, which no state holds, will give later."""
+    factors = []
+    for function in dict.fromkeys(getattr(owner.scheduler, "lr_lambdas", ())):
+        # Call only plain functions and partials. torch saves the state of other callables.
+        if not (hasattr(function, "__code__") or hasattr(function, "func")):
+            continue
+        with suppress(Exception):  # A function need not be defined beyond the schedule's end.
+            for steps in _STEPS_AHEAD:
+                factors.append(float(function(count + steps * counts_per_step)))
+    return list(np.nan_to_num(factors).tolist())
+
+
+def _has_begun(node: Any) -> bool:
+    """Return whether a saved `StatefulDataLoader`, with or without workers, has given a batch."""
+    entries = [open_node(inner)[1] for _, inner in walk(node) if "dict" in inner]
+    keys = ("_num_yielded", "_snapshot_step", "_steps_since_snapshot")
+    return any(entry.get(key) for entry in entries for key in keys)
+
+
+def _is_runtime_loader(value: Any) -> bool:
+    return is_instance(value, "runtime.datasets.loading", "ShardedLoader")

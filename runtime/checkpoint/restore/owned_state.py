@@ -1,0 +1,139 @@
+"""Merge the state of an optimizer whose ranks own different parameters, as Muon's do.
+
+On another number of ranks, every rank gets every parameter's state, since the next owner is not
+known. Only the owner updates its copy. So later saves carry the digests of what was handed out, by
+which the next merge tells the stale copies from the owner's.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import cache
+from typing import Any
+
+from runtime.base.hashing import stable_hash
+from runtime.base.imports import is_instance
+from runtime.base.tensors.local_shards import is_torch_instance
+from runtime.checkpoint import optimizer_search
+from runtime.checkpoint.format.index import ARRAYS, MisfitError, Path, format_path, open_node, walk
+from runtime.checkpoint.format.saved import SavedStep
+from runtime.checkpoint.snapshot import HANDED_OUT, name_tensor
+
+
+class StateMerger:
+    """Merges the optimizers' dicts in the `node` that rank `own` has saved for one object."""
+
+    def __init__(self, step: SavedStep, own: int, owner: Any, node: Any, path: Path) -> None:
+        _refuse_other_group_sizes(owner, node, path)
+        self._step = step
+        self._own = own
+        self._node = node
+        self._path = path
+        self._stale_digests = set(node.get(HANDED_OUT, ()))
+        self._names = {name for group in node.get("parameters", ()) for name in group}
+        self._may_divide = _may_divide(owner, self._names)
+        self._is_replica = cache(self._has_same_weights)
+        self._read_nodes = cache(lambda rank: dict(walk(step.read_index(rank))))
+
+    def merge(self) -> list[int]:
+        """Put each parameter's state from its owner into the node. Return the states' digests."""
+        digests = []
+        for inner_path, node in list(walk(self._node)):
+            # Leave out an optimizer that was saved as an object of its own. Its turn comes later.
+            is_own_object = inner_path and "parameters" in node
+            if "dict" in node and "param_groups" in open_node(node)[1] and not is_own_object:
+                states = open_node(node)[1].get("state")
+                if isinstance(states, dict) and "dict" in states:
+                    digests += self._merge_states(states, (*self._path, *inner_path, "state"))
+        return digests
+
+    def _merge_states(self, node: Any, path: Path) -> list[int]:
+        ranks = frozenset(range(len(self._step.ranks)))
+        if self._names:
+            ranks = self._step.summary.find_optimizer_ranks(self._path, self._node["parameters"])
+        # For each parameter and each rank, list the paths of the plain tensors. The parts of a
+        # quantized tensor record their own place, which is checked when they are assembled.
+        held = defaultdict[Any, dict[int, list[Path]]](dict)
+        for tensor_path, rank in self._step.list_plain_tensors(path, ranks, self._own):
+            if "parts" not in tensor_path[len(path) :]:
+                held[tensor_path[len(path)]].setdefault(rank, []).append(tensor_path)
+
+        states = open_node(node)[1]
+        owners = {key: self._choose_owner(by_rank) for key, by_rank in held.items()}
+        for key, owner in owners.items():
+            if owner != self._own:
+                states[key] = self._read_nodes(owner)[*path, key]
+                _mark_leaves(states[key], owner)
+        node["dict"] = [list(pair) for pair in states.items()]
+
+        # Spare torch's own optimizers the second read, unless their ranks have shown owners.
+        if not (self._may_divide or self._stale_digests or set(owners.values()) - {self._own}):
+            return []
+        return [self._digest(rank, held[key].get(rank, [])) for key, rank in owners.items()]
+
+    def _choose_owner(self, paths_by_rank: dict[int, list[Path]]) -> int:
+        """Return the rank that has updated a parameter's state. Refuse if several have."""
+        holders = (
+            rank
+            for rank in sorted(paths_by_rank, key=lambda rank: rank != self._own)
+            if not self._is_stale(rank, paths_by_rank[rank]) and self._is_replica(rank)
+        )
+        owner = next(holders, self._own)
+        for other in holders if self._may_divide else ():
+            for path in paths_by_rank[other]:
+                if not self._step.is_same_tensor(path, owner, other):
+                    raise MisfitError(
+                        f"ranks {owner} and {other} saved different values as {format_path(path)}, "
+                        "as an optimizer does that divides its state. Resume on "
+                        f"{len(self._step.ranks)} ranks, or leave the optimizer out of the state "
+                        "to start it anew. If each rank may keep its own values, restore the "
+                        "optimizer into None, and pass the result to its load_state_dict()"
+                    )
+        return owner
+
+    def _is_stale(self, rank: int, paths: list[Path]) -> bool:
+        return bool(self._stale_digests) and self._digest(rank, paths) in self._stale_digests
+
+    def _digest(self, rank: int, paths: list[Path]) -> int:
+        parts = [repr(path).encode() + self._step.hash_tensor(rank, path) for path in paths]
+        return stable_hash(b"".join(sorted(parts)))
+
+    def _has_same_weights(self, rank: int) -> bool:
+        """Return False for a rank that trains another pipeline stage, or a model of its own."""
+        return rank == self._own or all(
+            self._step.is_same_tensor(path, self._own, rank)
+            for path, leaf in self._step.read_leaves(self._own).items()
+            if "mesh" not in leaf and name_tensor(path) in self._names
+        )
+
+
+def _refuse_other_group_sizes(owner: Any, node: Any, path: Path) -> None:
+    """Refuse a wrapper that gives its optimizers only this rank's share of the parameters."""
+    if "parameters" not in node or is_torch_instance(owner, "Optimizer"):
+        return
+    optimizers = optimizer_search.list_optimizers(owner)
+    sizes = [len(group["params"]) for each in optimizers for group in each.param_groups]
+    saved_sizes = list(map(len, node["parameters"]))
+    if sizes and sizes != saved_sizes:
+        raise MisfitError(
+            f"{format_path(path)} has groups of {sizes} parameters, but was saved with "
+            f"{saved_sizes}. Resume on as many ranks as saved it, or leave it out of the state"
+        )
+
+
+def _may_divide(owner: Any, names: set[str | None]) -> bool:
+    """Return False for torch's own optimizers, whose ranks differ only as those of local SGD do."""
+    if not is_torch_instance(owner, "Optimizer") and (not names or None in names):
+        return True  # A wrapper may have given its optimizers slices of the model's parameters.
+    return not all(
+        type(each).__module__.startswith("torch.")
+        or is_instance(each, "accelerate.optimizer", "AcceleratedOptimizer")
+        for each in optimizer_search.list_optimizers(owner)
+    )
+
+
+def _mark_leaves(node: Any, rank: int) -> None:
+    """Note in each leaf that its chunks lie in the blobs of `rank`."""
+    for _, inner in walk(node):
+        for kind in inner.keys() & {"tensor", *ARRAYS}:
+            inner[kind]["rank"] = rank

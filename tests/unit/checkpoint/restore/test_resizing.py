@@ -1,0 +1,226 @@
+"""Restore optimizers, loaders of torchdata, schedulers and generators on other ranks."""
+
+import random
+from itertools import islice
+
+import numpy as np
+import pytest
+import torch
+
+from runtime import CheckpointError, MisuseError, TensorShard
+from runtime.calls.identity import RankIdentity
+from runtime.checkpoint.per_rank import counters, generators
+from runtime.data import loader
+from tests.unit.checkpoint.restore.restores import make_layers, restore
+from tests.unit.checkpoint.saves import save
+
+
+class Owning(torch.optim.Optimizer):
+    """Counts the steps in the state of the parameters, or of the rows, that its rank owns."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    def step(self, rank, world, by_rows=False):
+        for number, weight in enumerate(self.param_groups[0]["params"]):
+            if by_rows:
+                self.state[weight]["count"] = torch.full((1, 2), float(rank))
+            elif number % world == rank:
+                self.state[weight].setdefault("count", torch.zeros(2, 2)).add_(1 + number)
+
+
+class Wrapper:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def state_dict(self):
+        return {"optimizers": [self.inner.state_dict()]}
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state["optimizers"][0])
+
+
+def make_state(wrap=None, kind=Owning, seed=0):
+    torch.manual_seed(seed)
+    model = make_layers()
+    optimizer = kind(model.parameters())
+    return {"model": model, "optimizer": wrap(optimizer) if wrap else optimizer}, optimizer
+
+
+@pytest.fixture
+def play_rank(monkeypatch):
+    def play(rank, world):
+        for module in (counters, generators):
+            monkeypatch.setattr(module, "identify_rank", lambda: RankIdentity(rank, world))
+
+    return play
+
+
+@pytest.mark.parametrize("wrap", [None, Wrapper])
+@pytest.mark.parametrize("worlds", [(2, 1), (1, 2, 1), (2, 3, 3, 2, 1)])
+def test_each_parameter_keeps_its_owners_state_through_resizes(tmp_path, worlds, wrap):
+    for launch, world in enumerate(worlds):
+        states = []
+        for rank in range(world):
+            state, optimizer = make_state(wrap)
+            if launch:
+                restore(tmp_path / str(launch - 1), state, rank, world)
+            optimizer.step(rank, world)
+            states.append(state)
+        assert not save(tmp_path / str(launch), *states)
+    counts = [optimizer.state[weight]["count"][0, 0] for weight in state["model"].parameters()]
+    assert counts == [len(worlds) * (1 + number) for number in range(3)]
+
+
+@pytest.mark.parametrize("wrap", [None, Wrapper])
+@pytest.mark.parametrize("keys", [("model", "optimizer"), ("optimizer",)])
+def test_state_that_is_divided_by_rows_is_refused_on_other_ranks(tmp_path, wrap, keys):
+    def make(rank):
+        state, optimizer = make_state(wrap)
+        optimizer.step(rank, 2, by_rows=True)
+        return {key: state[key] for key in keys}
+
+    assert not save(tmp_path, make(0), make(1))
+    restore(tmp_path, make(0), 1, 2)
+    for world in (1, 3):
+        with pytest.raises(CheckpointError, match=r"state\['optimizer'\].*Resume on 2 ranks"):
+            restore(tmp_path, make(0), 0, world)
+    assert restore(tmp_path, {"optimizer": None})["optimizer"]
+
+
+def test_rows_that_are_created_as_tensor_shards_resume_on_other_ranks(tmp_path):
+    def make(rank, world):
+        rows = torch.arange(12.0).view(6, 2).chunk(world)[rank]
+        return rows, {"momenta": {"weight": TensorShard(rows, (rank * len(rows), 0), (6, 2))}}
+
+    assert not save(tmp_path, make(0, 2)[1], make(1, 2)[1])
+    rows, state = make(1, 3)
+    rows.zero_()
+    restore(tmp_path, state, 1, 3)
+    assert rows.tolist() == [[4, 5], [6, 7]]
+
+
+def test_a_wrapper_of_a_ranks_own_parameters_is_refused_on_other_ranks(tmp_path):
+    def make(rank, world):
+        model = make_layers()
+        own = list(model.parameters())[rank::world]
+        return {"model": model, "optimizer": Wrapper(torch.optim.Adam(own))}
+
+    assert not save(tmp_path, make(0, 2), make(1, 2))
+    with pytest.raises(CheckpointError, match=r"state\['optimizer'\] has groups of \[3\]"):
+        restore(tmp_path, make(0, 1))
+
+
+@pytest.mark.parametrize("wrap", [None, Wrapper])
+@pytest.mark.parametrize(
+    ("kind", "seeds"),
+    [(torch.optim.Adam, (0, 0)), (type("Other", (torch.optim.Adam,), {}), (0, 1))],
+)
+def test_replicas_that_train_apart_keep_their_own_state(tmp_path, wrap, kind, seeds):
+    states = []
+    for rank, seed in enumerate(seeds):
+        state, optimizer = make_state(wrap, kind, seed)
+        optimizer.param_groups[0]["lr"] = 0
+        for weight in state["model"].parameters():
+            weight.grad = torch.full((2, 2), 10.0 + 10 * rank)
+        optimizer.step()
+        states.append(state | {"loss": torch.tensor(rank)})
+    assert not save(tmp_path, *states)
+    state, optimizer = make_state(wrap, kind)
+    restore(tmp_path, state | {"loss": torch.tensor(9)})
+    assert [each["exp_avg"][0, 0] for each in optimizer.state.values()] == [1, 1, 1]
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("taken", [0, 2, None])
+def test_a_stateful_dataloader_is_refused_only_within_an_epoch(tmp_path, play_rank, taken):
+    make = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+    play_rank(0, 2)
+    batches = make(range(4))
+    list(islice(batches, taken))
+    assert not save(tmp_path, {"data": batches})
+    restore(tmp_path, {"data": make(range(4))})
+    play_rank(0, 1)
+    if taken:
+        with pytest.raises(CheckpointError, match=r"state\['data'\] is a StatefulDataLoader"):
+            restore(tmp_path, {"data": make(range(8))})
+    else:
+        assert len(list(restore(tmp_path, {"data": make(range(8))})["data"])) == 8
+
+
+def decay_late(optimizer, length):
+    return torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda count: min(1, 2 - 2 * count / length)
+    )
+
+
+COSINE = torch.optim.lr_scheduler.CosineAnnealingLR
+
+
+@pytest.mark.parametrize(
+    ("schedule", "length", "batch_size", "count"),
+    [
+        (decay_late, 24, 2, 4),  # The schedule counts batches.
+        (decay_late, 12, 2, 2),  # The schedule counts steps times ranks, and is flat at the save.
+        (decay_late, 12, 4, 2),
+        (decay_late, 24, 4, None),
+        (COSINE, 24, 2, 4),
+        (COSINE, 12, 2, None),
+        (COSINE, 24, 4, None),
+    ],
+)
+def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
+    tmp_path, play_rank, schedule, length, batch_size, count
+):
+    prepare = pytest.importorskip("accelerate.scheduler").AcceleratedScheduler
+
+    def make(length, batch_size):
+        optimizer = torch.optim.SGD(make_layers().parameters())
+        optimizer.step()
+        scheduler = prepare(schedule(optimizer, length), optimizer)
+        return {"scheduler": scheduler, "data": loader(range(48), batch_size)}
+
+    play_rank(0, 2)
+    state = make(24, 2)
+    state["scheduler"].scheduler.last_epoch = 4
+    assert not save(tmp_path, state)
+    play_rank(0, 1)
+    state = make(length, batch_size)
+    if count is None:
+        with pytest.raises(CheckpointError, match=r"scheduler state\['scheduler'\]"):
+            restore(tmp_path, state)
+    else:
+        assert restore(tmp_path, state)["scheduler"].scheduler.last_epoch == count
+
+
+def seed_torch(seed):
+    return torch.Generator().manual_seed(seed)
+
+
+def draw(generator):
+    if isinstance(generator, torch.Generator):
+        return torch.rand((), generator=generator).item()
+    return generator.random()
+
+
+@pytest.mark.parametrize(
+    "make", [seed_torch, np.random.default_rng, np.random.RandomState, random.Random]
+)
+def test_a_generator_goes_on_in_place_and_a_new_rank_follows_the_seeds(tmp_path, play_rank, make):
+    def resume(seed):
+        generator = make(seed)
+        assert restore(tmp_path, {"generator": generator})["generator"] is generator
+        return draw(generator)
+
+    saved = make(5)
+    draw(saved)
+    assert not save(tmp_path, {"generator": saved})
+    following = draw(saved)
+    assert resume(9) == following
+    play_rank(1, 2)
+    if make in (np.random.RandomState, random.Random):
+        with pytest.raises(MisuseError, match="whether the ranks share its seed"):
+            resume(5)
+    else:
+        assert resume(5) == following
+        assert resume(6) not in (following, draw(make(6)))

@@ -24,13 +24,14 @@ class StateMerger:
     """Merges the optimizers' dicts in the `node` that rank `own` has saved for one object."""
 
     def __init__(self, step: SavedStep, own: int, owner: Any, node: Any, path: Path) -> None:
-        _refuse_other_group_sizes(owner, node, path)
+        facts = node if isinstance(node, dict) else {}  # The node of a list has no further keys.
+        _refuse_other_group_sizes(owner, facts, path)
         self._step = step
         self._own = own
         self._node = node
         self._path = path
-        self._stale_digests = set(node.get(HANDED_OUT, ()))
-        self._names = {name for group in node.get("parameters", ()) for name in group}
+        self._stale_digests = set(facts.get(HANDED_OUT, ()))
+        self._names = {name for group in facts.get("parameters", ()) for name in group}
         self._may_divide = _may_divide(owner, self._names)
         self._is_replica = cache(self._has_same_weights)
         self._read_nodes = cache(lambda rank: dict(walk(step.read_index(rank))))

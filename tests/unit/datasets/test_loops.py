@@ -357,6 +357,11 @@ def test_loaders_that_version_0_35_has_pickled_go_on_with_the_same_batches():
         assert take((take(batches) for _ in batches.epochs(9)), 2) == loops, moment
 
 
+def test_a_loader_that_version_0_36_has_pickled_after_two_steps_goes_on():
+    stored = Path(__file__).with_name("released") / "loader-0.36.pickle"
+    assert take(pickle.loads(stored.read_bytes())) == BATCHES[2:]
+
+
 def test_after_a_break_and_a_save_only_a_resume_goes_on_in_the_epoch():
     batches = make_loader()
     take(batches, 2)

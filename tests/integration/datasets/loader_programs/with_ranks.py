@@ -4,7 +4,9 @@ import logging
 import os
 from itertools import chain
 
+import torch
 import torch.distributed as dist
+from torch.utils.data import RandomSampler
 
 from runtime import MisuseError
 from runtime.data import loader
@@ -32,6 +34,22 @@ def try_loop(batches):
     return list(chain(*gather(told)))
 
 
+def check_sampler():
+    """The ranks divide one order, also through workers, and notice an order of a rank's own."""
+    numbers = list(range(12))
+    torch.manual_seed(dist.get_rank())
+    batches = loader(numbers, 2, sampler=RandomSampler(numbers), divide=True, num_workers=1)
+    assert sorted(chain(*gather(torch.cat(list(batches)).tolist()))) == numbers
+
+    own = RandomSampler(numbers, generator=torch.Generator().manual_seed(dist.get_rank()))
+    error = ""
+    try:
+        next(iter(loader(numbers, 2, sampler=own, divide=True)))
+    except MisuseError as refusal:
+        error = str(refusal)
+    assert "another order than another rank" in "".join(gather(error))
+
+
 def main():
     rank = int(os.environ["RANK"])
     batches = loader(ALL, 4, shuffle=True, collate_fn=list)
@@ -50,6 +68,7 @@ def main():
 
     # Ranks may have other samples, as when each draws its own.
     assert try_loop(loader([rank] * len(ALL), 4)) == []
+    check_sampler()
     print("all checks have passed")
     dist.destroy_process_group()
 

@@ -1,7 +1,7 @@
 """Restore optimizers, loaders of torchdata, schedulers and generators on other ranks."""
 
 import random
-from itertools import islice
+from itertools import islice, product
 
 import numpy as np
 import pytest
@@ -40,6 +40,14 @@ class Wrapper:
         self.inner.load_state_dict(state["optimizers"][0])
 
 
+class ListWrapper(Wrapper):
+    def state_dict(self):
+        return [self.inner.state_dict()]
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state[0])
+
+
 def make_state(wrap=None, kind=Owning, seed=0):
     torch.manual_seed(seed)
     model = make_layers()
@@ -56,8 +64,10 @@ def play_rank(monkeypatch):
     return play
 
 
-@pytest.mark.parametrize("wrap", [None, Wrapper])
-@pytest.mark.parametrize("worlds", [(2, 1), (1, 2, 1), (2, 3, 3, 2, 1)])
+@pytest.mark.parametrize(
+    ("worlds", "wrap"),
+    [*product([(2, 1), (1, 2, 1), (2, 3, 3, 2, 1)], [None, Wrapper]), ((2, 1), ListWrapper)],
+)
 def test_each_parameter_keeps_its_owners_state_through_resizes(tmp_path, worlds, wrap):
     for launch, world in enumerate(worlds):
         states = []

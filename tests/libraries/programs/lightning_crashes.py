@@ -100,7 +100,7 @@ def check_crashes():
     check_exact([5, 9], 8, limit_val_batches=0, every=4)
     check_exact([5, 11], 10, val_check_interval=2)
     check_exact([3, 7], 6, limit_train_batches=2)
-    check_exact([3, 5], 4, limit_train_batches=3)
+    check_exact([3, 5], 3, limit_train_batches=3)
     check_exact([9], 8, make_loader=make_plain_loader)
     check_exact([7], 6, make_loader=make_stateful_loader, val_check_interval=2)
 

@@ -42,12 +42,8 @@ def check_sampler():
     assert sorted(chain(*gather(torch.cat(list(batches)).tolist()))) == numbers
 
     own = RandomSampler(numbers, generator=torch.Generator().manual_seed(dist.get_rank()))
-    error = ""
-    try:
-        next(iter(loader(numbers, 2, sampler=own, divide=True)))
-    except MisuseError as refusal:
-        error = str(refusal)
-    assert "another order than another rank" in "".join(gather(error))
+    (told,) = try_loop(loader(numbers, 2, sampler=own, divide=True))
+    assert "another order than another rank" in told
 
 
 def main():

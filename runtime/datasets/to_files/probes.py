@@ -63,9 +63,9 @@ class Probes:
         inputs = [*self.digests.values(), *current.values()]
         for field in dict.fromkeys(field for digests in inputs for field in digests):
             of_field = {position: digests.get(field) for position, digests in current.items()}
-            position = yield from self._find_changed_in(field, of_field)
-            if position is not None:
-                return f"{position}{field}"
+            changed = yield from self._find_changed_in(field, of_field)
+            if changed is not None:
+                return f"{changed}{field}"
         return None
 
     def _find_changed_in(

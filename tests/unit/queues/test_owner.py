@@ -500,3 +500,42 @@ async def test_the_limit_of_bytes_holds_again_once_a_get_that_needed_more_is_ser
     assert await queue.put(1, 2, 3, size=6, timeout=0) == 3
     assert await queue.get(least=3) == [1, 2, 3]
     assert await queue.put(4, 5, 6, size=6, timeout=0) == 1
+
+
+async def test_the_bounds_yield_to_a_get_that_has_timed_out_and_no_further() -> None:
+    queue = Queue(max_bytes=10)
+    assert await queue.get(least=3) == []
+    assert await queue.put(1, 2, 3, 4, size=6, timeout=0) == 3
+
+
+async def test_a_loop_that_is_left_gives_back_the_items_that_it_has_not_come_to() -> None:
+    queue = Queue()
+    await queue.put(1, 2, 3)
+    await queue.owner.get(GetItems(1, 9, None, lease=False, is_loop=True), "c", 99)
+    queue.owner.leave_loop("c", 99, first_unused=1)
+    assert await queue.get(peer="other") == [2, 3]
+    queue.owner.undo_loops("c")
+    assert await queue.get(peer="other") == [1], "its body may have failed at this item"
+
+
+@pytest.mark.parametrize(
+    ("min_size", "min_version", "awaited"),
+    [(1, None, "1 item"), (2, None, "2 items"), (2, 7, "2 items of version 7 or newer")],
+)
+async def test_a_get_that_times_out_says_what_it_has_waited_for(
+    min_size: int, min_version: int | None, awaited: str
+) -> None:
+    request = GetItems(min_size, 9, min_version, lease=False, timeout=5)
+    result, _ = split_payloads(await Queue().owner.get(request, "c", 1), GetResult)
+    assert result.why == f"queue 'q': waiting for {awaited}; it holds 0"
+
+
+@pytest.mark.parametrize(("options", "shuts_out"), [({}, False), ({"shuts_out": True}, True)])
+async def test_a_waiting_put_is_shut_out_only_if_the_close_says_so(options, shuts_out) -> None:
+    """A put that is shut out fails the job, which the return of a reader must not do."""
+    queue = Queue(size=1)
+    waiting = await started(queue.put(1, 2))
+    queue.owner.close(**options)
+    with pytest.raises(Closed) as refusal:
+        await waiting
+    assert refusal.value.shuts_out == shuts_out

@@ -13,8 +13,13 @@ from runtime.control.commits.held_steps import HeldSteps
 from runtime.control.commits.messages import (
     BeginSave,
     GetHeldChoice,
+    GetLastBegunStep,
+    GetLatestCheckpoint,
+    GetSaveOutcome,
+    GetShare,
     GetTimeSinceProgress,
     HeldStep,
+    ListOtherSteps,
     ListRanksEndedWithoutOffer,
     OfferHeldSteps,
     ReportCommitted,
@@ -26,7 +31,7 @@ from runtime.control.commits.messages import (
 )
 from runtime.control.commits.state_machine import Commits
 from runtime.control.events import JobEnded, MemberChanged
-from runtime.control.state_machine import CallId, Emit, Later
+from runtime.control.state_machine import CallId, Changed, Emit, Later
 
 
 class HeldRig:
@@ -34,6 +39,7 @@ class HeldRig:
         self._machine = Commits()
         self._world = world
         self._count = 0
+        self._waiting_queries = []
         self.events = []
         self.now = 0.0
 
@@ -43,11 +49,27 @@ class HeldRig:
         self._machine.load(state)
         effects = getattr(self._machine, method)(*arguments, self.now)
         self.events += [effect.event for effect in effects if isinstance(effect, Emit)]
+        self._check_wakeups(effects)
         return effects
+
+    def _check_wakeups(self, effects):
+        """Fail if a query that had to wait has an answer now, and nothing has woken it."""
+        woken = {effect.topic for effect in effects if isinstance(effect, Changed)}
+        still_waiting = []
+        for query, topic in self._waiting_queries:
+            answer, *_ = self._machine.handle(query, CallId("agent-0", 0), self.now)
+            if isinstance(answer, Later):
+                still_waiting.append((query, answer.topic))
+            else:
+                assert topic in woken, f"{query} is not woken"
+        self._waiting_queries = still_waiting
 
     def ask(self, request, rank=0):
         answer, *_ = self.apply("handle", request, CallId(f"agent-{rank}", 0))
-        return answer if isinstance(answer, Later) else answer.value
+        if isinstance(answer, Later):
+            self._waiting_queries.append((request, answer.topic))
+            return answer
+        return answer.value
 
     def offer(self, rank, *steps):
         self._count += 1
@@ -164,6 +186,15 @@ def test_an_offer_does_not_outlast_its_incarnation(state):
     assert isinstance(rig.get_choice(rig.offer(1, 8)), Later)
 
 
+def test_the_restart_of_another_role_leaves_the_offers_alone():
+    rig = HeldRig()
+    token = rig.offer(0, 8)
+    rig.apply("handle_event", RankExited("judge", 0, "SIGKILL", is_clean=False))
+    rig.apply("handle_event", MemberChanged("judge-0", "judge", "starting", "", gone=False))
+    assert rig.offer(1, 8) == token
+    assert rig.events == [HeldStepChosen("t", "p", 8)]
+
+
 def test_a_step_that_is_saved_alone_needs_no_other_rank_and_survives_the_restart():
     rig = HeldRig(world=1)
     token = rig.offer(0, 8)
@@ -179,6 +210,7 @@ def test_a_written_save_of_the_step_ends_first_and_is_repeated_if_it_fails(error
     written = rig.begin(0, 8)
     rig.begin(1, 8)
     token = rig.offer(0, 7, HeldStep(0, 8, written))
+    assert isinstance(rig.get_choice(token), Later)
     rig.offer(1, 7, HeldStep(0, 8, "save by 1"))
     assert rig.get_choice(token) == HeldStep(0, 8, written)
     assert rig.events == []
@@ -272,6 +304,26 @@ def test_the_time_since_a_save_made_progress_is_known(is_held):
     rig.ask(ReportWriteProgress(token, 0))
     rig.now = 135.0
     assert rig.ask(GetTimeSinceProgress()) == 5
+
+
+def test_asking_about_a_stalled_save_is_no_progress():
+    """The job's end would otherwise wait for that save for as long as somebody asks."""
+    rig = HeldRig()
+    token = rig.begin(0, 8)
+    rig.now = 30.0
+    for query in (
+        GetLastBegunStep("p", "t"),
+        GetLatestCheckpoint(),
+        GetHeldChoice(token),
+        ListRanksEndedWithoutOffer(token),
+        ListOtherSteps(token, 0),
+        GetShare(token, 0),
+        WaitForTurn(token, 0),
+        GetSaveOutcome(token, 0),
+        WaitForSaves(),
+    ):
+        rig.ask(query)
+        assert rig.ask(GetTimeSinceProgress()) == 30, query
 
 
 def test_the_end_of_the_job_announces_the_durable_saves_that_are_still_open():

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.base.messages import encode
-from runtime.control.commits.events import RankExited
+from runtime.control.commits.events import RankExited, SaveCommitted
 from runtime.control.commits.messages import OfferedBlob
 from runtime.control.commits.state_machine import (
     BEGIN_TIMEOUT_S,
@@ -18,7 +18,11 @@ from runtime.control.commits.state_machine import (
     divide_writes,
 )
 from runtime.control.events import MemberChanged
-from runtime.control.state_machine import CallId, Later, decode_request
+from runtime.control.state_machine import CallId, Emit, Later, decode_request
+
+
+def list_events(effects):
+    return [effect.event for effect in effects if isinstance(effect, Emit)]
 
 
 class Rig:
@@ -28,13 +32,15 @@ class Rig:
         self.machine = Commits()
         self.world = world
         self.count = 0
+        self.events = []
 
     def ask(self, op, rank=0, token="", **values):
         state = msgpack.packb(self.machine.dump())
         self.machine = Commits()
         self.machine.load(msgpack.unpackb(state, strict_map_key=False))
         request = decode_request(self.machine, {"op": op, "rank": rank, "token": token, **values})
-        answer = self.machine.handle(request, CallId(f"@agent-{rank}.a", 0), 0.0)[0]
+        answer, *effects = self.machine.handle(request, CallId(f"@agent-{rank}.a", 0), 0.0)
+        self.events += list_events(effects)
         return answer if isinstance(answer, Later) else encode(answer.value)
 
     def begin(self, rank, step, path="p"):
@@ -42,6 +48,15 @@ class Rig:
         return self.ask(
             "begin", rank, str(self.count), path=path, role="t", step=step, world=self.world
         )
+
+    def write_step(self, step):
+        """Let all ranks write their parts. Return the token and the last rank's manifest."""
+        for rank in range(self.world):
+            token = self.begin(rank, step)
+            self.ask("offer", rank, token, blobs={"index": [f"blob {rank}", 9]})
+        for rank in range(self.world):
+            answer = self.ask("written", rank, token)
+        return token, answer["manifest"]
 
 
 @given(
@@ -148,7 +163,9 @@ def test_trials_that_save_in_their_own_folders_fail_early():
     rig = Rig(world=4)
     tokens = [rig.begin(rank, 1, f"trial{rank}") for rank in range(3)]
     assert rig.machine.get_deadline() == CROSSED_TIMEOUT_S
-    rig.machine.tick(CROSSED_TIMEOUT_S)
+    assert rig.machine.tick(CROSSED_TIMEOUT_S - 1) == []
+    failures = list_events(rig.machine.tick(CROSSED_TIMEOUT_S))
+    assert [failure.lacks_rank for failure in failures] == [True] * 3
     for rank, token in enumerate(tokens):
         assert "instead" in rig.ask("outcome", rank, token)["error"]
     assert rig.machine.get_deadline() is None
@@ -190,3 +207,43 @@ def test_the_manifest_has_the_metadata_of_rank_0_and_is_kept_if_any_rank_asks(ra
     rig.ask("written", 0, token)
     manifest = rig.ask("written", 1, token)["manifest"]
     assert (manifest["metadata"], manifest.get("is_kept")) == ("of 0", True)
+
+
+def test_the_manifest_names_the_blobs_of_each_rank_and_keeps_no_step_unasked():
+    _, manifest = Rig().write_step(1)
+    assert manifest["ranks"] == [{"index": "blob 0"}, {"index": "blob 1"}]
+    assert not manifest.get("is_kept")
+
+
+@pytest.mark.parametrize(("worker", "role"), [("t-1", "t"), ("a name without a rank", "")])
+def test_a_commit_is_announced_with_the_role_of_its_writer(worker, role):
+    rig = Rig()
+    token, _ = rig.write_step(7)
+    rig.ask("committed", 1, token, path="p/t", name=worker)
+    assert rig.events == [SaveCommitted(role, 7, "p/t", given_path="p")]
+
+
+def test_a_step_that_has_failed_can_be_saved_again_after_a_later_one():
+    rig = Rig()
+    failed = rig.begin(0, 5)
+    rig.ask("failed", 0, failed, error="disk full")
+    token, _ = rig.write_step(10)
+    rig.ask("committed", 1, token, path="p", name="t-1")
+    assert rig.begin(1, 5) == rig.begin(0, 5) != failed
+
+
+def test_a_waiting_save_names_the_ranks_that_hold_up_each_stage():
+    def list_awaited():
+        return rig.machine.list_awaited_workers(rig.ask("outcome", 0, token).topic)
+
+    rig = Rig()
+    token = rig.begin(0, 1)
+    assert list_awaited() == ("t-1",)
+    rig.begin(1, 1)
+    rig.ask("offer", 1, token, blobs={"index": ["1", 9]})
+    assert list_awaited() == ("t-0",)
+    rig.ask("offer", 0, token, blobs={"index": ["0", 9]})
+    assert list_awaited() == ("t-0", "t-1")
+    rig.ask("written", 0, token)
+    rig.ask("written", 1, token)
+    assert list_awaited() == ("t-1",)

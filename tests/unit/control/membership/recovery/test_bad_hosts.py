@@ -95,6 +95,15 @@ def test_the_last_spare_is_kept_while_a_restart_may_help():
     assert (end["code"], end["first"]["host"]) == (1, "h3")
 
 
+def test_the_last_spare_is_dropped_if_the_job_may_wait_for_another_host():
+    rig = Rig(spread("t", most=1), nodes=[{}, {}, SPARE], join_timeout_s=600.0)
+    rig.loses(1)
+    stop_the_others(rig)
+    fail(rig, "t-1", NO_FILE)
+    assert "host h2 is dropped: unfit for t: no file" in rig.said[-2]
+    assert ops(rig.joins("new")) == ["start"]
+
+
 @pytest.mark.parametrize("how", [NO_ENTRY, NO_LIBRARY])
 def test_a_program_that_is_broken_on_an_old_host_too_costs_no_host(how):
     rig = grown()
@@ -117,6 +126,15 @@ def test_other_failures_are_the_programs(name, how, later_s):
     rig.now += later_s
     end = fail(rig, name, how)[-1]
     assert (end["first"]["name"], end["lost_hosts"]) == (name, [])
+
+
+def test_a_host_of_the_launch_is_not_on_trial_for_a_role_that_moves_there():
+    rig = Rig(role("w", 1, "one"), nodes=[{"role": "other"}, {}, {}])
+    assert rig.where() == "w-0@h1"
+    rig.loses(1)
+    rig.joins("new")
+    fail(rig, "w-0", NO_LIBRARY)
+    assert (rig.where(), rig.emitted[-1]["attempt"]) == ("w-0@h2", 1)
 
 
 def test_a_node_that_came_before_the_start_is_not_on_trial():

@@ -85,3 +85,10 @@ def test_the_learner_waits_for_the_end_of_a_service_that_owns_the_closed_queue()
     assert list_incarnations(rig) == [0, 0, 0]
     end_stopped_actors(rig)
     assert list_incarnations(rig) == [1, 1, 0]
+
+
+def test_a_service_that_owns_the_closed_queue_stays_finished_while_the_learner_runs_on():
+    rig = begin()
+    finish(rig, "actor-0", rig.peers["learner-0"], rig.peers["actor-0"])
+    assert rig.exits("actor-0", **WELL) == []
+    assert list_incarnations(rig) == [0, 0, 0]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.control.rig import STOPPED, Rig, end_of, ops, role
+from runtime.control.membership.recovery import hangs
+from tests.unit.control.rig import STOPPED, Rig, end_of, ops, role, spread
 
 
 def restart_trainer(rig: Rig, *, is_for_edit: bool = True) -> None:
@@ -64,3 +65,31 @@ def test_a_job_without_other_roles_has_nothing_to_keep_up():
     rig = Rig(role("trainer", 1, "never"))
     restart_trainer(rig)
     assert end_of(rig.raises("trainer-0"))["code"] == 1
+
+
+def test_the_monitor_of_hangs_learns_that_a_role_which_waits_for_an_edit_will_be_back():
+    rig = Rig(role("trainer", 1, "never"), role("engine", 1, driver=False))
+    restart_trainer(rig)
+    rig.raises("trainer-0")
+    assert hangs.describe_roles(rig.machine._job).roles["trainer"].is_restarting
+
+
+def test_a_late_error_of_the_old_code_does_not_count_against_the_next_edit():
+    rig = Rig(role("trainer", 2, most=0), role("engine", 1, driver=False))
+    rig.tell(op="restart", role="trainer", is_for_edit=True)
+    rig.exits("trainer-0", **STOPPED)
+    rig.exits("trainer-1", **STOPPED)
+    rig.raises("trainer-0", "NameError")
+    rig.tell(op="restart", role="trainer", is_for_edit=True)
+    assert ops(rig.raises("trainer-1", "NameError", stopped=False)) == ["start"]
+
+
+def test_no_edit_is_awaited_from_a_role_that_lacks_a_host():
+    rig = Rig(spread("trainer"), role("engine", 1, driver=False))
+    rig.tell(op="restart", role="trainer", is_for_edit=True)
+    rig.exits("trainer-0", **STOPPED)
+    rig.exits("trainer-1", **STOPPED)
+    rig.loses(1)
+    status = rig.ask("status")
+    assert status["stage"] == "stopping"
+    assert status["reason"].startswith("no other host has room for trainer-1")

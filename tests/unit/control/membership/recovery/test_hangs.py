@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runtime.control.membership.recovery import hangs
-from tests.unit.control.rig import KILLED, WELL, Rig, end_of, ops, role
+from tests.unit.control.rig import KILLED, WELL, Rig, end_of, ops, role, spread
 
 STOPPED = {"code": 0, "signal": 15, "cause": "SIGTERM"}
 
@@ -114,3 +114,9 @@ def test_the_successor_of_a_culprit_is_not_blamed() -> None:
     assert ops(rig.exits("w-1", **KILLED)) == ["start"]
     rig.raises("w-0", step=5)
     assert [death.cause for death in rig.machine._job.failures] == ["SIGKILL", "exit 1"]
+
+
+def test_the_monitor_learns_which_roles_are_elastic() -> None:
+    rig = Rig(spread("trainer"), role("engine", 1))
+    states = hangs.describe_roles(rig.machine._job).roles
+    assert [name for name, state in states.items() if state.is_elastic] == ["trainer"]

@@ -489,6 +489,34 @@ def test_who_raised_first_is_the_first_failure_whichever_clock_is_ahead(cause, c
     assert end_of(rig.raises(cause, at=100.4))["first"]["name"] == cause
 
 
+def test_a_save_that_fails_during_a_stop_from_outside_is_reported():
+    rig = Rig(role("trainer", 1))
+    rig.tell(op="stop", reason="Ctrl-C", code=130)
+    rig.raises("trainer-0", "runtime.errors.CheckpointError", "disk full")
+    (note,) = rig.ask("end")["checkpoints"]
+    assert note.startswith("trainer could not save during the stop")
+    assert "disk full" in note
+
+
+def test_an_added_role_that_gets_no_host_is_given_up_once():
+    rig = Rig(role("main", 1), nodes=[{}, {}], join_timeout_s=60.0)
+    rig.adds(spread("helper", driver=False))
+    rig.loses(1)
+    rig.exits("helper-0", **STOPPED)
+    rig.now += 60.0
+    rig.sent(rig.machine.tick(rig.now))
+    assert "the job goes on without helper-0" in rig.said[-1]
+    assert rig.machine.get_deadline() is None
+
+
+def test_the_job_does_not_wait_for_the_rest_of_an_added_service_that_has_failed():
+    rig = Rig(role("main", 1))
+    rig.adds(role("helper", 2, "one", most=0, driver=False))
+    assert rig.exits("helper-0", **KILLED) == []
+    (stop,) = rig.exits("main-0", **WELL)
+    assert (stop["op"], stop["names"]) == ("stop", ["helper-1"])
+
+
 # -- earning restarts back ----------------------------------------------------------------------
 
 HOUR_S = 3600.0

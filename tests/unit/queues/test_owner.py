@@ -539,3 +539,16 @@ async def test_a_waiting_put_is_shut_out_only_if_the_close_says_so(options, shut
     with pytest.raises(Closed) as refusal:
         await waiting
     assert refusal.value.shuts_out == shuts_out
+
+
+@pytest.mark.parametrize(
+    ("lease", "is_loop", "is_at_once"),
+    [(False, False, True), (True, False, False), (False, True, False)],
+)
+async def test_a_put_need_not_wait_for_a_reader_that_confirms_only_after_its_work(
+    lease: bool, is_loop: bool, is_at_once: bool
+) -> None:
+    owner = Queue().owner
+    waiting = owner.get(GetItems(1, 1, None, lease, is_loop=is_loop), "c", 1)
+    assert owner.hands_out_at_once == is_at_once
+    waiting.cancel()

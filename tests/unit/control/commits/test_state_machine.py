@@ -247,3 +247,14 @@ def test_a_waiting_save_names_the_ranks_that_hold_up_each_stage():
     rig.ask("written", 0, token)
     rig.ask("written", 1, token)
     assert list_awaited() == ("t-1",)
+
+
+@pytest.mark.parametrize(("lost_rank", "fails"), [(0, False), (1, True), (2, False)])
+def test_a_lost_host_fails_a_save_only_if_it_has_a_part_left_to_write(lost_rank, fails):
+    rig = Rig()
+    for rank in (0, 1):
+        token = rig.begin(rank, 1)
+        rig.ask("offer", rank, token, blobs={"index": [str(rank), 9]})
+    rig.ask("written", 0, token)
+    effects = rig.machine.handle_loss(f"@agent-{lost_rank}.a", "no power", 0.0)
+    assert bool(list_events(effects)) == fails

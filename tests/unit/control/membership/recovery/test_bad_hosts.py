@@ -157,6 +157,13 @@ def test_a_rank_that_fails_twice_on_a_host_moves_to_the_spare(how, rank, where):
     assert f"h2 is not a hot spare any more; h{rank} stays in the job" in rig.said
 
 
+def test_a_rank_without_restarts_left_takes_no_spare():
+    rig = Rig(spread("t", most=1), nodes=[{}, {}, SPARE])
+    fail(rig, "t-1", KILLED)
+    assert fail(rig, "t-1", KILLED)[-1]["code"] == 137
+    assert rig.where() == "t-0@h0 t-1@h1"
+
+
 def test_a_free_host_stands_in_and_the_role_does_not_grow_back():
     rig = Rig(spread("t", most=9, nnodes=(1, 2)))
     rig.joins("free")

@@ -34,9 +34,12 @@ class ScriptedOwner:
 
     def call(self, address, method, payload, on_end, options):
         message, _ = split_payloads(payload, messages.AnyQueueRequest)
-        route = SimpleNamespace(address=address)
         call = SimpleNamespace(
-            id=len(self.calls), route=route, link=self.link, message=message, on_end=on_end
+            id=len(self.calls),
+            callee_address=address,
+            link=self.link,
+            message=message,
+            on_end=on_end,
         )
         self.calls.append(call)
         return call
@@ -94,7 +97,7 @@ async def test_a_put_follows_each_new_owner_with_the_rest_of_its_time(owner):
         assert await owner.end_last_call(BROKEN) == []
         owner.peer = f"owner-0.{number}"
         await asyncio.sleep(1)
-        assert owner.calls[-1].route.address.peer == owner.peer
+        assert owner.calls[-1].callee_address.peer == owner.peer
         assert owner.calls[-1].message.timeout == pytest.approx(11 - number, abs=0.2)
 
 

@@ -95,6 +95,15 @@ def test_the_last_spare_is_kept_while_a_restart_may_help():
     assert (end["code"], end["first"]["host"]) == (1, "h3")
 
 
+def test_the_last_spare_is_dropped_if_the_job_may_wait_for_another_host():
+    rig = Rig(spread("t", most=1), nodes=[{}, {}, SPARE], join_timeout_s=600.0)
+    rig.loses(1)
+    stop_the_others(rig)
+    fail(rig, "t-1", NO_FILE)
+    assert "host h2 is dropped: unfit for t: no file" in rig.said[-2]
+    assert ops(rig.joins("new")) == ["start"]
+
+
 @pytest.mark.parametrize("how", [NO_ENTRY, NO_LIBRARY])
 def test_a_program_that_is_broken_on_an_old_host_too_costs_no_host(how):
     rig = grown()
@@ -119,6 +128,15 @@ def test_other_failures_are_the_programs(name, how, later_s):
     assert (end["first"]["name"], end["lost_hosts"]) == (name, [])
 
 
+def test_a_host_of_the_launch_is_not_on_trial_for_a_role_that_moves_there():
+    rig = Rig(role("w", 1, "one"), nodes=[{"role": "other"}, {}, {}])
+    assert rig.where() == "w-0@h1"
+    rig.loses(1)
+    rig.joins("new")
+    fail(rig, "w-0", NO_LIBRARY)
+    assert (rig.where(), rig.emitted[-1]["attempt"]) == ("w-0@h2", 1)
+
+
 def test_a_node_that_came_before_the_start_is_not_on_trial():
     rig = Rig(spread("t"), nodes=[{}], fewest=2, most=2, join_timeout_s=600)
     rig.joins("second")
@@ -137,6 +155,13 @@ def test_a_rank_that_fails_twice_on_a_host_moves_to_the_spare(how, rank, where):
     assert rig.where() == where
     assert f"t-{rank} has failed 2 times on h{rank}: moving t-{rank} to h2" in rig.said
     assert f"h2 is not a hot spare any more; h{rank} stays in the job" in rig.said
+
+
+def test_a_rank_without_restarts_left_takes_no_spare():
+    rig = Rig(spread("t", most=1), nodes=[{}, {}, SPARE])
+    fail(rig, "t-1", KILLED)
+    assert fail(rig, "t-1", KILLED)[-1]["code"] == 137
+    assert rig.where() == "t-0@h0 t-1@h1"
 
 
 def test_a_free_host_stands_in_and_the_role_does_not_grow_back():

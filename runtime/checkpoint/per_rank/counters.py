@@ -21,8 +21,17 @@ PACE = "pace"
 
 _STEPS_AHEAD = sorted({int(1.25**power) - 1 for power in range(64)})
 """The distances from the save, in optimizer steps, at which two schedules are compared."""
-_LENGTH_KEYS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "_milestones")
-"""The entries in which torch's schedulers save their lengths."""
+_LENGTH_ATTRIBUTES = (
+    "T_max",
+    "T_0",
+    "total_iters",
+    "total_steps",
+    "total_size",
+    "step_size",
+    "milestones",
+    "_milestones",
+)
+"""The attributes in which torch's schedulers keep their lengths."""
 
 
 def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, Any] | None:
@@ -33,11 +42,19 @@ def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, A
     if not is_prepared or owner.split_batches or not owner.step_with_optimizer:
         return None
     ranks = identify_rank().world
-    samples = None
-    for loader in [each for _, each in objects if _is_runtime_loader(each)][:1]:
-        samples = (loader.batch_size or 1) * owner.gradient_state.num_steps
+    # Record all loaders, since nothing tells which of them is the training's.
+    samples = {
+        format_path(path): (loader.batch_size or 1) * owner.gradient_state.num_steps
+        for path, loader in objects
+        if _is_runtime_loader(loader)
+    }
     count = getattr(owner.scheduler, "last_epoch", 0)
-    return {"ranks": ranks, "samples": samples, "factors": _list_factors(owner, count, ranks)}
+    return {
+        "ranks": ranks,
+        "samples": samples,
+        "lengths": _describe_lengths(owner.scheduler),
+        "factors": _list_factors(owner, count, ranks),
+    }
 
 
 def adapt_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path: Path) -> None:
@@ -68,10 +85,10 @@ def _adapt_scheduler(owner: Any, node: Any, pace: dict[str, Any], path: Path) ->
         return len(own) == len(saved_pace["factors"]) and np.allclose(own, saved_pace["factors"])
 
     # Keep the count if it stands for as many samples as before, in an unchanged schedule.
-    sizes = {pace["samples"], saved_pace["samples"]} - {None}
-    lengths = {key: getattr(owner.scheduler, key, None) for key in _LENGTH_KEYS if key in saved}
-    has_same_length = all(saved[key] == length for key, length in lengths.items())
-    if len(sizes) <= 1 and has_same_length and has_saved_factors(count, saved_pace["ranks"]):
+    loaders = pace["samples"].keys() & saved_pace["samples"].keys()
+    has_same_samples = all(pace["samples"][name] == saved_pace["samples"][name] for name in loaders)
+    has_same_length = pace["lengths"] == saved_pace["lengths"]
+    if has_same_samples and has_same_length and has_saved_factors(count, saved_pace["ranks"]):
         return
     # Convert the count if each further optimizer step then gets the rate that it would have had.
     new_count = steps * pace["ranks"]
@@ -85,6 +102,18 @@ def _adapt_scheduler(owner: Any, node: Any, pace: dict[str, Any], path: Path) ->
         "state, and step it up to the saved step. To resume on any number of ranks, size the "
         "schedule in optimizer steps, and do not prepare the scheduler"
     )
+
+
+def _describe_lengths(scheduler: Any) -> list[str]:
+    """Return the lengths of a scheduler and of those that it chains, as text."""
+    lengths = [
+        f"{name}={getattr(scheduler, name)}"
+        for name in _LENGTH_ATTRIBUTES
+        if hasattr(scheduler, name)
+    ]
+    for inner in getattr(scheduler, "_schedulers", ()):
+        lengths += _describe_lengths(inner)
+    return lengths
 
 
 def _list_factors(owner: Any, count: int, counts_per_step: int) -> list[float]:

@@ -19,6 +19,9 @@ from runtime.checkpoint.format.index import ARRAYS, MisfitError, Path, format_pa
 from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.snapshot import HANDED_OUT, name_tensor
 
+PathsByRank = dict[int, list[Path]]
+"""The paths of the plain tensors that each rank has saved for one parameter."""
+
 
 class StateMerger:
     """Merges the optimizers' dicts in the `node` that rank `own` has saved for one object."""
@@ -34,7 +37,7 @@ class StateMerger:
         self._names = {name for group in facts.get("parameters", ()) for name in group}
         self._may_divide = _may_divide(owner, self._names)
         self._is_replica = cache(self._has_same_weights)
-        self._read_nodes = cache(lambda rank: dict(walk(step.read_index(rank))))
+        self._read_states = cache(self._read_saved_states)
 
     def merge(self) -> list[int]:
         """Put each parameter's state from its owner into the node. Return the states' digests."""
@@ -54,25 +57,45 @@ class StateMerger:
             ranks = self._step.summary.find_optimizer_ranks(self._path, self._node["parameters"])
         # For each parameter and each rank, list the paths of the plain tensors. The parts of a
         # quantized tensor record their own place, which is checked when they are assembled.
-        held = defaultdict[Any, dict[int, list[Path]]](dict)
+        held = defaultdict[Any, PathsByRank](dict)
         for tensor_path, rank in self._step.list_plain_tensors(path, ranks, self._own):
             if "parts" not in tensor_path[len(path) :]:
                 held[tensor_path[len(path)]].setdefault(rank, []).append(tensor_path)
 
-        states = open_node(node)[1]
         owners = {key: self._choose_owner(by_rank) for key, by_rank in held.items()}
-        for key, owner in owners.items():
-            if owner != self._own:
-                states[key] = self._read_nodes(owner)[*path, key]
-                _mark_leaves(states[key], owner)
-        node["dict"] = [list(pair) for pair in states.items()]
+        has_other_owners = any(owner != self._own for owner in owners.values())
+        if has_other_owners:
+            self._take_from_owners(node, path, owners)
 
-        # Spare torch's own optimizers the second read, unless their ranks have shown owners.
-        if not (self._may_divide or self._stale_digests or set(owners.values()) - {self._own}):
+        # The digests cost a second read of the state, so leave them out if it has no owners.
+        may_have_owners = self._may_divide or self._stale_digests or has_other_owners
+        if not may_have_owners or self._is_updated_by_all(ranks, list(held.values())):
             return []
         return [self._digest(rank, held[key].get(rank, [])) for key, rank in owners.items()]
 
-    def _choose_owner(self, paths_by_rank: dict[int, list[Path]]) -> int:
+    def _take_from_owners(self, node: Any, path: Path, owners: dict[Any, int]) -> None:
+        states = open_node(node)[1]
+        for key, owner in owners.items():
+            if owner != self._own:
+                states[key] = self._read_states(owner, path)[key]
+                _mark_leaves(states[key], owner)
+        # Give all ranks one order. Their stale copies then lie in equal blocks of later saves,
+        # which the next merge reads only once.
+        node["dict"] = [[key, states[key]] for key in sorted(states, key=repr)]
+
+    def _read_saved_states(self, rank: int, path: Path) -> dict[Any, Any]:
+        nodes = dict(walk(self._step.read_index(rank)))
+        return dict(open_node(nodes[path])[1])
+
+    def _is_updated_by_all(self, ranks: frozenset[int], held: list[PathsByRank]) -> bool:
+        """Return whether there are several ranks, and each has updated every parameter's state."""
+        copies = [copy for paths_by_rank in held for copy in paths_by_rank.items()]
+        if len(ranks) == 1 or any(self._is_stale(rank, paths) for rank, paths in copies):
+            return False
+        all_paths = {path for _, paths in copies for path in paths}
+        return ranks.issubset(self._step.find_ranks_with(all_paths))
+
+    def _choose_owner(self, paths_by_rank: PathsByRank) -> int:
         """Return the rank that has updated a parameter's state. Refuse if several have."""
         holders = (
             rank
@@ -82,7 +105,11 @@ class StateMerger:
         owner = next(holders, self._own)
         for other in holders if self._may_divide else ():
             for path in paths_by_rank[other]:
-                if not self._step.is_same_tensor(path, owner, other):
+                # Do not compare scalars, which cannot be divided. Under FSDP2, the step counts
+                # would cost one read for each rank and parameter.
+                leaf = self._step.read_leaves(owner).get(path)
+                is_scalar = leaf is not None and not leaf["shape"]
+                if not (is_scalar or self._step.is_same_tensor(path, owner, other)):
                     raise MisfitError(
                         f"ranks {owner} and {other} saved different values as {format_path(path)}, "
                         "as an optimizer does that divides its state. Resume on "

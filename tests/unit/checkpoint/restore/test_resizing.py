@@ -9,7 +9,9 @@ import torch
 
 from runtime import CheckpointError, MisuseError, TensorShard
 from runtime.calls.identity import RankIdentity
+from runtime.checkpoint.format.blobs import BLOCK_BYTES, BlobReader
 from runtime.checkpoint.per_rank import counters, generators
+from runtime.checkpoint.restore.objects import FixedLayout
 from runtime.data import loader
 from tests.unit.checkpoint.restore.restores import make_layers, restore
 from tests.unit.checkpoint.saves import save
@@ -80,6 +82,91 @@ def test_each_parameter_keeps_its_owners_state_through_resizes(tmp_path, worlds,
         assert not save(tmp_path / str(launch), *states)
     counts = [optimizer.state[weight]["count"][0, 0] for weight in state["model"].parameters()]
     assert counts == [len(worlds) * (1 + number) for number in range(3)]
+
+
+@pytest.fixture
+def hashed_sizes(monkeypatch):
+    """Return a list that gets the size of each range which a restore reads to compare it."""
+    sizes = []
+    map_pieces = BlobReader.map_pieces
+
+    def record(reader, function, blob, start, end):
+        sizes.append(end - start)
+        return map_pieces(reader, function, blob, start, end)
+
+    monkeypatch.setattr(BlobReader, "map_pieces", record)
+    return sizes
+
+
+@pytest.mark.parametrize("wrap", [None, Wrapper])
+def test_replicated_state_of_another_librarys_optimizer_is_read_once(tmp_path, hashed_sizes, wrap):
+    states = []
+    for _ in range(2):
+        state, optimizer = make_state(wrap)
+        optimizer.step(0, 1)
+        states.append(state)
+    assert not save(tmp_path, *states)
+    state, optimizer = make_state(wrap)
+    restore(tmp_path, state, 2, 3)
+    assert [each["count"][0, 0] for each in optimizer.state.values()] == [1, 2, 3]
+    assert not hashed_sizes
+
+
+def test_the_step_counts_of_the_ranks_are_not_compared(tmp_path, hashed_sizes):
+    def make(rank):
+        model = torch.nn.Linear(256, 256, bias=False)
+        torch.nn.init.ones_(model.weight)
+        optimizer = Owning(model.parameters())
+        optimizer.state[model.weight]["step"] = torch.tensor(5.0)
+        return {"all": {"model": model, "optimizer": optimizer, "loss": torch.tensor(rank)}}
+
+    assert not save(tmp_path, make(0), make(1))
+    restore(tmp_path, make(0))
+    assert not hashed_sizes
+
+
+def test_a_second_resize_reads_the_stale_copies_of_all_ranks_once(tmp_path, hashed_sizes):
+    def make():
+        model = torch.nn.ParameterList(torch.zeros(2) for _ in range(6))
+        return {"model": model, "optimizer": Owning(model.parameters())}
+
+    for launch, world in enumerate((3, 6)):
+        states = [make() for _ in range(world)]
+        for rank, state in enumerate(states):
+            if launch:
+                restore(tmp_path / "0", state, rank, world)
+            for weight in list(state["model"])[rank::world]:
+                own = state["optimizer"].state[weight]
+                own.setdefault("count", torch.zeros(BLOCK_BYTES // 4)).add_(1)
+        assert not save(tmp_path / str(launch), *states)
+    hashed_sizes.clear()
+    optimizer = restore(tmp_path / "1", make())["optimizer"]
+    assert [each["count"][0] for each in optimizer.state.values()] == [2] * 6
+    assert sum(hashed_sizes) <= 2 * 6 * BLOCK_BYTES
+
+
+def test_an_entry_of_the_runtime_refuses_other_ranks_with_its_own_advice(tmp_path):
+    class Entry(Wrapper):
+        """Has the layout of `DeepSpeedState`."""
+
+        def state_dict(self):
+            layout = FixedLayout({"ranks": self.world}, "convert it")
+            return {"layout": layout} | super().state_dict()
+
+        def load_state_dict(self, state):
+            raise AssertionError
+
+        load_state_dict.__module__ = "runtime.integrations.deepspeed"
+
+    def make(rank, world):
+        state, optimizer = make_state(Entry)
+        optimizer.step(rank, world, by_rows=True)
+        state["optimizer"].world = world
+        return state
+
+    assert not save(tmp_path, make(0, 2), make(1, 2))
+    with pytest.raises(CheckpointError, match="ranks=2, but has 1 here: convert it"):
+        restore(tmp_path, make(0, 1))
 
 
 @pytest.mark.parametrize("wrap", [None, Wrapper])
@@ -164,6 +251,15 @@ def decay_late(optimizer, length):
     )
 
 
+def decay_in_stages(optimizer, length):
+    return torch.optim.lr_scheduler.MultiStepLR(optimizer, [length // 2])
+
+
+def decay_after_warmup(optimizer, length):
+    stages = [torch.optim.lr_scheduler.LinearLR(optimizer), COSINE(optimizer, np.int64(length))]
+    return torch.optim.lr_scheduler.SequentialLR(optimizer, stages, (5,))
+
+
 COSINE = torch.optim.lr_scheduler.CosineAnnealingLR
 
 
@@ -177,6 +273,10 @@ COSINE = torch.optim.lr_scheduler.CosineAnnealingLR
         (COSINE, 24, 2, 4),
         (COSINE, 12, 2, None),
         (COSINE, 24, 4, None),
+        (decay_in_stages, 24, 2, 4),
+        (decay_in_stages, 12, 2, None),
+        (decay_after_warmup, 24, 2, 4),
+        (decay_after_warmup, 12, 2, None),
     ],
 )
 def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
@@ -188,7 +288,8 @@ def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
         optimizer = torch.optim.SGD(make_layers().parameters())
         optimizer.step()
         scheduler = prepare(schedule(optimizer, length), optimizer)
-        return {"scheduler": scheduler, "data": loader(range(48), batch_size)}
+        data = loader(range(48), batch_size)
+        return {"scheduler": scheduler, "validation": loader(range(8), 2), "data": data}
 
     play_rank(0, 2)
     state = make(24, 2)

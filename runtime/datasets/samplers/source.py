@@ -23,6 +23,7 @@ from runtime.calls.identity import identify_rank
 from runtime.datasets import groups
 from runtime.datasets.cursors import Cursor
 from runtime.datasets.map_source import MapSource
+from runtime.datasets.samplers.epochs import attach_recorders, ignore_calls
 from runtime.datasets.samplers.orders import SamplerOrder, read_order
 from runtime.datasets.source import SampleSource, SavedPlace
 from runtime.errors import MisuseError
@@ -52,8 +53,10 @@ class SamplerSource(MapSource):
         self._start_count = 0
         """How often an epoch was begun or loaded. With `_number`, the ranks match orders by it."""
         self._orders: dict[int, SamplerOrder] = {}
-        self._readings: list[int] = []
-        """The epoch of each reading of the sampler so far."""
+        self._readings: list[list[int]] = []
+        """The loader's epoch and the sampler's epoch of each reading so far."""
+        self._recorders = attach_recorders(_list_samplers(sampler))
+        self._followed_call: int | None = None
         self._generator_states = _get_generator_states(sampler)
         """The states in which the last reading has left the sampler's own generators."""
         self._last_digest: str | None = None
@@ -112,6 +115,13 @@ class SamplerSource(MapSource):
         if self._loaded is not None:
             self._loaded = self._loaded | {"epoch": None}
 
+    def follow_programs_call(self, epoch: int) -> None:
+        """Begin an epoch anew if the program has given the sampler another epoch."""
+        call = self._find_programs_call()
+        if call != self._followed_call:
+            self._followed_call = call
+            self.begin_epoch(epoch)
+
     def count_positions(self, epoch: int) -> int:
         # Answer from the saved length, so that a resume at an epoch's end needs no order.
         if self._loaded is not None and self._loaded["epoch"] == epoch:
@@ -144,7 +154,9 @@ class SamplerSource(MapSource):
         loaded = self._loaded
         if loaded is not None:
             self._catch_up(loaded)
-        order = self._orders.get(epoch) or self._read_and_keep(epoch)
+        order = self._orders.get(epoch)
+        if order is None:
+            order = self._read_and_keep(epoch, self._choose_sampler_epoch(epoch))
         if loaded and loaded["epoch"] == epoch and loaded["digest"] not in (None, order.digest):
             raise MisuseError(
                 f"the sampler of {self.name!r} gives another order for epoch {epoch} than before "
@@ -156,6 +168,22 @@ class SamplerSource(MapSource):
         self._loaded = None
         return order
 
+    def _find_programs_call(self) -> int | None:
+        calls = (recorder.last_call for recorder in self._recorders)
+        return next((call for call in calls if call is not None), None)
+
+    def _choose_sampler_epoch(self, epoch: int) -> int:
+        """Return the saved or the program's choice, or else count on from the sampler's epoch."""
+        if self._loaded is not None and self._loaded["epoch"] == epoch:
+            return int(dict(self._loaded["readings"])[epoch])
+        call = self._find_programs_call()
+        if call is not None:
+            return call
+        if not self._readings:
+            return max([epoch, *(recorder.first_epoch for recorder in self._recorders)])
+        last_epoch, last_sampler_epoch = self._readings[-1]
+        return max(0, last_sampler_epoch + epoch - last_epoch)
+
     def _catch_up(self, loaded: Mapping[str, Any]) -> None:
         """Bring the sampler to where the saved run's readings have left it."""
         missing = loaded["readings"][len(self._readings) :]
@@ -165,11 +193,12 @@ class SamplerSource(MapSource):
         restored = _get_generator_states(self.sampler).items() - self._generator_states.items()
         _set_generator_states(self._generator_states)
 
-        epoch = missing[-1] if loaded["epoch"] is None else loaded["epoch"]
-        order = self._read_copy(epoch) if len(missing) > 1 else None
+        epoch = missing[-1][0] if loaded["epoch"] is None else loaded["epoch"]
+        sampler_epoch = dict(loaded["readings"])[epoch]
+        order = self._read_copy(epoch, sampler_epoch) if len(missing) > 1 else None
         if order is None or order.digest != loaded["digest"]:
-            for earlier in missing:
-                order = self._read_and_keep(earlier)
+            for earlier, earlier_sampler_epoch in missing:
+                order = self._read_and_keep(earlier, earlier_sampler_epoch)
                 # The saved order comes one reading early if the copy has drawn from a generator
                 # outside the sampler.
                 if earlier != epoch and order.digest == loaded["digest"]:
@@ -177,34 +206,42 @@ class SamplerSource(MapSource):
         if order is not None and order.digest == loaded["digest"]:
             self._orders[epoch] = order
             self._last_digest = order.digest
-            _set_epoch(self.sampler, epoch)
+            with ignore_calls(self._recorders):
+                _set_epoch(self.sampler, sampler_epoch)
         if loaded["epoch"] is None:
             self._orders.clear()
         self._readings = list(loaded["readings"])
         _set_generator_states(dict(restored))
 
-    def _read_copy(self, epoch: int) -> SamplerOrder | None:
+    def _read_copy(self, epoch: int, sampler_epoch: int) -> SamplerOrder | None:
         """Try to read an epoch directly. Use a copy, since a miss would spoil a sampler's state."""
         try:
             sampler = deepcopy(self.sampler, {id(self._dataset): self._dataset})
-            return self._read(sampler, epoch)
+            return self._read(sampler, epoch, sampler_epoch)
         except Exception:  # noqa: BLE001 - repeating the earlier readings works without a copy
             return None
 
-    def _read_and_keep(self, epoch: int) -> SamplerOrder:
-        kept_epochs = (self.training_epoch, *self._readings[-1:])
+    def _read_and_keep(self, epoch: int, sampler_epoch: int) -> SamplerOrder:
+        last_epoch, last_sampler_epoch = self._readings[-1] if self._readings else (None, None)
+        kept_epochs = (self.training_epoch, last_epoch)
         self._orders = {key: kept for key, kept in self._orders.items() if key in kept_epochs}
-        order = self._orders[epoch] = self._read(self.sampler, epoch)
-        self._readings.append(epoch)
+        # Do not repeat the program's call in later epochs, since a sampler may count on by itself.
+        is_set = sampler_epoch == last_sampler_epoch and epoch != last_epoch
+        order = self._orders[epoch] = self._read(self.sampler, epoch, sampler_epoch, is_set)
+        self._readings.append([epoch, sampler_epoch])
         self._last_digest = order.digest
         self._generator_states = _get_generator_states(self.sampler)
         return order
 
-    def _read(self, sampler: Any, epoch: int) -> SamplerOrder:
-        seeds = [stable_hash(f"{self._loader_seed} {own} {epoch}") for own in self._rank_seeds]
-        with generators.fork_global_generators():
+    def _read(
+        self, sampler: Any, epoch: int, sampler_epoch: int, is_set: bool = False
+    ) -> SamplerOrder:
+        facts = f"{self._loader_seed} {epoch} {sampler_epoch}"
+        seeds = [stable_hash(f"{facts} {own}") for own in self._rank_seeds]
+        with generators.fork_global_generators(), ignore_calls(self._recorders):
             generators.seed_global_generators(seeds)
-            _set_epoch(sampler, epoch)
+            if not is_set:
+                _set_epoch(sampler, sampler_epoch)
             return read_order(sampler, self.has_batches, self._length)
 
 

@@ -117,6 +117,83 @@ def test_a_sampler_with_its_own_generator_gives_the_batches_of_torchs_loader():
     assert (len(ours), len(ours.dataset)) == (9, 24)
 
 
+class CountingOn(ByEpoch):
+    def __iter__(self):
+        self.set_epoch(self.epoch + 1)
+        return super().__iter__()
+
+
+def read_with_one_loader(make, sampler):
+    batches = make(sampler)
+    for epoch in (5, 6, 6, 0, 0):
+        sampler.set_epoch(epoch)
+        yield list(batches)
+
+
+def read_with_new_loaders(make, sampler):
+    for epoch in (3, 4, 0):
+        sampler.set_epoch(epoch)
+        yield list(make(sampler))
+
+
+def read_after_a_preview(make, sampler):
+    sampler.set_epoch(0)
+    batches = make(sampler)
+    next(iter(batches))
+    sampler.set_epoch(5)
+    yield list(batches)
+
+
+def read_after_one_call(make, sampler):
+    batches = make(sampler)
+    sampler.set_epoch(5)
+    return [list(batches) for _ in range(3)]
+
+
+@pytest.mark.parametrize("kind", [lambda: DistributedSampler(ALL, 1, 0), CountingOn])
+@pytest.mark.parametrize("is_inner", [False, True])
+@pytest.mark.parametrize(
+    "read", [read_with_one_loader, read_with_new_loaders, read_after_a_preview, read_after_one_call]
+)
+def test_the_programs_own_set_epoch_counts_as_in_torch(kind, is_inner, read):
+    def read_with(make_any):
+        def make(sampler):
+            if is_inner:
+                return make_any(ALL, batch_sampler=BatchSampler(sampler, 4, False), collate_fn=list)
+            return make_any(ALL, 4, sampler=sampler, collate_fn=list)
+
+        return list(read(make, kind()))
+
+    assert read_with(loader) == read_with(DataLoader)
+
+
+@pytest.mark.parametrize("can_be_copied", [True, False])
+def test_a_program_that_sets_the_samplers_epoch_resumes_from_any_step(can_be_copied):
+    def run(state=None):
+        sampler = ByEpoch()
+        sampler.lock = None if can_be_copied else threading.Lock()
+        batches = make_loader(sampler, 12)
+        if state is not None:
+            batches.load_state_dict(state)
+        steps = []
+        for epoch in batches.epochs(3):
+            sampler.set_epoch(10 * epoch + 5)
+            steps += [(batch, batches.state_dict()) for batch in batches]
+            steps.append((None, batches.state_dict()))
+        return steps
+
+    whole = run()
+    for step, (_, state) in enumerate(whole, 1):
+        assert list_batches(run(state)) == list_batches(whole[step:]), step
+
+
+def test_the_loader_counts_on_from_the_epoch_that_a_sampler_comes_with():
+    sampler = ByEpoch()
+    sampler.set_epoch(5)
+    train(make_loader(sampler), epochs=3)
+    assert sampler.read_epochs == [5, 6, 7]
+
+
 @pytest.mark.parametrize("step", [14, 20])
 def test_a_resume_reads_no_earlier_epoch_if_the_digest_fits(step):
     _, state = train(make_loader(ByEpoch()))[step]

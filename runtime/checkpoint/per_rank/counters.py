@@ -65,11 +65,12 @@ def adapt_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path
         return
     if "factors" in pace:
         _adapt_scheduler(owner, node, pace, path)
-    elif open_node(node)[1].get("_iterator_finished") is False and _has_begun(node):
+    # Refuse a finished epoch too, since torchdata skips its old counts before it begins the next.
+    elif "_iterator_finished" in open_node(node)[1] and _has_begun(node):
         raise MisfitError(
-            f"{format_path(path)} is a StatefulDataLoader that was saved within an epoch on "
+            f"{format_path(path)} is a StatefulDataLoader that has counted its batches on "
             f"{saved_ranks} ranks, and would repeat or skip samples on {pace['ranks']}. Resume on "
-            f"{saved_ranks}, or leave the loader out of the state to begin its epoch anew. If its "
+            f"{saved_ranks}, or leave the loader out of the state to begin a whole epoch. If its "
             "share is unchanged, restore it into None, and pass the result to load_state_dict()"
         )
 

@@ -230,7 +230,7 @@ def test_replicas_that_train_apart_keep_their_own_state(tmp_path, wrap, kind, se
 
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 @pytest.mark.parametrize("taken", [0, 2, None])
-def test_a_stateful_dataloader_is_refused_only_within_an_epoch(tmp_path, play_rank, taken):
+def test_a_stateful_dataloader_is_refused_once_it_has_given_a_batch(tmp_path, play_rank, taken):
     make = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
     play_rank(0, 2)
     batches = make(range(4))
@@ -238,7 +238,7 @@ def test_a_stateful_dataloader_is_refused_only_within_an_epoch(tmp_path, play_ra
     assert not save(tmp_path, {"data": batches})
     restore(tmp_path, {"data": make(range(4))})
     play_rank(0, 1)
-    if taken:
+    if taken != 0:
         with pytest.raises(CheckpointError, match=r"state\['data'\] is a StatefulDataLoader"):
             restore(tmp_path, {"data": make(range(8))})
     else:

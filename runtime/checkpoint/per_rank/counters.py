@@ -99,9 +99,10 @@ def _adapt_scheduler(owner: Any, node: Any, pace: dict[str, Any], path: Path) ->
     raise MisfitError(
         f"accelerate has stepped the scheduler {format_path(path)} once for each of "
         f"{saved_pace['ranks']} ranks, so on {pace['ranks']} the learning rate would jump or "
-        f"change its pace. Resume on {saved_pace['ranks']}. Or leave the scheduler out of the "
-        "state, and step it up to the saved step. To resume on any number of ranks, size the "
-        "schedule in optimizer steps, and do not prepare the scheduler"
+        f"change its pace. Resume on {saved_pace['ranks']}. Or keep each rank's batch size, and "
+        "give the schedule and its warm-up the lengths that they had at the save. Or keep the "
+        f"global batch size, divide those lengths by {saved_pace['ranks']}, leave the scheduler "
+        f"unprepared and out of the state, and step it {steps} times before the restore"
     )
 
 

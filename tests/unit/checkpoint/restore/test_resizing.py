@@ -304,6 +304,41 @@ def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
         assert restore(tmp_path, state)["scheduler"].scheduler.last_epoch == count
 
 
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+@pytest.mark.parametrize("keeps_global_size", [False, True])
+def test_the_advice_for_a_refused_scheduler_keeps_the_rates(tmp_path, play_rank, keeps_global_size):
+    prepare = pytest.importorskip("accelerate.scheduler").AcceleratedScheduler
+
+    def make(warmup, length):
+        optimizer = torch.optim.SGD(make_layers().parameters(), lr=1)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(
+            optimizer, lambda count: min(count / warmup, (length - count) / (length - warmup))
+        )
+        state = {"optimizer": optimizer, "data": loader(range(48), 2)}
+        return state | {"scheduler": prepare(scheduler, optimizer)}, scheduler
+
+    def advance(scheduler, counts):
+        for _ in range(counts):
+            scheduler.step()
+        return scheduler.optimizer.param_groups[0]["lr"]
+
+    play_rank(0, 2)
+    state, saved = make(4, 24)
+    advance(saved, 10)
+    assert not save(tmp_path, state)
+    play_rank(0, 1)
+    with pytest.raises(CheckpointError, match=r"lengths by 2, .* step it 5 times before"):
+        restore(tmp_path, make(2, 24)[0])
+
+    state, resumed = make(2, 12) if keeps_global_size else make(4, 24)
+    if keeps_global_size:
+        del state["scheduler"]
+        advance(resumed, 5)
+    restore(tmp_path, state)
+    for _ in range(7):
+        assert advance(resumed, 1 if keeps_global_size else 2) == pytest.approx(advance(saved, 2))
+
+
 def seed_torch(seed):
     return torch.Generator().manual_seed(seed)
 

@@ -15,7 +15,15 @@ from runtime.base.hashing import stable_hash
 from runtime.base.imports import is_instance
 from runtime.base.tensors.local_shards import is_torch_instance
 from runtime.checkpoint import optimizer_search
-from runtime.checkpoint.format.index import ARRAYS, MisfitError, Path, format_path, open_node, walk
+from runtime.checkpoint.format.index import (
+    ARRAYS,
+    MisfitError,
+    Path,
+    find_first_object,
+    format_path,
+    open_node,
+    walk,
+)
 from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.snapshot import HANDED_OUT, name_tensor
 
@@ -33,7 +41,7 @@ class StateMerger:
         self._own = own
         self._node = node
         self._path = path
-        self._stale_digests = set(facts.get(HANDED_OUT, ()))
+        self._stale_digests = set(find_first_object(node).get(HANDED_OUT, ()))
         self._names = {name for group in facts.get("parameters", ()) for name in group}
         self._may_divide = _may_divide(owner, self._names)
         self._is_replica = cache(self._has_same_weights)

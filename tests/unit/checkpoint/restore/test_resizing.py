@@ -1,7 +1,7 @@
 """Restore optimizers, loaders of torchdata, schedulers and generators on other ranks."""
 
 import random
-from itertools import islice, product
+from itertools import islice
 
 import numpy as np
 import pytest
@@ -66,10 +66,8 @@ def play_rank(monkeypatch):
     return play
 
 
-@pytest.mark.parametrize(
-    ("worlds", "wrap"),
-    [*product([(2, 1), (1, 2, 1), (2, 3, 3, 2, 1)], [None, Wrapper]), ((2, 1), ListWrapper)],
-)
+@pytest.mark.parametrize("worlds", [(2, 1), (1, 2, 1), (2, 3, 3, 2, 1)])
+@pytest.mark.parametrize("wrap", [None, Wrapper, ListWrapper])
 def test_each_parameter_keeps_its_owners_state_through_resizes(tmp_path, worlds, wrap):
     for launch, world in enumerate(worlds):
         states = []

@@ -327,6 +327,10 @@ def test_a_save_is_refused_where_lightning_reads_ahead():
             batches.state_dict()
 
 
+def test_a_sampler_without_a_batch_size_gives_batches_of_one():
+    assert list(loader(ALL, sampler=[3, 1], collate_fn=list)) == [[3], [1]]
+
+
 def test_an_endless_sampler_is_refused():
     endless = type("Endless", (), {"__iter__": lambda _: itertools.repeat(0)})()
     with pytest.raises(MisuseError, match="has not ended"):
@@ -341,6 +345,7 @@ def test_an_endless_sampler_is_refused():
         ({"sampler": ALL, "divide": "no"}, "must be True or False"),
         ({"batch_sampler": [ALL], "batch_size": 2}, "leave out the batch size"),
         ({"sampler": ALL, "divide": False, "global_batch_size": 2}, "give batch_size="),
+        ({"sampler": BatchSampler(ALL, 4, False), "batch_size": None}, "write batch_sampler="),
         ({"sampler": iter(ALL)}, "one epoch only"),
     ],
 )

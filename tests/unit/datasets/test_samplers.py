@@ -274,6 +274,14 @@ def test_another_order_is_refused_until_the_program_skips_the_epoch():
     assert sorted(chain(*batches)) == ALL
 
 
+@pytest.mark.parametrize(("divide", "world", "share"), [(False, 1, 1), (False, 2, 1), (True, 2, 2)])
+def test_divide_holds_without_a_sampler_too(divide, world, share):
+    def read(world, **options):
+        return list(make_loader(None, shuffle=True, rank=0, world_size=world, **options))
+
+    assert read(world, divide=divide) == read(share)
+
+
 def test_several_ranks_must_say_who_divides():
     with pytest.raises(MisuseError, match=r"divide=True.*divide=False"):
         list(make_loader(ALL, rank=0, world_size=2))
@@ -340,7 +348,6 @@ def test_an_endless_sampler_is_refused():
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"divide": True}, "leave out divide="),
         ({"sampler": ALL, "batch_sampler": [ALL]}, "either sampler= or batch_sampler="),
         ({"sampler": ALL, "divide": "no"}, "must be True or False"),
         ({"batch_sampler": [ALL], "batch_size": 2}, "leave out the batch size"),

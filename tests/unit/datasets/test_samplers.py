@@ -257,6 +257,15 @@ def test_a_sampler_may_give_keys_that_are_no_integers():
     assert list(batches) == [keys[:2], keys[2:]]
 
 
+@pytest.mark.parametrize("options", [{"sampler": RandomSampler(ALL)}, {"shuffle": True}])
+def test_the_order_follows_the_loaders_seed_and_not_torchs(options):
+    def read(seed, torch_seed):
+        torch.manual_seed(torch_seed)
+        return list(loader(ALL, 4, seed=seed, collate_fn=list, **options))
+
+    assert read(1, 1) == read(1, 2) != read(2, 1)
+
+
 def test_reading_leaves_the_global_generators_alone():
     torch.manual_seed(1)
     list(make_loader(RandomSampler(ALL)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import islice
+from numbers import Integral
 from operator import length_hint
 from typing import Any, NamedTuple
 
@@ -38,7 +39,7 @@ def read_order(sampler: Iterable[Any], has_batches: bool, dataset_length: int) -
 
     indices: array[int] | list[Any] = array("q")
     bounds = array("q", [0])
-    for part in map(list, parts):
+    for part in map(_list_indices, parts):
         if isinstance(indices, list):
             indices += part
         else:
@@ -57,3 +58,12 @@ def read_order(sampler: Iterable[Any], has_batches: bool, dataset_length: int) -
     digest.update(bounds)
     positions = bounds if has_batches else range(len(indices) + 1)
     return SamplerOrder(indices, positions, digest.hexdigest())
+
+
+def _list_indices(batch: Any) -> list[Any]:
+    if isinstance(batch, Integral):
+        raise MisuseError(
+            f"the batch_sampler has given the index {batch} in place of a list of indices: "
+            "write sampler= and a batch size"
+        )
+    return list(batch)

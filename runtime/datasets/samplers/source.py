@@ -21,7 +21,7 @@ from runtime.base.hashing import stable_hash
 from runtime.base.tensors import generators
 from runtime.calls.identity import identify_rank
 from runtime.datasets import groups
-from runtime.datasets.cursors import Cursor
+from runtime.datasets.cursors import SAMPLER_POSITION_FORMAT, Cursor
 from runtime.datasets.map_source import MapSource
 from runtime.datasets.samplers.epochs import attach_recorders, ignore_calls
 from runtime.datasets.samplers.orders import SamplerOrder, read_order
@@ -34,7 +34,7 @@ _source_numbers = count()
 class SamplerSource(MapSource):
     """Reads a dataset in a sampler's order. `divide` is the argument of `loader`."""
 
-    position_format = 2
+    position_format = SAMPLER_POSITION_FORMAT
     training_epoch = 0
     """The epoch whose order is kept while evaluations read other epochs."""
 
@@ -160,9 +160,7 @@ class SamplerSource(MapSource):
         if loaded and loaded["epoch"] == epoch and loaded["digest"] not in (None, order.digest):
             raise MisuseError(
                 f"the sampler of {self.name!r} gives another order for epoch {epoch} than before "
-                "the save. With divide=False, resume on the same number of ranks. Seed the "
-                "sampler's own generator, use that generator for nothing else, and change the "
-                "sampler only between epochs. To skip the rest of the epoch, call "
+                f"the save. {_advise_on_order(loaded)}. To skip the rest of the epoch, call "
                 f"loader.set_epoch({epoch + 1})"
             )
         self._loaded = None
@@ -243,6 +241,21 @@ class SamplerSource(MapSource):
             if not is_set:
                 _set_epoch(sampler, sampler_epoch)
             return read_order(sampler, self.has_batches, self._length)
+
+
+def _advise_on_order(loaded: Mapping[str, Any]) -> str:
+    """Return what to do about an order that differs from the saved one."""
+    world = identify_rank().world
+    _, saved_world = loaded["rank"] or (None, world)
+    if saved_world != world:
+        return (
+            f"With divide=False, an epoch that began on {saved_world} ranks cannot go on with "
+            f"{world}: resume on the same number of ranks"
+        )
+    return (
+        "Seed the sampler's own generator, use that generator for nothing else, and change the "
+        "sampler only between epochs"
+    )
 
 
 def _list_samplers(sampler: Any) -> list[Any]:

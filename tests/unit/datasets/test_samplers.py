@@ -308,7 +308,7 @@ def make_divided(monkeypatch):
 
 def test_a_sampler_that_divides_resumes_on_other_ranks_only_after_an_epochs_last_step(make_divided):
     whole = train(make_divided(0, 2), epochs=2)
-    with pytest.raises(MisuseError, match="same number of ranks"):
+    with pytest.raises(MisuseError, match="began on 2 ranks cannot go on with 1"):
         train(make_divided(0, 1), whole[1][1], 2)
     assert sorted(chain(*list_batches(train(make_divided(0, 1), whole[2][1], 2)))) == ALL
 
@@ -331,9 +331,15 @@ def test_a_sampler_that_divides_follows_the_programs_seeds_and_resumes_without_t
 
 def test_a_position_fits_only_a_loader_with_the_same_kind_of_order():
     with_sampler, shuffled = make_loader(ALL), make_loader(None, shuffle=True)
-    for saving, loading in itertools.permutations([with_sampler, shuffled]):
-        with pytest.raises(MisuseError, match="0 with a sampler"):
-            loading.load_state_dict(saving.state_dict())
+    with pytest.raises(MisuseError, match="a sampler was added"):
+        with_sampler.load_state_dict(shuffled.state_dict())
+    with pytest.raises(MisuseError, match="a sampler was removed"):
+        shuffled.load_state_dict(with_sampler.state_dict())
+
+
+def test_a_sampler_of_single_indices_is_refused_as_a_batch_sampler():
+    with pytest.raises(MisuseError, match="write sampler= and a batch size"):
+        list(loader(ALL, batch_sampler=RandomSampler(ALL)))
 
 
 def test_a_save_is_refused_where_lightning_reads_ahead():
@@ -362,6 +368,7 @@ def test_an_endless_sampler_is_refused():
         ({"batch_sampler": [ALL], "batch_size": 2}, "leave out the batch size"),
         ({"sampler": ALL, "divide": False, "global_batch_size": 2}, "give batch_size="),
         ({"sampler": BatchSampler(ALL, 4, False), "batch_size": None}, "write batch_sampler="),
+        ({"prefetcher": 2}, "write num_workers= and prefetch_factor="),
         ({"sampler": iter(ALL)}, "one epoch only"),
     ],
 )

@@ -109,10 +109,11 @@ def state():
 
 def test_a_later_resume_has_the_same_order_and_needs_no_option(state):
     changed = make_loader(make_blend([1, 2, 1]), state)
-    take(changed, 2)
+    batches = iter(changed)
+    take(batches, 2)
     assert changed.state_dict().keys() == state.keys()  # `dcp.load` needs that
     resumed = make_loader(make_blend([1, 2, 1], allow_changes=False), changed.state_dict())
-    assert take(resumed) == take(changed)
+    assert take(resumed) == take(batches)
 
 
 def test_a_load_changes_only_its_own_loader_and_a_reset_undoes_it(state):

@@ -48,12 +48,13 @@ def test_a_position_keeps_its_mix_unless_another_is_given(wrap, mix):
         return loader(wrap(ShardedDataset("rows", **options)), 8, collate_fn=list)
 
     saved = make_loader(mix=mix)
-    list(islice(saved, 3))
+    batches = iter(saved)
+    list(islice(batches, 3))
     state = saved.state_dict()
     resumed = make_loader()
     resumed.load_state_dict(state)
     assert resumed.state_dict() == state
-    assert [list(resumed), list(resumed)] == [list(saved), list(saved)]
+    assert [list(resumed), list(resumed)] == [list(batches), list(saved)]
     with pytest.raises(MisuseError, match=f"mix {mix}"):
         make_loader(mix=5).load_state_dict(state)
 

@@ -94,8 +94,8 @@ SLOW_RANKS = [SlowRank("t-5", "h2", 0.94, 0.11), SlowRank("t-6", "h2", 0.9, 0.1)
         ),
         (Verdict("deadlock", CULPRITS, summary="deadlock"), "deadlock: t-5"),
         (
-            Verdict("slow", slow_ranks=SLOW_RANKS),
-            "t-5 on h2 came last in 94 % of the steps, and cost 11 %; also t-6",
+            Verdict("slow", slow_ranks=SLOW_RANKS, summary="t-5 came last"),
+            "t-5 came last; also t-6",
         ),
     ],
 )

@@ -225,7 +225,7 @@ def test_a_released_version_is_gone_and_keeps_no_program(job, sender, receiver, 
 def test_a_copy_that_has_failed_is_not_offered_and_can_be_repeated(sender, receiver):
     sender.publish(0)
     with pytest.raises(ResourceInsufficientError, match="Give the job more memory"):
-        sender.publish(1, tensors={"w": torch.zeros(1).expand(2**44)})
+        sender.publish(1, tensors={"w": torch.zeros(1).expand(2**41)})
     with pytest.raises(Timeout):
         receiver.update(timeout=0)
     sender.publish(1, tensors={"w": torch.ones(3)})

@@ -7,8 +7,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from runtime import CheckpointError, CheckpointManager
+from runtime.calls.identity import RankIdentity
 from runtime.checkpoint.format import manifests
 from runtime.checkpoint.format.saved import SavedStep
+from runtime.checkpoint.per_rank import counters, generators
 from runtime.checkpoint.restore.restoring import StateRestorer
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.saves import save
@@ -62,3 +64,12 @@ def make_trainer(*groups, kind=torch.optim.AdamW, is_named=False):
 def restore(folder, target, rank=0, world=1):
     store = FolderStore(str(folder))
     return StateRestorer(SavedStep(store, manifests.read(store, 1)), rank, world).restore(target)
+
+
+@pytest.fixture
+def play_rank(monkeypatch):
+    def play(rank, world):
+        for module in (counters, generators):
+            monkeypatch.setattr(module, "identify_rank", lambda: RankIdentity(rank, world))
+
+    return play

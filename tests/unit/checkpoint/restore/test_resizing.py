@@ -1,20 +1,18 @@
-"""Restore optimizers, loaders of torchdata, schedulers and generators on other ranks."""
+"""Restore optimizers and generators on other ranks."""
 
 import random
-from itertools import islice
 
 import numpy as np
 import pytest
 import torch
 
 from runtime import CheckpointError, MisuseError, TensorShard
-from runtime.calls.identity import RankIdentity
 from runtime.checkpoint.format.blobs import BLOCK_BYTES, BlobReader
-from runtime.checkpoint.per_rank import counters, generators
 from runtime.checkpoint.restore.objects import FixedLayout
-from runtime.data import loader
-from tests.unit.checkpoint.restore.restores import make_layers, restore
+from tests.unit.checkpoint.restore.restores import make_layers, play_rank, restore
 from tests.unit.checkpoint.saves import save
+
+__all__ = ["play_rank"]  # This is a fixture.
 
 
 class Owning(torch.optim.Optimizer):
@@ -55,15 +53,6 @@ def make_state(wrap=None, kind=Owning, seed=0):
     model = make_layers()
     optimizer = kind(model.parameters())
     return {"model": model, "optimizer": wrap(optimizer) if wrap else optimizer}, optimizer
-
-
-@pytest.fixture
-def play_rank(monkeypatch):
-    def play(rank, world):
-        for module in (counters, generators):
-            monkeypatch.setattr(module, "identify_rank", lambda: RankIdentity(rank, world))
-
-    return play
 
 
 @pytest.mark.parametrize("worlds", [(2, 1), (1, 2, 1), (2, 3, 3, 2, 1)])
@@ -224,117 +213,6 @@ def test_replicas_that_train_apart_keep_their_own_state(tmp_path, wrap, kind, se
     state, optimizer = make_state(wrap, kind)
     restore(tmp_path, state | {"loss": torch.tensor(9)})
     assert [each["exp_avg"][0, 0] for each in optimizer.state.values()] == [1, 1, 1]
-
-
-@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-@pytest.mark.parametrize("taken", [0, 2, None])
-def test_a_stateful_dataloader_is_refused_once_it_has_given_a_batch(tmp_path, play_rank, taken):
-    make = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
-    play_rank(0, 2)
-    batches = make(range(4))
-    list(islice(batches, taken))
-    assert not save(tmp_path, {"data": batches})
-    restore(tmp_path, {"data": make(range(4))})
-    play_rank(0, 1)
-    if taken != 0:
-        with pytest.raises(CheckpointError, match=r"state\['data'\] is a StatefulDataLoader"):
-            restore(tmp_path, {"data": make(range(8))})
-    else:
-        assert len(list(restore(tmp_path, {"data": make(range(8))})["data"])) == 8
-
-
-def decay_late(optimizer, length):
-    return torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda count: min(1, 2 - 2 * count / length)
-    )
-
-
-def decay_in_stages(optimizer, length):
-    return torch.optim.lr_scheduler.MultiStepLR(optimizer, [length // 2])
-
-
-def decay_after_warmup(optimizer, length):
-    stages = [torch.optim.lr_scheduler.LinearLR(optimizer), COSINE(optimizer, np.int64(length))]
-    return torch.optim.lr_scheduler.SequentialLR(optimizer, stages, (5,))
-
-
-COSINE = torch.optim.lr_scheduler.CosineAnnealingLR
-
-
-@pytest.mark.parametrize(
-    ("schedule", "length", "batch_size", "count"),
-    [
-        (decay_late, 24, 2, 4),  # The schedule counts batches.
-        (decay_late, 12, 2, 2),  # The schedule counts steps times ranks, and is flat at the save.
-        (decay_late, 12, 4, 2),
-        (decay_late, 24, 4, None),
-        (COSINE, 24, 2, 4),
-        (COSINE, 12, 2, None),
-        (COSINE, 24, 4, None),
-        (decay_in_stages, 24, 2, 4),
-        (decay_in_stages, 12, 2, None),
-        (decay_after_warmup, 24, 2, 4),
-        (decay_after_warmup, 12, 2, None),
-    ],
-)
-def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
-    tmp_path, play_rank, schedule, length, batch_size, count
-):
-    prepare = pytest.importorskip("accelerate.scheduler").AcceleratedScheduler
-
-    def make(length, batch_size):
-        optimizer = torch.optim.SGD(make_layers().parameters())
-        optimizer.step()
-        scheduler = prepare(schedule(optimizer, length), optimizer)
-        data = loader(range(48), batch_size)
-        return {"scheduler": scheduler, "validation": loader(range(8), 2), "data": data}
-
-    play_rank(0, 2)
-    state = make(24, 2)
-    state["scheduler"].scheduler.last_epoch = 4
-    assert not save(tmp_path, state)
-    play_rank(0, 1)
-    state = make(length, batch_size)
-    if count is None:
-        with pytest.raises(CheckpointError, match=r"scheduler state\['scheduler'\]"):
-            restore(tmp_path, state)
-    else:
-        assert restore(tmp_path, state)["scheduler"].scheduler.last_epoch == count
-
-
-@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
-@pytest.mark.parametrize("keeps_global_size", [False, True])
-def test_the_advice_for_a_refused_scheduler_keeps_the_rates(tmp_path, play_rank, keeps_global_size):
-    prepare = pytest.importorskip("accelerate.scheduler").AcceleratedScheduler
-
-    def make(warmup, length):
-        optimizer = torch.optim.SGD(make_layers().parameters(), lr=1)
-        scheduler = torch.optim.lr_scheduler.LambdaLR(
-            optimizer, lambda count: min(count / warmup, (length - count) / (length - warmup))
-        )
-        state = {"optimizer": optimizer, "data": loader(range(48), 2)}
-        return state | {"scheduler": prepare(scheduler, optimizer)}, scheduler
-
-    def advance(scheduler, counts):
-        for _ in range(counts):
-            scheduler.step()
-        return scheduler.optimizer.param_groups[0]["lr"]
-
-    play_rank(0, 2)
-    state, saved = make(4, 24)
-    advance(saved, 10)
-    assert not save(tmp_path, state)
-    play_rank(0, 1)
-    with pytest.raises(CheckpointError, match=r"lengths by 2, .* step it 5 times before"):
-        restore(tmp_path, make(2, 24)[0])
-
-    state, resumed = make(2, 12) if keeps_global_size else make(4, 24)
-    if keeps_global_size:
-        del state["scheduler"]
-        advance(resumed, 5)
-    restore(tmp_path, state)
-    for _ in range(7):
-        assert advance(resumed, 1 if keeps_global_size else 2) == pytest.approx(advance(saved, 2))
 
 
 def seed_torch(seed):

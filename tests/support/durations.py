@@ -1,8 +1,8 @@
 """With `pytest -p tests.support.durations`, record how long each test takes.
 
 `build/durations.tsv` gets a line for each test: its seconds of CPU time, its seconds on the clock,
-its outcome and its name. The summary names the files that took the most CPU time. CPU time decides
-how long CI takes, since the tests that wait run beside others.
+its outcome and its name. The summary names the files that took the most CPU time. The CPU time of
+processes on test hosts is mostly missed, so judge the tests of such hosts by the clock.
 """
 
 import os
@@ -72,7 +72,7 @@ def pytest_runtest_makereport(item):
 def _count_cpu_seconds():
     """Return the CPU time of this process and its descendants, apart from those that detached."""
     seconds = sum(os.times()[:4])
-    # The processes of test hosts and of servers live through many tests.
+    # Count living processes too, since the servers of a fixture live through many tests.
     for descendant in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
             seconds += sum(descendant.cpu_times()[:4])

@@ -35,7 +35,8 @@ class Bucket:
         return sorted(entry["Key"] for entry in objects + uploads)
 
 
-@pytest.fixture(scope="session")
+# Give each file a server of its own, so that the tests of other files cannot end that server.
+@pytest.fixture(scope="module")
 def s3_server(tmp_path_factory):
     """Provide the URL of the server, and the file with the rules of its faults."""
     folder = tmp_path_factory.mktemp("s3")

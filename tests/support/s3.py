@@ -35,7 +35,7 @@ class Bucket:
         return sorted(entry["Key"] for entry in objects + uploads)
 
 
-# Give each file a server of its own, so that the tests of other files cannot end that server.
+# Give each file a server of its own, since `test_starter.py` kills all descendants of pytest.
 @pytest.fixture(scope="module")
 def s3_server(tmp_path_factory):
     """Provide the URL of the server, and the file with the rules of its faults."""

@@ -3,7 +3,7 @@
 import pytest
 
 PROGRAM = """
-import contextlib, os, threading, time
+import contextlib, os, signal, threading, time
 import runtime
 from runtime import DataQueue
 
@@ -69,10 +69,26 @@ def add_in_a_thread():
     time.sleep(1)
     print("sum:", sum(values))
 
-def poll():
+def add_with_a_timeout():
     squares = DataQueue("squares", is_master=True)
     total = 0
-    while not runtime.current_worker().should_stop:
+    with contextlib.suppress(runtime.Closed):
+        while True:
+            total += sum(squares.get(timeout=600))
+    print("sum:", total)
+
+def poll_until_a_signal():
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    poll_until(stop.is_set)
+
+def poll():
+    poll_until(lambda: runtime.current_worker().should_stop)
+
+def poll_until(should_stop):
+    squares = DataQueue("squares", is_master=True)
+    total = 0
+    while not should_stop():
         try:
             total += sum(squares.get(timeout=0.1))
         except runtime.Timeout:
@@ -131,7 +147,9 @@ def launch_stages(write, shell):
         ("fill_and_close square_nothing add", 0),
         ("own_the_last_queue square add_as_client", 30),
         ("fill_and_close square add_in_a_thread", 30),
+        ("fill_and_close square add_with_a_timeout", 30),
         ("fill_and_close square poll", 30),
+        ("fill_and_close square poll_until_a_signal", 30),
         ("fill_and_close square add_beside_an_endless_program", 30),
     ],
 )

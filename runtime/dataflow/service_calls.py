@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.base import gpu, waits
 from runtime.base.checks import check_seconds
@@ -24,6 +24,10 @@ from runtime.dataflow.call_order import CallOrder, send_in_order
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.errors import MisuseError, Timeout, suggest_name
+
+if TYPE_CHECKING:
+    from runtime.dataflow.remote import ActorWrapper
+    from runtime.dataflow.service_task import BaseServiceTask
 
 _MAX_ASYNC_CALLS = 64
 """How many asynchronous calls one replica may have open."""
@@ -50,19 +54,8 @@ Interceptor = Callable[[ServiceCall, Callable[[ServiceCall], Any]], Any]
 ServiceRequest = tuple[str, Any]
 """The id of a call, and its packed arguments."""
 
-
-class ServiceHandle(Protocol):
-    """A service's task in this process, or the `ActorWrapper` of one in another."""
-
-    def submit(self, method: str, arguments: ServiceRequest) -> Future[Any]:
-        """Begin a call, and return the future of its packed result."""
-
-    def measure_wait(self, call_id: str) -> float:
-        """Return the seconds for which the call has been running.
-
-        For a call that has not started, return the seconds since the service last answered any
-        call.
-        """
+type ServiceHandle = BaseServiceTask | ActorWrapper
+"""A service's task in this process, or the `ActorWrapper` of one in another."""
 
 
 class ServiceManager:

@@ -225,6 +225,7 @@ class ActivityTracker:
             queue_drops=self._pulse.queue_drops,
             weights_backend=self._pulse.weights_backend,
             barrier_wait_s=self._barrier_wait_s,
+            barriers_passed=self._pulse.barriers_passed,
             server_address=self._latest.server_address,
             unanswered_s=self._measure_age(self._latest.unanswered_since) or 0.0,
         )

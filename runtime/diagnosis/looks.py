@@ -87,6 +87,7 @@ class WorkerActivity(Payload):
     weights_backend: tuple[str, str] = ("", "")
     barrier_wait_s: float = 0.0
     """How long the process has waited at `runtime.barrier`, in sum."""
+    barriers_passed: int = 0
 
 
 class ChildLook(Payload):

@@ -74,6 +74,7 @@ class AnswerBuilder:
             calls_served=calls_served,
             items_moved=items_moved,
             update_steps=waits.progress.update_steps,
+            barriers_passed=waits.progress.barriers_passed,
             collectives_done=collectives_done,
             has_process_group=self._recorder.has_process_group(),
             is_waiting=oldest_wait is not None or is_in_collective,

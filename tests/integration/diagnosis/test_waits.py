@@ -61,7 +61,8 @@ RANKS = """
 import asyncio
 import runtime
 from runtime.base import waits
-from helpers import expect, until_seen
+from runtime.status.pulse import read_pulse
+from helpers import expect, until, until_seen
 
 manager = runtime.CheckpointManager("saved")
 runtime.DatasetRegistry().register("numbers", "numbers.jsonl", "jsonl", shard_size=2)
@@ -137,6 +138,7 @@ else:
     run_rank_1()
 runtime.barrier("the end")
 assert waits.find_oldest_wait() is None
+until(lambda: read_pulse(runtime.current_worker()._spec).barriers_passed == 4)
 """
 
 PROGRAM = """

@@ -23,18 +23,26 @@ class Role:
         self.sums = [Counter() for _ in identities]
         self.finder = LateWorkerFinder()
         self.now = 0
+        self.barriers = 0
 
-    def run(self, seconds, get_wait, step_s=1, phase=""):
-        """Return the late ranks at each check. `get_wait` gives a rank's wait in this second."""
+    def run(self, seconds, get_wait, step_s=1, phase="", is_held=lambda: False):
+        """Return the late ranks at each check. `get_wait` gives a rank's wait in this second.
+
+        Each step ends with a barrier, which the workers pass unless it `is_held`.
+        """
         findings = []
         for _ in range(seconds):
             self.now += 1
             self.clock.tick(self.now)
             step = self.now // step_s
+            if self.now % step_s == 0 and not is_held():
+                self.barriers += 1
             for rank, (tracker, sums) in enumerate(zip(self.trackers, self.sums, strict=True)):
                 sums["wait", f"barrier 'step {step}'"] += get_wait(rank)
                 recent = dict(list(sums.items())[-MAX_TIME_USES:])
-                pulse = Pulse(self.now, seconds_by_use=recent, phase=phase)
+                pulse = Pulse(
+                    self.now, seconds_by_use=recent, phase=phase, barriers_passed=self.barriers
+                )
                 tracker.add(Sample(self.now, step, pulse))
             if self.now % 5 == 0:
                 late = self.finder.update([tracker.describe() for tracker in self.trackers])
@@ -70,6 +78,24 @@ def test_a_worker_stays_named_through_steps_of_a_minute():
 def test_uneven_steps_name_nobody(share):
     dice = random.Random(0)
     assert not any(Role().run(600, lambda rank: float(dice.random() < share)))
+
+
+@pytest.mark.parametrize("begins_at", range(100, 105))
+@pytest.mark.parametrize("save_s", [12, 45, 300])
+def test_a_rank_that_saves_now_and_then_is_not_late(begins_at, save_s):
+    role = Role()
+
+    def is_saving():
+        return begins_at <= role.now % 500 < begins_at + save_s
+
+    findings = role.run(1000, lambda rank: float(rank != 0 and is_saving()), is_held=is_saving)
+    assert not any(findings)
+
+
+def test_a_late_worker_is_forgotten_when_no_more_barriers_come():
+    role = Role()
+    assert role.run(30, wait_for(2))[-1] == [2]
+    assert role.run(20, wait_for(share=0.0), is_held=lambda: True)[-1] == []
 
 
 def test_a_worker_in_a_phase_is_not_late():

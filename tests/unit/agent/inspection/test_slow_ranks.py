@@ -149,8 +149,9 @@ async def test_a_worker_that_is_late_at_barriers_is_the_culprit_and_is_only_logg
         outlets=MonitorOutlets(shown.append, event_log=logged),
     )
     for now in range(0, 30, 5):
+        counts = {"age_s": now, "barriers_passed": now}
         workers = [
-            WorkerActivity(f"t-{rank}", "t", rank, "h1", 7, age_s=now, barrier_wait_s=wait_s)
+            WorkerActivity(f"t-{rank}", "t", rank, "h1", 7, barrier_wait_s=wait_s, **counts)
             for rank, wait_s in enumerate([now, 0, now])
         ]
         monitor._tracker.update(workers, {"t": RoleState()}, now)

@@ -24,10 +24,9 @@ _REASON_BY_KIND = {
 def sum_fetch_counts(times: JobTimes) -> dict[str, Counter[str]]:
     """Return for each role that has the setting how many of its fetches were of each kind."""
     counts_by_role = defaultdict[str, Counter[str]](Counter)
-    for file in times.files:
-        for process in file.processes:
-            if process.fetch_counts:
-                counts_by_role[generalize_role(process.role)].update(process.fetch_counts)
+    for process in times.processes:
+        if process.fetch_counts:
+            counts_by_role[generalize_role(process.role)].update(process.fetch_counts)
     return dict(sorted(counts_by_role.items()))
 
 

@@ -37,7 +37,7 @@ def add_recalled_progress[EndT: EndedJob | MissingJob](
         reports_by_role.setdefault(role, LastReport(role, 0, step, {}))
     if isinstance(end, MissingJob):
         moments = [event.at for event in events if event.kind != "gap"]
-        moments += [process.counted_until for file in times.files for process in file.processes]
+        moments += [process.counted_until for process in times.processes]
         reason = end.reason
         if moments and end.stage == "unknown":
             reason += f"; the job last wrote its history {format_duration(now - max(moments))} ago"
@@ -80,7 +80,7 @@ def recall_worker_reports(
         report.metrics[curve.metric] = curve.values[-1]
         step = find_highest_step(report.step, curve.steps[-1] if curve.axis == "step" else None)
         reports[curve.worker, curve.incarnation] = report._replace(step=step)
-    for process in (each for file in times.files for each in file.processes):
+    for process in times.processes:
         if process.last_step is not None:
             blank = LastReport(*parse_actor_name(process.worker), None, {})
             report = reports.get((process.worker, process.incarnation), blank)
@@ -89,9 +89,27 @@ def recall_worker_reports(
 
     # Raise each step to that of the role's last checkpoint. A commit is logged at once, whereas
     # the curves and the times are stored only now and then.
-    saved_steps = {each.role: each.step for each in _recall_checkpoints(events, 0.0)}
+    saved_steps = {
+        checkpoint.role: checkpoint.step
+        for checkpoint in _recall_checkpoints(events, 0.0)
+        if not _has_own_numbering(checkpoint.role, events, times)
+    }
     newest = {worker: report for (worker, _), report in sorted(reports.items())}
     return [
         report._replace(step=find_highest_step(report.step, saved_steps.get(report.role)))
         for report in newest.values()
     ]
+
+
+def _has_own_numbering(role: str, events: Sequence[JobEvent], times: JobTimes) -> bool:
+    """Return whether a role's checkpoints are not numbered by its steps, but by samples, say.
+
+    That is proven if the role has reported a step below a checkpoint that it had committed before.
+    """
+    processes = [process for process in times.processes if process.role == role]
+    newest = max(processes, key=lambda process: process.last_step_after, default=None)
+    if newest is None or newest.last_step is None:
+        return False
+    earlier_events = [event for event in events if event.at < newest.last_step_after]
+    checkpoints = _recall_checkpoints(earlier_events, 0.0)
+    return any(each.role == role and each.step > newest.last_step for each in checkpoints)

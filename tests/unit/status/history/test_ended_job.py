@@ -85,6 +85,23 @@ def test_a_killed_job_has_its_last_step_and_none_below_its_checkpoint(
     assert end.last_reports == (expected,)
 
 
+@pytest.mark.parametrize(
+    ("saves", "expected"),
+    [
+        pytest.param({10.0: 960, 50.0: 1536}, 18, id="numbered by samples"),
+        pytest.param({10.0: 15, 50.0: 24}, 24, id="numbered by steps"),
+        pytest.param({10.0: 15, 35.0: 21}, 21, id="rare reports"),
+        pytest.param({5.0: 90, 10.0: 15, 50.0: 24}, 24, id="after a rollback"),
+    ],
+)
+def test_only_checkpoints_that_count_steps_raise_the_step(saves, expected) -> None:
+    events = [JobEvent("checkpoint", "", at, role="t", step=step) for at, step in saves.items()]
+    times = make_times(18)
+    times.processes[0].last_step_after = 30.0
+    end = add_recalled_progress(MissingJob("lost", ""), events, [], times, 100.0)
+    assert end.last_reports == (LastReport("t", 0, expected, {}),)
+
+
 def test_a_job_that_may_still_run_says_when_it_last_wrote() -> None:
     events = [JobEvent("start", "", at=1.0), JobEvent("gap", "", at=90.0)]
     end = add_recalled_progress(MissingJob("unknown", "silent"), events, [], make_times(7), 100.0)

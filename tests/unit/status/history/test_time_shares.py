@@ -78,6 +78,14 @@ def read(*trackers, problems=()):
     return JobTimes(files, list(problems))
 
 
+def test_a_step_counts_as_reported_after_the_sample_before_it():
+    tracker = TimeTracker()
+    process = FakeProcess(tracker, make_spec())
+    process.spend(WORK, 5, step=1)
+    process.spend(WORK, 3)
+    assert [each.last_step_after for each in read(tracker).processes] == [EPOCH + 4]
+
+
 def sum_kinds(times):
     sums = {}
     for role in sum_job(times):

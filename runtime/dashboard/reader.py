@@ -62,7 +62,6 @@ class JobReader:
         self._queues = AnswerCache(self._fetch_queues, _QUEUE_PAUSE_S)
         self._times = AnswerCache(lambda: job_client.fetch_times(self._job), _TIMES_PAUSE_S)
         self._last_times = JobTimes([], [])
-        self._time_notes: list[str] = []
         self._errors = ErrorReader()
         self._stacks: dict[str, tuple[object, AnswerCache[Any]]] = {}
         """By a worker's name, the state of its process, and the stacks in that state."""
@@ -156,7 +155,8 @@ class JobReader:
         self._is_stage_known = state.stage != "unknown"
         self._workers_by_name = {worker.name: worker for worker in snapshot.workers}
         log_folder = self._job.log_dir if self._job.is_from_log_folder else ""
-        return replace(snapshot, time_notes=self._time_notes, log_folder=log_folder)
+        time_notes = [f"{label}: {text}" for label, text in describe_times(self._last_times)]
+        return replace(snapshot, time_notes=time_notes, log_folder=log_folder)
 
     async def _complete_running_job(self, status: JobStatus) -> JobSnapshot:
         """Add the verdict and the queues to the status of a job that runs."""
@@ -196,13 +196,12 @@ class JobReader:
     # Its history
 
     async def _fetch_history(self) -> JobHistory:
-        """Return the events, and renew the sentences on the roles' time for the next snapshot.
+        """Return the events, and renew the workers' times for the next snapshot.
 
         Both come from the files of all hosts. A snapshot must not wait for a host that is lost.
         """
         events, times = await asyncio.gather(job_client.fetch_events(self._job), self._times.read())
         self._last_times = times.value or self._last_times
-        self._time_notes = [f"{label}: {text}" for label, text in describe_times(self._last_times)]
         failures = list_failures(events, self._errors.final)
         return JobHistory(events, await self._errors.add_errors(self._job, failures))
 

@@ -93,7 +93,7 @@ class PageServer(socketserver.ThreadingTCPServer):
         port = self.server_address[1]
         return f"http://{_LOOPBACK_ADDRESS}:{port}/{self._token}/"
 
-    def answer(self, method: str, target: str, host: str, authorization: str) -> HttpResponse:
+    def answer(self, target: str, host: str, authorization: str) -> HttpResponse:
         """Return the response to a request. `host` and `authorization` are two of its headers."""
         if not access.is_loopback_host(host):
             return _refuse(HTTPStatus.FORBIDDEN, "Open the dashboard at 127.0.0.1 or localhost.")
@@ -102,9 +102,6 @@ class PageServer(socketserver.ThreadingTCPServer):
         if path is None:
             advice = "Open the whole address that the command has printed, with its token."
             return _refuse(HTTPStatus.FORBIDDEN, advice)
-        if method != "GET":
-            refusal = _refuse(HTTPStatus.METHOD_NOT_ALLOWED, "The dashboard is read-only.")
-            return refusal._replace(headers={"Allow": "GET"})
 
         # Redirect "/TOKEN" to "/TOKEN/". Without the slash, the page's relative links would lose
         # the token.
@@ -149,25 +146,18 @@ class _PageRequestHandler(BaseHTTPRequestHandler):
     server: PageServer
     timeout = _CLIENT_TIMEOUT_S
 
-    def _respond(self) -> None:
-        response = self.server.answer(
-            self.command,
-            self.path,
-            self.headers.get("Host", ""),
-            self.headers.get("Authorization", ""),
-        )
+    def do_GET(self) -> None:
+        """Answer a GET. The base class refuses all other methods, so the page is read-only."""
+        host = self.headers.get("Host", "")
+        authorization = self.headers.get("Authorization", "")
+        response = self.server.answer(self.path, host, authorization)
         self.send_response(response.status)
         self.send_header("Content-Type", response.content_type)
         self.send_header("Content-Length", str(len(response.body)))
         for name, value in {**_SECURITY_HEADERS, **response.headers}.items():
             self.send_header(name, value)
         self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(response.body)
-
-    # Route the usual HTTP methods to one handler. `BaseHTTPRequestHandler` itself refuses any
-    # method that has no `do_` attribute.
-    do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = _respond
+        self.wfile.write(response.body)
 
     def log_message(self, format: str, *args: Any) -> None:
         """Log nothing, because the path of a request contains the token."""

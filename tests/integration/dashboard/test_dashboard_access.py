@@ -73,7 +73,7 @@ def check_owner_can_only_read(url: str, job_id: str) -> None:
     assert request(url, headers={"Host": "localhost:1234"}).status == 200, "as through ssh -L"
     assert request(url, headers={"Host": "site.test"}).status == 403
     assert request(urljoin(url, "/metrics"), headers={"Authorization": "Bearer x"}).status == 403
-    assert {request(url, method).status for method in ("POST", "PUT", "DELETE", "HEAD")} == {405}
+    assert {request(url, method).status for method in ("POST", "PUT", "DELETE", "HEAD")} == {501}
     assert request(f"{url}../server.py").status == 404
 
 

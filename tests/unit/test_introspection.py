@@ -18,8 +18,6 @@ INTROSPECTION = re.compile(
 
 OBSERVERS = {
     "base/thread_frames.py": "gives the others the frames of all threads",
-    "calls/loops/user_loop.py": "takes the stack of a blocked event loop, for a warning",
-    "calls/serving/execution.py": "names the line that blocks the event loop, in that warning",
     "worker/debugger/remote_pdb.py": "is the debugger",
     "worker/debugging.py": "starts the debugger in its caller's frame",
     "worker/exit_note.py": "reports the line that has called exit",

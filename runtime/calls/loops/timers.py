@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import math
 from collections.abc import Callable
-from contextlib import suppress
-from contextvars import Context
 from itertools import count
 from typing import Protocol
 
@@ -86,59 +83,3 @@ class Timers[T: HasDeadline]:
             item.deadline = None
             self._on_expired(item)
         self._reset_timer()
-
-
-class OverdueWatch[ItemT]:
-    """Calls `on_overdue(item)` on the loop, once for each item that stays in `due_times` too long.
-
-    Unlike `Timers`, it serves all threads. In return, items must become due in the order in which
-    they are added. An item is not removed when it is reported: whoever added it does that.
-    """
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, on_overdue: Callable[[ItemT], object]
-    ) -> None:
-        self.due_times: dict[ItemT, float] = {}
-        """The items, with times on the loop's clock. Any thread may read or remove them."""
-        self._loop = loop
-        self._on_overdue = on_overdue
-        self._reported_until = -math.inf
-        """The items that were due by this time have been reported."""
-        self._min_pause_s = 0.0
-        """The least time between two looks, each of which goes through all reported items."""
-        self._is_watching = False
-        """True while the loop is sure to look at the items again."""
-        self._timer: asyncio.TimerHandle | None = None
-
-    def add(self, item: ItemT, delay_s: float) -> None:
-        """Add an item to report after `delay_s`, or a tenth more. Any thread may call this."""
-        due_time = self._loop.time() + delay_s
-        self.due_times[item] = due_time
-        if not self._is_watching:
-            self._is_watching = True
-            self._min_pause_s = delay_s / 10
-            with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(self._set_timer, due_time, context=Context())
-
-    def _set_timer(self, due_time: float) -> None:
-        """Have the loop look at the items no later than at `due_time`."""
-        if self._timer is not None:
-            due_time = min(due_time, self._timer.when())
-            self._timer.cancel()
-        self._timer = self._loop.call_at(due_time, self._report_overdue_items, due_time)
-
-    def _report_overdue_items(self, timer_due_time: float) -> None:
-        # Clear the flag first. A thread that adds an item after this line sets a timer.
-        self._is_watching = False
-        self._timer = None
-        reported_until = self._reported_until
-        # Count at least the timer's due time as reached, since asyncio may fire a timer slightly
-        # early.
-        self._reported_until = max(timer_due_time, self._loop.time())
-        for item, due_time in self.due_times.copy().items():
-            if due_time > self._reported_until:
-                self._is_watching = True
-                self._set_timer(max(due_time, self._reported_until + self._min_pause_s))
-                return
-            if due_time > reported_until:
-                self._loop.call_soon(self._on_overdue, item)

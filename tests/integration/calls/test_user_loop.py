@@ -220,37 +220,6 @@ def test_a_group_has_one_loop_and_keeps_no_attribute_of_its_object(run):
     assert "all is well" in output
 
 
-def test_a_script_that_blocks_its_async_handlers_is_told_where(run):
-    output = run(
-        """
-    import logging
-    from runtime.calls.serving import execution
-
-    execution._BLOCKED_LOOP_WARNING_S = 0.1
-    warned = threading.Event()
-    logging.getLogger(execution.__name__).addFilter(lambda record: warned.set() or True)
-
-    @rpc
-    async def wait_for_warning():
-        return warned.wait(60)
-
-    async def main():
-        me = runtime.RoleGroup(runtime.current_worker().actor_info.role)[0]
-        assert await asyncio.gather(me.call("wait_for_warning"), call_later(me)) == [True, True]
-
-    async def call_later(me):
-        await asyncio.sleep(0.2)
-        return await me.call("wait_for_warning")
-
-    asyncio.run(main())
-    """,
-        how="python -m runtime.launch",
-    )
-    assert "wait_for_warning() has waited for 0.1 s to begin" in output
-    assert " in wait_for_warning: return warned.wait(60)\n" in output
-    assert "threading.py" not in output
-
-
 def test_a_request_to_stop_that_hits_a_handler_ends_the_async_run_beside_it(run):
     output = run("""
     class LikeUvloop(asyncio.DefaultEventLoopPolicy):

@@ -12,7 +12,6 @@ from operator import attrgetter
 from typing import Any
 
 from runtime.base.imports import get_imported
-from runtime.base.user_program import top_level
 
 _DEFAULT_BY_FUNCTION = {
     ("get_default_dtype", "set_default_dtype"): "torch.float32",
@@ -56,7 +55,6 @@ def apply_and_return[T](settings: dict[str, Any], code: T) -> T:
     """Apply what `find_changed` has returned. This runs in the worker, when `code` is unpickled."""
     import torch
 
-    top_level.inherited_settings.update(settings)
     for name, value in settings.items():
         if name in _DEFAULT_BY_FLAG:
             owner, _, flag = name.rpartition(".")

@@ -5,7 +5,6 @@ import pickle
 import pytest
 import torch
 
-from runtime.base.user_program import top_level
 from runtime.plan import shipping
 from runtime.plan.code import torch_settings
 from runtime.wire import values
@@ -20,7 +19,6 @@ def set_all(dtype, precision, is_deterministic):
 @pytest.fixture(autouse=True)
 def _restore_process(monkeypatch):
     monkeypatch.setattr(values, "PICKLER", values.PICKLER)  # Code that arrives replaces it.
-    monkeypatch.setattr(top_level, "inherited_settings", {})
     yield
     set_all(torch.float32, "highest", False)
 
@@ -39,14 +37,3 @@ def test_an_entry_brings_the_settings_that_its_script_has_changed():
 def test_defaults_are_not_sent():
     # Even a return to "highest" changes this one, from "none" to "ieee".
     assert torch_settings.find_changed().keys() <= {"backends.cuda.matmul.fp32_precision"}
-
-
-@pytest.mark.parametrize("is_inherited", [False, True])
-def test_an_error_about_an_inherited_dtype_names_the_way_out(is_inherited):
-    torch.set_default_dtype(torch.float64)
-    if is_inherited:
-        pickle.loads(shipping.make_entry(lambda: None).code)
-    with pytest.raises(RuntimeError) as caught:
-        torch.nn.Linear(2, 1)(torch.ones(2).float())
-    top_level.explain_inherited_dtype(caught.value)
-    assert ("set_default_dtype(torch.float32)" in caught.exconly()) == is_inherited
